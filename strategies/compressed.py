@@ -45,6 +45,7 @@ from .loop import EvaluateFn, Patience, Plan, ShouldStop, TrainingProgress, run_
 from .moments import read_moments
 from .nodes.coalescing import coalescing
 from .nodes.prompt import prompt
+from .nodes.registry import ClientRegistry
 from .nodes.sampling import OrderedGrid
 from .nodes.waiting import tells_of_nobody
 from .recovery import Recovery
@@ -139,6 +140,11 @@ class Compressed(Strategy):
         Clients train with an optimizer that has moments, such as AdamW, and begin each
         round with the mean moments of the last one; see `clients.load_moments`.
         ``True`` sends moments in few bytes, `Moments` by compressors of your choice.
+    registration : bool
+        Whether deployed clients are asked who they are before their first round, which
+        takes some ten seconds. Without it they are known by their node ids, and are
+        sent the first model even if they have it. All must then run this release, with
+        ``CompressionMod()`` as their first mod.
 
     Raises
     ------
@@ -194,6 +200,7 @@ class Compressed(Strategy):
         evict_after: int | None = None,
         max_norm: float | None = 1000.0,
         moments: bool | Moments | None = None,
+        registration: bool = True,
     ) -> None:
         inners.check_kind(inner)
         if any(isinstance(layer, Compressed) for layer in inners.layers(inner)):
@@ -217,6 +224,7 @@ class Compressed(Strategy):
         self.scale_key = scale_key
         self.seed = values.whole(who, "seed", seed)
         self.node_timeout = values.real(who, "node_timeout", node_timeout, least=0)
+        self.registration = values.truth(who, "registration", registration)
         chosen = values.optional(values.truth, who, "linear", linear)
         self.linear = inners.is_linear(inner) if chosen is None else chosen
         self.uplink: Uplink | None = None
@@ -364,6 +372,7 @@ class Compressed(Strategy):
             # A client may have to evaluate before it trains.
             min(timeout or LONGEST, LONGEST) * (1 + overlaps),
             self.scale_key,
+            registry=ClientRegistry(asks=self.registration),
             moments=self.moments,
             linear=self.linear,
             # No later round would make up for what a single one has left out.
@@ -470,6 +479,7 @@ class Compressed(Strategy):
             resume=resume,
             evict_after=self.evict_after,
             strategy=self.inner,
+            registration=self.registration,
         )
         return self._own_loop
 

@@ -3,7 +3,8 @@
 Flower's node ids are new in each simulated run, and after a restart without
 authentication. So memories, sampling and random numbers depend on a client key instead.
 The client's mod tells it when asked: its ``partition-id``, or its node id if it has
-none.
+none. In a deployment the question takes ten seconds, which a user may forgo: every
+client then has the key of its node id.
 """
 
 from __future__ import annotations
@@ -67,6 +68,9 @@ class ClientRegistry:
         Names of the strategy and of the mod that it needs, for messages to the user.
     key : str
         Key of the mod's requests in a message's config.
+    asks : bool
+        Whether deployed nodes are asked. If not, all count as clients of this release
+        whose first mod is ours. Simulated ones answer at once, and are always asked.
 
     Attributes
     ----------
@@ -79,10 +83,13 @@ class ClientRegistry:
         who: str = "Compressed",
         mod: str = "CompressionMod",
         key: str = REQUEST_KEY,
+        *,
+        asks: bool = True,
     ) -> None:
         self._who = who
         self._mod = mod
         self._key = key
+        self._asks = asks
         self.asks_initial = False
         self._message_type = MessageType.TRAIN
         self._keys: dict[int, str] = {}
@@ -309,6 +316,8 @@ class ClientRegistry:
                 if self._started.get(node) == started:
                     self._keys[node], self._reads[node] = key, reads
             self._before = {}
+            if not self._asks:
+                self._admit(self._started.keys() - self._keys.keys())
         connected = list(self._started or grid.get_node_ids())
         silent = set() if again else {*self._under_way.values()}
         if new := sorted({*self._due(connected)} - silent):
@@ -320,6 +329,18 @@ class ClientRegistry:
             self._tries.update(new)
         self._take_late(grid, connected)
         return connected
+
+    def _admit(self, nodes: Set[int]) -> None:
+        """Know nodes without asking; the log says why their apps might fail."""
+        for node in nodes:
+            self._keys[node] = self.key(node)
+            self._reads[node] = Reads(levels.NEWEST, coalesced=True)
+        if nodes:
+            text = (
+                "%s: %s nodes take part without registration; each needs %s() of this "
+                "release as its first mod"
+            )
+            log(INFO, text, self._who, len(self._started), self._mod)
 
     def _take_late(self, grid: Grid, connected: Sequence[int]) -> None:
         """Register nodes whose answers have come when nobody was waiting for them."""

@@ -1,0 +1,127 @@
+"""``registration=False``: deployed clients train without being asked who they are."""
+
+from __future__ import annotations
+
+import time
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from flwr.serverapp.strategy import FedAvg
+
+from fl_lowrank.errors import ProtocolError, SettingError
+from fl_lowrank.flower.coalescing import is_coalesced
+from fl_lowrank.testing import LoopbackGrid
+from strategies import Compressed, CompressedGrid, FedBuff, asynchronous
+from strategies.nodes import waiting
+from tests.strategies.federation import (
+    OwnLoop,
+    fedavg_by_hand,
+    quadratic_app,
+    train,
+)
+from tests.strategies.nodes.test_waiting import NUM_NODES, deployed_grid
+
+
+@pytest.fixture(scope="module")
+def deployed():
+    return deployed_grid()
+
+
+def keys_of(grid):
+    return {f"node-{node}" for node in grid.network.node_ids}
+
+
+def questions_to(network):
+    """Give a list that will hold the messages without a model."""
+    questions = []
+
+    def note(message):
+        if not message.content.array_records:
+            questions.append(message)
+
+    network.on_request = note
+    return questions
+
+
+@pytest.mark.parametrize("inner", [FedAvg, OwnLoop])
+def test_the_first_message_is_one_to_train(inner, deployed, monkeypatch):
+    grid = deployed(monkeypatch)
+    questions = questions_to(grid.network)
+    strategy = Compressed(inner(), "identity()", registration=False)
+    result = train(strategy, grid=grid, num_rounds=3)
+    assert not questions
+    assert set(strategy.ledger.clients) == keys_of(grid)
+    expected = fedavg_by_hand(3, range(NUM_NODES))
+    np.testing.assert_allclose(result.arrays["w"].numpy(), expected, rtol=1e-5)
+
+
+def test_so_it_is_in_a_loop_that_waits_for_nobody(deployed, monkeypatch):
+    grid = deployed(monkeypatch)
+    questions = questions_to(grid.network)
+    clock = SimpleNamespace(**vars(waiting.time) | {"time": time.time})
+    monkeypatch.setattr(asynchronous, "time", clock)
+    strategy = Compressed(FedBuff(3, 2), registration=False)
+    train(strategy, grid=grid, num_rounds=3)
+    assert not questions
+    assert set(strategy.ledger.clients) == keys_of(grid)
+
+
+def test_messages_are_coalesced_from_the_first_on(deployed, monkeypatch):
+    monkeypatch.setattr("strategies.nodes.coalescing.is_deployed", lambda: True)
+    under, seen = deployed(monkeypatch), []
+    under.network.on_request = lambda m: seen.append(is_coalesced(m.content))
+    grid = CompressedGrid(under, registration=False)
+    replies = grid.send_and_receive(under.requests("train"))
+    assert seen == [True] * NUM_NODES
+    assert [list(reply.content["arrays"]) for reply in replies] == [["w"]] * NUM_NODES
+
+
+def test_a_client_that_joins_trains_in_the_next_round(deployed, monkeypatch):
+    grid = deployed(monkeypatch, away={2: (0.0, 30.0)})
+
+    def count(server_round, arrays):
+        grid.now = 20.0 * server_round
+
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), registration=False)
+    train(strategy, grid=grid, num_rounds=4, evaluate_fn=count)
+    assert [r["num_replies"] for r in strategy.ledger.rounds()] == [2, 2, 3, 3]
+
+
+def test_a_sum_of_memories_outlasts_restarts_that_keep_the_node_id(
+    tmp_path, deployed, monkeypatch
+):
+    """The server is started anew, and meanwhile a SuperNode that has a key."""
+    models = []
+    for name, stops in (("once", [6]), ("twice", [3, 6])):
+        grid, path = deployed(monkeypatch, away={2: (50.0, 60.0)}), tmp_path / name
+        for num_rounds in stops:
+            settings = {"checkpoint": path, "registration": False}
+            strategy = Compressed(FedAvg(), "topk(fraction=0.2)", "ef21", **settings)
+            resume = path if path.exists() else None
+            result = train(strategy, grid=grid, num_rounds=num_rounds, resume=resume)
+            grid.now = 100.0
+        models.append(result.arrays["w"].numpy())
+    np.testing.assert_array_equal(*models)
+
+
+def test_the_log_says_what_clients_need(deployed, monkeypatch, caplog):
+    grid = deployed(monkeypatch)
+    grid.network = LoopbackGrid(quadratic_app(mods=[]), NUM_NODES)
+    with pytest.raises(ProtocolError, match="without a usable"):
+        train(Compressed(FedAvg(), registration=False), grid=grid, num_rounds=5)
+    text = "3 nodes take part without registration; each needs CompressionMod()"
+    assert caplog.text.count(text) == 1
+
+
+def test_simulated_clients_are_asked_all_the_same():
+    """Their node ids are new in each run, and the question takes no time."""
+    strategy = Compressed(FedAvg(), registration=False)
+    train(strategy, num_nodes=2)
+    assert set(strategy.ledger.clients) == {"partition-0", "partition-1"}
+
+
+def test_the_setting_is_a_truth_value():
+    assert not Compressed(FedAvg(), registration="false").registration
+    with pytest.raises(SettingError, match=r"registration.*true or false"):
+        Compressed(FedAvg(), registration="later")

@@ -21,7 +21,7 @@ _NUM_MARKED = 12
 _FEW_DECADES = 1e3
 _MARKERS = "osD^vP*X<>"
 _LINES = ("-", "--", "-.", ":")
-_LONGEST_LINE = 110  # of a legend, in characters
+_CHARACTERS_AN_INCH = 12.7  # of a legend
 
 
 @dataclass(frozen=True)
@@ -166,9 +166,10 @@ def _write_plain_ticks(axis: Axis) -> None:
 def _write_legend(figure: Figure, axes: Axes) -> None:
     """Name the curves below all axes, where long names take no room from them."""
     lines, names = axes.get_legend_handles_labels()
-    wrapped = [textwrap.fill(name, _LONGEST_LINE) for name in names]
+    room = int(_CHARACTERS_AN_INCH * figure.get_figwidth())
+    wrapped = [textwrap.fill(name, 2 * room // 3) for name in names]
     width = max(max(map(len, name.splitlines())) for name in wrapped) + 8
-    columns = min(max(1, int(_LONGEST_LINE * 1.5) // width), len(names))
+    columns = min(max(1, room // width), len(names))
     figure.legend(
         lines, wrapped, loc="outside lower center", fontsize="small", ncols=columns
     )

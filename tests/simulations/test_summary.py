@@ -148,3 +148,13 @@ def test_a_picture_for_a_glance(hours: float, tmp_path: Path) -> None:
     assert main([str(tmp_path), "--picture", str(tmp_path / "new" / "a.png")]) == 0
     height, width, _ = imread(tmp_path / "new" / "a.png").shape
     assert (width, height) == (1680, 540)
+
+
+@pytest.mark.parametrize(
+    "names", [[f"fedbuff-compressed-{i}" for i in range(6)], ["a-b" * 60]]
+)
+def test_a_legend_stays_inside_a_narrow_picture(names, tmp_path: Path) -> None:
+    for name in names:
+        _write_run(tmp_path / name / "seed-0", [0.1, 0.4, 0.6])
+    assert main([str(tmp_path), "--picture", str(tmp_path / "a.png")]) == 0
+    assert (imread(tmp_path / "a.png")[:, [0, -1]] == 1.0).all()  # white at both edges

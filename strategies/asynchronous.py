@@ -23,7 +23,13 @@ from .grid import CompressedGrid
 from .ledger import Purpose, for_log
 from .loop import Plan, TrainingProgress
 from .nodes.prompt import prompt
-from .nodes.waiting import Attendance, ForwardingGrid, gone, tells_of_nobody
+from .nodes.waiting import (
+    Attendance,
+    ForwardingGrid,
+    await_delivery,
+    gone,
+    tells_of_nobody,
+)
 
 if TYPE_CHECKING:
     from .fedbuff import FedBuff
@@ -118,7 +124,8 @@ class Mailbox:
         return answered
 
     def close(self) -> None:
-        """Wait for no reply any more."""
+        """Wait for no reply any more, but let the messages arrive."""
+        await_delivery(self.grid, self.under_way.values())
         self._give_up(self.under_way)
 
     def _give_up(self, requests: Iterable[str]) -> None:

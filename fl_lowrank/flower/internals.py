@@ -19,6 +19,7 @@ from flwr.clientapp import ClientApp
 from flwr.common.constant import SUPERLINK_NODE_ID, ErrorCode
 from flwr.common.serde import message_from_proto, message_to_proto
 from flwr.proto.message_pb2 import Message as ProtoMessage
+from flwr.proto.message_pb2 import PullObjectRequest
 from flwr.proto.node_pb2 import NodeInfo
 from flwr.serverapp.exception import InconsistentMessageReplies
 from flwr.supercore.constant import SYSTEM_MESSAGE_TYPE
@@ -46,6 +47,7 @@ __all__ = [
     "Run",
     "TaskIdentity",
     "is_deployed",
+    "is_on_its_way",
     "log",
     "make_message",
     "message_from_proto",
@@ -84,6 +86,16 @@ def is_deployed() -> bool:
 def retry_invoker(grid: object) -> Any:
     """Give what makes the requests of a grid for deployments again; None for others."""
     return getattr(grid, "_retry_invoker", None)
+
+
+def is_on_its_way(grid: Any, message_id: str) -> bool:
+    """Whether a SuperNode has yet to receive all of a message of a deployed grid.
+
+    The SuperLink deletes a message's objects when their receipt is confirmed.
+    """
+    run_id = grid.run.run_id
+    request = PullObjectRequest(node=grid.node, run_id=run_id, object_id=message_id)
+    return bool(grid._runtime_client.PullObject(request).object_found)
 
 
 def running_mods() -> Sequence[Mod]:

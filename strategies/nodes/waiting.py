@@ -10,12 +10,20 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterable, Mapping
+from logging import INFO
 from typing import Any
 
 from flwr.app import Error, Message, RecordDict
 from flwr.serverapp import Grid
 
-from fl_lowrank.flower.internals import HTTP_LOOP, ErrorCode, NodeInfo, Run
+from fl_lowrank.flower.internals import (
+    HTTP_LOOP,
+    ErrorCode,
+    NodeInfo,
+    Run,
+    is_on_its_way,
+    log,
+)
 
 from .lost_replies import LostReplies
 
@@ -25,6 +33,8 @@ _POLL_SECONDS = 0.5
 #: Seconds that a reply may still be on its way after its node is no longer listed, or
 #: has answered a later message.
 _LAST_SECONDS = 10.0
+#: Most seconds for which the end of a training waits until nodes have their messages.
+_DELIVERY_SECONDS = 180.0
 
 
 def send_and_receive(
@@ -59,6 +69,28 @@ def tells_of_nobody(grid: Grid) -> bool:
     names = tuple(getattr(loop, name, "") for name in ("__module__", "__qualname__"))
     is_flowers = names == HTTP_LOOP
     return is_flowers and hasattr(grid, "get_nodes")  # which came with 1.38
+
+
+def await_delivery(grid: Grid, messages: Iterable[Message]) -> None:
+    """Wait until deployed nodes have received messages whose replies nobody needs.
+
+    A SuperNode whose run ends while it receives a message keeps the reply to it. From
+    then on it sends each reply only when its next message comes, in all later runs.
+    """
+    if not tells_of_nobody(grid):
+        return
+    nodes = {m.metadata.message_id: m.metadata.dst_node_id for m in messages}
+    if nodes:
+        log(INFO, "Waiting until %s nodes have their last messages", len(nodes))
+    deadline = time.monotonic() + _DELIVERY_SECONDS
+    while time.monotonic() < deadline:
+        listed = {node.node_id for node in grid.get_nodes()}
+        nodes = {
+            i: n for i, n in nodes.items() if n in listed and is_on_its_way(grid, i)
+        }
+        if not nodes:
+            return
+        time.sleep(_POLL_SECONDS)
 
 
 class UnderWay:

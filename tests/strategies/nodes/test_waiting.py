@@ -14,7 +14,7 @@ from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.serverapp.strategy import FedAvg, Strategy
 
 from fl_lowrank.errors import ProtocolError
-from fl_lowrank.flower.internals import HTTP_LOOP, ErrorCode, NodeInfo
+from fl_lowrank.flower.internals import HTTP_LOOP, ErrorCode, NodeInfo, Run
 from fl_lowrank.testing import Fault, LoopbackGrid, ScriptedFaults
 from fl_lowrank.wire.requests import REQUEST_KEY
 from strategies import Compressed, CompressedGrid, FedBuff, asynchronous
@@ -42,6 +42,11 @@ class Network:
         When the replies of a node come, in seconds; at once if left out.
     away : mapping
         From when to when a node is not listed.
+
+    Attributes
+    ----------
+    receives : dict
+        When a node has received its messages, by its id; at once if left out.
     """
 
     def __init__(
@@ -56,6 +61,10 @@ class Network:
         self.answers = {ids[i]: at for i, at in (answers or {}).items()}
         self._away = {ids[i]: times for i, times in (away or {}).items()}
         self._arrived: list[Message] = []
+        self.receives: dict[int, float] = {}
+        self._sent_to: dict[str, int] = {}
+        self._run, self.node = Run.create_empty(1), None
+        self._client = SimpleNamespace(PullObject=self._pull_object)
         clock = SimpleNamespace(
             time=lambda: self.now, monotonic=lambda: self.now, sleep=self._sleep
         )
@@ -79,7 +88,16 @@ class Network:
         return nodes
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
-        return self.network.push_messages(messages)
+        messages = list(messages)
+        ids = self.network.push_messages(messages)
+        self._sent_to |= {
+            m.metadata.message_id: m.metadata.dst_node_id for m in messages
+        }
+        return ids
+
+    def _pull_object(self, request) -> SimpleNamespace:
+        received = self.receives.get(self._sent_to[request.object_id], 0.0)
+        return SimpleNamespace(object_found=self.now < received)
 
     def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:
         ids = set(message_ids)
@@ -205,6 +223,31 @@ def test_nobody_waits_for_a_node_that_is_busy_at_the_start(
     train(strategy, grid=grid, num_rounds=3, timeout=3600.0)
     assert grid.now < 10.0
     assert set(strategy.ledger.clients) == {"partition-0", "partition-1"}
+
+
+@pytest.mark.parametrize("wrap", [Compressed, lambda strategy: strategy])
+@pytest.mark.parametrize(
+    ("received", "leaves", "end"),
+    [(40.0, math.inf, 40.0), (math.inf, 50.0, 50.0), (math.inf, math.inf, 180.0)],
+)
+def test_a_training_does_not_end_while_a_node_receives(
+    wrap, received, leaves, end, deployed, monkeypatch
+) -> None:
+    """Its SuperNode would be one reply behind in later runs. Its reply may stay out."""
+    grid = deployed(monkeypatch, away={2: (leaves, math.inf)})
+    slow = grid.network.node_ids[2]
+
+    def delay(message: Message) -> None:
+        if message.content.array_records:
+            grid.answers[slow], grid.receives[slow] = math.inf, received
+
+    grid.network.on_request = delay
+    clock = SimpleNamespace(**vars(waiting.time) | {"time": time.time})
+    monkeypatch.setattr(asynchronous, "time", clock)
+    strategy = wrap(FedBuff(3, 2, fraction_evaluate=0.0))
+    result = train(strategy, grid=grid, num_rounds=3, timeout=3600.0)
+    assert list(result.train_metrics_clientapp) == [1, 2, 3]
+    assert end <= grid.now < end + 2.0
 
 
 def test_a_loop_that_pushes_sends_whole_models_to_a_busy_node(

@@ -123,6 +123,7 @@ class FedBuff(FedAvg):
         """Begin a training."""
         self.under_way: list[Begun] = []
         self.version = Version(0, ArrayRecord())
+        self._too_few: set[int] = set()  # numbers of nodes that the log has told
         self._patience = Patience(
             type(self).__name__, _MOST_FAILED * self.concurrency, "trainings"
         )
@@ -153,7 +154,8 @@ class FedBuff(FedAvg):
         idle = [node for node in nodes if node not in busy | self.evaluating]
         count = min(self.concurrency - len(self.under_way), len(idle))
         if len(nodes) < self.min_available_nodes:
-            if not self.under_way:
+            if not self.under_way and len(nodes) not in self._too_few:
+                self._too_few.add(len(nodes))
                 log(INFO, _WAITING, len(nodes), self.min_available_nodes)
             return []
         if count <= 0:

@@ -277,3 +277,14 @@ def test_nobody_waits_for_a_message_that_is_lost() -> None:
     assert grid.now < 1000.0
     late = [m.node_id for m in grid.messages if m.direction == "up"]
     assert set(late) == set(grid.node_ids)
+
+
+def test_the_wait_for_nodes_is_told_once_for_each_number(caplog) -> None:
+    strategy, arrays = FedBuff(min_available_nodes=3), initial_arrays()
+    for number in (1, 1, 1, 2, 2):
+        grid = LoopbackGrid(quadratic_app(), number)
+        assert strategy.configure_train(1, arrays, ConfigRecord(), grid) == []
+    assert [text for text in caplog.messages if "Waiting" in text] == [
+        f"Waiting for nodes to connect: {number} connected (minimum required: 3)."
+        for number in (1, 2)
+    ]

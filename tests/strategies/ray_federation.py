@@ -22,9 +22,16 @@ from tests.strategies.federation import distance
 NUM_NODES = 3
 NUM_ROUNDS = 10
 
+#: Flower's strategies count the nodes before they wait for them. On busy cores not all
+#: are there by then, and the first round would have fewer.
+ALL_TRAIN = {
+    "min_train_nodes": NUM_NODES,
+    "min_available_nodes": NUM_NODES,
+    "fraction_evaluate": 0.0,
+}
 STRATEGIES: dict[str, Callable[[], Strategy]] = {
-    "FedAvg": lambda: FedAvg(fraction_evaluate=0.0),
-    "FedAdam": lambda: FedAdam(fraction_evaluate=0.0, eta=0.01),
+    "FedAvg": lambda: FedAvg(**ALL_TRAIN),
+    "FedAdam": lambda: FedAdam(**ALL_TRAIN, eta=0.01),
 }
 
 server_app = ServerApp()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -52,10 +53,17 @@ def main(grid: Grid, context: Context) -> None:
         strategy = _strategy(case["num_nodes"], case["settings"])
         model = model_of(case["num_arrays"], case["num_entries"])
         begin = time.monotonic()
-        strategy.start(grid, model, num_rounds=case["num_rounds"])
+        # The first rounds of a longer training: one of a single round is sent whole.
+        last = case["num_rounds"]
+        strategy.start(grid, model, last + 1, should_stop=partial(_is_last, last))
         told = _exchange_in(strategy.ledger)
         found.append({"span": (begin, strategy.heard), "ledger": told})
     Path(str(context.run_config["out"])).write_text(json.dumps(found), "utf-8")
+
+
+def _is_last(last: int, round_: int, result: object) -> bool:
+    del result
+    return round_ == last
 
 
 def _exchange_in(ledger: Ledger) -> dict[str, int]:

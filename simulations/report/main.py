@@ -81,9 +81,10 @@ def _conclusion(summary: Summary, baseline: Summary | None) -> str:
 
 
 def _quality(summary: Summary) -> str:
+    """Tell of the last model: the table's mean lags far behind in a short training."""
     if summary.is_text:
         return f"loss {summary.loss[-1]:.2f}"
-    return f"{summary.last_accuracy:.1%}"
+    return f"{summary.accuracy[-1]:.1%}"
 
 
 def _short_megabytes(size_bytes: float) -> str:

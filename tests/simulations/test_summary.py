@@ -158,3 +158,9 @@ def test_a_legend_stays_inside_a_narrow_picture(names, tmp_path: Path) -> None:
         _write_run(tmp_path / name / "seed-0", [0.1, 0.4, 0.6])
     assert main([str(tmp_path), "--picture", str(tmp_path / "a.png")]) == 0
     assert (imread(tmp_path / "a.png")[:, [0, -1]] == 1.0).all()  # white at both edges
+
+
+def test_the_last_line_tells_of_the_last_model(tmp_path: Path, capsys) -> None:
+    _write_run(tmp_path / "a" / "seed-0", [0.1, 0.2, 0.5, 0.95])
+    assert main([str(tmp_path)]) == 0
+    assert "95.0% after 3 rounds" in capsys.readouterr().out

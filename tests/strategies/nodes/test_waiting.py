@@ -72,6 +72,7 @@ class Network:
         # Messages have their times from Flower.
         of_messages = SimpleNamespace(**vars(clock) | {"time": time.time})
         monkeypatch.setattr(registry, "time", of_messages)
+        monkeypatch.setattr(asynchronous, "time", of_messages)
         monkeypatch.setattr(sys.modules[HTTP_LOOP[0]], "time", clock)
 
     def _sleep(self, seconds: float) -> None:
@@ -207,8 +208,6 @@ def test_nobody_waits_for_a_node_that_dies(
             grid.answers[grid.network.node_ids[2]] = math.inf
 
     grid.network.on_request = die
-    clock = SimpleNamespace(**vars(waiting.time) | {"time": time.time})
-    monkeypatch.setattr(asynchronous, "time", clock)
     train(wrap(FedBuff(3, 2)), grid=grid, num_rounds=3, timeout=3600.0)
     assert 10.0 < grid.now < 100.0
 
@@ -217,8 +216,6 @@ def test_nobody_waits_for_a_node_that_is_busy_at_the_start(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     grid = deployed(monkeypatch, {2: 1000.0})
-    clock = SimpleNamespace(**vars(waiting.time) | {"time": time.time})
-    monkeypatch.setattr(asynchronous, "time", clock)
     strategy = Compressed(FedBuff(3, 2))
     train(strategy, grid=grid, num_rounds=3, timeout=3600.0)
     assert grid.now < 10.0
@@ -242,8 +239,6 @@ def test_a_training_does_not_end_while_a_node_receives(
             grid.answers[slow], grid.receives[slow] = math.inf, received
 
     grid.network.on_request = delay
-    clock = SimpleNamespace(**vars(waiting.time) | {"time": time.time})
-    monkeypatch.setattr(asynchronous, "time", clock)
     strategy = wrap(FedBuff(3, 2, fraction_evaluate=0.0))
     result = train(strategy, grid=grid, num_rounds=3, timeout=3600.0)
     assert list(result.train_metrics_clientapp) == [1, 2, 3]

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import time
-from types import SimpleNamespace
-
 import numpy as np
 import pytest
 from flwr.serverapp.strategy import FedAvg
@@ -12,8 +9,7 @@ from flwr.serverapp.strategy import FedAvg
 from fl_lowrank.errors import ProtocolError, SettingError
 from fl_lowrank.flower.coalescing import is_coalesced
 from fl_lowrank.testing import LoopbackGrid
-from strategies import Compressed, CompressedGrid, FedBuff, asynchronous
-from strategies.nodes import waiting
+from strategies import Compressed, CompressedGrid, FedBuff
 from tests.strategies.federation import (
     OwnLoop,
     fedavg_by_hand,
@@ -59,8 +55,6 @@ def test_the_first_message_is_one_to_train(inner, deployed, monkeypatch):
 def test_so_it_is_in_a_loop_that_waits_for_nobody(deployed, monkeypatch):
     grid = deployed(monkeypatch)
     questions = questions_to(grid.network)
-    clock = SimpleNamespace(**vars(waiting.time) | {"time": time.time})
-    monkeypatch.setattr(asynchronous, "time", clock)
     strategy = Compressed(FedBuff(3, 2), registration=False)
     train(strategy, grid=grid, num_rounds=3)
     assert not questions

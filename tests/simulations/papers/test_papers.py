@@ -13,8 +13,6 @@ from simulations.papers.measured import Measured, NotMeasured
 from simulations.papers.studies import STUDIES
 from simulations.papers.table import with_tables
 
-RESULTS = PUBLISHED.parent / "results.md"
-
 
 def test_figures_come_back_from_the_file(tmp_path: Path) -> None:
     path = tmp_path / "new" / "figures.json"
@@ -26,10 +24,12 @@ def test_figures_come_back_from_the_file(tmp_path: Path) -> None:
         found.sample("two", "rounds")
 
 
-def test_results_show_the_published_figures() -> None:
-    text = RESULTS.read_text(encoding="utf-8")
+@pytest.mark.parametrize("page", ["benchmarks.md", "papers.md"])
+def test_the_manual_shows_the_published_figures(page: str) -> None:
+    text = (PUBLISHED.parent / page).read_text(encoding="utf-8")
+    assert "<!-- claims:" in text
     assert with_tables(text, published_table) == text, (
-        "renew the tables by python -m simulations.papers --write docs/results.md"
+        f"regenerate the tables with python -m simulations papers --write docs/{page}"
     )
 
 

@@ -17,6 +17,9 @@ from tests.conversations.trainings import Training
 
 #: When all trainings begin. Flower's own clock goes on, and must not get there.
 START = 4_000_000_000.0
+#: Metrics whose values are not hashed. They are floating-point reductions, whose last
+#: bits depend on the PyTorch version and the CPU; no message depends on them.
+INEXACT_METRICS = frozenset({"consensus_distance"})
 
 
 class World:
@@ -111,6 +114,8 @@ def _line(who: str, records: Mapping[str, Mapping[str, object]]) -> str:
                 digest.update(value.data)
                 size += len(value.data)
                 value = (value.dtype, tuple(value.shape), value.stype)
+            elif key in INEXACT_METRICS:
+                value = None
             digest.update(repr((name, key, value)).encode())
     return f"{who}: {size} bytes of arrays, {digest.hexdigest()[:16]}"
 

@@ -19,6 +19,7 @@ from torch import Tensor
 from . import decoders
 from .compressors import Budget
 from .model.codec import ModelCodec
+from .mps import with_cpu_fallback
 from .rng import Rng
 from .types import Compressor
 from .wire import payloads as wire
@@ -65,6 +66,7 @@ class Statistics:
     method: str = "dither"
 
 
+@with_cpu_fallback
 def settings(
     update: Mapping[str, Tensor],
     num_bytes: int,
@@ -106,6 +108,7 @@ def settings(
     return found
 
 
+@with_cpu_fallback
 def statistics(update: Mapping[str, Tensor], method: str = "dither") -> Statistics:
     """Keep an update for `predicted`; `SettingError` if there is no such method."""
     Budget(1, method)

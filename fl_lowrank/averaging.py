@@ -28,6 +28,7 @@ from .feedback import Tensors
 from .model.codec import ModelCodec
 from .model.compressed_sum import UpdateSum
 from .model.pairing import fitted
+from .mps import move_off_mps
 from .numerics.entries import working_dtype
 from .parsing.patterns import check_rules
 from .parsing.scheduled import parse_scheduled
@@ -103,11 +104,12 @@ class CompressedMean:
         seed: int = 0,
     ) -> None:
         zeros = {
-            name: torch.zeros_like(x, dtype=working_dtype(x.dtype), requires_grad=False)
+            name: torch.zeros_like(move_off_mps(x), dtype=working_dtype(x.dtype))
             for name, x in like.items()
         }
         self.layout = layout_of(zeros)
         self._like = {name: (x.device, x.dtype) for name, x in like.items()}
+        self._work_devices = {name: x.device for name, x in zeros.items()}
         self._scheduled = parse_scheduled(compressor)
         for warning in check_rules("compressor", compressor, self.layout):
             warnings.warn(warning, stacklevel=2)
@@ -233,7 +235,7 @@ class CompressedMean:
                 "with the tensors that every update has"
             )
             raise InputError(msg)
-        return x.detach().to(expected.dtype, copy=True)
+        return move_off_mps(x).detach().to(expected.dtype, copy=True)
 
     def _summed(
         self, messages: Sequence[Buffer], own: int
@@ -252,6 +254,6 @@ class CompressedMean:
             raise error
         sent, _ = alone.close()
         return arrived, {
-            name: x.to(self._like[name][0], self.layout[name].dtype)
+            name: x.to(self._work_devices[name], self.layout[name].dtype)
             for name, x in sent.items()
         }

@@ -8,6 +8,7 @@ from torch import Tensor
 
 from .compressors.common import DECODERS, addend, decode, decode_alone
 from .errors import InputError, WireError
+from .mps import move_off_mps
 from .numerics.partial_sums import add_all, merge
 from .plugins import KINDS
 from .rng import stream
@@ -68,8 +69,11 @@ def accumulate(
         be decoded; ``out`` is then as it was. If the sum overflows: ``out`` is spoilt.
     """
     parts = zip(map(addend, payloads), weights, strict=True)
-    add_all(merge(list(parts)), out)
-    if not all_finite(out):
+    total = move_off_mps(out)
+    add_all(merge(list(parts)), total)
+    if total is not out:
+        out.copy_(total)
+    if not all_finite(total):
         msg = (
             f"accumulate: the sum of {len(payloads)} payloads overflows {out.dtype}; "
             "a sender is at fault, decode them one by one to find it"

@@ -37,7 +37,7 @@ FOLDERS = {
 
 #: From below to above: a module imports from lower tiers, and packages from within.
 TIERS: tuple[tuple[str, ...], ...] = (
-    ("default_device", "errors", "files", "parallel", "sampling"),
+    ("default_device", "errors", "files", "mps", "parallel", "sampling"),
     ("extras",),
     ("rng", "codecs"),
     ("numerics",),

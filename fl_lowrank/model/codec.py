@@ -31,6 +31,7 @@ from ..compressors import (
 )
 from ..default_device import cpu_by_default
 from ..errors import SpecError
+from ..mps import with_cpu_fallback
 from ..parsing.rules import Rule, parse_rules
 from ..plugins import register_parts
 from ..rng import Rng
@@ -233,6 +234,7 @@ class ModelCodec:
         }
 
     @cpu_by_default()
+    @with_cpu_fallback
     def encode(
         self,
         update: Mapping[str, Tensor],

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ..errors import InputError
+from ..mps import move_off_mps
 
 Array: TypeAlias = Tensor | NDArray[Any]
 
@@ -43,7 +44,7 @@ def as_sent(name: str, array: Array) -> Tensor:
         except TypeError as error:
             msg = f"tensor {name!r}: expected numbers that torch has, found {error}"
             raise InputError(msg) from None
-    x = array.detach()
+    x = move_off_mps(array.detach())
     if x.is_meta:
         msg = f"tensor {name!r}: expected numbers, found a shape on the meta device"
         raise InputError(msg)

@@ -1,14 +1,18 @@
-"""The one door to constriction: symbols to bytes by asymmetric numeral systems.
+"""Entropy coding of symbols with asymmetric numeral systems (ANS).
 
-Probabilities are fixed-point with 24 bits, so a stream of ten million equal
-symbols costs next to nothing (12-bit tables: about 440 bytes). Weights are
-integers held in float64 whose sum is below 2**53: every sum is exact, so both
-ends build the same table on any machine.
+The coder is ``constriction`` if that package is installed, and otherwise `python_ans`,
+which is slower. Both write the same bytes and reject the same streams.
 
-The coder starts from a seal instead of zero and must come back to it. Decoding
-strictly lowers a state of ``2**24`` or more when no word is left, so a wrong count or
-missing bytes cannot end there by reading symbols that cost nothing. From zero they
-could. The seal costs about as much as one symbol.
+Probabilities are fixed-point numbers with 24 bits, so a stream of ten million equal
+symbols takes a few bytes (about 440 with 12-bit tables). Weights are integers stored as
+float64 whose sum is below 2**53. Every partial sum is therefore exact, and the encoder
+and the decoder build the same table on any machine.
+
+The encoder starts from the state ``2**24`` instead of zero, and the decoder must end
+there. Once all words are consumed, each decoded symbol strictly lowers a state of
+``2**24`` or more, so a wrong count or missing bytes are detected. From the state zero,
+the first symbol of the alphabet could be decoded indefinitely. This check costs about
+as much as one symbol.
 
 References
 ----------
@@ -21,22 +25,22 @@ from __future__ import annotations
 
 from typing import Any
 
-import constriction
 import numpy as np
 from numpy.typing import NDArray
 
 from ..errors import WireError
+from . import python_ans
 
-_SEAL = 1 << 24
+try:
+    import constriction
+except ImportError:
+    constriction = None
 
-
-def _categorical(weights: NDArray[np.float64]) -> Any:
-    """Make the model that both ends must have alike."""
-    return constriction.stream.model.Categorical(weights, perfect=False)
+_INITIAL_STATE = 1 << 24
 
 
 def ans_encode(symbols: NDArray[np.int32], weights: NDArray[np.float64]) -> bytes:
-    """Code symbols, each in about ``-log2`` of its share of the weights.
+    """Encode symbols, each in about ``-log2(weight / sum(weights))`` bits.
 
     Parameters
     ----------
@@ -48,27 +52,31 @@ def ans_encode(symbols: NDArray[np.int32], weights: NDArray[np.float64]) -> byte
     Returns
     -------
     bytes
-        The coder's words, little-endian, without the zero bytes at the end.
+        The coder's words, little-endian, without trailing zero bytes.
     """
-    coder = constriction.stream.stack.AnsCoder(np.array([_SEAL], dtype=np.uint32))
-    coder.encode_reverse(symbols, _categorical(weights))
-    words: NDArray[np.uint32] = coder.get_compressed()
+    if constriction is None:
+        words = python_ans.encode_words(symbols, weights, _INITIAL_STATE)
+    else:
+        initial = np.array([_INITIAL_STATE], dtype=np.uint32)
+        coder = constriction.stream.stack.AnsCoder(initial)
+        coder.encode_reverse(symbols, _categorical(weights))
+        words = coder.get_compressed()
     return words.astype("<u4", copy=False).tobytes().rstrip(b"\x00")
 
 
 def ans_decode(
     data: bytes, weights: NDArray[np.float64], count: int
 ) -> NDArray[np.int32]:
-    """Invert :func:`ans_encode`, strictly.
+    """Decode the output of :func:`ans_encode`, and reject any other bytes.
 
     Parameters
     ----------
     data : bytes
-        What :func:`ans_encode` returned, all of it.
+        The complete output of :func:`ans_encode`.
     weights : ndarray of float64
-        The same weights.
+        The weights that the symbols were encoded with.
     count : int
-        How many symbols to read.
+        Number of symbols to decode.
 
     Returns
     -------
@@ -82,24 +90,38 @@ def ans_decode(
     """
     if data.endswith(b"\x00"):
         raise WireError(
-            "ans_decode: expected the last byte not to be zero, found padding; "
-            "the data are extended or damaged"
+            "ans_decode: expected a nonzero last byte, found padding; the data are "
+            "extended or corrupted"
         )
     words = np.frombuffer(data + bytes(-len(data) % 4), dtype="<u4").astype(np.uint32)
     try:
-        coder = constriction.stream.stack.AnsCoder(words)
-        symbols: NDArray[np.int32] = coder.decode(_categorical(weights), count)
-        is_back: bool = coder.pos() == (0, _SEAL)
+        symbols = _decode_words(words, weights, count)
     except (KeyboardInterrupt, SystemExit, MemoryError):
         raise
-    except BaseException as error:  # a panic of the native library is no Exception
+    except BaseException as error:  # a Rust panic does not derive from Exception
         raise WireError(
             f"ans_decode: expected {count} symbols in {len(data)} bytes, found data "
-            f"that the coder refuses ({error}); the data are damaged"
+            f"that the coder rejects ({error}); the data are corrupted"
         ) from error
-    if not is_back:
+    if symbols is None:
         raise WireError(
             f"ans_decode: expected exactly {count} symbols in {len(data)} bytes, "
-            "found another number; the data are cut, extended or damaged"
+            "found another number; the data are truncated, extended or corrupted"
         )
     return symbols
+
+
+def _decode_words(
+    words: NDArray[np.uint32], weights: NDArray[np.float64], count: int
+) -> NDArray[np.int32] | None:
+    """Decode ``count`` symbols; return None unless they are the complete stream."""
+    if constriction is None:
+        return python_ans.decode_words(words, weights, count, _INITIAL_STATE)
+    coder = constriction.stream.stack.AnsCoder(words)
+    symbols: NDArray[np.int32] = coder.decode(_categorical(weights), count)
+    return symbols if coder.pos() == (0, _INITIAL_STATE) else None
+
+
+def _categorical(weights: NDArray[np.float64]) -> Any:
+    """Build the entropy model of ``constriction`` for these weights."""
+    return constriction.stream.model.Categorical(weights, perfect=False)

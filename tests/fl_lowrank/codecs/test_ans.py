@@ -1,9 +1,9 @@
 from __future__ import annotations
 
-import constriction
 import numpy as np
 import pytest
 
+from fl_lowrank.codecs import ans
 from fl_lowrank.codecs.ans import ans_decode, ans_encode
 from fl_lowrank.errors import WireError
 
@@ -15,12 +15,22 @@ class NativePanic(BaseException):
     """As a native library raises when it panics: not an Exception."""
 
 
+@pytest.fixture(autouse=True, params=["constriction", "python"])
+def _coder(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run every test with both coders."""
+    if request.param == "python":
+        monkeypatch.setattr(ans, "constriction", None)
+    else:
+        pytest.importorskip("constriction")
+
+
 def test_bytes_are_pinned() -> None:
     data = ans_encode(SYMBOLS, WEIGHTS)
     assert data.hex() == "051d9854c47454d104"
     assert ans_decode(data, WEIGHTS, 30).tolist() == SYMBOLS.tolist()
 
 
+@pytest.mark.slow
 def test_ten_million_likely_symbols_cost_next_to_nothing() -> None:
     symbols = np.zeros(10_000_000, dtype=np.int32)
     assert len(ans_encode(symbols, np.array([1e7, 1.0]))) <= 5
@@ -40,21 +50,21 @@ def test_padding_is_refused() -> None:
 
 
 def test_native_panic_is_a_wire_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    def panic(_: object, *, perfect: bool) -> None:
+    def panic(*_: object) -> None:
         raise NativePanic("index out of bounds")
 
-    monkeypatch.setattr(constriction.stream.model, "Categorical", panic)
+    monkeypatch.setattr(ans, "_decode_words", panic)
     with pytest.raises(WireError, match="index out of bounds"):
         ans_decode(b"\x01", WEIGHTS, 1)
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, SystemExit, MemoryError])
-def test_interrupts_pass(
+def test_interrupts_are_not_turned_into_wire_errors(
     monkeypatch: pytest.MonkeyPatch, error: type[BaseException]
 ) -> None:
-    def interrupt(_: object, *, perfect: bool) -> None:
+    def interrupt(*_: object) -> None:
         raise error
 
-    monkeypatch.setattr(constriction.stream.model, "Categorical", interrupt)
+    monkeypatch.setattr(ans, "_decode_words", interrupt)
     with pytest.raises(error):
         ans_decode(b"\x01", WEIGHTS, 1)

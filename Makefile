@@ -1,7 +1,7 @@
-# Works on a bare machine with Python 3.11 to 3.13 and make.
+# Requires only make and Python 3.11 to 3.14.
 SHELL := /bin/sh
-PYTHON ?= $(shell for p in python3.11 python3.12 python3.13 python3; do \
-	$$p -c 'import ensurepip, sys; sys.exit(not (3, 11) <= sys.version_info < (3, 14))' \
+PYTHON ?= $(shell for p in python3.11 python3.12 python3.13 python3.14 python3; do \
+	$$p -c 'import ensurepip, sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' \
 	2>/dev/null && echo $$p && break; done)
 BIN := .venv/bin
 READY := .venv/.ready
@@ -9,7 +9,8 @@ READY := .venv/.ready
 FLOWERS := .venv/flower-oldest/.ready .venv/flower-newest/.ready
 export FLWR_TELEMETRY_ENABLED := 0
 export FLWR_DISABLE_UPDATE_CHECK := 1
-# A run starts many processes; compiling torch and Flower anew in each takes minutes.
+# Cache bytecode: a run starts many processes, and recompiling PyTorch and Flower in each
+# of them takes minutes.
 export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: run test slow flowers check reference
@@ -17,18 +18,18 @@ export PYTHONDONTWRITEBYTECODE :=
 run: $(READY)
 	$(BIN)/python -m simulations $(ARGS)
 
-# A worker for each core, as each takes seconds to import what it tests. What the tests of a
-# file share is made once.
+# At most one worker per core, since each worker spends seconds on imports. The tests of a
+# file run in one worker, so that their shared fixtures are built once.
 test: $(READY)
 	$(BIN)/python -m pytest --numprocesses logical --maxprocesses 4 --dist loadfile $(ARGS)
 
-# What takes too long for every change.
+# Tests that take too long to run after every change.
 slow: flowers
 	$(BIN)/python -m pytest --numprocesses 3 -m "slow and not long and not gpu" $(ARGS)
 
 flowers: $(FLOWERS)
 
-# In the same order as CI.
+# Formatting, lint, types and the API reference, as in CI.
 check: $(READY)
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
@@ -40,13 +41,13 @@ reference: $(READY)
 	$(BIN)/python -m sphinx --quiet --fail-on-warning --keep-going \
 	docs/reference docs/reference/html
 
-# uv installs in a fraction of pip's time, and compiles at once what the first run would.
-# The editable install is done once; it is repeated when a requirement changes.
+# uv is much faster than pip, and precompiles bytecode to speed up the first run.
+# The editable install is repeated only when a requirement changes.
 $(READY): pyproject.toml constraints.txt
 	@test -n "$(PYTHON)" || { \
-	echo "make: no Python 3.11, 3.12 or 3.13 with ensurepip on the PATH: install one, or name it by make PYTHON=..." >&2; \
+	echo "make: expected Python 3.11 to 3.14 with ensurepip on the PATH, found none; install one, or run make PYTHON=/path/to/python" >&2; \
 	exit 1; }
-	@echo "Installing PyTorch, Flower and the tools into .venv: some GB and minutes, once."
+	@echo "Installing PyTorch, Flower and the tools into .venv: several GB and a few minutes, the first time only."
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt uv
 	$(BIN)/uv pip install --compile-bytecode --python $(BIN)/python -c constraints.txt -e '.[dev]'

@@ -1,4 +1,4 @@
-"""Writes files so that each is either whole and new, or as it was."""
+"""Atomic file writes: after a crash, a file has either its old or its new contents."""
 
 from __future__ import annotations
 
@@ -9,33 +9,34 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from .system import retry_while_in_use, sync_folder
+
 #: Suffix of files that are being written.
 TEMPORARY = ".tmp"
 _BUFFER_BYTES = 1 << 16
-#: Errors of file systems that cannot synchronise.
-_NO_SYNC = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP)
-_NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+_FSYNC_UNSUPPORTED = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP)
+_OUT_OF_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 def write_atomically(
     path: Path, parts: Iterable[bytes | memoryview], *, durable: bool = True
 ) -> None:
-    """Replace a file; a crash at any time leaves the old one or the new one.
+    """Replace a file, so that a crash at any time leaves the old or the new version.
 
     Parameters
     ----------
     path : Path
-        Path of the file; afterwards only its owner can read and write it.
+        Path of the file. On POSIX systems, only its owner can access the new file.
     parts : iterable
-        The bytes, in order.
+        The contents, in order.
     durable : bool
-        Whether the new file must survive a loss of power from now on, if the file
-        system can do that.
+        Whether to flush the file to disk before returning, so that it survives a power
+        loss. This has no effect on file systems that do not support it.
 
     Raises
     ------
     OSError
-        If the file cannot be written; the old one is then unchanged.
+        If the file cannot be written; the old version is then unchanged.
     """
     fd, name = tempfile.mkstemp(TEMPORARY, "", path.parent)  # mode 0600
     temporary = Path(name)
@@ -44,8 +45,8 @@ def write_atomically(
             file.writelines(parts)
             file.flush()
             if durable:
-                _sync(fd)
-        temporary.replace(path)
+                _sync_file(fd)
+        retry_while_in_use(lambda: temporary.replace(path))
     except BaseException:
         with suppress(OSError):
             temporary.unlink(missing_ok=True)
@@ -55,34 +56,20 @@ def write_atomically(
 
 
 def is_full(error: OSError) -> bool:
-    """Whether there was no room, on the disk or within a limit of the user."""
-    return error.errno in _NO_ROOM
+    """Return whether an error means a full disk, an exceeded quota or a size limit."""
+    return error.errno in _OUT_OF_SPACE
 
 
 def refused(path: Path, parts: Sequence[bytes | memoryview], error: OSError) -> str:
-    """Say which file could not be written, how large it would be, and why."""
+    """Describe a failed write: the path, the size of the contents and the reason."""
     size = sum(memoryview(part).nbytes for part in parts)
     return f"{path} of {size} bytes ({error.strerror or error})"
 
 
-def sync_folder(path: Path) -> None:
-    """Make the names in a folder durable, if the system can.
-
-    Network drives and unreadable folders refuse it. The files are in place all the
-    same; only a loss of power could bring back the old ones.
-    """
-    with suppress(OSError):
-        fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
-
-
-def _sync(fd: int) -> None:
-    """Write a file to the disk; raise if that fails, but not if it is unsupported."""
+def _sync_file(fd: int) -> None:
+    """Flush a file to disk; raise if that fails, but not if it is unsupported."""
     try:
         os.fsync(fd)
     except OSError as error:
-        if error.errno not in _NO_SYNC:
+        if error.errno not in _FSYNC_UNSUPPORTED:
             raise

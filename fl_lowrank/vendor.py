@@ -1,8 +1,8 @@
-"""Copies fl-lowrank into a Flower app: ``python -m fl_lowrank.vendor PATH``.
+"""Copy fl-lowrank into a Flower app: ``python -m fl_lowrank.vendor PATH``.
 
-The app then carries all sources, so that machines that run it need nothing of
-fl-lowrank but its `REQUIREMENTS`. Flower puts an app's folder before installed
-packages, so that the copy is used also where another release is installed.
+The app then contains all sources, so the machines that run it need only the packages in
+`REQUIREMENTS`. Flower puts the app's folder first on the import path, so the copy is
+used even where another release of fl-lowrank is installed.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import hashlib
 import importlib.util
+import os
 import shutil
 import subprocess
 import sys
@@ -20,38 +21,45 @@ from pathlib import Path
 
 from . import __version__
 from .errors import SettingError
+from .system import escape_unencodable_output
 
 PACKAGE = Path(__file__).parent
-#: What has to be installed beside Flower and PyTorch.
-REQUIREMENTS = ("constriction", "zstandard")
-#: Tells whose copy a folder is; Flower packs no files of unknown types.
+#: Packages to install in addition to Flower and PyTorch. PyTorch depends on filelock,
+#: but accepts older versions.
+REQUIREMENTS = ("filelock>=3.30", "zstandard")
+#: Marks a folder as a vendored copy. It is Markdown because Flower bundles only known
+#: file types.
 NOTE = "VENDORED.md"
 _TEXT = """\
 # fl-lowrank {version}
 
-A copy by `python -m fl_lowrank.vendor`, under the [license](LICENSE.md) of fl-lowrank.
-The next copy replaces it unless a file was changed. Beside Flower and PyTorch it needs
-{requirements}.
+This copy was made by `python -m fl_lowrank.vendor`, and is under the
+[license](LICENSE.md) of fl-lowrank. Running the command again replaces the copy, unless
+a file was modified. In addition to Flower and PyTorch, it needs {requirements}.
+Entropy coding is faster if the optional package constriction is installed.
 
 SHA-256 of the files: {digest}
 """
 
 
 def vendor(app: Path) -> Path:
-    """Copy the package into an app's folder, in place of an earlier copy.
+    """Copy the package into an app's folder, replacing an earlier copy.
 
     Raises
     ------
     SettingError
-        If there is no app, or something else than an unchanged copy in the way.
+        If the folder is not an app, or its ``fl_lowrank`` is not an unmodified copy.
     """
     if not (app / "pyproject.toml").is_file():
-        msg = f"vendor: expected a Flower app, found no pyproject.toml in {app}"
+        msg = (
+            f"vendor: expected a Flower app, found no pyproject.toml in {app}; pass "
+            "the app's top-level folder"
+        )
         raise SettingError(msg)
     target = app / "fl_lowrank"
     if target.exists():
         _check_copy(target)
-    # Beside its place until it is whole.
+    # Build the copy in a temporary folder, and move it into place once it is complete.
     with tempfile.TemporaryDirectory(prefix=".fl_lowrank-", dir=app) as folder:
         copy = Path(folder, "fl_lowrank")
         for name, source in _sources().items():
@@ -62,7 +70,7 @@ def vendor(app: Path) -> Path:
             requirements=" and ".join(REQUIREMENTS),
             digest=_digest(copy),
         )
-        (copy / NOTE).write_text(text, "utf-8")
+        (copy / NOTE).write_text(text, "utf-8", newline="\n")
         if target.exists():
             shutil.rmtree(target)
         copy.rename(target)
@@ -70,12 +78,12 @@ def vendor(app: Path) -> Path:
 
 
 def left_out(app: Path) -> list[str]:
-    """Name the files of the copy that Flower does not pack with the app.
+    """Return the files of the copy that ``flwr build`` omits from the app's bundle.
 
     Raises
     ------
     SettingError
-        If Flower cannot pack the app at all.
+        If Flower cannot build the app.
     """
     flwr = "from flwr.cli.app import app; app()"
     with tempfile.TemporaryDirectory() as folder:
@@ -83,20 +91,23 @@ def left_out(app: Path) -> list[str]:
             [sys.executable, "-c", flwr, "build", "--app", str(app.resolve())],
             cwd=folder,
             capture_output=True,
-            text=True,
+            env=os.environ | {"PYTHONIOENCODING": "utf-8"},  # Flower prints emoji
+            encoding="utf-8",
+            errors="replace",
             check=False,
         )
         packed = list(Path(folder).glob("*.fab"))
         if not packed:
-            msg = f"vendor: flwr build cannot pack {app}:\n{done.stdout}{done.stderr}"
+            msg = f"vendor: flwr build failed for {app}:\n{done.stdout}{done.stderr}"
             raise SettingError(msg)
-        names = set(zipfile.ZipFile(packed[0]).namelist())
+        with zipfile.ZipFile(packed[0]) as bundle:
+            names = set(bundle.namelist())
     copied = _files(app / "fl_lowrank")
     return [name for name in copied if f"fl_lowrank/{name}" not in names]
 
 
 def _sources() -> dict[str, Path]:
-    """Give this package's files by their names in a wheel."""
+    """Return this package's files, keyed by their paths in the installed package."""
     roots = {"": PACKAGE}
     for name in ("clients", "strategies"):
         spec = importlib.util.find_spec(f"fl_lowrank.{name}")
@@ -112,46 +123,51 @@ def _sources() -> dict[str, Path]:
 
 
 def _files(root: Path) -> list[str]:
-    """Name the files below a folder that Flower packs; each type that we have."""
+    """Return the relative paths of the Python and Markdown files below a folder."""
     found = (path for kind in ("*.py", "*.md") for path in root.rglob(kind))
     return sorted(path.relative_to(root).as_posix() for path in found)
 
 
 def _digest(copy: Path) -> str:
-    """Hash names and contents of all files, but for the note and compiled ones."""
+    """Hash the names and contents of all files, except for `NOTE` and bytecode.
+
+    The hash is the same on all systems, even if Git has converted the line endings.
+    """
     found = hashlib.sha256()
-    for path in sorted(copy.rglob("*")):
+    for path in sorted(copy.rglob("*"), key=lambda path: path.parts):
         if path.is_file() and path.suffix != ".pyc" and path != copy / NOTE:
-            content = hashlib.sha256(path.read_bytes()).hexdigest()
+            data = path.read_bytes().replace(b"\r\n", b"\n")
+            content = hashlib.sha256(data).hexdigest()
             found.update(f"{path.relative_to(copy).as_posix()} {content}\n".encode())
     return found.hexdigest()
 
 
 def _check_copy(target: Path) -> None:
-    """Refuse a folder that is no unchanged copy, or the one that runs now."""
+    """Raise unless a folder is an unmodified copy, other than the running package."""
     if PACKAGE.resolve() == target.resolve():
         msg = (
-            f"vendor: expected to run another fl-lowrank than {target}, which it would "
-            "replace: start it in a folder without a copy"
+            f"vendor: expected to run from an installed fl-lowrank, found {target}, "
+            "which it would replace; run the command in a folder without a copy"
         )
         raise SettingError(msg)
     note = target / NOTE
     if not note.is_file() or _digest(target) not in note.read_text("utf-8"):
         msg = (
             f"vendor: expected nothing or an unchanged copy at {target}, found other "
-            "files: move or remove them"
+            "files; move or remove them"
         )
         raise SettingError(msg)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Copy, and say what is left to do; gives the exit code."""
+    """Copy the package, print the remaining steps and return the exit code."""
+    escape_unencodable_output()
     parser = argparse.ArgumentParser(
         prog="python -m fl_lowrank.vendor",
-        description="Copies fl-lowrank into a Flower app, so that it needs no "
-        "installation.",
+        description="Copy fl-lowrank into a Flower app, so that the machines that run "
+        "the app do not need to install it.",
     )
-    parser.add_argument("app", type=Path, help="the folder with its pyproject.toml")
+    parser.add_argument("app", type=Path, help="folder of the app's pyproject.toml")
     app = parser.parse_args(arguments).app
     try:
         target = vendor(app)
@@ -161,7 +177,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 2
     if missing:
         print(
-            f"python -m fl_lowrank.vendor: flwr build leaves out {len(missing)} files "
+            f"python -m fl_lowrank.vendor: flwr build omits {len(missing)} files "
             f'of {target}, such as {missing[0]}: add "fl_lowrank/**" to fab-include '
             "in the app's pyproject.toml, or narrow its fab-exclude or .gitignore",
             file=sys.stderr,
@@ -169,7 +185,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 1
     print(
         f"fl-lowrank {__version__} is in {target}. Machines that run the app need "
-        f"{' and '.join(REQUIREMENTS)} beside Flower and PyTorch."
+        f"{' and '.join(REQUIREMENTS)} in addition to Flower and PyTorch; the "
+        "optional package constriction makes entropy coding faster."
     )
     return 0
 

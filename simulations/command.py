@@ -13,6 +13,7 @@ from typing import Any
 
 from fl_lowrank.parsing import command
 from fl_lowrank.parsing.values import path
+from fl_lowrank.system import STOP_SIGNALS, escape_unencodable_output
 
 from .errors import SimulationError
 
@@ -26,7 +27,8 @@ def run_command(action: Callable[[], None]) -> int:
     A `SimulationError` is printed as one sentence. The action should also read the
     arguments, so that their errors are printed like this too.
     """
-    for number in (signal.SIGTERM, signal.SIGHUP):
+    escape_unencodable_output()
+    for number in STOP_SIGNALS:
         signal.signal(number, _leave)
     try:
         action()

@@ -6,7 +6,6 @@ Each is a fork of one that has imported PyTorch, which takes seconds, and done n
 from __future__ import annotations
 
 import ctypes
-import resource
 import sys
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
@@ -44,6 +43,8 @@ def limit_memory(bytes_allowed: int) -> None:
     or not, as it happens, and less would be left for the next message.
     """
     if sys.platform == "linux":
+        import resource
+
         ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, 1 << 17)
         pages = int(Path("/proc/self/statm").read_text().split()[0])
         limit = pages * resource.getpagesize() + bytes_allowed

@@ -20,7 +20,7 @@ PACKAGES: dict[str, set[str]] = {
     "fl_lowrank": {
         *("torch", "numpy", "constriction", "zstandard", "networkx", "cvxpy"),
     },
-    "clients": {"fl_lowrank", "flwr", "torch", "numpy"},
+    "clients": {"fl_lowrank", "filelock", "flwr", "torch", "numpy"},
     "strategies": {"fl_lowrank", "flwr", "torch", "numpy"},
     "simulations": {
         *("fl_lowrank", "clients", "strategies", "simulations", "flwr"),
@@ -37,6 +37,7 @@ FOLDERS = {
 
 #: From below to above: a module imports from lower tiers, and packages from within.
 TIERS: tuple[tuple[str, ...], ...] = (
+    ("system",),
     ("default_device", "errors", "files", "mps", "parallel", "sampling"),
     ("extras",),
     ("rng", "codecs"),

@@ -59,14 +59,11 @@ def remove_old(path: Path) -> None:
 
 def _remove_folder(folder: Path) -> None:
     """Remove another client's folder, unless that client is being served."""
-    with (
-        suppress(OSError, ProtocolError),
-        locked_files.locked(folder / LOCK, patience=0.0),
-    ):
-        for path in _files(folder):
-            if path.suffix in (MEMORY, STATE, BEFORE, TEMPORARY):
-                path.unlink(missing_ok=True)
-        (folder / LOCK).unlink()
+    with suppress(OSError, ProtocolError):
+        with locked_files.locked(folder / LOCK, patience=0.0, remove=True):
+            for path in _files(folder):
+                if path.suffix in (MEMORY, STATE, BEFORE, TEMPORARY):
+                    path.unlink(missing_ok=True)
         folder.rmdir()
 
 

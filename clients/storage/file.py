@@ -14,6 +14,7 @@ from flwr.app import Context
 from fl_lowrank.errors import SettingError, WireError
 from fl_lowrank.memory.client import Memory
 from fl_lowrank.parsing import values
+from fl_lowrank.system import user_state_folder
 
 from . import locked_files
 from .base import NODE_KEY, VARIABLE, Home, Kept, Slot, client_key
@@ -149,11 +150,8 @@ def _state_folder() -> Path:
     SettingError
         If the user has no home folder.
     """
-    named = os.environ.get("XDG_STATE_HOME", "")
-    if Path(named).is_absolute():  # the XDG specification ignores other paths
-        return Path(named) / "fl-lowrank"
     try:
-        return Path.home() / ".local" / "state" / "fl-lowrank"
+        return user_state_folder() / "fl-lowrank"
     except RuntimeError as error:
         msg = (
             "memory: expected a home folder of the user who runs the node, found none; "

@@ -1,9 +1,12 @@
-"""Private folders and files, and locks that the system frees when a holder dies."""
+"""Private folders and files, and file locks that are released when the holder dies.
+
+On POSIX systems ``filelock`` uses ``flock``, as earlier releases of fl-lowrank did
+directly, so processes of different releases exclude each other.
+"""
 
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import stat
 import time
@@ -12,8 +15,11 @@ from contextlib import contextmanager, suppress
 from io import BufferedReader
 from pathlib import Path
 
+from filelock import lock_descriptor, unlock_descriptor
+
 from fl_lowrank.errors import ProtocolError, SettingError, WireError
-from fl_lowrank.files import is_full, sync_folder
+from fl_lowrank.files import is_full
+from fl_lowrank.system import open_no_follow, sync_folder
 
 from .base import VARIABLE
 
@@ -22,11 +28,11 @@ _POLL_SECONDS = 0.02
 
 @contextmanager
 def usable(folder: Path, is_used: Callable[[], bool]) -> Iterator[None]:
-    """Refuse a folder in which this process cannot make files.
+    """Turn an `OSError` from creating files in a folder into a `SettingError`.
 
-    The owner of a node should learn that before an hour of training. A training that
-    already has files there goes on, and so does any training on a full disk: what
-    cannot be saved is lost, and the protocol notices.
+    The operator of a node should learn of an unusable folder before local training
+    starts. The error is ignored if the run already has files there (``is_used``), or if
+    the disk is full: state that cannot be saved is lost, and the protocol detects that.
     """
     try:
         yield
@@ -35,20 +41,25 @@ def usable(folder: Path, is_used: Callable[[], bool]) -> Iterator[None]:
             return
         msg = (
             f"memory: expected a folder for files and locks in {folder}, found: "
-            f"{error}; make room, or name another folder by {VARIABLE}"
+            f"{error}; make the folder writable, or set {VARIABLE} to another folder"
         )
         raise SettingError(msg) from error
 
 
 def make_folder(path: Path, *, durable: bool) -> None:
-    """Make a private folder, and those above it; refuse one that cannot be written."""
+    """Create a private folder and its parents; raise `OSError` if it is read-only."""
     if path.is_dir():
         if not os.access(path, os.W_OK | os.X_OK):
             raise PermissionError(errno.EACCES, "Cannot write", str(path))
         return
-    make_folder(path.parent, durable=durable)
-    with suppress(FileExistsError):
+    if path.parent != path:  # on Windows, the drive itself may be missing
+        make_folder(path.parent, durable=durable)
+    try:
         path.mkdir(mode=0o700)
+    except FileExistsError:
+        if os.path.lexists(path) and not path.is_dir():
+            code = errno.ENOTDIR
+            raise OSError(code, os.strerror(code), str(path)) from None
     if durable:
         sync_folder(path.parent)
 
@@ -59,89 +70,102 @@ def opened(path: Path) -> BufferedReader:
     Raises
     ------
     WireError
-        If the path is a link, a pipe or anything else.
+        If the path is a symbolic link, a pipe or another special file.
     """
     try:
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
+        fd = open_no_follow(path, os.O_RDONLY)
     except OSError as error:
         if error.errno != errno.ELOOP:
             raise
-        msg = f"memory: {path} is a link"
+        msg = f"memory: expected a regular file at {path}, found a symbolic link"
         raise WireError(msg) from error
     if stat.S_ISREG(os.fstat(fd).st_mode):
         return open(fd, "rb")
     os.close(fd)
-    msg = f"memory: {path} is no regular file"
+    msg = f"memory: expected a regular file at {path}, found a folder or special file"
     raise WireError(msg)
 
 
 @contextmanager
-def locked(path: Path, patience: float) -> Iterator[None]:
-    """Hold the lock on a file, which is made if need be.
+def locked(
+    path: Path, patience: float, *, required: bool = True, remove: bool = False
+) -> Iterator[None]:
+    """Hold the lock of `acquire` within a block.
 
-    The operating system frees the lock when its holder dies.
+    With ``remove``, the lock file is deleted afterwards unless that is impossible.
+    """
+    fd = acquire(path, patience, required=required)
+    try:
+        yield
+    finally:
+        # POSIX must delete the file before unlocking it, or a new holder would lose its
+        # file. Windows can delete it only afterwards, and only if nobody has it open.
+        is_left = remove and not _try_unlink(path)
+        release(fd)
+        if is_left:
+            _try_unlink(path)
+
+
+def acquire(path: Path, patience: float, *, required: bool = False) -> int:
+    """Lock a file exclusively, creating it if necessary, and return its descriptor.
+
+    The operating system releases the lock when its holder dies. Some network drives do
+    not support locks. There the file stays unlocked, unless the lock is ``required``:
+    the protocol detects state that was lost to two concurrent requests.
 
     Raises
     ------
     ProtocolError
         If the lock is not free within ``patience`` seconds.
+    OSError
+        If the file cannot be opened, or a ``required`` lock is not supported.
     """
-    fd = acquire(path, patience, needed=True)
-    try:
-        yield
-    finally:
-        release(fd)
-
-
-def acquire(
-    path: Path, patience: float, *, shared: bool = False, needed: bool = False
-) -> int:
-    """Give a descriptor that holds a lock, shared or exclusive; see `locked`.
-
-    Some network drives have no locks. There nothing is locked unless the lock is
-    ``needed``: the protocol notices if two requests at once have cost a memory.
-    """
-    kind = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
-    give_up = time.monotonic() + patience
+    deadline = time.monotonic() + patience
     while True:
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+        fd = open_no_follow(path, os.O_RDWR | os.O_CREAT)
         try:
-            _lock(fd, kind, needed=needed)
-            if _is_at(fd, path):  # not removed by a cleaning process meanwhile
+            is_locked = _try_lock(fd, required=required)
+            if is_locked and _is_same_file(fd, path):  # not deleted in the meantime
                 return fd
-            os.close(fd)
-        except BlockingIOError:
-            os.close(fd)
-            if time.monotonic() > give_up:
-                msg = (
-                    f"memory: another process has held {path} for {patience:g} s; "
-                    "is another request of this client still being served?"
-                )
-                raise ProtocolError(msg) from None
-            time.sleep(_POLL_SECONDS)
         except BaseException:
             os.close(fd)
             raise
+        os.close(fd)
+        if not is_locked:
+            if time.monotonic() >= deadline:
+                msg = (
+                    f"memory: another process has held {path} for {patience:g} s; "
+                    "check whether another request to this client is still running"
+                )
+                raise ProtocolError(msg)
+            time.sleep(_POLL_SECONDS)
 
 
 def release(fd: int) -> None:
-    """Free a lock, even if a child process has inherited the descriptor."""
-    with suppress(OSError):  # there may be no locks
-        fcntl.flock(fd, fcntl.LOCK_UN)
+    """Release a lock, even if a child process has inherited the descriptor."""
+    with suppress(OSError):  # the file system may not support locks
+        unlock_descriptor(fd)
     os.close(fd)
 
 
-def _lock(fd: int, kind: int, *, needed: bool) -> None:
+def _try_lock(fd: int, *, required: bool) -> bool:
+    """Try to lock a descriptor; return False if the file is locked elsewhere."""
     try:
-        fcntl.flock(fd, kind | fcntl.LOCK_NB)
-    except BlockingIOError:
-        raise
+        return lock_descriptor(fd, blocking=False)
     except OSError:
-        if needed:
+        if required:
             raise
+        return True
 
 
-def _is_at(fd: int, path: Path) -> bool:
+def _try_unlink(path: Path) -> bool:
+    with suppress(OSError):
+        path.unlink(missing_ok=True)
+        return True
+    return False
+
+
+def _is_same_file(fd: int, path: Path) -> bool:
     try:
         return os.path.samestat(os.fstat(fd), path.stat())
     except FileNotFoundError:

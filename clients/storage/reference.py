@@ -74,7 +74,10 @@ class ReferenceSlot(Slot):
         self.memory = memory
         for old in link.parent.glob(f"{self._fid.hex()}-model-*{MEMORY}"):
             if old != link:
-                old.unlink(missing_ok=True)
+                # Windows refuses while another client reads the same model; the next
+                # save tries again.
+                with suppress(OSError):
+                    old.unlink()
         with suppress(OSError, ProtocolError), locked_files.locked(shared / LOCK, 0.0):
             _remove_unused(shared)
 

@@ -1,4 +1,4 @@
-"""Temporary folders for simulations, removed when no process uses them."""
+"""Temporary folders for client state in simulations, removed when no longer in use."""
 
 from __future__ import annotations
 
@@ -8,52 +8,56 @@ import re
 import secrets
 import shutil
 import stat
-import tempfile
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 
 from fl_lowrank.errors import ProtocolError, SettingError
+from fl_lowrank.system import is_private, user_temp_folder
 
 from . import locked_files
-from .cleanup import age
+from .cleanup import LOCK, age
 
+#: Prefix of the marker files. Earlier releases share one marker with exactly this name.
 _IN_USE = "in-use"
-_NUM_HEX = 32
-_OURS = re.compile(rf"[0-9a-f]{{{_NUM_HEX}}}(-[0-9a-f]{{8}})?")
-_PATIENCE = 10.0
-#: A folder is kept for this long after its last use: the training may still go on.
+#: Names of the folder of a run, and of a folder that was renamed for deletion.
+_RUN_FOLDER = re.compile(r"[0-9a-f]{32}")
+_DISCARDED_FOLDER = re.compile(r"[0-9a-f]{32}-[0-9a-f]{8}")
+_LOCK_TIMEOUT_SECONDS = 10.0
+#: A process holds a folder for this long after its last use, as the run may continue.
 MAX_IDLE_SECONDS = 86_400.0
-#: Folders that no process holds are kept for this long: a simulation that starts one
-#: for each message has none between two.
+#: A folder that no process holds is kept for this long, because a simulation that
+#: starts a process for each message has no holder between two messages.
 SPARED_SECONDS = 3_600.0
 
 
 class Scratch:
-    """Gives each training a folder, and removes folders that no process uses.
+    """Provide a temporary folder for each run, and remove folders that are not in use.
 
-    A process that uses a folder holds a shared lock on a file in it. The process frees
-    the folder when it ends, or when it asks for another folder and nobody has used this
-    one for a day. The last process to free a folder removes it. Simulations of the same
-    user that start an hour later remove the folders of killed processes.
+    Each process that uses a folder locks its own marker file in the folder. A process
+    releases the folder when it exits, or when it requests a new folder and the old one
+    has been idle for a day. The last process to release a folder removes it. Folders of
+    killed processes are removed by the same user's simulations an hour or more later.
+    A lock in the root folder serializes claiming and removing folders.
 
     Parameters
     ----------
     root : Path, optional
-        Where the folders are. By default ``fl-lowrank-<user id>`` in ``$TMPDIR``, or
-        else in ``/var/tmp``, since ``/tmp`` is often a part of the RAM, or else where
-        `tempfile` decides.
+        Parent of the folders. The default is ``fl-lowrank-<user id>`` in ``$TMPDIR`` or
+        ``/var/tmp``, and ``fl-lowrank`` in ``%TEMP%`` on Windows.
     """
 
     def __init__(self, root: Path | None = None) -> None:
         self._root = root
-        self._held: dict[Path, int] = {}
+        #: Path and descriptor of this process's marker in each folder.
+        self._held: dict[Path, tuple[Path, int]] = {}
         self._pid = os.getpid()
 
     def folder(self, fid: bytes) -> Path:
-        """Give the folder of a training, which stays while this process uses it."""
-        if os.getpid() != self._pid:  # after a fork the locks are the parent's
+        """Return the folder of a run, which exists while this process uses it."""
+        if os.getpid() != self._pid:  # after a fork, the locks belong to the parent
             self._held, self._pid = {}, os.getpid()
-        root = _default_root() if self._root is None else self._root
+        root = user_temp_folder("fl-lowrank") if self._root is None else self._root
         folder = root / fid.hex()
         if folder not in self._held:
             with locked_files.usable(root, lambda: os.path.isdir(folder)):
@@ -61,74 +65,83 @@ class Scratch:
                 if not self._held:
                     atexit.register(self.close)
                 for held in list(self._held):
-                    if age(held / _IN_USE) > MAX_IDLE_SECONDS:
-                        self._let_go(held)
-                self._held[folder] = _hold(folder)
-                _sweep(root)
-        with suppress(OSError):
-            os.utime(folder / _IN_USE)
+                    if _idle_seconds(held) > MAX_IDLE_SECONDS:
+                        self._release(held)
+                self._held[folder] = _claim(folder)
+                _remove_abandoned(root)
+        if folder in self._held:
+            with suppress(OSError):
+                os.utime(self._held[folder][0])
         return folder
 
     def close(self) -> None:
-        """Free all folders."""
+        """Release all folders."""
         if os.getpid() == self._pid:
             for folder in list(self._held):
-                self._let_go(folder)
+                self._release(folder)
 
-    def _let_go(self, folder: Path) -> None:
-        locked_files.release(self._held.pop(folder))
-        _remove_unused(folder)
+    def _release(self, folder: Path) -> None:
+        locked_files.release(self._held.pop(folder)[1])
+        _remove_if_unused(folder)
 
 
 SCRATCH = Scratch()
 
 
-def _default_root() -> Path:
-    named = os.environ.get("TMPDIR")
-    usual = Path("/var/tmp")
-    if named is None and os.access(usual, os.W_OK | os.X_OK):
-        named = str(usual)
-    return Path(named or tempfile.gettempdir()) / f"fl-lowrank-{os.geteuid()}"
-
-
 def _make_private(root: Path) -> None:
-    """Make the folder; refuse one that other users can write to."""
+    """Create the root folder; raise `SettingError` if other users can write to it."""
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
     status = root.lstat()
-    others = stat.S_IWGRP | stat.S_IWOTH
-    if not root.is_dir() or status.st_uid != os.geteuid() or status.st_mode & others:
+    if not stat.S_ISDIR(status.st_mode) or not is_private(status):
         msg = (
-            f"memory: expected {root} to be a folder of user {os.geteuid()} alone, "
-            f"found owner {status.st_uid} and mode {stat.filemode(status.st_mode)}; "
-            "remove it, or name another place by TMPDIR"
+            f"memory: expected {root} to be a folder that only the current user can "
+            f"write to, found owner {status.st_uid} and mode "
+            f"{stat.filemode(status.st_mode)}; remove it, or set TMPDIR to another "
+            "folder"
         )
         raise SettingError(msg)
 
 
-def _hold(folder: Path) -> int:
-    """Make a folder and lock it against removal."""
-    while True:
+def _claim(folder: Path) -> tuple[Path, int]:
+    """Create a folder and lock its first free marker; return path and descriptor."""
+    lock, numbers = folder.with_name(LOCK), count()
+    with locked_files.locked(lock, _LOCK_TIMEOUT_SECONDS, required=False, remove=True):
         folder.mkdir(mode=0o700, exist_ok=True)
-        # A process that sweeps can remove the folder before it is locked.
-        with suppress(FileNotFoundError):
-            return locked_files.acquire(folder / _IN_USE, _PATIENCE, shared=True)
+        while True:
+            marker = folder / f"{_IN_USE}-{next(numbers)}"
+            with suppress(ProtocolError):
+                return marker, locked_files.acquire(marker, patience=0.0)
 
 
-def _sweep(root: Path) -> None:
-    """Remove folders that no process uses any more, and what is half removed."""
+def _markers(folder: Path) -> list[Path]:
+    with suppress(OSError):  # another process may have removed the folder
+        return list(folder.glob(f"{_IN_USE}*"))
+    return []
+
+
+def _idle_seconds(folder: Path) -> float:
+    """Return the time since any process last used a folder."""
+    return min(map(age, _markers(folder)), default=age(folder))
+
+
+def _remove_abandoned(root: Path) -> None:
+    """Remove the folders of killed processes, and finish interrupted deletions."""
     for path in root.iterdir():
-        if _OURS.fullmatch(path.name) and (
-            "-" in path.name or age(path / _IN_USE) > SPARED_SECONDS
-        ):
-            _remove_unused(path)
+        if _DISCARDED_FOLDER.fullmatch(path.name):
+            shutil.rmtree(path, ignore_errors=True)
+        elif _RUN_FOLDER.fullmatch(path.name) and _idle_seconds(path) > SPARED_SECONDS:
+            _remove_if_unused(path)
 
 
-def _remove_unused(folder: Path) -> None:
-    with (
-        suppress(OSError, ProtocolError),
-        locked_files.locked(folder / _IN_USE, patience=0.0),
-    ):
-        # Renamed first, since removing takes time, and the name may be wanted again.
-        gone = folder.with_name(f"{folder.name[:_NUM_HEX]}-{secrets.token_hex(4)}")
-        folder.rename(gone)
-        shutil.rmtree(gone, ignore_errors=True)
+def _remove_if_unused(folder: Path) -> None:
+    """Remove a folder, unless a process holds one of its markers."""
+    lock = folder.with_name(LOCK)
+    discarded = folder.with_name(f"{folder.name}-{secrets.token_hex(4)}")
+    with suppress(OSError, ProtocolError):
+        with locked_files.locked(lock, _LOCK_TIMEOUT_SECONDS, remove=True):
+            # Close each marker again: Windows cannot rename a folder with open files.
+            for marker in _markers(folder):
+                locked_files.release(locked_files.acquire(marker, 0.0, required=True))
+            # Rename first, since deleting takes time and the name may be needed again.
+            folder.rename(discarded)
+        shutil.rmtree(discarded, ignore_errors=True)

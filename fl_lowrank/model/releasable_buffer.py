@@ -1,20 +1,22 @@
-"""Memory that is given back to the system piece by piece, while the rest is in use."""
+"""A buffer whose parts can be returned to the system while the rest is in use."""
 
 from __future__ import annotations
 
 import mmap
-from contextlib import suppress
 
 import torch
 from torch import Tensor
 
+from ..system import allocate_pages, release_pages
+
 
 class Pages:
-    """A float64 vector of zeros whose memory can be freed piece by piece.
+    """A zero-initialized float64 vector whose memory can be freed part by part.
 
-    The sum of a round takes twice the memory of the model, and the mean made of it once
-    more. Each piece of the sum is freed once it was used, so that the two never exist
-    side by side.
+    The float64 sum of a round's updates takes twice the memory of a float32 model, and
+    the mean computed from the sum takes that of another model. Freeing each part of the
+    sum after its use avoids holding both in full. On Windows, parts are not freed
+    early.
 
     Parameters
     ----------
@@ -28,21 +30,16 @@ class Pages:
     """
 
     def __init__(self, numel: int) -> None:
-        private = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
-        self._map = mmap.mmap(-1, 8 * max(numel, 1), flags=private)
-        with suppress(AttributeError, OSError):  # not all kernels have large pages
-            # Entries are added all over the vector; large pages make that faster.
-            self._map.madvise(mmap.MADV_HUGEPAGE)
+        self._map = allocate_pages(8 * max(numel, 1))
         self.vector = torch.frombuffer(self._map, dtype=torch.float64)[:numel]
 
     def give_back(self, part: Tensor) -> None:
-        """Free the memory of a flat piece of the vector, except for pages at its ends.
+        """Free the memory pages that lie entirely within a flat slice of the vector.
 
-        The piece must not be read again: it may hold zeros.
+        The slice must not be read again, because its contents may be zeroed.
         """
         begin = part.data_ptr() - self.vector.data_ptr()
         first = -(-begin // mmap.PAGESIZE) * mmap.PAGESIZE
         last = (begin + part.nbytes) // mmap.PAGESIZE * mmap.PAGESIZE
         if last > first:
-            with suppress(OSError):  # a kernel may be built without it
-                self._map.madvise(mmap.MADV_DONTNEED, first, last - first)
+            release_pages(self._map, first, last - first)

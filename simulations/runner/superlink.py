@@ -100,7 +100,8 @@ class LocalSuperLink:
             env=self.environment(),
             stdin=subprocess.DEVNULL,
             capture_output=True,
-            text=True,
+            encoding="utf-8",
+            errors="replace",
             start_new_session=True,
             check=False,
         )
@@ -133,6 +134,7 @@ class LocalSuperLink:
         environment |= {
             "PATH": os.pathsep.join(path),
             MARK: self.mark,
+            "PYTHONIOENCODING": "utf-8",
             "FLWR_HOME": str(self._home),
             "FLWR_TELEMETRY_ENABLED": "0",
             "FLWR_DISABLE_UPDATE_CHECK": "1",
@@ -151,7 +153,8 @@ class LocalSuperLink:
         self.port = free_port()
         (self._home / "config.toml").write_text(
             f'[superlink.{CONNECTION}]\naddress = "127.0.0.1:{self.port}"\n'
-            f"{self._trust}\n"
+            f"{self._trust}\n",
+            encoding="utf-8",
         )
         with self.log_path.open("ab") as log:
             self._process = subprocess.Popen(

@@ -22,7 +22,7 @@ def app(tmp_path: Path) -> Path:
     return Path(shutil.copytree(FOLDER / "quickstart", tmp_path / "app"))
 
 
-def test_it_has_all_sources_with_license_and_version(app: Path) -> None:
+def test_copy_has_all_sources_with_license_and_version(app: Path) -> None:
     copy = vendor.vendor(app)
     sources = list((ROOT / "fl_lowrank").rglob("*.py"))
     for name in ("clients", "strategies"):
@@ -48,7 +48,7 @@ def test_only_an_unchanged_copy_is_replaced(app: Path, name: str) -> None:
     assert (copy / name).read_text() == "changed"
 
 
-def test_what_is_no_app_is_left_alone(tmp_path: Path) -> None:
+def test_folder_without_an_app_is_left_unchanged(tmp_path: Path) -> None:
     with pytest.raises(SettingError, match=r"found no pyproject\.toml"):
         vendor.vendor(tmp_path)
     assert not list(tmp_path.iterdir())
@@ -58,13 +58,23 @@ def test_what_is_no_app_is_left_alone(tmp_path: Path) -> None:
 
 def test_the_requirements_are_those_of_the_package() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
-    names = {Requirement(text).name for text in project["dependencies"]}
-    # Flower and PyTorch bring numpy.
-    assert names == {"flwr", "torch", "numpy", *vendor.REQUIREMENTS}
+    declared = {r.name: r for r in map(Requirement, project["dependencies"])}
+    needed = {r.name: r for r in map(Requirement, vendor.REQUIREMENTS)}
+    # Flower depends on numpy, and constriction is optional.
+    assert declared.keys() == {"flwr", "torch", "numpy", "constriction", *needed}
+    assert needed["filelock"] == declared["filelock"]
+
+
+def test_copy_with_windows_line_endings_counts_as_unmodified(app: Path) -> None:
+    path = vendor.vendor(app) / "rng.py"
+    original = path.read_bytes()
+    path.write_bytes(b"\r\n".join(original.splitlines()) + b"\r\n")
+    vendor.vendor(app)
+    assert path.read_bytes() == original
 
 
 @pytest.mark.slow
-def test_it_says_what_flower_leaves_out(
+def test_command_reports_files_that_flower_omits(
     app: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert vendor.main([str(app)]) == 0

@@ -348,10 +348,10 @@ def test_without_locks_memories_are_kept(
 ) -> None:
     """As on some network drives."""
 
-    def refused(fd: int, kind: int) -> None:
+    def refused(fd: int, *, blocking: bool) -> None:
         raise OSError(errno.ENOLCK, "No locks available")
 
-    monkeypatch.setattr(locked_files.fcntl, "flock", refused)
+    monkeypatch.setattr(locked_files, "lock_descriptor", refused)
     keep(home, FULL)
     keep(home, NEWER)
     assert_same(kept(home), NEWER)

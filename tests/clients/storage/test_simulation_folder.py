@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
-import signal
-import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from clients.storage import locked_files, simulation_folder
 from clients.storage.simulation_folder import Scratch
 from fl_lowrank.errors import SettingError
 from tests import processes
+from tests.platforms import posix_only
 
 
 def fid(number: int) -> bytes:
@@ -36,7 +36,7 @@ def use(folder: Path) -> Path:
 def leave_a_file(root: Path) -> None:
     """Be killed while a folder is in use."""
     (Scratch(root).folder(fid(7)) / "file").write_text("x")
-    os.kill(os.getpid(), signal.SIGKILL)
+    os._exit(1)  # like a kill, this skips all cleanup
 
 
 def test_the_last_one_who_leaves_removes_the_folder(root: Path) -> None:
@@ -62,7 +62,7 @@ def test_what_a_killed_process_has_left_is_removed_an_hour_later(root: Path) -> 
     # The next process of the same simulation may still come.
     assert {p.name for p in root.iterdir()} == {"notes", fid(1).hex(), left.name}
     then = time.time() - 1.1 * simulation_folder.SPARED_SECONDS
-    os.utime(left / "in-use", (then, then))
+    os.utime(left / "in-use-0", (then, then))
     mine.folder(fid(2))
     names = {"notes", fid(1).hex(), fid(2).hex()}
     assert {p.name for p in root.iterdir()} == names
@@ -85,7 +85,8 @@ def test_a_process_holds_what_was_used_within_a_day(root: Path) -> None:
     assert other.folder(fid(2)).exists()
     for folder in folders[:4]:
         then = time.time() - 1.1 * simulation_folder.MAX_IDLE_SECONDS
-        os.utime(folder / "in-use", (then, then))
+        for marker in folder.iterdir():
+            os.utime(marker, (then, then))
     mine.folder(fid(1))
     other.folder(fid(3))  # used anew, by another process
     mine.folder(fid(10))
@@ -113,9 +114,10 @@ def test_a_forked_child_neither_removes_nor_trusts_its_parents_locks(
     mine._pid = os.getpid()
     mine.close()
     assert folder.exists()  # the parent still has it
-    os.close(held[folder])
+    os.close(held[folder][1])
 
 
+@posix_only("Windows has no mode bits")
 def test_a_folder_that_others_could_write_to_is_refused(root: Path) -> None:
     root.mkdir()
     root.chmod(0o777)
@@ -154,10 +156,10 @@ def test_without_locks_folders_are_used_and_not_removed(
 ) -> None:
     """As on some network drives: nobody knows who else is there."""
 
-    def refuse(fd: int, kind: int) -> None:
+    def refuse(fd: int, *, blocking: bool) -> None:
         raise OSError(errno.ENOLCK, "No locks available")
 
-    monkeypatch.setattr(locked_files.fcntl, "flock", refuse)
+    monkeypatch.setattr(locked_files, "lock_descriptor", refuse)
     first, second = Scratch(root), Scratch(root)
     folder = use(first.folder(fid(1)))
     assert second.folder(fid(1)) == folder
@@ -165,14 +167,33 @@ def test_without_locks_folders_are_used_and_not_removed(
     assert (folder / "below" / "file").exists()
 
 
-def test_the_default_is_a_disk_and_not_a_part_of_the_memory(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    name = f"fl-lowrank-{os.geteuid()}"
-    monkeypatch.setenv("TMPDIR", str(tmp_path))
-    assert simulation_folder._default_root() == tmp_path / name
-    monkeypatch.delenv("TMPDIR")
-    assert simulation_folder._default_root() == Path("/var/tmp") / name
-    monkeypatch.setattr(os, "access", lambda path, mode: False)
-    monkeypatch.setattr(tempfile, "gettempdir", lambda: str(tmp_path))
-    assert simulation_folder._default_root() == tmp_path / name
+@posix_only("earlier releases ran only there")
+def test_folder_held_by_an_earlier_release_is_shared_and_kept(root: Path) -> None:
+    import fcntl
+
+    folder = root / fid(1).hex()
+    root.mkdir(mode=0o700)
+    folder.mkdir()
+    mine = Scratch(root)
+    with (folder / "in-use").open("wb") as marker:
+        fcntl.flock(marker, fcntl.LOCK_SH)
+        assert mine.folder(fid(1)) == folder
+        mine.close()
+        assert folder.exists()
+    mine.folder(fid(1))
+    mine.close()
+    assert list(root.iterdir()) == []
+
+
+def test_concurrent_users_never_lose_a_claimed_folder(root: Path) -> None:
+    def claim_repeatedly(number: int) -> None:
+        scratch = Scratch(root)
+        for _ in range(20):
+            path = scratch.folder(fid(1)) / f"file-{number}"
+            path.write_bytes(b"x")
+            assert path.read_bytes() == b"x"
+            scratch.close()
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(claim_repeatedly, range(4)))
+    assert not (root / fid(1).hex()).exists()

@@ -1,0 +1,12 @@
+"""A marker for tests that cannot run on Windows."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+
+def posix_only(reason: str) -> pytest.MarkDecorator:
+    """Skip a test on Windows."""
+    return pytest.mark.skipif(sys.platform == "win32", reason=f"POSIX only: {reason}")

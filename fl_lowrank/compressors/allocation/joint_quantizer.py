@@ -121,6 +121,11 @@ class JointQuantizer:
         smallest = info.smallest_normal * info.eps  # number that the dtype has
         return max(finest, smallest), min(coarsest, sys.float_info.max)
 
+    def _internal_step(self, step: float) -> float:
+        """Clamp a step to `steps`, and convert it to the scale of the pieces."""
+        finest, coarsest = self.steps
+        return min(max(step, finest), coarsest) / self._unit if self.peak > 0.0 else 1.0
+
     @cached_property
     def rms(self) -> float:
         """Root mean square of their entries."""
@@ -155,8 +160,7 @@ class JointQuantizer:
             Bytes to fill with entries of what components leave, where a matrix leaves
             any; else those are sent that reach `REST_NEAR` steps.
         """
-        finest, coarsest = self.steps
-        step = min(max(step, finest), coarsest) / self._unit if self.peak > 0.0 else 1.0
+        step = self._internal_step(step)
         sent = [x for matrices in self._matrices for x in matrices.factors(step)]
         sent.sort(key=lambda x: x.piece.begin)
         exact = torch.cat([self._nothing, *(x.short.reshape(-1) for x in sent)])
@@ -263,7 +267,7 @@ class JointQuantizer:
         self, step: float, *, low_rank: bool = True
     ) -> tuple[float, float]:
         """Estimate the sizes of what is sent by factors, and of entries."""
-        step, by_factors, by_entries = step / self._unit, 0.0, 0.0
+        step, by_factors, by_entries = self._internal_step(step), 0.0, 0.0
         for same in self._matrices:
             more = same.bits(step) if low_rank else (0.0, same.bits_of_entries(step))
             by_factors, by_entries = by_factors + more[0], by_entries + more[1]
@@ -273,7 +277,8 @@ class JointQuantizer:
 
     def find(self, step: float) -> bool:
         """Look for more components, if a message of this step needs them."""
-        found = [matrices.find(step / self._unit) for matrices in self._matrices]
+        step = self._internal_step(step)
+        found = [matrices.find(step) for matrices in self._matrices]
         return any(found)
 
     @cached_property

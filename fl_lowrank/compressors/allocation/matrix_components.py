@@ -472,25 +472,23 @@ def costs_of_entries(samples: Floats, near: float = 0.5) -> tuple[Floats, Floats
     return bits_of_levels(levels), errors
 
 
-def bits_of_levels(levels: Floats) -> Floats:
-    """Estimate the bits of an entry of each array, of which some levels are given.
-
-    The levels are changed.
-    """
-    number, size = levels.shape
+def bits_of_levels(sampled_levels: Floats) -> Floats:
+    """Estimate the entropy per entry of each array from a row of sampled levels."""
+    number, size = sampled_levels.shape
+    levels = sampled_levels.astype(np.int64)  # float32 cannot count beyond 2^24
     levels -= levels.min()
     width = int(levels.max()) + 1
     if number > 1:
         levels += width * np.arange(number)[:, None]
     if width < size:
-        counts = np.bincount(levels.ravel().astype(np.int64), minlength=number * width)
+        counts = np.bincount(levels.ravel(), minlength=number * width)
         repeated = (
             _repeated(size.bit_length())[counts].reshape(number, width).sum(axis=1)
         )
     else:  # mostly different ones
         found, counts = np.unique(levels, return_counts=True)
-        rows = (found // width).astype(np.int64)
-        repeated = np.bincount(rows, _repeated(size.bit_length())[counts], number)
+        saved = _repeated(size.bit_length())[counts]
+        repeated = np.bincount(found // width, saved, number)
     bits: Floats = math.log2(size) - repeated / size
     return bits
 

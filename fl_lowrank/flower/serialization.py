@@ -1,14 +1,17 @@
-"""Plain values as bytes, for checkpoints: a JSON head, then arrays, then a CRC-32.
+"""Checkpoint serialization: a JSON header, the bytes of all arrays, and a CRC-32.
 
-Plain values are None, booleans, numbers, texts, lists, dicts with text keys, numpy and
-torch arrays, and Flower's records of arrays and metrics. Tuples come back as lists.
-Reading them executes nothing.
+The supported ("plain") values are None, booleans, numbers, strings, lists, dicts with
+string or integer keys, NumPy arrays, tensors, and Flower's `ArrayRecord` and
+`MetricRecord`. Tuples are restored as lists. A tensor keeps its dtype, layout and
+``requires_grad``, remains an `nn.Parameter` if it was one, and returns to its device if
+the machine has that device. Unlike pickle, reading executes no code.
 """
 
 from __future__ import annotations
 
 import json
 import struct
+from contextlib import suppress
 from math import prod
 from typing import Any, TypeAlias
 
@@ -25,13 +28,17 @@ _MAGIC = b"FC"
 VERSION = 1
 _HEAD = struct.Struct("<2sHQ")
 _TYPE = "__type__"
+#: Integer dtypes by their size in bytes.
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
 
 
 def is_plain(value: Plain) -> bool:
     """Whether `pack` can write a value."""
     if value is None or isinstance(value, bool | int | float | str):
         return True
-    if isinstance(value, np.ndarray | np.generic):
+    if isinstance(value, np.ndarray):
+        return value.dtype.kind in "biufc"
+    if isinstance(value, np.generic):
         return value.dtype.kind in "biuf"
     if isinstance(value, torch.Tensor | ArrayRecord | MetricRecord):
         return True
@@ -39,7 +46,7 @@ def is_plain(value: Plain) -> bool:
         return all(map(is_plain, value))
     if isinstance(value, dict):
         return _TYPE not in value and all(
-            isinstance(k, str) and is_plain(v) for k, v in value.items()
+            isinstance(k, str | int) and is_plain(v) for k, v in value.items()
         )
     return False
 
@@ -84,7 +91,7 @@ def _described(value: Plain, blobs: list[bytes]) -> Any:
             blobs.append(np.ascontiguousarray(value).tobytes())
             return {_TYPE: "numpy", "dtype": value.dtype.str, "shape": value.shape}
         case torch.Tensor():
-            return _described(value.numpy(), blobs) | {_TYPE: "torch"}
+            return _describe_tensor(value, blobs)
         case ArrayRecord():
             arrays = []
             for name, array in value.items():
@@ -96,9 +103,37 @@ def _described(value: Plain, blobs: list[bytes]) -> Any:
             return {_TYPE: "metrics", "metrics": dict(value.items())}
         case list() | tuple():
             return [_described(v, blobs) for v in value]
-        case dict():
+        case dict() if all(isinstance(key, str) for key in value):
             return {k: _described(v, blobs) for k, v in value.items()}
+        case dict():  # JSON would turn integer keys into strings
+            return {_TYPE: "items", "items": _described([*value.items()], blobs)}
     return value
+
+
+def _describe_tensor(tensor: torch.Tensor, blobs: list[bytes]) -> dict[str, Any]:
+    """Return the JSON form of a tensor, and append its bytes to ``blobs``."""
+    values = tensor.detach().cpu().resolve_conj().resolve_neg()
+    properties = {
+        _TYPE: "torch",
+        "device": None if tensor.device.type == "cpu" else str(tensor.device),
+        "requires_grad": tensor.requires_grad,
+        "parameter": isinstance(tensor, torch.nn.Parameter),
+    }
+    described: dict[str, Any] = {k: v for k, v in properties.items() if v}
+    if values.layout != torch.strided:
+        coo = values.to_sparse().coalesce()
+        sparse = _described([coo.indices(), coo.values(), [*coo.shape]], blobs)
+        return described | {"sparse": sparse, "layout": _name_in_torch(values.layout)}
+    try:
+        array = values.numpy()
+    except TypeError:  # NumPy lacks the dtype, such as bfloat16: store the bit patterns
+        described["view"] = _name_in_torch(values.dtype)
+        array = values.view(_INTEGERS[values.itemsize]).numpy()
+    return {**_described(array, blobs), **described}
+
+
+def _name_in_torch(value: torch.dtype | torch.layout) -> str:
+    return str(value).removeprefix("torch.")
 
 
 class _Reader:
@@ -112,9 +147,12 @@ class _Reader:
         match found:
             case list():
                 return [self.value(v) for v in found]
-            case {"__type__": "numpy" | "torch" as kind}:
-                array = self._array(np.dtype(found["dtype"]), found["shape"])
-                return array if kind == "numpy" else torch.from_numpy(array)
+            case {"__type__": "numpy"}:
+                return self._array(np.dtype(found["dtype"]), found["shape"])
+            case {"__type__": "torch"}:
+                return self._tensor(found)
+            case {"__type__": "items"}:
+                return dict(self.value(found["items"]))
             case {"__type__": "arrays"}:
                 return ArrayRecord(
                     {
@@ -127,6 +165,25 @@ class _Reader:
             case dict():
                 return {k: self.value(v) for k, v in found.items()}
         return found
+
+    def _tensor(self, found: dict[str, Any]) -> torch.Tensor:
+        if "sparse" in found:
+            parts = self.value(found["sparse"])
+            tensor = torch.sparse_coo_tensor(*parts, check_invariants=True).coalesce()
+            tensor = tensor.to_sparse(layout=vars(torch)[found["layout"]])
+        else:
+            array = self._array(np.dtype(found["dtype"]), found["shape"])
+            tensor = torch.from_numpy(array)
+        if "view" in found:
+            tensor = tensor.view(vars(torch)[found["view"]])
+        if "device" in found:
+            # PyTorch raises either if this machine lacks the device.
+            with suppress(AssertionError, RuntimeError):
+                tensor = tensor.to(found["device"])
+        requires_grad = found.get("requires_grad", False)
+        if found.get("parameter"):
+            return torch.nn.Parameter(tensor, requires_grad)
+        return tensor.requires_grad_(requires_grad)
 
     def _take(self, size: int) -> memoryview:
         taken, self._blobs = self._blobs[:size], self._blobs[size:]

@@ -350,7 +350,7 @@ def test_plain_values_come_back() -> None:
 
 
 def test_what_is_not_plain_is_not_written() -> None:
-    for value in (object(), print, {1: 2}, [b"x"], np.array([object()]), {"a": {2}}):
+    for value in (object(), print, {(): 2}, [b"x"], np.array([object()]), {"a": {2}}):
         assert not is_plain(value)
 
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from logging import WARNING
 
+from fl_lowrank.feedback import EF, named
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.codec import ModelCodec
 
+from .error_floor import WINDOW, ErrorFloorDetector
 from .matching import Asked
 from .replies import Answer
 
@@ -22,23 +24,34 @@ _LOSS = (
     "%s: %s leaves out %.0f%% of an update, by its square, until later rounds. Where "
     "that makes training slower, %s sends more"
 )
+_ERROR_FLOOR = (
+    "%s: the global model has made no progress for %s rounds, but still changes by "
+    '%.2g%% of its norm per round. With non-IID data, feedback="ef" stalls at such an '
+    'error floor. If the fit must be more precise, use feedback="efdiana" or "ef21", '
+    "which converge with the same number of bytes. Noise from local training, such as "
+    "that of minibatches, needs a lower learning rate instead"
+)
+#: An update with a smaller NMSE is practically lossless, and causes no error floor.
+_NEGLIGIBLE_NMSE = 1e-4
 #: Smaller arrays cost next to nothing, however they are sent: entries, and their part
 #: of the model.
 _LEAST_ENTRIES, _LEAST_FRACTION = 100, 0.01
-#: Texts by the reason why models travel whole, though `downlink=` would compress them.
+#: Warnings about models that the downlink does not compress, by reason. Each names the
+#: arrays, because other messages of the same run may well be compressed.
 _WHOLE = {
     "own": (
-        "%s: clients are sent different models at once, or different parts of one; "
-        "downlink= sends changes of a model that most clients follow, so these travel "
-        "whole"
+        "%s: clients receive different models, or different parts of one, in the same "
+        "round. The downlink compresses only a model that most clients share, so the "
+        "other models (%s) are sent uncompressed"
     ),
     "turns": (
-        "%s: clients are sent several models in turn; downlink= sends changes of one, "
-        "so the others travel whole"
+        "%s: clients receive several models in turn. The downlink compresses the "
+        "deltas of one model, so the other models (%s) are sent uncompressed"
     ),
     "lossless": (
-        "%s: most of the model bears no loss, so downlink= saves nothing: clients are "
-        "sent it whole"
+        "%s: messages with %s are sent to clients uncompressed, because most of their "
+        "bytes must be lossless, or come from clients losslessly. Messages with other "
+        "arrays are still compressed lossily, unless exact=[...] lists those arrays"
     ),
 }
 #: Models of fewer bytes cost next to nothing.
@@ -105,6 +118,7 @@ class Advice:
 
     who: str = "Compressed"
     _said: set[str] = field(default_factory=set)
+    _floor: ErrorFloorDetector = field(default_factory=ErrorFloorDetector)
 
     def once(self, text: str, *about: object) -> None:
         """Log a text, unless that was done before, whatever it was about."""
@@ -123,7 +137,21 @@ class Advice:
             better = replace(asked, nmse=_MUCH / 2.0)
             self.once(_LOSS, asked, 100.0 * error, better)
 
-    def of_whole_models(self, reason: str, asked: Iterable[Asked]) -> None:
+    def warn_of_error_floor(self, answer: Answer) -> None:
+        """Warn if classic error feedback keeps the model from converging."""
+        asked, nmse = answer.asked, answer.reply.manifest.nmse
+        if _ERROR_FLOOR in self._said or not isinstance(
+            named(asked.request.feedback), EF
+        ):
+            return
+        jitter = self._floor.observe(asked.round, asked.client, asked.sent.views)
+        if not jitter:
+            return
+        reports_nmse = ModelCodec(asked.request.codec).common is not None
+        if nmse > _NEGLIGIBLE_NMSE if reports_nmse else answer.lossy_names:
+            self.once(_ERROR_FLOOR, WINDOW, 100.0 * jitter)
+
+    def of_whole_models(self, reason: str, asked: Collection[Asked]) -> None:
         """Say why models travel whole, once that costs much.
 
         The first time it may be an exception, as a stored model that was better.
@@ -132,7 +160,7 @@ class Advice:
         is_first = reason not in self._said
         self._said.add(reason)
         if size >= _SMALL_MODEL and not is_first:
-            self.once(_WHOLE[reason])
+            self.once(_WHOLE[reason], shown([*next(iter(asked)).sent.arrays]))
 
     def of_lossless_arrays(self, answer: Answer) -> None:
         """Name the large arrays of a reply that are sent without loss, and say why."""

@@ -1,100 +1,156 @@
-"""What to do when no client can train a model that compression has changed.
+"""Fallback for apps whose clients cannot train a model that compression has changed.
 
-Some arrays bear no loss at all: a matrix that must be positive definite is of no use if
-it is nearly so. No rule can know them all. But then all clients fail, which could still
-train the model before. Where one of them succeeds, the others fail for reasons of their
-own.
+Some apps tolerate no error: clients verify a checksum of the global model, or a matrix
+must be positive definite. No rule can recognize all such apps in advance, but the
+symptom is always the same: all clients fail in the same round. If at least one client
+succeeds, the others are assumed to fail for reasons of their own.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from enum import IntEnum
 from logging import WARNING
 
+import torch
 from flwr.app import ArrayRecord, Message
 
+from fl_lowrank.feedback import Feedback
 from fl_lowrank.flower.internals import ErrorCode, log
 
 from .advice import shown
+from .matching import is_unanswered
 
-#: After so many failures, without a compressed model in between that clients could
-#: train, nothing is compressed any more.
-_MOST_FAILURES = 2
 _FAILED = (
-    "%s: all clients that answer, %s, fail on a model that compression has changed. "
-    "%sIf an array bears no loss, as a matrix that must be positive definite, name it: "
-    "exact=[...]. Compressed were %s. The last error was: %s"
+    "%s: all %s responding clients failed on a model that compression had changed, in "
+    "%s. %s The last error was: %s"
 )
-_AGAIN = (
-    "They are sent the last one that they could train, and the next updates are "
-    "whole%s. "
+_EXACT_MODEL = (
+    "Clients receive the exact global model %s. If the app requires that, for example "
+    'to verify a checksum, set downlink=None and feedback="ef(ahead=0)". '
 )
+_UNCOMPRESSED = (
+    "The run continues from the last model that clients could train, without "
+    "compression %s. "
+)
+_NAME_ARRAYS = (
+    "If an array must be lossless, such as a covariance matrix, list it in exact=[...]."
+)
+#: Errors that are not caused by the app's handling of the model.
+_NOT_OF_TRAINING = (
+    ErrorCode.MOD_FAILED_PRECONDITION,
+    ErrorCode.LOAD_CLIENT_APP_EXCEPTION,
+)
+
+
+class Fallback(IntEnum):
+    """How much of the compression is turned off."""
+
+    NONE = 0
+    #: No downlink compression and no step-ahead; updates are still compressed.
+    EXACT_MODEL = 1
+    UNCOMPRESSED = 2
 
 
 @dataclass
 class Recovery:
-    """Goes back to the last model that clients could train, and asks for whole updates.
+    """Turns compression off in two stages when all clients fail.
+
+    First, clients get the exact global model, which discards no progress. If they fail
+    on that too, compressed updates have harmed the global model itself: the run returns
+    to the last model that clients could train, and sends updates uncompressed.
+
+    If clients have trained the result of compressed updates before, the failure may be
+    transient, and the fallback lasts for one round. Otherwise it is permanent.
 
     Attributes
     ----------
-    sound : ArrayRecord, optional
-        The last model that a client could train, if clients have compressed since.
-    lossy : sequence of str
-        Arrays that they have compressed since.
-    failures : int
-        Number of failures since a model made of compressed updates could be trained.
     whole : bool
-        Whether models and updates travel whole in the next round.
+        Whether models and updates are sent uncompressed in the next round.
+    exact_model : bool
+        Whether clients get the exact global model in the next round.
+    sound : ArrayRecord, optional
+        The last model that a client could train, if its update was lossy. None in a
+        custom loop, whose model cannot be replaced.
+    lossy : sequence of str
+        Arrays whose last updates were lossy.
     """
 
+    whole: bool = False
+    exact_model: bool = False
     sound: ArrayRecord | None = None
     lossy: Sequence[str] = ()
-    failures: int = 0
-    whole: bool = False
+    _permanent: Fallback = Fallback.NONE
+    _has_worked: bool = False
+    _has_given_up: bool = False
 
-    def model_after(
-        self, sent: ArrayRecord, errors: Sequence[Message], sent_lossy: Sequence[str]
-    ) -> ArrayRecord | None:
-        """Give the model to send again if no client could train ``sent``, or None.
+    @property
+    def fallback(self) -> Fallback:
+        """The fallback of the next round."""
+        return Fallback.UNCOMPRESSED if self.whole else Fallback(self.exact_model)
 
-        ``sent_lossy`` names the arrays that clients were sent with loss. Without these,
-        and without compressed updates in the model, the failure is the app's own.
-        """
-        ever = " from now on" if self.failures + 1 >= _MOST_FAILURES else ""
-        lossy = sent_lossy, self.lossy
-        if not tell_failure("Compressed", errors, *lossy, then=_AGAIN % ever):
-            return None
-        model = self.sound if self.lossy and self.sound else sent
-        self.failures += 1
-        self.whole = True
-        self.lossy = ()
-        return model
+    def _set(self, fallback: Fallback) -> None:
+        self.whole = fallback >= Fallback.UNCOMPRESSED
+        self.exact_model = fallback >= Fallback.EXACT_MODEL
 
-    def note(self, sent: ArrayRecord, lossy: Sequence[str]) -> None:
-        """Note that clients could train a model, and what they have compressed."""
-        if self.lossy:  # the model was made of compressed updates
-            self.failures = 0
+    def record_success(self, sent: ArrayRecord | None, lossy: Sequence[str]) -> None:
+        """Record that clients trained ``sent``, and which arrays they compressed."""
+        if self.fallback != self._permanent:  # compression has to prove itself again
+            self._has_worked = False
+        elif self.lossy:
+            self._has_worked = True
         self.sound, self.lossy = sent if lossy else None, lossy
-        self.whole = self.failures >= _MOST_FAILURES
+        self._set(self._permanent)
 
+    def record_failure(
+        self,
+        who: str,
+        errors: Sequence[Message],
+        sent_lossy: Sequence[str],
+        feedback: Feedback,
+    ) -> ArrayRecord | None:
+        """Fall back after all clients failed, if compression can be the cause.
 
-def tell_failure(
-    who: str,
-    errors: Sequence[Message],
-    sent_lossy: Sequence[str],
-    lossy: Sequence[str],
-    then: str = "",
-) -> bool:
-    """Log that all clients fail on a compressed model, and ``then`` what is done.
+        Parameters
+        ----------
+        who : str
+            Name of the wrapper, for the log.
+        errors : sequence of Message
+            The clients' error replies.
+        sent_lossy : sequence of str
+            Arrays that the downlink compressed lossily.
+        feedback : Feedback
+            The error-feedback method, which may add residuals to the clients' models.
 
-    Arrays that were compressed for clients alone come first: these have returned them
-    without loss, mostly since they bear none. Gives False, and logs nothing, if the
-    clients' own code has raised no error or nothing was compressed.
-    """
-    code = ErrorCode.CLIENT_APP_RAISED_EXCEPTION
-    raised = [message.error for message in errors if message.error.code == code]
-    names = [*(name for name in sent_lossy if name not in lossy), *lossy]
-    if raised and names:
-        log(WARNING, _FAILED, who, len(raised), then, shown(names), raised[-1].reason)
-    return bool(raised and names)
+        Returns
+        -------
+        ArrayRecord, optional
+            The model to return to, or None to keep the global model.
+        """
+        raised = [
+            message.error
+            for message in errors
+            if not is_unanswered(message) and message.error.code not in _NOT_OF_TRAINING
+        ]
+        # Arrays that only the downlink compressed come first: clients sent them
+        # losslessly, usually because they must be.
+        names = [*(name for name in sent_lossy if name not in self.lossy), *self.lossy]
+        if not raised or not names or self._has_given_up:
+            return None
+        period = "for one round" if self._has_worked else "from now on"
+        residuals = dict.fromkeys(self.lossy, torch.zeros(1, dtype=torch.float32))
+        model, action = None, ""
+        if not self.exact_model and (sent_lossy or feedback.begin(residuals)):
+            self._set(Fallback.EXACT_MODEL)
+            action = _EXACT_MODEL % period
+        elif self.sound is not None:
+            self._set(Fallback.UNCOMPRESSED)
+            model, action, self.lossy = self.sound, _UNCOMPRESSED % period, ()
+        else:
+            self._has_given_up = True  # only the custom loop can repair its model
+        if not self._has_worked:
+            self._permanent = self.fallback
+        advice = action + _NAME_ARRAYS
+        log(WARNING, _FAILED, who, len(raised), shown(names), advice, raised[-1].reason)
+        return model

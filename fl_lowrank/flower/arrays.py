@@ -6,12 +6,13 @@ Complex numbers are read as pairs of real ones, in an additional last dimension 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
+from copy import copy
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from functools import cached_property, lru_cache
 from io import BytesIO
 from itertools import chain
-from math import prod
+from math import prod, sqrt
 from tokenize import TokenError
 from typing import Any
 
@@ -38,6 +39,8 @@ _MOST_NEW_SHARE = 8
 _MOST_NEW = 1 << 20
 #: Entries that are converted at a time.
 _PIECE = 1 << 16
+#: An array with a larger squared norm is a mask, such as one of ``finfo.min``.
+_MASK_SQUARE = 1e36
 
 
 class Model:
@@ -73,8 +76,9 @@ class Model:
             )
             for key, record in records.items()
         )
+        # Shallow copies: the app may assign to `Array.data` before the views are read.
         self.arrays: dict[str, Array] = {
-            record.prefix + name: array
+            record.prefix + name: copy(array)
             for record in self.records
             for name, array in records[record.key].items()
         }
@@ -113,6 +117,14 @@ class Model:
     def layout(self) -> dict[str, TensorLayout]:
         """Shapes and dtypes of all arrays."""
         return layout_of_views(self.views)
+
+    @cached_property
+    def norm(self) -> float:
+        """Euclidean norm of the floating-point arrays, except masks of huge values."""
+        flat = (x.ravel("K") for x in self.views.values() if x.dtype.kind == "f")
+        with np.errstate(over="ignore", invalid="ignore"):
+            squares = [float(np.einsum("i,i", x, x, dtype=np.float64)) for x in flat]
+        return sqrt(sum(square for square in squares if square < _MASK_SQUARE))
 
     @cached_property
     def num_bytes(self) -> int:
@@ -231,6 +243,14 @@ class SentModel(Model):
             raise WireError(msg)
         exact = {n: t for n, t in exact.items() if n not in unchanged}
         return Parts(manifest, records, layout, lossy, exact)
+
+
+def snapshot(arrays: Mapping[str, Array]) -> ArrayRecord:
+    """Return a record that later assignments to ``arrays`` or its data do not affect.
+
+    The bytes are shared, not copied.
+    """
+    return ArrayRecord({name: copy(array) for name, array in arrays.items()})
 
 
 def views_of(arrays: Mapping[str, Array]) -> dict[str, NDArray[Any]]:

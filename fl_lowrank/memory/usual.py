@@ -25,6 +25,9 @@ _LEAST_WEIGHT = 0.3
 #: in float32.
 _IMPOSSIBLE = 1e18
 _NUM_REMEMBERED = 1000
+#: The typical norm is at least this fraction of the model's norm, and of the largest
+#: accepted update. Updates vanish as a run converges, but new data may arrive any time.
+_LEAST_TYPICAL = 0.01
 #: A larger number of examples is a mistake, and would drown all other updates.
 MAX_NUM_EXAMPLES = 1e12
 
@@ -107,92 +110,136 @@ class UsualExamples:
 
 @dataclass(eq=False)
 class NormLimit:
-    """Refuses updates whose norm is far above the usual one, and above that of others.
+    """Rejects updates whose norm is more than ``factor`` times the typical norm.
 
-    Usual is the median of the last updates. First messages of a memory are compared
-    with each other: feedbacks that send distances send much shorter ones afterwards.
+    The limit guards against absurd updates, and must never lock out an honest client.
+    The typical norm is therefore the largest of these:
 
-    What most clients send at a time is true, however long it is: their learning rate
-    may have risen. So a longer update is compared with those that came with it, or if
-    it came alone, with the last one of another client. Norms are per example, in the
-    units of the memory.
+    - The median of the recently accepted updates. The first updates after a reset have
+      a median of their own, because methods such as EF21 send only differences later.
+    - The median of the other clients' updates that arrived at the same time, because
+      the learning rate may have risen for all clients. An update that arrives alone is
+      compared with the last update of another client.
+    - 1% of the norm of the model, or of the largest update accepted so far.
+
+    A client with k times the examples of the other clients may take k times as many
+    local steps, so both medians are multiplied by k for that client. Norms are those
+    of unweighted updates, divided by the learning rate.
 
     Parameters
     ----------
     factor : float, optional
-        Most medians that a norm may have. Without it only impossible norms are refused.
+        Largest accepted multiple of the typical norm. With None, only norms above 1e18
+        and NaN are rejected.
     """
 
     factor: float | None
     _first: deque[float] = field(default_factory=lambda: deque(maxlen=_NUM_REMEMBERED))
     _later: deque[float] = field(default_factory=lambda: deque(maxlen=_NUM_REMEMBERED))
-    #: Norms of the updates that came last, accepted or not, by client.
-    _newest: dict[str, float] = field(default_factory=dict)
+    _largest_accepted: float = 0.0
+    #: The updates that arrived last, accepted or not, by client.
+    _newest: dict[str, Norm] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         if self.factor is not None and not self.factor > 1.0:
-            msg = f"Compressed: expected max_norm above 1, found {self.factor}"
+            msg = (
+                f"Compressed: expected max_norm above 1, found {self.factor}; it is a "
+                "multiple of the typical update norm, so write max_norm=1000, or None "
+                "to disable the check"
+            )
             raise SettingError(msg)
 
     def is_usual(self, norm: float, *, first: bool = False) -> bool:
-        """Say whether an update is as long as the last ones; if so, remember it."""
-        _, most = self._most(first=first)
-        if not norm <= most:
+        """Accept a norm if the recent updates alone justify it; return whether so."""
+        if not norm <= self._limit(self._recent_median(first=first)):
             return False
-        (self._first if first else self._later).append(norm)
+        self._accept(norm, first=first)
         return True
 
-    def compare(self, norms: Mapping[str, float]) -> None:
-        """Learn the norms of all updates that came together, by client."""
-        norms = {c: norm for c, norm in norms.items() if norm <= _IMPOSSIBLE}
+    def compare(self, norms: Iterable[Norm]) -> None:
+        """Record the norms of all updates that arrived together."""
+        newest = {norm.client: norm for norm in norms if norm.value <= _IMPOSSIBLE}
         if not self._first and not self._later:
-            self._first.extend(norms.values())
-        before = [pair for pair in self._newest.items() if pair[0] not in norms]
-        if len(norms) == 1:
-            norms = dict(before[-1:]) | norms
-        self._newest = norms or self._newest
+            self._first.extend(norm.value for norm in newest.values())
+        before = [pair for pair in self._newest.items() if pair[0] not in newest]
+        if len(newest) == 1:
+            newest = dict(before[-1:]) | newest
+        # Without the callables, which would keep their models in RAM.
+        newest = {client: n._replace(model_norm=None) for client, n in newest.items()}
+        self._newest = newest or self._newest
 
-    def check(self, client: str, norm: float, *, first: bool = False) -> None:
-        """Refuse an unusual update if it is far above those of others, too.
+    def check(self, norm: Norm) -> None:
+        """Accept or reject an update that `is_usual` did not accept.
 
         Raises
         ------
         ProtocolError
-            If the update is too long.
+            If the norm is above the limit.
         """
-        others = [n for other, n in self._newest.items() if other != client]
-        now = median(others) if others else math.inf
-        usual, most = self._most(now, first=first)
-        if not norm <= most:
+        others = [n for client, n in self._newest.items() if client != norm.client]
+        typical = math.inf  # if there is nothing to compare with
+        if others:
+            concurrent = median(other.value for other in others)
+            examples = median(other.num_examples for other in others) or 1.0
+            typical = max(self._recent_median(first=norm.first), concurrent) or math.inf
+            typical *= max(norm.num_examples / examples, 1.0)
+        model_norm = 0.0 if norm.model_norm is None else norm.model_norm()
+        least = _LEAST_TYPICAL * max(model_norm, self._largest_accepted)
+        limit = self._limit(max(typical, least))
+        if not norm.value <= limit:
             msg = (
-                f"the norm of its update is {norm:.3g} for each example, the median of "
-                f"the last ones {usual:.3g}, that of other clients now {now:.3g}; more "
-                f"than {most:.3g} is left out. If the clients' learning rate changes, "
-                'put it into the train config as "lr"; max_norm= sets the limit'
+                f"the norm of its update is {norm.value:.3g}, more than the limit of "
+                f"{limit:.3g}; check whether the client's training has diverged"
             )
+            if norm.value <= _IMPOSSIBLE:
+                msg += (
+                    f". The limit is max_norm={self.factor:g} times the typical norm; "
+                    "if the update is legitimate, raise max_norm or set max_norm=None"
+                )
             raise ProtocolError(msg)
-        (self._first if first else self._later).append(norm)
+        self._accept(norm.value, first=norm.first)
 
-    def _most(self, now: float | None = None, *, first: bool) -> tuple[float, float]:
-        """Give the median of the last norms, 0 if there is none, and the limit.
-
-        With the norm of others ``now``, which may be zero too, the larger one counts.
-        """
+    def _recent_median(self, *, first: bool) -> float:
+        """Return the median norm of the recently accepted updates, or 0 without any."""
         alike = self._first if first else self._later
-        usual = median(alike or self._first or self._later or [0.0])
+        return median(alike or self._first or self._later or [0.0])
+
+    def _limit(self, typical: float) -> float:
         if self.factor is None:
-            return usual, _IMPOSSIBLE
-        largest = usual if now is None else max(usual, now) or math.inf
-        return usual, min(_IMPOSSIBLE, self.factor * largest)
+            return _IMPOSSIBLE
+        return min(_IMPOSSIBLE, self.factor * typical)
+
+    def _accept(self, norm: float, *, first: bool) -> None:
+        (self._first if first else self._later).append(norm)
+        self._largest_accepted = max(self._largest_accepted, norm)
 
 
 class Norm(NamedTuple):
-    """A norm of a client's update and its limit; ``first`` if a memory begins so."""
+    """The norm of a client's update, with what its limit needs to judge it.
+
+    Attributes
+    ----------
+    limit : NormLimit
+        The limit that applies.
+    client : str
+        Client key.
+    value : float
+        The norm.
+    first : bool
+        Whether this is the client's first update since its state was reset.
+    num_examples : float
+        Number of examples that the client trained on.
+    model_norm : callable, optional
+        Computes the norm of the model, in the units of ``value``. Only unusually large
+        updates need it.
+    """
 
     limit: NormLimit
     client: str
     value: float
     first: bool = False
+    num_examples: float = 1.0
+    model_norm: Callable[[], float] | None = None
 
 
 def within_limits(
@@ -200,29 +247,30 @@ def within_limits(
     decode: Callable[[Sequence[_Reply]], Iterable[_Update]],
     norms_of: Callable[[_Reply, _Update], Sequence[Norm]],
 ) -> Iterator[tuple[_Reply, _Update | ProtocolError]]:
-    """Decode replies that came together, with an error in place of updates too long.
+    """Decode replies that arrived together, and check the norms of their updates.
 
-    They are decoded one by one, as the caller asks for them. Those that are longer than
-    usual wait until all others are known, and are decoded once more.
+    Yields each reply with its update, or with an error if the update is too large.
+    Replies are decoded lazily, one at a time. Unusually large updates are judged after
+    all other norms are known, and are decoded a second time to save RAM.
     """
-    together = defaultdict[NormLimit, dict[str, float]](dict)
-    longer = list[tuple[_Reply, Sequence[Norm]]]()
+    together = defaultdict[NormLimit, list[Norm]](list)
+    unusual = list[tuple[_Reply, Sequence[Norm]]]()
     for reply, update in zip(replies, decode(replies), strict=True):
         norms, is_usual = norms_of(reply, update), True
-        for limit, client, value, first in norms:
-            together[limit][client] = value
-            is_usual &= limit.is_usual(value, first=first)
+        for norm in norms:
+            together[norm.limit].append(norm)
+            is_usual &= norm.limit.is_usual(norm.value, first=norm.first)
         if is_usual:
             yield reply, update
         else:
-            longer.append((reply, norms))
-    for limit, by_client in together.items():
-        limit.compare(by_client)
-    again = decode([reply for reply, _ in longer])
-    for (reply, norms), update in zip(longer, again, strict=True):
+            unusual.append((reply, norms))
+    for limit, of_limit in together.items():
+        limit.compare(of_limit)
+    again = decode([reply for reply, _ in unusual])
+    for (reply, norms), update in zip(unusual, again, strict=True):
         try:
-            for limit, client, value, first in norms:
-                limit.check(client, value, first=first)
+            for norm in norms:
+                norm.limit.check(norm)
         except ProtocolError as error:
             yield reply, error
         else:

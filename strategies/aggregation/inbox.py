@@ -13,7 +13,7 @@ from logging import WARNING
 from typing import TypeAlias
 
 import torch
-from flwr.app import Message
+from flwr.app import ArrayRecord, Message
 from torch import Tensor
 
 from fl_lowrank.downlink.leader import Downlink
@@ -32,6 +32,7 @@ from fl_lowrank.wire.payloads import Layout, num_bytes
 from fl_lowrank.wire.requests import GRADIENTS_KEY
 
 from ..ledger import Purpose
+from ..links.downlink import lossy_names
 from ..links.exchange import Exchange
 from ..matching import NO_REQUEST, Asked, Heard, failed, is_compressed, is_ours, matched
 from ..replies import Answer, evaluated
@@ -206,6 +207,7 @@ class Inbox:
         if reply.error_dropped:
             log(WARNING, _DROPPED, exchange.advice.who, answer.asked.client)
         exchange.advice.of_lossless_arrays(answer)
+        exchange.advice.warn_of_error_floor(answer)
         if isinstance(exchange.downlink, Downlink):
             exchange.downlink.learn(reply.manifest)
         if exchange.uplink is not None and exchange.uplink.has_step:
@@ -224,11 +226,15 @@ class Inbox:
         Replies to messages without a model pass. See `hear` for the arguments.
         """
         exchange, ours, restored = self.exchange, list[Message](), list[Message]()
-        known = {m.message_id for m, _ in exchange.under_way}
+        known = {m.message_id: asked for m, asked in exchange.under_way}
         for reply in replies:
             is_known = reply.metadata.reply_to_message_id in known
             (ours if is_known or is_ours(reply) else restored).append(reply)
         heard, errors = self.hear(ours, given_up, round_)
+        if given_up and errors and not heard:  # the loop has waited for all replies
+            asked = known[errors[0].metadata.reply_to_message_id]
+            if asked.purpose == "train":
+                self.fall_back(errors, ArrayRecord(asked.sent.arrays))
         restored, trained = restored + errors, list[Heard]()
         for asked, message in heard:
             if asked.purpose != "train":
@@ -237,19 +243,33 @@ class Inbox:
                 trained.append((asked, message))
             else:
                 restored.append(message)
-        begin, turns = time.perf_counter(), []
+        begin, turns, last = time.perf_counter(), [], None
         for answer in self.accept(self.read(trained)):
             if not answer.asked.request.zero_step:
                 turns.append(answer.turn)
             self.deliver(answer)
-            exchange.recovery.lossy = answer.lossy_names
             restored.append(answer.whole())
+            last = answer
+        if last is not None:
+            exchange.recovery.record_success(None, last.lossy_names)
         if turns:  # together, since each time looks at the files of all clients
             exchange.memories.apply(turns, round_)
         if trained:
             seconds = time.perf_counter() - begin
             exchange.ledger.add_seconds(round_, "decode", seconds)
         return restored + self.refused
+
+    def fall_back(
+        self, errors: Sequence[Message], model: ArrayRecord
+    ) -> ArrayRecord | None:
+        """Handle the failure of all clients on ``model``; see `Recovery`."""
+        exchange = self.exchange
+        return exchange.recovery.record_failure(
+            exchange.advice.who,
+            errors,
+            lossy_names(exchange.downlink, model),
+            exchange.memories.feedback,
+        )
 
     def evaluated(self, heard: Iterable[Heard]) -> list[Message]:
         """Give replies to an evaluation with the arrays that their clients had."""
@@ -284,8 +304,17 @@ class Inbox:
                 for x in update.values()
             )
             norm = math.hypot(*map(float, parts))
-        limit, is_first = self.exchange.limit, answer.reply.base == 0
-        return [Norm(limit, answer.asked.client, norm / answer.weight, is_first)]
+        asked = answer.asked
+        return [
+            Norm(
+                self.exchange.limit,
+                asked.client,
+                norm / answer.weight,
+                first=answer.reply.base == 0,
+                num_examples=answer.num_examples,
+                model_norm=lambda: asked.sent.norm / asked.request.unit,
+            )
+        ]
 
     def _decoded(
         self, answers: Sequence[Answer], sums: UpdateSum | None

@@ -24,6 +24,7 @@ from fl_lowrank.older.absolute_step import resumed_step
 from fl_lowrank.older.given_models import towards_given
 from fl_lowrank.rng import stream
 from fl_lowrank.wire import levels
+from fl_lowrank.wire.older_texts import without_ahead
 from fl_lowrank.wire.requests import (
     EVALUATE,
     REQUEST_KEY,
@@ -286,7 +287,8 @@ class Exchange:
             link.send(messages, arrays, num_nodes)
         elif isinstance(link, Downlink):
             about = number, num_nodes, self.advice
-            downlink.send(link, messages, asked, *about, whole=self.recovery.whole)
+            whole = bool(self.recovery.fallback)
+            downlink.send(link, messages, asked, *about, whole=whole)
             if link.slopes and first.purpose == "train":
                 return towards_given(link, first.sent)
         return None
@@ -387,6 +389,8 @@ class Exchange:
         requests = dict[str, Request]()
         for client, message in messages.items():
             request = memories.open(client, of_round)
+            if self.recovery.exact_model:
+                request = replace(request, feedback=without_ahead(request.feedback))
             if trains:
                 weight = memories.weight(client, singly=of_all.unweighed)
                 request = replace(request, weight=weight)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import numpy as np
 import pytest
+from flwr.app import ArrayRecord, Message
 from flwr.serverapp.strategy import FedAvg, FedMedian, Strategy
 
 from clients import CompressionMod
@@ -111,7 +114,7 @@ def rotated(num_rounds: int) -> np.ndarray:
 def test_what_bears_no_loss_is_found_and_named(
     make: type[FedAvg], downlink: str | None
 ) -> None:
-    """Rounds 2 and 5 are lost; from the second failure on nothing is compressed."""
+    """The exact global model does not help, so the run rolls back one round."""
     strategy = Compressed(
         make(fraction_evaluate=0.0), "*: topk(k=30)", downlink=downlink
     )
@@ -122,7 +125,7 @@ def test_what_bears_no_loss_is_found_and_named(
             arrays=record_of(q=np.eye(20, dtype=np.float32)),
             num_rounds=10,
         )
-    told = [line for line in lines if "fail on a model" in line]
+    told = [line for line in lines if "failed on a model" in line]
     assert len(told) == 2
     assert all("'q'" in line and "exact=[...]" in line for line in told)
     assert "from now on" in told[1]
@@ -131,7 +134,7 @@ def test_what_bears_no_loss_is_found_and_named(
     lost = 10 - [np.allclose(found, rotated(n), atol=1e-3) for n in range(11)].index(
         True
     )
-    assert lost <= 4
+    assert lost <= 3
 
 
 def test_a_loop_over_the_grid_is_told_what_to_name() -> None:
@@ -140,24 +143,64 @@ def test_a_loop_over_the_grid_is_told_what_to_name() -> None:
     with logged() as lines:
         arrays = record_of(q=np.eye(20, dtype=np.float32))
         train(FedAvg(fraction_evaluate=0.0), grid=grid, arrays=arrays, num_rounds=4)
-    (told,) = [line for line in lines if "fail on a model" in line]
+    _, told = [line for line in lines if "failed on a model" in line]
     assert "'q'" in told
     assert "exact=[...]" in told
 
 
-def test_a_failure_that_passes_costs_one_whole_round() -> None:
+@pytest.mark.parametrize("num_failures", [1, 2])
+def test_compression_resumes_after_a_transient_failure(num_failures: int) -> None:
     calls, noise = iter(range(10**6)), np.random.default_rng(0)
 
     def step(arrays: Arrays, partition: int) -> Arrays:
-        if 4 * 3 <= next(calls) < 4 * 4:  # the fourth round of four clients
+        if 3 <= next(calls) // 4 < 3 + num_failures:  # from round 4 on
             raise OSError("the disk has gone")
         return {"w": arrays["w"] + noise.normal(size=(50, 40)).astype(np.float32)}
 
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0), "*: topk(k=30)")
+    codec = "*: topk(k=30)"
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), codec, downlink=codec)
     zeros = np.zeros((50, 40), np.float32)
     train(strategy, app_of(step), arrays=record_of(w=zeros), num_rounds=8)
-    sizes = [row["bytes_up"] > zeros.nbytes for row in strategy.ledger.rounds()]
-    assert sizes == [False, False, False, False, True, False, False, False]
+    *_, last = rounds = strategy.ledger.rounds()
+    assert last["bytes_up"] < zeros.nbytes
+    assert last["bytes_down"] < zeros.nbytes
+    assert sum(row["bytes_up"] > zeros.nbytes for row in rounds) == num_failures - 1
+
+
+@pytest.mark.parametrize("wraps_grid", [False, True])
+@pytest.mark.parametrize("downlink", [None, "topk(fraction=0.05)"])
+def test_clients_that_need_the_exact_global_model_lose_one_round(
+    downlink: str | None, wraps_grid: bool
+) -> None:
+    models, passed = list[np.ndarray](), list[bool]()
+
+    class Publishing(FedAvg):
+        def configure_train(
+            self, server_round: int, arrays: ArrayRecord, *args: object
+        ) -> Iterable[Message]:
+            models.append(arrays["w"].numpy())
+            return super().configure_train(server_round, arrays, *args)
+
+    def step(arrays: Arrays, partition: int) -> Arrays:
+        passed.append(np.array_equal(arrays["w"], models[-1]))
+        if not passed[-1]:
+            raise ValueError("wrong checksum")
+        noise = np.random.default_rng(len(passed)).normal(size=(50, 40))
+        return {"w": arrays["w"] + noise.astype(np.float32)}
+
+    strategy, grid = Publishing(fraction_evaluate=0.0), LoopbackGrid(app_of(step), 2)
+    if wraps_grid:
+        grid = wrapper = CompressedGrid(grid, "topk(k=30)", downlink=downlink)
+    else:
+        strategy = wrapper = Compressed(strategy, "topk(k=30)", downlink=downlink)
+    zeros = np.zeros((50, 40), np.float32)
+    with logged() as lines:
+        train(strategy, grid=grid, arrays=record_of(w=zeros), num_rounds=7)
+    assert passed == [True] * 2 + [False] * 2 + [True] * 10
+    np.testing.assert_array_equal(models[2], models[1])  # round 1 is not discarded
+    assert wrapper.ledger.rounds()[-1]["bytes_up"] < zeros.nbytes
+    (told,) = [line for line in lines if "failed on a model" in line]
+    assert 'downlink=None and feedback="ef(ahead=0)"' in told
 
 
 def test_an_app_that_always_fails_ends_as_before() -> None:
@@ -166,7 +209,7 @@ def test_an_app_that_always_fails_ends_as_before() -> None:
 
     with logged() as lines, pytest.raises(ProtocolError, match="no data here"):
         train(Compressed(FedAvg()), app_of(step), num_rounds=9)
-    assert not any("fail on a model" in line for line in lines)
+    assert not any("failed on a model" in line for line in lines)
 
 
 def test_good_replies_count_if_others_fail() -> None:
@@ -181,7 +224,7 @@ def test_good_replies_count_if_others_fail() -> None:
     with logged() as lines:
         arrays = record_of(w=np.zeros((50, 40), np.float32))
         result = train(strategy, app_of(step), num_nodes=8, arrays=arrays, num_rounds=3)
-    assert not any("fail on a model" in line for line in lines)
+    assert not any("failed on a model" in line for line in lines)
     np.testing.assert_allclose(result.arrays["w"].numpy(), 3, atol=0.1)
 
 
@@ -208,8 +251,8 @@ def test_what_only_the_downlink_has_compressed_is_named_first() -> None:
         arrays = record_of(values=np.float32(values), probs=np.float32(probs))
         with logged() as lines:
             train(strategy, app_of(step), arrays=arrays, num_rounds=4)
-        return [line for line in lines if "fail on a model" in line]
+        return [line for line in lines if "failed on a model" in line]
 
     line, *_ = told(exact="")
-    assert "Compressed were 'probs', 'values'." in line
+    assert "changed, in 'probs', 'values'." in line
     assert not told(exact="probs")

@@ -24,11 +24,32 @@ def test_what_is_far_above_the_last_ones_and_the_others_is_left_out() -> None:
     limit = NormLimit(10.0)
     assert not left_out(limit, 1.0, 2.0, 3.0, 2.9)
     assert left_out(limit, 1.0, 25.0, 2.4, 24.0) == {1}
-    text = (
-        r"is 25 .* last ones 2\.4, that of other clients now 2\.4; .*\"lr\"; max_norm="
-    )
+    text = r"is 25, more than the limit of 24; .* max_norm=10 .* max_norm=None"
     with pytest.raises(ProtocolError, match=text):
-        limit.check("1", 25.0)
+        limit.check(Norm(limit, "1", 25.0))
+
+
+def test_a_client_with_more_examples_may_move_further() -> None:
+    limit = NormLimit(10.0)
+    assert left_out(limit, 1.0, 1.0, 5000.0) == {2}
+    limit.check(Norm(limit, "2", 5000.0, num_examples=1000))
+    with pytest.raises(ProtocolError):
+        limit.check(Norm(limit, "2", 20_000.0, num_examples=1000))
+
+
+def test_updates_as_large_as_early_ones_are_accepted_after_convergence() -> None:
+    limit = NormLimit(1000.0)
+    for exponent in range(30):
+        assert not left_out(limit, *[10.0**-exponent] * 3)
+    assert left_out(limit, 1e-30, 1e-30, 1e-30, 5.0, 1e3) == {4}
+
+
+def test_the_norm_of_the_model_sets_a_least_limit() -> None:
+    limit = NormLimit(1000.0)
+    left_out(limit, 1e-9, 1e-9)
+    with pytest.raises(ProtocolError, match="limit of 20;"):
+        limit.check(Norm(limit, "0", 21.0, model_norm=lambda: 2.0))
+    limit.check(Norm(limit, "0", 19.0, model_norm=lambda: 2.0))
 
 
 def test_what_is_left_out_does_not_become_usual() -> None:

@@ -159,8 +159,8 @@ def test_models_that_take_turns_are_not_mixed(caplog: pytest.LogCaptureFixture) 
         right = models[number % 2]["w"].numpy()
         assert np.linalg.norm(model - right) < 0.05 * np.linalg.norm(right)
     assert [r.message for r in caplog.records if "in turn" in r.message] == [
-        "Compressed: clients are sent several models in turn; downlink= sends changes "
-        "of one, so the others travel whole"
+        "Compressed: clients receive several models in turn. The downlink compresses "
+        "the deltas of one model, so the other models ('w', 'v') are sent uncompressed"
     ]
 
 

@@ -28,6 +28,7 @@ from .nodes.waiting import (
     ForwardingGrid,
     await_delivery,
     gone,
+    poll_replies,
     tells_of_nobody,
 )
 
@@ -105,17 +106,11 @@ class Mailbox:
         answered = [(message, gone(message)) for message in self._refused]
         self._refused = []
         if self.under_way:
-            watched = self._attendance
-            absent = [] if watched is None else watched.absent(self.under_way)
-            for reply in self.grid.pull_messages(list(self.under_way)):
-                request = self.under_way.pop(reply.metadata.reply_to_message_id, None)
+            requests = dict(self.under_way)
+            for reply in poll_replies(self.grid, self.under_way, self._attendance):
+                request = requests.pop(reply.metadata.reply_to_message_id, None)
                 if request is not None:
                     answered.append((request, reply))
-            absent = [id_ for id_ in absent if id_ in self.under_way]
-            self._give_up(absent)
-            for id_ in absent:
-                request = self.under_way.pop(id_)
-                answered.append((request, gone(request)))
         if answered:
             self._seconds = _LEAST_SECONDS
         else:
@@ -126,11 +121,8 @@ class Mailbox:
     def close(self) -> None:
         """Wait for no reply any more, but let the messages arrive."""
         await_delivery(self.grid, self.under_way.values())
-        self._give_up(self.under_way)
-
-    def _give_up(self, requests: Iterable[str]) -> None:
         if isinstance(self.grid, ForwardingGrid):
-            self.grid.give_up(requests)
+            self.grid.give_up(self.under_way)
 
 
 def _drawing(grid: Grid, purpose: Purpose, *keys: int) -> AbstractContextManager[None]:

@@ -130,7 +130,7 @@ def as_error(reply: Message) -> Message:
 def failed(reply: Message, reason: str) -> Message:
     """Give an error in place of a reply."""
     error = Error(ErrorCode.MOD_FAILED_PRECONDITION, reason)
-    return make_message(reply.metadata, error=error)
+    return make_message(metadata=reply.metadata, error=error)
 
 
 def reply_bytes(message: Message) -> bytes:

@@ -1,22 +1,36 @@
-"""Flower's private names: which of them have gone, and that they stand in one file.
+"""Flower's private names: they exist, each may vanish, and one module imports them.
 
-`fl_lowrank/flower/internals.py` is read and not imported, since that ends at the first
-name that is missing.
+Names of ``HttpGrid`` that `arriving` uses are removed in ``test_prompt.py``.
 """
 
 from __future__ import annotations
 
 import ast
+import json
+import subprocess
+import sys
 from collections.abc import Iterator
-from functools import reduce
 from importlib import import_module
-from importlib.metadata import version
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
-from flwr.app import Metadata
+from flwr.app import Error, Message, RecordDict
 from flwr.clientapp import ClientApp
-from packaging.version import Version
+from flwr.serverapp.strategy import FedAvg
+
+from fl_lowrank.errors import MissingPackageError
+from fl_lowrank.flower import internals
+from fl_lowrank.flower.compatibility import LAST_TESTED, is_older_than
+from fl_lowrank.flower.internals import HTTP_GRID_MODULE, PRIVATE_NAMES
+from fl_lowrank.testing import LoopbackGrid
+from fl_lowrank.testing.transport import set_metadata
+from strategies import Compressed, matching
+from strategies.nodes.prompt import prompt
+from strategies.nodes.server_errors import outlast_server_errors
+from strategies.nodes.waiting import tells_of_nobody
+from tests.missing_names import expect_one_warning, renamed_in_source
+from tests.strategies.federation import logged, quadratic_app, train
 
 ROOT = Path(__file__).parents[1]
 INTERNALS = "fl_lowrank/flower/internals.py"
@@ -26,6 +40,7 @@ FOLDERS = (
 )
 #: What Flower's documents show to users.
 PUBLIC = {
+    "flwr",
     *("flwr.app", "flwr.clientapp", "flwr.clientapp.mod"),
     *("flwr.serverapp", "flwr.serverapp.strategy", "flwr.simulation"),
     "flwr.server.strategy",  # of its former API
@@ -39,11 +54,8 @@ BESIDE_FLOWER = {
     "tests/strategies/nodes/test_prompt.py",
     "tests/strategies/test_compressed_none.py",
 }
-#: The version that brought a module; before, the project does without it.
-SINCE = {
-    "flwr.superlink.grid.http_grid": Version("1.35"),
-    "flwr.supercore.task_identity": Version("1.38"),
-}
+#: The names that the installed Flower should have.
+NAMES = [n for n in PRIVATE_NAMES if n != "TaskIdentity" or not is_older_than((1, 38))]
 
 
 def imported(source: str) -> Iterator[tuple[str, str, int]]:
@@ -58,34 +70,188 @@ def imported(source: str) -> Iterator[tuple[str, str, int]]:
         yield from (f for f in found if f[0].partition(".")[0] == "flwr")
 
 
-def used() -> list[tuple[str, str]]:
-    """Module and name of all that the one file has of Flower."""
+@pytest.mark.parametrize("key", NAMES)
+def test_flower_still_has(key: str) -> None:
+    entry = PRIVATE_NAMES[key]
+    assert getattr(internals, key) is getattr(import_module(entry.module), entry.name)
+
+
+def test_private_imports_have_a_fallback_or_an_error() -> None:
     source = (ROOT / INTERNALS).read_text("utf-8")
-    methods = [
-        ast.literal_eval(node.value)
-        for node in ast.parse(source).body
-        if isinstance(node, ast.Assign)
-        and ast.unparse(node.targets[0]).startswith("HTTP_")
-    ]
-    return [*((module, name) for module, name, _ in imported(source)), *methods]
+    private = {(m, name) for m, name, _ in imported(source) if m not in PUBLIC}
+    guarded = {(entry.module, entry.name) for entry in PRIVATE_NAMES.values()}
+    assert private - guarded == {("flwr.proto.message_pb2", "PullObjectRequest")}
 
 
-@pytest.mark.parametrize(("module", "name"), used())
-def test_flower_still_has(module: str, name: str) -> None:
-    installed = version("flwr")
-    if Version(installed) < SINCE.get(module, Version("0")):
-        pytest.skip(f"Flower {installed} is older")
+def test_protocol_constants_equal_flowers() -> None:
+    constants = import_module("flwr.common.constant")
+    for name in filter(str.isupper, vars(internals.ErrorCode)):
+        assert getattr(constants.ErrorCode, name) == getattr(internals.ErrorCode, name)
+    assert constants.SUPERLINK_NODE_ID == internals.SUPERLINK_NODE_ID
+    system = import_module("flwr.supercore.constant").SYSTEM_MESSAGE_TYPE
+    assert system == internals.SYSTEM_MESSAGE_TYPE
+
+
+def test_the_last_tested_flower_is_the_pinned_one() -> None:
+    assert f"\nflwr=={LAST_TESTED}." in (ROOT / "constraints.txt").read_text("utf-8")
+
+
+@pytest.mark.parametrize("key", NAMES)
+@pytest.mark.parametrize("removed", ["name", "module"])
+def test_a_missing_name_falls_back_or_names_the_last_flower(
+    key: str, removed: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    entry = PRIVATE_NAMES[key]
+    if removed == "name":
+        monkeypatch.delattr(import_module(entry.module), entry.name)
+    else:
+        monkeypatch.setitem(sys.modules, entry.module, None)
+    if entry.fallback is None:
+        with pytest.raises(MissingPackageError, match=f"{entry.name}.*{LAST_TESTED}"):
+            getattr(internals, key)
+    else:
+        with expect_one_warning(entry.name):
+            assert getattr(internals, key) is getattr(internals, key) is entry.fallback
+
+
+#: Imports the package once for each name that is removed, and prints the outcomes.
+IMPORTS = """
+import importlib, json, sys
+import flwr.clientapp, flwr.serverapp.strategy
+from fl_lowrank.flower.internals import PRIVATE_NAMES
+
+errors = {}
+for key in sys.argv[1:]:
+    entry = PRIVATE_NAMES[key]
+    module = importlib.import_module(entry.module)
+    value = vars(module).pop(entry.name)
+    ours = ("fl_lowrank.flower", "fl_lowrank.testing", "clients", "strategies")
+    for name in [name for name in sys.modules if name.startswith(ours)]:
+        del sys.modules[name]
+    from clients import CompressionMod
+    from strategies import Compressed, CompressedGrid, FedBuff
     try:
-        reduce(getattr, name.split("."), import_module(module))
-    except (ImportError, AttributeError) as error:
-        pytest.fail(f"Flower {installed} has no {module}.{name} ({error}): {INTERNALS}")
+        importlib.import_module("fl_lowrank.testing")
+    except ImportError as error:
+        errors[key] = str(error)
+    setattr(module, entry.name, value)
+print(json.dumps(errors))
+"""
 
 
-def test_flowers_objects_still_have_the_attributes() -> None:
-    """See `set_metadata` and `running_mods`."""
-    metadata = Metadata(1, "m", 2, 3, "", "", 0.0, 1.0, "train")
-    assert {"_run_id", "_message_id", "_src_node_id"} <= vars(metadata).keys()
-    assert ClientApp(mods=[]).__dict__["_mods"] == []
+@pytest.mark.slow
+def test_clients_and_strategies_import_without_any_one_name() -> None:
+    command = [sys.executable, "-c", IMPORTS, *NAMES]
+    errors = json.loads(subprocess.check_output(command, cwd=ROOT, text=True))
+    assert {"message_to_proto", "Run"} <= errors.keys()
+    assert all(f"flwr=={LAST_TESTED}" in text for text in errors.values())
+
+
+def test_error_replies_work_with_the_fallback(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        matching, "make_message", PRIVATE_NAMES["make_message"].fallback
+    )
+    grid = LoopbackGrid(ClientApp(), 1)
+    request = Message(RecordDict(), grid.node_ids[0], "train")
+    reply = Message(Error(0, "first"), reply_to=request)
+    error = matching.failed(reply, "second")
+    assert (error.error.reason, error.metadata) == ("second", reply.metadata)
+
+
+def test_without_create_empty(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(internals.Run, "create_empty")
+    with pytest.raises(MissingPackageError, match=r"Run\.create_empty"):
+        PRIVATE_NAMES["Run"].load()
+
+
+@pytest.mark.parametrize("field", ["run_id", "message_id", "src_node_id", "created_at"])
+def test_without_a_field_of_metadata(field: str) -> None:
+    message = Message(RecordDict(), LoopbackGrid(ClientApp(), 1).node_ids[0], "train")
+    del vars(message.metadata)[f"_{field}"]
+    with pytest.raises(MissingPackageError, match=f"_{field}.*{LAST_TESTED}"):
+        set_metadata(message, **{field: 1})
+
+
+def test_without_the_list_of_mods() -> None:
+    app = quadratic_app()
+    del app._mods  # the registered functions are already wrapped
+    with expect_one_warning("_mods"):
+        found = train(Compressed(FedAvg()), app)
+    assert found.arrays == train(Compressed(FedAvg())).arrays
+
+
+def test_without_the_app_programs(monkeypatch: pytest.MonkeyPatch) -> None:
+    internals._check_app_programs.cache_clear()
+    with logged() as lines:
+        assert not internals.is_deployed()
+    assert not lines
+    internals._check_app_programs.cache_clear()
+    monkeypatch.setattr(internals, "_APP_PROGRAMS", ("flwr-former-name",))
+    with expect_one_warning("flwr-former-name"):
+        assert not internals.is_deployed()
+
+
+def test_without_activation_times() -> None:
+    grid = SimpleNamespace(get_nodes=lambda: [SimpleNamespace(node_id=7)])
+    with expect_one_warning("last_activated_at"):
+        assert internals.activation_times(grid) == {7: ""}
+
+
+def http_grid(old: str, new: str) -> object:
+    """Return an unconnected ``HttpGrid`` in whose source a name is replaced."""
+    pytest.importorskip(HTTP_GRID_MODULE)
+    module = renamed_in_source(HTTP_GRID_MODULE, old, new)
+    grid = getattr(module, new if old == "HttpGrid" else "HttpGrid")(token="a token")
+    grid.set_run(internals.Run.create_empty(1))
+    return grid
+
+
+@pytest.mark.slow  # as the next two, it imports HttpGrid
+def test_without_the_name_http_grid(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "argv", ["flwr-serverapp"])
+    with logged() as lines:
+        grid = http_grid("HttpGrid", "HttpGrid")
+        assert prompt(grid) is not grid
+    assert not lines
+    grid = http_grid("HttpGrid", "RestGrid")
+    with expect_one_warning("HttpGrid"):
+        assert prompt(grid) is grid
+        assert not tells_of_nobody(grid)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["_retry_invoker", "invoke", "max_tries"])
+def test_without_the_retry_invoker(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    grid = http_grid("_retry_invoker", "_retry_invoker")
+    invoker = grid._retry_invoker
+    owners = {"_retry_invoker": grid, "invoke": type(invoker), "max_tries": invoker}
+    monkeypatch.delattr(owners[name], name)
+    with expect_one_warning(name):
+        outlast_server_errors(grid, 10.0)
+    assert "invoke" not in vars(invoker)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name",
+    ["PullObjectRequest", "node", "_runtime_client", "PullObject", "object_found"],
+)
+def test_without_a_way_to_check_delivery(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    grid, response = http_grid("HttpGrid", "HttpGrid"), SimpleNamespace(object_found=1)
+    grid._client = SimpleNamespace(PullObject=lambda request: response)
+    assert internals.is_undelivered(grid, "id")
+    owners = {
+        "PullObjectRequest": import_module("flwr.proto.message_pb2"),
+        "node": grid,
+        "_runtime_client": type(grid),
+        "PullObject": grid._client,
+        "object_found": response,
+    }
+    monkeypatch.delattr(owners[name], name)
+    with expect_one_warning("PullObject"):
+        assert not internals.is_undelivered(grid, "id")
 
 
 @pytest.mark.parametrize("folder", FOLDERS)

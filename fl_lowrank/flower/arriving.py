@@ -1,26 +1,40 @@
-"""Replies that have begun to arrive over Flower's grid for deployments.
+"""Non-blocking download of replies over Flower's ``HttpGrid``.
 
-Flower's ``pull_messages`` finds the replies of which a first part has come, and returns
-when all of them are whole: one slow line keeps every other reply waiting. Here one
-request finds them, and then each is asked for by itself, without waiting.
+Flower's ``pull_messages`` finds the replies whose upload has begun, and returns when
+all of them are complete, so one slow link delays every other reply. Here one request
+finds the replies, and each is then polled separately. Both steps run Flower's method on
+a copy of the grid whose HTTP client is replaced by an interceptor.
+
+If a Flower release bypasses the interceptor, the method blocks as usual. Its replies
+are still returned, and a warning is logged once.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable
 from copy import copy
 from typing import Any
 
-from flwr.app import Message
+from flwr.app import Error, Message, Metadata
 from flwr.serverapp import Grid
 
+from .compatibility import warn_missing
+from .internals import SUPERLINK_NODE_ID, SYSTEM_MESSAGE_TYPE, ErrorCode, make_message
 
-class _NotWhole(Exception):
-    """A part of the reply has yet to come."""
+_BLOCKS = "A slow upload delays the replies of other clients, as it does in Flower"
 
 
-class _Client:
-    """Stands in for the client by which a grid sends its requests."""
+class _UploadIncomplete(Exception):
+    """An object of the reply has not been uploaded yet."""
+
+
+class _UploadAborted(Exception):
+    """The SuperLink has deleted an object of the reply."""
+
+
+class _Interceptor:
+    """Replaces a grid's HTTP client, and forwards the calls that it does not define."""
 
     def __init__(self, grid: Any) -> None:
         self._grid = grid
@@ -30,76 +44,134 @@ class _Client:
         return getattr(self._client, name)
 
     def pull_messages(self, *requests: Iterable[str]) -> list[Message]:
-        """Let Flower's method do its work with this client."""
+        """Run Flower's ``pull_messages`` with this object as the HTTP client."""
         grid = copy(self._grid)
         grid._client = self
         return list(grid.pull_messages(*requests))
 
 
-class _Finding(_Client):
-    """Notes which replies are found, and lets none of them be pulled."""
+class _ReplyFinder(_Interceptor):
+    """Records which replies the SuperLink lists, and hides them from Flower."""
 
-    found: Any = None
+    def __init__(self, grid: Grid) -> None:
+        super().__init__(grid)
+        self.was_called = False
+        self.replies: list[ArrivingReply] = []
 
     def PullMessages(self, request: Any) -> Any:
-        self.found = self._client.PullMessages(request)
-        return type(self.found)()
+        self.was_called = True
+        response = self._client.PullMessages(request)
+        try:
+            pairs = response.messages_list, response.message_object_trees
+        except AttributeError:
+            warn_missing("messages_list and message_object_trees", _BLOCKS)
+            return response
+        for message, tree in zip(*pairs, strict=True):
+            listing = type(response)()
+            listing.messages_list.append(message)
+            listing.message_object_trees.append(tree)
+            self.replies.append(ArrivingReply(self._grid, listing))
+        return type(response)()
 
 
-class ArrivingReply(_Client):
-    """A reply that has begun to arrive.
+class ArrivingReply(_Interceptor):
+    """A reply whose upload has begun.
 
     Attributes
     ----------
     request : str
-        Id of the message that it answers, or its own if a client sends it unasked.
+        ID of the message that it answers, or its own ID if it is unsolicited.
     """
 
-    def __init__(self, grid: Grid, found: Any) -> None:
+    def __init__(self, grid: Grid, listing: Any) -> None:
         super().__init__(grid)
-        self._found = found
-        self._parts: dict[str, Any] = {}
-        about = found.messages_list[0].metadata
-        self.request = str(about.reply_to_message_id or about.message_id)
+        self._listing = listing
+        self._objects: dict[str, Any] = {}
+        metadata = listing.messages_list[0].metadata
+        self.request = str(metadata.reply_to_message_id or metadata.message_id)
 
     def pull(self) -> list[Message]:
-        """Give the reply, or nothing if it is not whole yet."""
+        """Return the reply, or an empty list while its upload is in progress.
+
+        An aborted upload returns an error reply. Flower up to 1.42 does the same; later
+        releases log an error and return nothing.
+        """
         try:
-            return self.pull_messages([self.request])
-        except _NotWhole:
+            replies = self.pull_messages([self.request])
+        except _UploadIncomplete:
             return []
+        except _UploadAborted:
+            replies = []
+        if not replies:
+            return [self._error_reply()]
+        if not self._objects:
+            name = "PullObject with object_found and object_available"
+            warn_missing(name, _BLOCKS)
+        return replies
+
+    def _error_reply(self) -> Message:
+        metadata = Metadata(
+            run_id=self._grid.run.run_id,
+            message_id="",
+            src_node_id=SUPERLINK_NODE_ID,
+            dst_node_id=SUPERLINK_NODE_ID,
+            reply_to_message_id=self.request,
+            group_id="",
+            created_at=time.time(),
+            ttl=0.0,
+            message_type=SYSTEM_MESSAGE_TYPE,
+        )
+        reason = "The node did not complete the upload of its reply."
+        error = Error(ErrorCode.MESSAGE_UNAVAILABLE, reason)
+        return make_message(metadata=metadata, error=error)
 
     def PullMessages(self, request: Any) -> Any:
-        """Give what has been found, since Flower tells it only once."""
-        return self._found
+        """Return the recorded listing, because Flower up to 1.42 sends it only once."""
+        return self._listing
 
     def PullObject(self, request: Any) -> Any:
-        """Give a part of the reply; those that have come are kept."""
-        part = self._parts.get(request.object_id) or self._client.PullObject(request)
-        if part.object_found and not part.object_available:
-            raise _NotWhole
-        self._parts[request.object_id] = part
-        return part
+        """Return one object of the reply; downloaded objects are cached."""
+        if request.object_id in self._objects:
+            return self._objects[request.object_id]
+        response = self._client.PullObject(request)
+        try:
+            is_found, is_available = response.object_found, response.object_available
+        except AttributeError:
+            return response  # `pull` logs the warning
+        if not is_found:
+            raise _UploadAborted
+        if not is_available:
+            raise _UploadIncomplete
+        self._objects[request.object_id] = response
+        return response
 
 
-def find_replies(grid: Grid, *requests: Iterable[str]) -> list[ArrivingReply]:
-    """Find replies that have begun to arrive since they were last looked for.
+def find_replies(
+    grid: Grid, *requests: Iterable[str]
+) -> tuple[list[ArrivingReply], list[Message]]:
+    """Find the replies whose upload has begun.
 
     Parameters
     ----------
     grid : Grid
-        Flower's own, see `HTTP_PULL`.
+        Flower's ``HttpGrid``.
     *requests : iterable of str
-        Ids of the messages that they answer; from 1.43 on Flower finds all without.
+        IDs of the messages that the replies answer. From Flower 1.43 on the argument
+        may be omitted to find all replies.
+
+    Returns
+    -------
+    arriving : list of ArrivingReply
+        Replies that have yet to be downloaded.
+    complete : list of Message
+        Replies that Flower has downloaded and confirmed because it bypassed the
+        interceptor. The SuperLink no longer has them.
     """
-    finding = _Finding(grid)
-    finding.pull_messages(*requests)
-    replies = []
-    if finding.found is not None:  # else Flower has logged why
-        both = finding.found.messages_list, finding.found.message_object_trees
-        for message, tree in zip(*both, strict=True):
-            one = type(finding.found)()
-            one.messages_list.append(message)
-            one.message_object_trees.append(tree)
-            replies.append(ArrivingReply(grid, one))
-    return replies
+    if not hasattr(grid, "_runtime_client"):
+        warn_missing("HttpGrid._runtime_client", _BLOCKS)
+        return [], list(grid.pull_messages(*requests))
+    finder = _ReplyFinder(grid)
+    complete = finder.pull_messages(*requests)
+    if not finder.was_called:
+        warn_missing("HttpGrid._client.PullMessages", _BLOCKS)
+    return finder.replies, complete

@@ -1,7 +1,10 @@
-"""All private names of Flower that fl-lowrank uses, and their replacements.
+"""The private names of Flower that fl-lowrank uses, each with a fallback or an error.
 
-Flower may rename or move them in any release. `tests/test_flower_internals.py` then
-says which are gone, and only this file needs mending.
+Classes and functions are listed in `PRIVATE_NAMES` and imported on first use, so a
+missing name affects only the modules that need it. To add a name, list it there, in
+``__all__`` and under ``TYPE_CHECKING``. Private attributes are read by the functions
+below, by `arriving` and by `testing.transport`. ``tests/test_flower_internals.py``
+removes each name in turn.
 """
 
 from __future__ import annotations
@@ -9,32 +12,29 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Sequence
+from functools import cache
+from importlib.metadata import distributions
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from flwr.app import Context, Message
-from flwr.app.message.message import make_message
 from flwr.clientapp import ClientApp
-from flwr.common.constant import SUPERLINK_NODE_ID, ErrorCode
-from flwr.common.serde import message_from_proto, message_to_proto
-from flwr.proto.message_pb2 import Message as ProtoMessage
-from flwr.proto.message_pb2 import PullObjectRequest
-from flwr.proto.node_pb2 import NodeInfo
-from flwr.serverapp.exception import InconsistentMessageReplies
-from flwr.supercore.constant import SYSTEM_MESSAGE_TYPE
-from flwr.supercore.run import Run
 
 from ..errors import log
+from .compatibility import PrivateName, is_older_than, warn_missing
 
-try:
+if TYPE_CHECKING:
+    from flwr.app.message.message import make_message
+    from flwr.common.serde import message_from_proto, message_to_proto
+    from flwr.proto.message_pb2 import Message as ProtoMessage
+    from flwr.proto.node_pb2 import NodeInfo
+    from flwr.serverapp.exception import InconsistentMessageReplies
+    from flwr.supercore.run import Run
     from flwr.supercore.task_identity import TaskIdentity
-except ModuleNotFoundError:  # until 1.37 only grids say whose message it is
-    TaskIdentity = SimpleNamespace()  # type: ignore[assignment, misc]
 
 __all__ = [
-    "HTTP_LOOP",
-    "HTTP_PULL",
+    "HTTP_GRID_MODULE",
     "NUMPY",
     "SUPERLINK_NODE_ID",
     "SYSTEM_MESSAGE_TYPE",
@@ -46,8 +46,10 @@ __all__ = [
     "ProtoMessage",
     "Run",
     "TaskIdentity",
+    "activation_times",
     "is_deployed",
-    "is_on_its_way",
+    "is_http_grid_method",
+    "is_undelivered",
     "log",
     "make_message",
     "message_from_proto",
@@ -56,57 +58,189 @@ __all__ = [
     "running_mods",
 ]
 
+
+class _NeverRaised(Exception):
+    """Replaces an exception class that Flower no longer has."""
+
+
+_NO_TESTING = "fl_lowrank.testing and the loopback engine cannot run"
+
+PRIVATE_NAMES = {
+    "make_message": PrivateName(
+        "flwr.app.message.message",
+        "make_message",
+        "Error replies are built with the constructor of Message instead",
+        fallback=Message,
+    ),
+    "InconsistentMessageReplies": PrivateName(
+        "flwr.serverapp.exception",
+        "InconsistentMessageReplies",
+        "A reply without a model can end the run, as it does without compression",
+        fallback=_NeverRaised,
+    ),
+    "message_from_proto": PrivateName(
+        "flwr.common.serde", "message_from_proto", _NO_TESTING
+    ),
+    "message_to_proto": PrivateName(
+        "flwr.common.serde", "message_to_proto", _NO_TESTING
+    ),
+    "ProtoMessage": PrivateName("flwr.proto.message_pb2", "Message", _NO_TESTING),
+    "NodeInfo": PrivateName("flwr.proto.node_pb2", "NodeInfo", _NO_TESTING),
+    "Run": PrivateName(
+        "flwr.supercore.run", "Run", _NO_TESTING, members=("create_empty",)
+    ),
+    "TaskIdentity": PrivateName(
+        "flwr.supercore.task_identity", "TaskIdentity", _NO_TESTING
+    ),
+}
+
+if not TYPE_CHECKING:
+    if is_older_than((1, 38)):  # the grid sets a message's run and sender
+        TaskIdentity = SimpleNamespace()
+
+    def __getattr__(name: str) -> Any:
+        """Import one of `PRIVATE_NAMES` on first use."""
+        if name not in PRIVATE_NAMES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return PRIVATE_NAMES[name].load()
+
+
 #: The next mod or the app itself, which a mod calls with the message.
 ClientAppCallable: TypeAlias = Callable[[Message, Context], Message]
 Mod: TypeAlias = Callable[[Message, Context, ClientAppCallable], Message]
 
-#: Type of Flower's own arrays.
+# The following values are part of Flower's wire protocol, so they outlive the private
+# names under which Flower defines them.
+
+#: The ``stype`` of Flower's own arrays.
 NUMPY = "numpy.ndarray"
+SUPERLINK_NODE_ID = 1
+SYSTEM_MESSAGE_TYPE = "system"
 
-#: Module and name of the method by which a deployed ServerApp waits for replies, from
-#: 1.35 on. The module takes seconds to import, which no ClientApp should spend.
-HTTP_LOOP = "flwr.superlink.grid.http_grid", "HttpGrid.send_and_receive"
-#: The same of that by which it takes replies, see `arriving`.
-HTTP_PULL = "flwr.superlink.grid.http_grid", "HttpGrid.pull_messages"
 
-#: Programs that a SuperLink and a SuperNode start for an app.
-_DEPLOYED = ("flwr-serverapp", "flwr-clientapp")
+class ErrorCode:
+    """The codes of Flower's error replies."""
+
+    UNKNOWN = 0
+    CLIENT_APP_RAISED_EXCEPTION = 2
+    MESSAGE_UNAVAILABLE = 3
+    REPLY_MESSAGE_UNAVAILABLE = 4
+    NODE_UNAVAILABLE = 5
+    MOD_FAILED_PRECONDITION = 6
+    CLIENT_APP_CRASHED = 8
+
+
+#: Module of ``HttpGrid``, the grid of a deployed ServerApp from Flower 1.35 on. It is
+#: only named here, because importing it takes seconds.
+HTTP_GRID_MODULE = "flwr.superlink.grid.http_grid"
+
+#: The programs that a SuperLink and a SuperNode start for an app.
+_APP_PROGRAMS = ("flwr-serverapp", "flwr-clientapp")
+
+_NO_DELIVERY_WAIT = (
+    "An asynchronous run can end while a SuperNode is still receiving a message; "
+    "restart that SuperNode before the next run"
+)
 
 
 def is_deployed() -> bool:
-    """Whether this process serves a SuperLink or a SuperNode, and not a simulation.
+    """Return whether this process serves a SuperLink or SuperNode, not a simulation.
 
-    Flower's programs are told by their names; simulations call apps in a worker of Ray
-    or in a process of their own. The node config does not tell: a deployed node may
-    have a ``partition-id``, and a simulated one has nothing else.
+    A deployment is recognized by the program's name; simulations call apps in a Ray
+    worker or in their own process. The node config is no indicator, because a deployed
+    node may have a ``partition-id``, and a simulated node has nothing else.
     """
-    return Path(sys.argv[0]).stem in _DEPLOYED
+    if Path(sys.argv[0]).stem in _APP_PROGRAMS:
+        return True
+    _check_app_programs()
+    return False
+
+
+@cache
+def _check_app_programs() -> None:
+    """Warn if Flower has renamed the programs by which a deployment is recognized."""
+    packages = (*distributions(name="flwr"), *distributions(name="flwr-nightly"))
+    programs = {name for package in packages for name in package.entry_points.names}
+    missing = [name for name in _APP_PROGRAMS if name not in programs]
+    if programs and missing:
+        effect = (
+            "A deployment is treated like a simulation: messages are not coalesced, "
+            "and client state may not survive a restart of its SuperNode"
+        )
+        warn_missing(f"the program {missing[0]}", effect)
+
+
+def is_http_grid_method(grid: object, name: str) -> bool:
+    """Return whether the grid's method ``name`` is the one of Flower's ``HttpGrid``.
+
+    Warns if a deployed ServerApp has a grid from Flower that is not known here.
+    """
+    method = getattr(grid, name, None)
+    module, qualname = (getattr(method, a, "") for a in ("__module__", "__qualname__"))
+    if (module, qualname) == (HTTP_GRID_MODULE, f"HttpGrid.{name}"):
+        return True
+    is_unknown = str(module).startswith("flwr.") and not qualname.startswith("Grpc")
+    if is_unknown and is_deployed():
+        effect = (
+            "The server waits for replies as Flower does: a slow upload delays other "
+            "replies, and a lost reply delays the run until the timeout"
+        )
+        warn_missing(f"{HTTP_GRID_MODULE}.HttpGrid", effect)
+    return False
 
 
 def retry_invoker(grid: object) -> Any:
-    """Give what makes the requests of a grid for deployments again; None for others."""
-    return getattr(grid, "_retry_invoker", None)
+    """Return the object that retries a deployed grid's requests, or None."""
+    invoker = getattr(grid, "_retry_invoker", None)
+    if hasattr(type(invoker), "invoke") and hasattr(invoker, "max_tries"):
+        return invoker
+    if is_http_grid_method(grid, "get_node_ids"):
+        effect = "An internal error of the SuperLink (HTTP 500) ends the run"
+        warn_missing("HttpGrid._retry_invoker with invoke and max_tries", effect)
+    return None
 
 
-def is_on_its_way(grid: Any, message_id: str) -> bool:
-    """Whether a SuperNode has yet to receive all of a message of a deployed grid.
+def activation_times(grid: Any) -> dict[int, str]:
+    """Return when each connected node was last started, by node ID."""
+    nodes = list(grid.get_nodes())
+    if not all(hasattr(node, "last_activated_at") for node in nodes):
+        effect = "A SuperNode that restarts under the same ID is not noticed"
+        warn_missing("NodeInfo.last_activated_at", effect)
+    return {node.node_id: getattr(node, "last_activated_at", "") for node in nodes}
 
-    The SuperLink deletes a message's objects when their receipt is confirmed.
+
+def is_undelivered(grid: Any, message_id: str) -> bool:
+    """Return whether a SuperNode has yet to receive all of a deployed grid's message.
+
+    The SuperLink deletes a message's objects when the SuperNode confirms receipt.
     """
-    run_id = grid.run.run_id
-    request = PullObjectRequest(node=grid.node, run_id=run_id, object_id=message_id)
-    return bool(grid._runtime_client.PullObject(request).object_found)
+    try:
+        from flwr.proto.message_pb2 import PullObjectRequest
+
+        run_id = grid.run.run_id
+        request = PullObjectRequest(node=grid.node, run_id=run_id, object_id=message_id)
+        return bool(grid._runtime_client.PullObject(request).object_found)
+    except (ImportError, AttributeError):
+        warn_missing("HttpGrid._runtime_client.PullObject", _NO_DELIVERY_WAIT)
+        return False
 
 
 def running_mods() -> Sequence[Mod]:
-    """Give the mods of the running ClientApp, outermost first; none outside of one.
+    """Return the mods of the running ClientApp, outermost first; empty outside an app.
 
-    Flower tells a mod only what comes after it, so the app is looked up on the stack.
+    Flower passes a mod only the next callable, so the app is looked up on the stack.
     """
     frame = inspect.currentframe()
     while frame is not None:
         app = frame.f_locals.get("self")
         if isinstance(app, ClientApp):
-            return app._mods
+            if hasattr(app, "_mods"):
+                return app._mods
+            effect = (
+                "The order of the mods is unknown, so messages are not coalesced and "
+                "take more HTTP requests"
+            )
+            warn_missing("ClientApp._mods", effect)
+            break
         frame = frame.f_back
     return ()

@@ -63,6 +63,10 @@ class Network(TrafficLog):
         self._unanswered: dict[str, Metadata] = {}
         self._unreachable: set[str] = set()
 
+    def unix_time(self) -> float:
+        """Return the time by which messages expire in this network."""
+        return self._clock()
+
     def dispatch(self, requests: Sequence[Message]) -> list[str]:
         """Begin an exchange: send requests and let those that arrive be handled."""
         self.exchange += 1

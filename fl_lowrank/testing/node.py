@@ -19,9 +19,6 @@ from .transport import acting_as_client
 
 NodeConfig = Mapping[str, UserConfigValue]
 
-#: Flower's code for a process that has died; not all releases have a name for it.
-_CRASHED = 8
-
 logger = logging.getLogger(__name__)
 
 
@@ -89,7 +86,8 @@ def call_client(
         found = _handled(app, request, context)
     if found is None or fault.crash == "before_save":
         note(EventKind.CRASHED_BEFORE_SAVE)
-        return _error(request, _CRASHED, "ClientApp stopped responding.")
+        code = ErrorCode.CLIENT_APP_CRASHED
+        return _error(request, code, "ClientApp stopped responding.")
     reply, context = found
     if isinstance(reply, Exception):
         if raise_errors:

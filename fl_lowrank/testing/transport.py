@@ -13,6 +13,7 @@ from typing import Any, cast
 
 from flwr.app import Array, Error, Message, Metadata
 
+from ..flower.compatibility import missing_error
 from ..flower.internals import (
     SUPERLINK_NODE_ID,
     SYSTEM_MESSAGE_TYPE,
@@ -120,5 +121,15 @@ def superlink_error(request: Metadata, code: int, now: float) -> Message:
 
 
 def set_metadata(message: Message, **fields: object) -> None:
-    """Fill in what Flower's grids and SuperNodes do when they send a message."""
-    message.metadata.__dict__.update({f"_{k}": value for k, value in fields.items()})
+    """Set read-only metadata, as Flower's grids do when they send a message.
+
+    Raises
+    ------
+    MissingPackageError
+        If Flower stores a field under another name.
+    """
+    stored = vars(message.metadata)
+    for name, value in fields.items():
+        if f"_{name}" not in stored:
+            raise missing_error(f"Metadata._{name}", "fl_lowrank.testing cannot run")
+        stored[f"_{name}"] = value

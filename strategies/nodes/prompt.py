@@ -10,7 +10,7 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 from fl_lowrank.flower.arriving import ArrivingReply, find_replies
-from fl_lowrank.flower.internals import HTTP_PULL
+from fl_lowrank.flower.internals import is_http_grid_method
 
 from .waiting import ForwardingGrid
 
@@ -23,10 +23,8 @@ def prompt(grid: Grid) -> Grid:
 
     Flower's for deployments does so, and `TimedGrid`, which imitates it.
     """
-    pull = getattr(grid, "pull_messages", None)
-    names = tuple(getattr(pull, name, "") for name in ("__module__", "__qualname__"))
-    is_slow = names == HTTP_PULL or hasattr(grid, "pull_whole")
-    return PromptGrid(grid) if is_slow else grid
+    blocks = is_http_grid_method(grid, "pull_messages") or hasattr(grid, "pull_whole")
+    return PromptGrid(grid) if blocks else grid
 
 
 class PromptGrid(ForwardingGrid):
@@ -47,10 +45,12 @@ class PromptGrid(ForwardingGrid):
             return list(self._grid.pull_whole(*requests))
         # Flower has forgotten requests whose replies it has found.
         asked = [[i for i in ids if i not in self._arriving] for ids in requests]
-        begun = find_replies(self._grid, *asked) if asked != [[]] else []
+        found, replies = find_replies(self._grid, *asked) if asked != [[]] else ([], [])
+        # From 1.43 on a reply is listed until its receipt is confirmed.
+        begun = [reply for reply in found if reply.request not in self._arriving]
         self._arriving |= {reply.request: reply for reply in begun}
         wanted = {*self._arriving}.intersection(*requests)
-        replies, until = list[Message](), time.monotonic() + _MOMENT
+        until = time.monotonic() + _MOMENT
         while True:
             replies += self._whole(wanted)
             small = any(reply.request in self._arriving for reply in begun)

@@ -27,7 +27,7 @@ from flwr.serverapp import Grid
 
 import fl_lowrank
 from fl_lowrank.errors import ProtocolError
-from fl_lowrank.flower.internals import log
+from fl_lowrank.flower.internals import activation_times, log
 from fl_lowrank.memory.server import UNADDRESSED
 from fl_lowrank.older.clients import release_of
 from fl_lowrank.parsing.names import shown
@@ -311,7 +311,16 @@ class ClientRegistry:
         With ``again`` those are asked again that are silent for long.
         """
         if tells_of_nobody(grid):
-            self._started = {n.node_id: n.last_activated_at for n in grid.get_nodes()}
+            previous, self._started = self._started, activation_times(grid)
+            # From Flower 1.43 on no error reply reports requests that were lost in a
+            # restart or have expired.
+            oldest = time.monotonic() - max(timeout, _LATE_SECONDS)
+            self._under_way = {
+                id_: node
+                for id_, node in self._under_way.items()
+                if self._started.get(node) == previous.get(node)
+                and self._asked.get(node, math.inf) > oldest
+            }
             for node, (started, key, reads) in self._before.items():
                 if self._started.get(node) == started:
                     self._keys[node], self._reads[node] = key, reads

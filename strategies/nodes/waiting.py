@@ -10,22 +10,25 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterable, Mapping
+from functools import partial
 from logging import INFO
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from flwr.app import Error, Message, RecordDict
 from flwr.serverapp import Grid
 
 from fl_lowrank.flower.internals import (
-    HTTP_LOOP,
     ErrorCode,
-    NodeInfo,
-    Run,
-    is_on_its_way,
+    activation_times,
+    is_http_grid_method,
+    is_undelivered,
     log,
 )
 
 from .lost_replies import LostReplies
+
+if TYPE_CHECKING:
+    from fl_lowrank.flower.internals import NodeInfo, Run
 
 #: Seconds between two looks for replies. They cross no slow line: the server asks its
 #: own SuperLink.
@@ -65,10 +68,8 @@ def tells_of_nobody(grid: Grid) -> bool:
     """Whether a grid may say nothing of nodes that have gone: that of deployments."""
     while isinstance(grid, ForwardingGrid):
         grid = grid._grid
-    loop = grid.send_and_receive
-    names = tuple(getattr(loop, name, "") for name in ("__module__", "__qualname__"))
-    is_flowers = names == HTTP_LOOP
-    return is_flowers and hasattr(grid, "get_nodes")  # which came with 1.38
+    is_http = is_http_grid_method(grid, "send_and_receive")
+    return is_http and hasattr(grid, "get_nodes")  # added in Flower 1.38
 
 
 def await_delivery(grid: Grid, messages: Iterable[Message]) -> None:
@@ -86,7 +87,7 @@ def await_delivery(grid: Grid, messages: Iterable[Message]) -> None:
     while time.monotonic() < deadline:
         listed = {node.node_id for node in grid.get_nodes()}
         nodes = {
-            i: n for i, n in nodes.items() if n in listed and is_on_its_way(grid, i)
+            i: n for i, n in nodes.items() if n in listed and is_undelivered(grid, i)
         }
         if not nodes:
             return
@@ -140,15 +141,45 @@ class UnderWay:
         seconds = math.inf if timeout is None else self._num_tasks * timeout
         deadline, self._num_tasks = time.monotonic() + seconds, 0
         while waiting and time.monotonic() < deadline:
-            # First: replies that a node sent before it left are then found below.
-            absent = self._attendance.absent(waiting)
-            for reply in self._grid.pull_messages(list(waiting)):
-                waiting.pop(reply.metadata.reply_to_message_id, None)
-                replies.append(reply)
-            replies += [gone(waiting.pop(id_)) for id_ in absent if id_ in waiting]
+            replies += poll_replies(self._grid, waiting, self._attendance)
             if waiting:
                 time.sleep(_POLL_SECONDS)
         return replies
+
+
+def poll_replies(
+    grid: Grid, waiting: dict[str, Message], attendance: Attendance | None
+) -> list[Message]:
+    """Pull replies once, and remove their requests from ``waiting``.
+
+    A request gets an error reply if its time-to-live has ended, or if ``attendance``
+    finds that its node will not answer. From Flower 1.43 on, the SuperLink deletes
+    expired requests without an error reply.
+    """
+    # Checked before the pull, which then still finds replies that arrived in time.
+    absent = [] if attendance is None else attendance.absent(waiting)
+    now = getattr(grid, "unix_time", time.time)()  # test grids have their own clock
+    replies = list(grid.pull_messages(list(waiting)))
+    for reply in replies:
+        waiting.pop(reply.metadata.reply_to_message_id, None)
+    errors = {i: _timed_out(m) for i, m in waiting.items() if _expiry(m) <= now}
+    errors |= {id_: gone(waiting[id_]) for id_ in absent if id_ in waiting}
+    for id_ in errors:
+        del waiting[id_]
+    if errors and isinstance(grid, ForwardingGrid):
+        grid.give_up(list(errors))
+    return [*replies, *errors.values()]
+
+
+def _expiry(request: Message) -> float:
+    """Return the Unix time at which a request's time-to-live ends."""
+    return request.metadata.created_at + request.metadata.ttl
+
+
+def _timed_out(request: Message) -> Message:
+    """Return the error reply for a request whose time-to-live has ended."""
+    reason = "The node did not reply before the timeout."
+    return Message(Error(ErrorCode.MESSAGE_UNAVAILABLE, reason), reply_to=request)
 
 
 class Attendance:
@@ -156,14 +187,14 @@ class Attendance:
 
     def __init__(self, grid: Grid) -> None:
         self._grid = grid
-        self._lost = LostReplies(grid)
+        self._lost = LostReplies(grid, partial(_has_mod, grid))
         self._started: dict[str, str | None] = {}  # when each message's node was
         self._missing: dict[str, float] = {}  # since when it is away
 
     def absent(self, waiting: Mapping[str, Message]) -> list[str]:
         """Give the ids of messages that their nodes will not answer any more."""
         now = time.monotonic()
-        listed = {n.node_id: n.last_activated_at for n in self._grid.get_nodes()}
+        listed = activation_times(self._grid)
         for id_ in self._lost.among(waiting, now):
             self._missing.setdefault(id_, now)
         for id_, message in waiting.items():
@@ -175,6 +206,10 @@ class Attendance:
             for id_ in known.keys() - waiting.keys():
                 del known[id_]
         return [i for i, at in self._missing.items() if now - at >= _LAST_SECONDS]
+
+
+def _has_mod(grid: Grid, node_id: int) -> bool:
+    return isinstance(grid, ForwardingGrid) and grid.has_mod(node_id)
 
 
 def gone(request: Message) -> Message:
@@ -240,6 +275,10 @@ class ForwardingGrid(Grid):
         """Pass on to grids of ours that nobody waits for these replies any more."""
         if isinstance(self._grid, ForwardingGrid):
             self._grid.give_up(message_ids)
+
+    def has_mod(self, node_id: int) -> bool:
+        """Return whether the node is known to run `CompressionMod`."""
+        return _has_mod(self._grid, node_id)
 
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None

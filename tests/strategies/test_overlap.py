@@ -21,14 +21,9 @@ from tests.strategies.federation import (
     quadratic_app,
     train,
 )
-from tests.strategies.nodes.test_waiting import NUM_NODES, Network, deployed_grid
+from tests.strategies.nodes.network import NUM_NODES, Network
 
 SECONDS = 7.0
-
-
-@pytest.fixture(scope="module")
-def deployed() -> Callable[..., Network]:
-    return deployed_grid()
 
 
 def answering_late(grid: Network) -> Network:

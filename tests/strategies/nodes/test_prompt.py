@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -14,13 +15,20 @@ from flwr.supercore.inflatable.inflatable_object import (
     get_object_tree,
 )
 
-from fl_lowrank.flower.internals import HTTP_PULL, ErrorCode, Run, message_to_proto
+from fl_lowrank.flower.internals import (
+    HTTP_GRID_MODULE,
+    ErrorCode,
+    Run,
+    message_to_proto,
+)
 from fl_lowrank.testing.transport import become_server, set_metadata
 from strategies.nodes import prompt as module
 from strategies.nodes.prompt import prompt
+from tests.missing_names import expect_one_warning, renamed_in_source
+from tests.strategies.federation import logged
 
 # Older releases of Flower have another grid for deployments, which is left as it is.
-HttpGrid = pytest.importorskip(HTTP_PULL[0]).HttpGrid
+HttpGrid = pytest.importorskip(HTTP_GRID_MODULE).HttpGrid
 runtime = pytest.importorskip("flwr.proto.runtime_pb2")
 
 
@@ -122,7 +130,10 @@ def test_what_has_broken_off_is_an_error(link: SuperLink) -> None:
     others = link.begin("dead", 1.0, whole=False)
     assert grid.pull_messages(["dead"]) == []
     link.lost |= {*others}  # some minutes later
-    (error,) = grid.pull_messages(["dead"])
+    with logged() as lines:
+        (error,) = grid.pull_messages(["dead"])
+    assert not lines
+    assert not grid._arriving
     assert error.error.code == ErrorCode.MESSAGE_UNAVAILABLE
     assert error.metadata.reply_to_message_id == "dead"
 
@@ -141,3 +152,40 @@ def test_nothing_is_kept_of_a_reply_that_is_given_up(link: SuperLink) -> None:
     grid.pull_messages(["slow"])
     grid.give_up(["slow", "another"])
     assert not grid._arriving
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("_client", "_runtime_client", "PullMessages", "PullObject"),
+        *("messages_list", "message_object_trees"),
+    ],
+)
+def test_no_reply_is_discarded_if_flower_renames(name: str, link: SuperLink) -> None:
+    """Flower confirms each reply that it downloads, so the reply must be returned."""
+    new = f"{name}_renamed"
+
+    def pull_messages(request: Any) -> Any:
+        response = link.PullMessages(request)
+        fields = {"messages_list", "message_object_trees"}
+        if name not in fields:
+            return response
+        values = {new if f == name else f: getattr(response, f) for f in fields}
+        return SimpleNamespace(**values)
+
+    calls = {
+        "PullMessages": pull_messages,
+        "PullObject": link.PullObject,
+        "ConfirmMessageReceived": link.ConfirmMessageReceived,
+    }
+    client = SimpleNamespace(**{new if k == name else k: f for k, f in calls.items()})
+    flower = renamed_in_source(HTTP_GRID_MODULE, name, new).HttpGrid(token="a token")
+    setattr(flower, new if name == "_client" else "_client", client)
+    flower.set_run(Run.create_empty(1))
+    grid = prompt(flower)
+    assert grid is not flower
+    with expect_one_warning(name):
+        for value in (1.0, 2.0):
+            link.begin(f"request {value}", value)
+            assert values(grid.pull_messages([f"request {value}"])) == [value]
+    assert len(link.confirmed) == 2

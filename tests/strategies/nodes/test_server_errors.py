@@ -8,7 +8,7 @@ from threading import Thread
 
 import pytest
 
-from fl_lowrank.flower.internals import HTTP_LOOP
+from fl_lowrank.flower.internals import HTTP_GRID_MODULE
 from strategies.nodes import server_errors
 from strategies.nodes.server_errors import outlast_server_errors
 from strategies.nodes.waiting import ForwardingGrid
@@ -45,7 +45,7 @@ def address() -> Iterator[str]:
 def test_a_training_outlasts_them(
     address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    flower = pytest.importorskip(HTTP_LOOP[0]).HttpGrid
+    flower = pytest.importorskip(HTTP_GRID_MODULE).HttpGrid
     monkeypatch.setattr(server_errors, "_PAUSE_SECONDS", 0.01)
     grid = flower(address, insecure=True, token="any")
     for _ in range(2):  # trainings in one app

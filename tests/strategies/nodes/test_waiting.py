@@ -3,134 +3,29 @@
 from __future__ import annotations
 
 import math
-import sys
-import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
-from flwr.app import ConfigRecord, Message, RecordDict
+from flwr.app import Message, RecordDict
 from flwr.serverapp.strategy import FedAvg, Strategy
 
+from clients import CompressionMod
 from fl_lowrank.errors import ProtocolError
-from fl_lowrank.flower.internals import HTTP_LOOP, ErrorCode, NodeInfo, Run
+from fl_lowrank.flower.internals import ErrorCode
 from fl_lowrank.testing import Fault, LoopbackGrid, ScriptedFaults
 from fl_lowrank.wire.requests import REQUEST_KEY
-from strategies import Compressed, CompressedGrid, FedBuff, asynchronous
+from strategies import Compressed, CompressedGrid, FedBuff
 from strategies.nodes import registry, sampling, waiting
+from strategies.nodes.lost_replies import LostReplies
 from strategies.nodes.waiting import send_and_receive
 from tests.strategies.federation import (
-    LR,
     initial_arrays,
     logged,
     quadratic_app,
     train,
 )
-
-NUM_NODES = 3
-
-
-class Network:
-    """The loopback and a clock of its own, in the place of HTTP.
-
-    As with Flower 1.43 nothing tells that a node has gone, but that it is not listed.
-
-    Parameters
-    ----------
-    answers : mapping
-        When the replies of a node come, in seconds; at once if left out.
-    away : mapping
-        From when to when a node is not listed.
-
-    Attributes
-    ----------
-    receives : dict
-        When a node has received its messages, by its id; at once if left out.
-    """
-
-    def __init__(
-        self,
-        monkeypatch: pytest.MonkeyPatch,
-        answers: Mapping[int, float] | None = None,
-        away: Mapping[int, tuple[float, float]] | None = None,
-    ) -> None:
-        self.now = 0.0
-        self.network = LoopbackGrid(quadratic_app(), NUM_NODES)
-        ids = self.network.node_ids
-        self.answers = {ids[i]: at for i, at in (answers or {}).items()}
-        self._away = {ids[i]: times for i, times in (away or {}).items()}
-        self._arrived: list[Message] = []
-        self.receives: dict[int, float] = {}
-        self._sent_to: dict[str, int] = {}
-        self._run, self.node = Run.create_empty(1), None
-        self._client = SimpleNamespace(PullObject=self._pull_object)
-        clock = SimpleNamespace(
-            time=lambda: self.now, monotonic=lambda: self.now, sleep=self._sleep
-        )
-        monkeypatch.setattr(waiting, "time", clock)
-        # Messages have their times from Flower.
-        of_messages = SimpleNamespace(**vars(clock) | {"time": time.time})
-        monkeypatch.setattr(registry, "time", of_messages)
-        monkeypatch.setattr(asynchronous, "time", of_messages)
-        monkeypatch.setattr(sys.modules[HTTP_LOOP[0]], "time", clock)
-
-    def _sleep(self, seconds: float) -> None:
-        assert self.now < 1e5, "this lasts for ever"
-        self.now += seconds
-
-    def get_nodes(self) -> list[NodeInfo]:
-        nodes = []
-        for node in self.network.get_node_ids():
-            left, back = self._away.get(node, (math.inf, math.inf))
-            if not left <= self.now < back:
-                start = "again" if self.now >= back else "at first"
-                nodes.append(NodeInfo(node_id=node, last_activated_at=start))
-        return nodes
-
-    def push_messages(self, messages: Iterable[Message]) -> list[str]:
-        messages = list(messages)
-        ids = self.network.push_messages(messages)
-        self._sent_to |= {
-            m.metadata.message_id: m.metadata.dst_node_id for m in messages
-        }
-        return ids
-
-    def _pull_object(self, request) -> SimpleNamespace:
-        received = self.receives.get(self._sent_to[request.object_id], 0.0)
-        return SimpleNamespace(object_found=self.now < received)
-
-    def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:
-        ids = set(message_ids)
-        self._arrived += self.network.pull_messages(ids)
-        found = [
-            reply
-            for reply in self._arrived
-            if reply.metadata.reply_to_message_id in ids
-            and self.answers.get(reply.metadata.src_node_id, 0.0) <= self.now
-        ]
-        self._arrived = [reply for reply in self._arrived if reply not in found]
-        return found
-
-    def close(self) -> None:
-        """There is no connection to close."""
-
-    def requests(self, kind: str = "evaluate") -> list[Message]:
-        config = ConfigRecord({"lr": LR})
-        content = {"arrays": initial_arrays(), "config": config}
-        nodes = self.network.node_ids
-        return [Message(RecordDict(dict(content)), n, kind) for n in nodes]
-
-
-def deployed_grid() -> Callable[..., Network]:
-    """Give the class of Flower's grid on such a network; it takes seconds to import."""
-    flower = pytest.importorskip(HTTP_LOOP[0]).HttpGrid
-    return type("Deployed", (Network, flower), {})
-
-
-@pytest.fixture(scope="module")
-def deployed() -> Callable[..., Network]:
-    return deployed_grid()
+from tests.strategies.nodes.network import NUM_NODES, Network
 
 
 @pytest.mark.sampled
@@ -295,6 +190,97 @@ def test_a_reply_that_is_lost_does_not_hold_the_others(
     assert [text in line for line in lines].count(True) == 1
     assert [r["num_replies"] for r in strategy.ledger.rounds()] == [3, 2, 3, 3]
     assert 60.0 < grid.now < 90.0
+
+
+def lose_first_update(grid: Network, index: int) -> None:
+    """Drop the reply to the first model that a node receives."""
+    node, lost = grid.network.node_ids[index], list[str]()
+
+    def note(message: Message) -> None:
+        is_model = (
+            message.metadata.dst_node_id == node and message.content.array_records
+        )
+        if is_model and not lost:
+            lost.append(message.metadata.message_id)
+
+    grid.network.on_request = note
+    pull = grid.network.pull_messages
+    grid.network.pull_messages = lambda ids: pull({*ids} - {*lost})
+
+
+@pytest.mark.parametrize("wrap", [Compressed, lambda strategy: strategy])
+def test_fedbuff_enforces_its_timeout_without_an_error_reply(
+    wrap, deployed, monkeypatch
+) -> None:
+    grid = deployed(monkeypatch)
+    lose_first_update(grid, 2)
+    with logged() as lines:
+        result = train(wrap(FedBuff(3, 3)), grid=grid, num_rounds=3, timeout=30.0)
+    assert list(result.train_metrics_clientapp) == [1, 2, 3]
+    assert 3 in result.evaluate_metrics_clientapp  # which needs all nodes
+    assert 25.0 < grid.now < 40.0
+    assert not [line for line in lines if "late or repeated" in line]
+
+
+def test_a_wait_without_timeout_ends_when_the_request_expires(
+    deployed, monkeypatch
+) -> None:
+    grid = deployed(monkeypatch, {1: math.inf})
+    requests = grid.requests()
+    requests[1].metadata.ttl = 50.0
+    (error,) = [r for r in send_and_receive(grid, requests) if r.has_error()]
+    assert error.error.code == ErrorCode.MESSAGE_UNAVAILABLE
+    assert error.metadata.reply_to_message_id == requests[1].metadata.message_id
+    assert 45.0 < grid.now < 51.0
+
+
+@pytest.mark.parametrize("wrapped", ["strategy", "grid"])
+def test_compressed_fedbuff_detects_a_lost_reply(
+    wrapped, deployed, monkeypatch
+) -> None:
+    """The request for the mod is only on the copy that `CompressedGrid` sends."""
+    grid, strategy = deployed(monkeypatch), FedBuff(3, 2)
+    lose_first_update(grid, 2)
+    if wrapped == "grid":
+        result = train(strategy, grid=CompressedGrid(grid), timeout=3600.0)
+    else:
+        result = train(Compressed(strategy), grid=grid, timeout=3600.0)
+    assert 2 in result.evaluate_metrics_clientapp
+    assert 60.0 < grid.now < 90.0
+
+
+def test_an_app_without_the_mod_is_not_probed(deployed, monkeypatch) -> None:
+    grid = deployed(monkeypatch)
+    lose_first_update(grid, 2)
+    train(FedBuff(3, 2), grid=grid, timeout=500.0)
+    assert all(m.array_bytes for m in grid.network.messages if m.direction == "down")
+
+
+def test_a_probe_says_nothing_of_a_message_that_was_sent_after_it() -> None:
+    """FedBuff creates an evaluation, and holds it back while the node trains."""
+    grid = LoopbackGrid(quadratic_app([CompressionMod()]), 1)
+    training, evaluation = (
+        Message(RecordDict(), grid.node_ids[0], kind) for kind in ("train", "evaluate")
+    )
+    detector = LostReplies(grid, lambda node: True)
+    for now in (0.0, 61.0):
+        assert not detector.among({"training": training}, now)
+    assert [m.direction for m in grid.messages] == ["down", "up"]  # the probe
+    assert not detector.among({"evaluation": evaluation}, 62.0)
+
+
+@pytest.mark.parametrize(
+    ("away", "asked_at"), [({2: (10.0, 20.0)}, 40.0), ({}, 3700.0)], ids=str
+)
+def test_a_lost_registration_is_requested_again(
+    away, asked_at, deployed, monkeypatch
+) -> None:
+    """After the node has restarted, or the first request has expired."""
+    grid, clients = deployed(monkeypatch, away=away), registry.ClientRegistry()
+    grid.network.faults = ScriptedFaults({(1, 2): Fault(reply=())})
+    assert len(clients.listed(grid, bytes(16), 600.0)) == 2
+    grid.now = asked_at
+    assert len(clients.listed(grid, bytes(16), 600.0)) == 3
 
 
 def test_a_slow_client_is_waited_for(

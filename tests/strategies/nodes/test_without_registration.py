@@ -16,12 +16,7 @@ from tests.strategies.federation import (
     quadratic_app,
     train,
 )
-from tests.strategies.nodes.test_waiting import NUM_NODES, deployed_grid
-
-
-@pytest.fixture(scope="module")
-def deployed():
-    return deployed_grid()
+from tests.strategies.nodes.network import NUM_NODES
 
 
 def keys_of(grid):

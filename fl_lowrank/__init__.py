@@ -1,4 +1,10 @@
-"""Compressed model updates as real bytes, with error feedback.
+"""Communication-efficient federated learning with Flower.
+
+fl-lowrank compresses model updates by low-rank approximation, sparsification and
+quantization, serializes them to bytes, and compensates for the compression error with
+error feedback. Flower apps use `fl_lowrank.strategies` on the server and
+`fl_lowrank.clients` on the clients. This top-level package holds the compressors, which
+work on any tensor and do not need Flower:
 
 >>> import torch
 >>> import fl_lowrank as fll
@@ -16,12 +22,12 @@ from __future__ import annotations
 import sys
 from pathlib import Path as _Path
 
-# Apps import `fl_lowrank.clients` and `fl_lowrank.strategies`. A wheel has them in this
-# folder; a clone, also one installed with ``pip install -e``, has them beside it.
+# Apps import `fl_lowrank.clients` and `fl_lowrank.strategies`. In a wheel they are
+# inside this folder; in a clone, including an editable install, they are next to it.
 if not _Path(__file__).with_name("clients").is_dir():
     __path__.append(str(_Path(__file__).parents[1]))
 
-# ``python -m fl_lowrank`` imports this package first, and PyTorch takes seconds.
+# ``python -m fl_lowrank`` imports this package first; importing PyTorch takes seconds.
 if sys.argv[:1] == ["-m"] and __name__ in sys.orig_argv:
     print("Loading PyTorch.", file=sys.stderr, flush=True)
 

@@ -1,12 +1,12 @@
-"""What compression costs: ``python -m fl_lowrank``.
+"""Benchmark compressors on a tensor or a model: ``python -m fl_lowrank``.
 
 ::
 
     python -m fl_lowrank --shape 1024,1024           all compressors on that shape
     python -m fl_lowrank update.npy                  rate and distortion on a tensor
-    python -m fl_lowrank model.pt --key fc.weight    ... of a dictionary
+    python -m fl_lowrank model.pt --key fc.weight    ... on one tensor of a file
     python -m fl_lowrank --model update.pt --uplink "topk(fraction=0.01) >> natural()"
-    python -m fl_lowrank --model update.pt --bandwidth 20Mbit    does it pay?
+    python -m fl_lowrank --model update.pt --bandwidth 20Mbit    transfer times
 """
 
 from __future__ import annotations
@@ -65,46 +65,50 @@ def _shape(text: str) -> Shape:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m fl_lowrank",
-        description="Guarantees, bytes and errors of all compressors, on Gaussian "
-        "numbers of a shape, on a tensor from a file, or on a whole model.",
+        description=(
+            "Compare the size, error and speed of compressors on a tensor or on a "
+            "model update, without training. With no arguments, list all compressors "
+            "with their error guarantees and their sizes on a random Gaussian tensor."
+        ),
     )
     add = parser.add_argument
-    add("file", nargs="?", help="a file of PyTorch, numpy (.npy, .npz) or safetensors: "
-        "a rate-distortion table of its largest tensor")  # fmt: skip
-    add("--key", help="which tensor of a dictionary; the largest one if not given")
+    add("file", nargs="?", help="a PyTorch, NumPy (.npy, .npz) or safetensors file; "
+        "print a rate-distortion table for its largest tensor")  # fmt: skip
+    add("--key", help="name of the tensor in the file (default: the largest)")
     add("--shape", type=_shape, default=(1024, 1024), metavar="M,N",
-        help="shape of the Gaussian numbers (1024,1024)")  # fmt: skip
-    add("--compressor", action="append", metavar="TEXT", default=[],
-        help="show only this compressor; may be repeated")  # fmt: skip
-    add("--add", action="append", metavar="TEXT", default=[],
-        help="show this compressor too; may be repeated")  # fmt: skip
+        help="shape of the random tensor (default: 1024,1024)")  # fmt: skip
+    add("--compressor", action="append", metavar="SPEC", default=[],
+        help="show only this compressor, e.g. 'svd(rank=4)'; repeatable")  # fmt: skip
+    add("--add", action="append", metavar="SPEC", default=[],
+        help="also show this compressor; repeatable")  # fmt: skip
     add("--repeats", type=command.whole, default=3, metavar="N",
-        help="runs that measure times; the shortest counts (%(default)s)")  # fmt: skip
-    add("--model", metavar="FILE", help="a file with an update or a "
-        "checkpoint, in the same formats: bytes for each tensor")  # fmt: skip
+        help="number of timing runs, of which the fastest is reported "
+        "(default: %(default)s)")  # fmt: skip
+    add("--model", metavar="FILE", help="a model update or checkpoint, in the same "
+        "formats as 'file'; print the compressed size of each tensor")  # fmt: skip
     add("--uplink", metavar="RULES", default="topk(fraction=0.01) >> natural()",
-        help="compressor or rules for --model, or for one tensor of --shape "
-        "(%(default)s)")  # fmt: skip
+        help="compressor or per-tensor rules to apply to --model, or to a random "
+        "tensor of --shape (default: %(default)s)")  # fmt: skip
     add("--bandwidth", type=command.bits_per_second, metavar="SPEED",
-        help="with --model: how long encoding, sending and decoding take by each "
-        "compressor on a link of this speed, such as 20Mbit")  # fmt: skip
+        help="with --model: compare the compressors' encoding, transfer and decoding "
+        "times on a link of this bandwidth, e.g. 20Mbit")  # fmt: skip
     add("--gaussian", action="store_true",
-        help="with --model: Gaussian numbers in place of those of the file, which "
-        "holds parameters and no update")  # fmt: skip
+        help="with --model: use only the file's shapes, with Gaussian values; for "
+        "files that hold weights instead of an update")  # fmt: skip
     return parser
 
 
 def _methods(options: argparse.Namespace, every_rate: bool) -> list[str]:
     texts = [*(options.compressor or catalogue(every_rate)), *options.add]
     for text in texts:
-        parse(text)  # a mistake is told before anything is measured
+        parse(text)  # report invalid spec strings before measuring anything
     return texts
 
 
 def _show_shape(options: argparse.Namespace) -> Iterator[str]:
     methods = _methods(options, every_rate=False)
     x = stream(0, "shape").normal(*options.shape)
-    yield f"Gaussian numbers, float32, shape {options.shape}: {4 * x.numel():,} bytes\n"
+    yield f"Gaussian tensor, float32, shape {options.shape}: {4 * x.numel():,} bytes\n"
     rows = (measure(c, x) for c in methods)
     yield from method_lines(rows, [expected(c, x) for c in methods])
 
@@ -125,8 +129,10 @@ def _show_file(options: argparse.Namespace) -> Iterator[str]:
     dtype = str(x.dtype).removeprefix("torch.")
     title = f"{name}: {dtype}, shape {tuple(x.shape)}, {x.nbytes:,} bytes"
     note = (
-        "bits: for each entry. x bound: size over (d/2) log2(1/NMSE) bits, the least "
-        "for Gaussian numbers; below 1 if a method finds structure in the tensor."
+        "bits: bits per entry. NMSE: normalized squared error. enc ms, dec ms: "
+        "encoding and decoding time. x bound: size relative to the Gaussian "
+        "rate-distortion bound of (d/2) log2(1/NMSE) bits for d entries; below 1 if "
+        "the compressor exploits structure in the tensor."
     )
     yield f"{title}\n\n{rate_table(rows)}\n\n{paragraph(note)}"
 
@@ -158,11 +164,11 @@ def _show_model(options: argparse.Namespace) -> Iterator[str]:
         parts = [paragraph(options.uplink), str(report)]
     if masks:
         names = ", ".join(map(repr, masks))
-        text = f"Masks of infinite numbers, which travel exactly: {names}."
+        text = f"Sent losslessly, as masks with infinite values: {names}."
         parts.append(paragraph(text))
     if left:
         names = ", ".join(f"{name} ({size} tensors)" for name, size in left.items())
-        text = f"Left out, since it is no part of the model: {names}."
+        text = f"Ignored, since not part of the model: {names}."
         parts.append(paragraph(text))
     yield "\n\n".join(parts)
 
@@ -170,35 +176,35 @@ def _show_model(options: argparse.Namespace) -> Iterator[str]:
 def _is_about_model(
     parser: argparse.ArgumentParser, options: argparse.Namespace
 ) -> bool:
-    """Whether a whole model is to be shown; options that do not fit are refused."""
-    # A default is given by the parser itself, the same object.
+    """Return whether to report on a whole model; reject conflicting options."""
+    # An option that was not given is the parser's own default object.
     given = [k for k, v in vars(options).items() if v is not parser.get_default(k)]
     if len({"file", "model", "shape"} & set(given)) > 1:
-        parser.error("give a file, --model or --shape, not both")
+        parser.error("pass a file, --model or --shape, not both")
     whole = [k for k in given if k in ("model", "uplink")]
     if options.file and options.gaussian:
         whole.append("gaussian")
     single = [k for k in given if k in ("key", "compressor", "add")]
     if options.bandwidth:
         if not options.model:
-            parser.error("--bandwidth is about a whole model: add --model FILE")
+            parser.error("--bandwidth requires a whole model: add --model FILE")
         if "uplink" in given:
             parser.error(
-                "give --bandwidth or --uplink, not both: compressors to compare on a "
-                "link are given by --compressor or --add"
+                "pass --bandwidth or --uplink, not both: select the compressors to "
+                "compare on a link with --compressor or --add"
             )
         single = [k for k in given if k == "key"]
         whole = ["bandwidth"]
     if whole and single:
         parser.error(
-            f"give --{whole[0]} or --{single[0]}, not both: the former is about all "
-            "tensors of a model, the latter about one"
+            f"pass --{whole[0]} or --{single[0]}, not both: the former applies to all "
+            "tensors of a model, the latter to a single tensor"
         )
     return bool(whole)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Print one table; gives the exit code."""
+    """Print the table that the arguments select, and return the exit code."""
     parser = _parser()
     options = parser.parse_args(command.flags(arguments))
     show = _show_file if options.file else _show_shape
@@ -210,8 +216,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except CompressionError as error:
         print(f"python -m fl_lowrank: {error}", file=sys.stderr)
         return 2
-    except BrokenPipeError:  # ``| head`` has read enough
-        # Python flushes once more when it ends.
+    except BrokenPipeError:  # the reader, such as ``head``, has exited
+        # Python flushes stdout once more at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     return 0
 

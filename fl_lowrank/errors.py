@@ -1,19 +1,20 @@
-"""All errors that fl-lowrank raises on purpose, and its log.
+"""The exceptions and the logger of fl-lowrank.
 
 ::
 
     CompressionError
-    ├── WireError           bytes from elsewhere that are not what they should be
+    ├── WireError           received bytes are malformed or corrupted
     │   ├── VersionError    a format version that this release cannot read
     │   └── SketchError     a sketch with too few cells for what was added to it
-    ├── SpecError           a compressor or rule text that cannot be understood
-    ├── SettingError        a setting outside its range, or settings that clash
-    │   └── MissingPackageError    a package that an extra of fl-lowrank installs
+    ├── SpecError           an invalid spec string
+    ├── SettingError        a setting out of range, or conflicting settings
+    │   └── MissingPackageError    an optional dependency is not installed
     ├── InputError          a tensor that cannot be compressed (NaN, dtype, shape)
-    └── ProtocolError       client and server disagree about what comes next
+    └── ProtocolError       client and server are out of sync
 
-Every message names who complains, what was expected, what was found and what
-to do. All errors are ``ValueError`` too, since a value was wrong.
+Most messages begin with the setting or component concerned, and state what was expected
+and what was found. Where the remedy does not follow from that, they also suggest one.
+All of these exceptions are subclasses of ``ValueError``.
 """
 
 from __future__ import annotations
@@ -24,13 +25,13 @@ from logging import WARNING, getLogger
 from numbers import Real
 
 _LOGGER = getLogger("flwr")
-#: Logs to Flower's logger, whether Flower is installed or not.
+#: Log to Flower's logger; this works even if Flower is not installed.
 log = _LOGGER.log
 
 
 @contextmanager
 def quiet(level: int = WARNING) -> Iterator[None]:
-    """Keep the log to this level and above: Flower writes many lines each round."""
+    """Suppress log messages below ``level``, such as Flower's lines for each round."""
     before = _LOGGER.level
     _LOGGER.setLevel(level)
     try:
@@ -40,28 +41,28 @@ def quiet(level: int = WARNING) -> Iterator[None]:
 
 
 class CompressionError(ValueError):
-    """Base of all errors of this package."""
+    """Base class of all exceptions of this package."""
 
 
 class WireError(CompressionError):
-    """Bytes that do not hold what they announce; the sender is at fault."""
+    """Received bytes are malformed, truncated or corrupted."""
 
 
 class VersionError(WireError):
-    """Bytes of a format version that this release cannot read."""
+    """Received bytes have a format version that this release cannot read."""
 
 
 class SketchError(WireError):
-    """A sketch that holds more entries than its cells give back.
+    """A sketch holds more entries than can be recovered from its cells.
 
     Attributes
     ----------
     unpeeled : int
-        Entries that cannot be recovered.
+        Number of entries that cannot be recovered.
     union : int
-        Entries that the sketch holds.
+        Number of entries in the sketch.
     cells : int
-        Number of its cells.
+        Number of cells in the sketch.
     """
 
     def __init__(
@@ -74,27 +75,27 @@ class SketchError(WireError):
 
 
 class SpecError(CompressionError):
-    """A text that names no compressor, or names one wrongly."""
+    """A spec string, such as ``"topk(fraction=0.01)"``, is invalid."""
 
 
 class SettingError(CompressionError):
-    """A setting that is out of range or clashes with another."""
+    """A setting is out of range or conflicts with another setting."""
 
 
 class MissingPackageError(SettingError, ImportError):
-    """A package that is needed for a setting, and not installed."""
+    """A setting requires an optional package that is not installed."""
 
 
 class InputError(CompressionError):
-    """A tensor that cannot be compressed."""
+    """A tensor cannot be compressed, for example because it contains NaN."""
 
 
 class ProtocolError(CompressionError):
-    """A message that does not fit the state of the conversation."""
+    """A message does not match the protocol state of its receiver."""
 
 
 def require_kind(who: str, value: object, kind: type, example: str) -> None:
-    """Raise `SettingError` if a setting is not of a class, with an example of one."""
+    """Raise `SettingError`, citing ``example``, unless ``value`` is a ``kind``."""
     if not isinstance(value, kind):
         msg = (
             f"{who}: expected a {kind.__name__}, such as {example}, found a "
@@ -104,7 +105,7 @@ def require_kind(who: str, value: object, kind: type, example: str) -> None:
 
 
 def require_at_least(who: str, setting: str, value: object, least: float) -> None:
-    """Raise `SettingError` if a setting is smaller than it may be, or no number."""
+    """Raise `SettingError` unless ``value`` is a number of at least ``least``."""
     if not (isinstance(value, Real) and float(value) >= least):
         msg = f"{who}: expected {setting} of at least {least:g}, found {value!r}"
         raise SettingError(msg)

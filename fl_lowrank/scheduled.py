@@ -1,4 +1,4 @@
-"""Old name of `fl_lowrank.parsing.scheduled`, for programs that import it."""
+"""Former location of `fl_lowrank.parsing.scheduled`, kept for compatibility."""
 
 from __future__ import annotations
 

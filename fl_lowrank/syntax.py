@@ -1,4 +1,4 @@
-"""Old name of `fl_lowrank.parsing.syntax`, for programs that import it."""
+"""Former location of `fl_lowrank.parsing.syntax`, kept for compatibility."""
 
 from __future__ import annotations
 

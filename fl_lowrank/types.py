@@ -1,7 +1,7 @@
-"""The central types: payloads, guarantees and compressors, with their conventions.
+"""Core types: compressors, their payloads and their error guarantees.
 
-Conventions, fixed here for the whole package, for a vector ``x`` and a random
-map ``C``:
+The whole package uses the following notation, for a vector ``x`` and a possibly random
+compressor ``C``:
 
 ========================  ====================================================
 ``Unbiased(zeta)``        ``E C(x) = x`` and ``E|C(x)|^2 <= zeta |x|^2``;
@@ -38,31 +38,31 @@ from .numerics.partial_sums import Addend, Coded, Dense
 from .rng import Rng
 
 State: TypeAlias = dict[str, Tensor]
-#: Arrays by their names: a model, or an update of one.
+#: Named arrays: a model or a model update.
 Tensors: TypeAlias = Mapping[str, Tensor]
 Shape: TypeAlias = tuple[int, ...]
 
-#: What a compressor accepts; integers travel through ``identity()`` alone.
+#: Dtypes that lossy compressors accept; integer tensors need ``identity()``.
 FLOAT_DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
 
 class Coding(IntEnum):
-    """How the values of a field become bytes; the numbers are wire format."""
+    """How a field's values are serialized; the codes are part of the wire format."""
 
     RAW = 0  #: little-endian numbers of the tensor's own dtype
-    BITS = 1  #: booleans, eight a byte
+    BITS = 1  #: booleans, eight per byte
     INDICES = 2  #: strictly increasing positions in the flattened tensor
     SYMBOLS = 3  #: small integers of any sign, entropy coded
     VARINTS = 4  #: a handful of integers of any size and sign
-    NESTED = 5  #: a payload of its own
+    NESTED = 5  #: a nested payload
 
 
 @dataclass(frozen=True)
 class Field:
     """One named part of a payload: a flat tensor, or a payload, and its coding.
 
-    Symbols may stay as they travelled, several in a byte. `Payload.mapped` uses them
-    so; ``tensor`` gives integers.
+    Symbols may remain packed as they were received, several per byte. `Payload.mapped`
+    works on the packed form; ``tensor`` unpacks them to integers.
     """
 
     coding: Coding
@@ -70,7 +70,7 @@ class Field:
 
     @property
     def tensor(self) -> Tensor:
-        """The value as a tensor; an inner payload must have been decoded before."""
+        """The value as a tensor; a nested payload must have been decoded first."""
         if isinstance(self.value, Tensor):
             return self.value
         if isinstance(self.value, PackedSymbols):
@@ -81,51 +81,51 @@ class Field:
 
 @dataclass(frozen=True)
 class PackedBits(Field):
-    """Booleans as they travel: a tensor of bytes on the CPU, lowest bit first.
+    """Booleans in their wire form: a CPU tensor of bytes, least significant bit first.
 
-    `Payload.packed` gives these bytes; ``tensor`` gives booleans.
+    `Payload.packed` returns these bytes; ``tensor`` returns the booleans.
     """
 
     count: int
 
     @property
     def tensor(self) -> Tensor:
-        """The booleans, unpacked anew each time."""
+        """The booleans, unpacked on every access."""
         return torch.from_numpy(unpack_mask(super().tensor.numpy(), self.count))
 
 
-#: The highest number of a kind.
+#: The largest valid `Kind.code`.
 MAX_KIND = 1 << 16
-_OTHER_KINDS = 1 << 10  # numbers from here on follow from names
+_OTHER_KINDS = 1 << 10  # codes from here on are hashes of names
 
 
 @dataclass(frozen=True)
 class Kind:
-    """A form of payload: its number on the wire and its fields in wire order.
+    """A payload format: its code on the wire and its fields in wire order.
 
-    The number, once released, never changes its meaning.
+    Once released, a code never changes its meaning.
     """
 
     code: int
     name: str
     fields: tuple[str, ...]
-    #: The one coding of each field, which a decoder may rely on.
+    #: The coding of each field, which a decoder may rely on.
     codings: tuple[Coding, ...]
-    #: Fields of real numbers that ``>>`` may hand to another compressor.
+    #: Floating-point fields that ``>>`` may pass to another compressor.
     inner: tuple[str, ...] = ()
-    #: Number of nested payloads of the full size that it may hold. One that holds
-    #: several may not stand inside another such payload, so that few bytes never mean
+    #: Number of full-size nested payloads that it may contain. Payloads with more than
+    #: one may not be nested in each other, so that a small message cannot expand to
     #: many tensors.
     copies: int = 1
-    #: True if its streams of symbols are so many, or so short, that finding the
-    #: shortest form of each would take longer than all else.
+    #: True if its symbol streams are so numerous or short that searching for the
+    #: shortest coding of each would dominate the encoding time.
     hasty: bool = field(default=False, compare=False)
 
     @classmethod
     def named(cls, name: str, **codings: Coding) -> Kind:
-        """Describe the payloads of another package's compressor, field by field.
+        """Define the payload format of a third-party compressor, field by field.
 
-        The kind's number follows from its name, so nobody has to assign it.
+        The code is a hash of ``name``, so codes need no central assignment.
         """
         code = _OTHER_KINDS + zlib.crc32(name.encode()) % (MAX_KIND - _OTHER_KINDS)
         return cls(code, name, tuple(codings), tuple(codings.values()))
@@ -133,19 +133,19 @@ class Kind:
 
 @dataclass(frozen=True)
 class Payload:
-    """A compressed tensor, with all that is needed to decode it.
+    """A compressed tensor, with everything needed to decode it.
 
     Attributes
     ----------
     kind : Kind
-        Form of the payload, by which its decoder is found.
+        Payload format, which selects the decoder.
     shape, dtype
         Shape and dtype of the decoded tensor.
     fields : Mapping[str, Field]
         The fields named in ``kind.fields``.
     written : dict
-        Its bytes, as `wire.payloads` has written them: who looks for a message of some
-        size has to write it, and would do so again to send it.
+        Cache of the serialized bytes, filled by `wire.payloads`. A search for a target
+        size serializes each candidate, and the chosen one is then reused for sending.
     """
 
     kind: Kind
@@ -162,21 +162,22 @@ class Payload:
         return math.prod(self.shape)
 
     def tensor(self, name: str) -> Tensor:
-        """Values of the field ``name``."""
+        """Return the values of the field ``name``."""
         return self.fields[name].tensor
 
     @property
     def num_bytes(self) -> int:
-        """Memory of all fields."""
+        """Size of all fields in RAM, in bytes."""
         return sum(
             value.num_bytes if isinstance(value, Payload) else value.nbytes
             for value in (field.value for field in self.fields.values())
         )
 
     def mapped(self, name: str, function: Callable[[Tensor], Tensor]) -> Tensor:
-        """Apply a function of single entries to all of the field ``name``.
+        """Apply an elementwise function to the field ``name``.
 
-        It may also be called with integers that do not occur, between those that do.
+        The function may also be called with integers that do not occur in the field but
+        lie within its range.
         """
         value = self.fields[name].value
         if isinstance(value, PackedSymbols):
@@ -184,14 +185,14 @@ class Payload:
         return function(self.tensor(name))
 
     def coded(self, name: str, function: Callable[[Tensor], Tensor]) -> Coded | Dense:
-        """Prepare what `mapped` gives for a dense sum; packed symbols stay packed."""
+        """Like `mapped`, but return a term of a dense sum; symbols stay packed."""
         value = self.fields[name].value
         if isinstance(value, PackedSymbols):
             return Coded(value, *value.values(function))
         return Dense(function(self.tensor(name)).reshape(self.shape))
 
     def bounds(self, name: str) -> tuple[int, int]:
-        """Give two integers between which the field ``name`` lies; 0 and 0 if empty."""
+        """Return lower and upper bounds of an integer field; (0, 0) if it is empty."""
         value = self.fields[name].value
         if isinstance(value, PackedSymbols):
             return value.bounds
@@ -200,7 +201,7 @@ class Payload:
         return low, high
 
     def count(self, name: str) -> int:
-        """Give the number of entries of the field ``name``."""
+        """Return the number of entries of the field ``name``."""
         value = self.fields[name].value
         return (
             value.count
@@ -209,7 +210,7 @@ class Payload:
         )
 
     def packed(self, name: str) -> tuple[Tensor, int]:
-        """Give the bytes of a field of packed bits, and how many bits they hold."""
+        """Return the bytes of a field of packed bits, and the number of bits."""
         field = self.fields[name]
         if isinstance(field, PackedBits) and isinstance(field.value, Tensor):
             return field.value, field.count
@@ -235,7 +236,7 @@ class Unbiased:
 
     @property
     def expands(self) -> bool:
-        """Whether the error may be as large as the input: a memory of it would grow."""
+        """Whether the error can be as large as the input, so that residuals grow."""
         return self.zeta >= 2.0
 
 
@@ -248,10 +249,10 @@ class Contractive:
 
 @dataclass(frozen=True)
 class NoGuarantee:
-    """No bound holds for every input; ``reason`` says why.
+    """No bound holds for every input; ``reason`` explains why.
 
-    ``expands`` says that for some inputs the error is known to be larger than the
-    input: a memory of such errors would grow.
+    ``expands`` is true if the error is known to exceed the input for some inputs. The
+    residual of error feedback would then grow.
     """
 
     reason: str
@@ -261,16 +262,17 @@ class NoGuarantee:
 Guarantee: TypeAlias = Exact | Unbiased | Contractive | NoGuarantee
 
 
-#: A relative error of at most this size, such as that of 16-bit floats, counts as none.
+#: A relative squared error up to this, as of 16-bit floats, is treated as zero.
 NEGLIGIBLE_ERROR = 1e-6
 
 
 def weakest(guarantees: Iterable[Guarantee]) -> Guarantee:
-    """Give the guarantee of a whole whose parts have these guarantees.
+    """Combine the guarantees for the parts of a vector into one for the whole vector.
 
     Variances and squared errors add up over the parts, so the worst constant holds for
-    the whole. Nothing is known of unbiased beside contractive parts, unless the error
-    of the latter is negligible. A part that expands makes the whole expand.
+    the whole vector. A mix of unbiased and contractive parts has no guarantee, unless
+    the error of the contractive parts is negligible. If any part expands, the result
+    does too.
     """
     zeta, delta, biased = 1.0, 1.0, None
     none: NoGuarantee | None = None
@@ -288,24 +290,24 @@ def weakest(guarantees: Iterable[Guarantee]) -> Guarantee:
     if biased is None:
         return Unbiased(zeta) if zeta > 1.0 else Exact()
     if zeta > 1.0:
-        reason = f"parts with {Unbiased(zeta)} beside others with {biased}"
+        reason = f"it mixes {Unbiased(zeta)} parts with {biased} parts"
         return NoGuarantee(reason, expands)
     return Contractive(delta)
 
 
 @dataclass(frozen=True)
 class Importance:
-    """Where a state holds importance weights, and what renewing them may cost.
+    """Location of importance weights in a compressor's state, and their refresh cost.
 
     Attributes
     ----------
     weights : str
-        Name of the weights in the state: flat, one for each entry of the input.
+        Key of the weights in the state: a flat tensor with one weight per input entry.
     age : str
-        Name of the number of messages since the weights were renewed; at 0 they are
-        due.
+        Key of the number of messages since the weights were refreshed; 0 means that a
+        refresh is due.
     steps : int
-        Most gradients to compute when they are renewed.
+        Maximum number of gradients to compute for a refresh.
     """
 
     weights: str = "weights"
@@ -313,58 +315,60 @@ class Importance:
     steps: int = 10
 
     def inside(self, prefix: str) -> Importance:
-        """Give the names in a larger state that holds this one under a prefix."""
+        """Return the keys as seen from an outer state that adds ``prefix``."""
         return Importance(prefix + self.weights, prefix + self.age, self.steps)
 
 
 class Compressor(ABC):
-    """A pure lossy map with a declared guarantee.
+    """Base class of compressors: a pure lossy function with a declared error bound.
 
-    Subclasses are small frozen dataclasses, so that ``parse(str(c)) == c``.
-    ``decode`` is static: it sees the payload and cannot reach a setting.
+    Subclasses are small frozen dataclasses, so that ``parse(str(c)) == c``. ``decode``
+    is static: it sees only the payload, never the compressor's settings.
     """
 
-    #: The name in texts such as ``topk(fraction=0.01)``.
+    #: The name used in spec strings such as ``topk(fraction=0.01)``.
     name: ClassVar[str]
-    #: The kind of payload that it decodes; None if it sends another compressor's kind.
+    #: The payload format that it decodes; None if it reuses another compressor's.
     kind: ClassVar[Kind | None] = None
-    #: True if its decoder gets nested payloads undecoded.
+    #: True if its decoder receives nested payloads undecoded.
     reads_nested: ClassVar[bool] = False
-    #: True if ``|C(x)| <= |x|`` in every realisation.
+    #: True if ``|C(x)| <= |x|`` for every random draw.
     norm_nonincreasing: ClassVar[bool] = False
-    #: True if ``>>`` may hand real numbers of its payload to another compressor.
+    #: True if ``>>`` may pass floating-point fields of its payload to another
+    #: compressor.
     composable: ClassVar[bool] = False
-    #: True if these numbers are the kept part of x itself, with an error orthogonal
-    #: to them: then the errors of the two sides of ``>>`` add up.
+    #: True if those fields are an orthogonal projection of x. The squared errors of the
+    #: two sides of ``>>`` then add up.
     orthogonal: ClassVar[bool] = False
-    #: True if a model's tensors of one rule and dtype are compressed as one vector.
+    #: True if tensors with the same rule and dtype are concatenated and compressed as
+    #: one vector.
     joins: ClassVar[bool] = False
 
     @property
     def elementwise(self) -> bool:
-        """Whether entries are coded singly, but for a common scale."""
+        """Whether entries are encoded independently, apart from a shared scale."""
         return False
 
     @property
     def joins_small(self) -> bool:
-        """Whether small tensors of a model form one vector if there are no rules."""
+        """Whether a model's small tensors are concatenated when there are no rules."""
         return self.joins or self.elementwise
 
     def init(self, shape: Shape) -> State:
-        """Give the state before the first message; most compressors have none."""
+        """Return the state before the first message; most compressors are stateless."""
         del shape
         return {}
 
     @abstractmethod
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Compress ``x``; gives the payload and the state for the next call."""
+        """Compress ``x``, and return the payload and the state for the next call."""
 
     def encode_all(
         self, tensors: Sequence[Tensor], state: State, rng: Rng
     ) -> tuple[Payload, State]:
-        """Compress several tensors of one dtype as a vector; one alone keeps its shape.
+        """Compress tensors of one dtype as one vector; a single one keeps its shape.
 
-        Overridden by compressors that make use of the shapes.
+        Compressors that exploit the shapes override this method.
         """
         first, *others = tensors
         if others:
@@ -373,42 +377,46 @@ class Compressor(ABC):
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:
-        """Rebuild the tensor from a payload whose fields are all tensors.
+        """Reconstruct the tensor from a payload whose fields are all tensors.
 
-        Wrappers that only choose or chain compressors send payloads of these, and
-        decode nothing.
+        Wrappers that only select or chain compressors send the payloads of those
+        compressors, and do not implement this method.
         """
-        msg = f"{payload.kind.name}: this class makes no payloads of its own"
+        msg = (
+            f"{payload.kind.name}: this class has no payload format of its own to "
+            "decode; use fl_lowrank.decode(payload)"
+        )
         raise TypeError(msg)
 
     @abstractmethod
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Declare what holds for every tensor of this shape."""
+        """Return the error bound that holds for every tensor of this shape."""
 
     def inner_shapes(self, shape: Shape) -> tuple[Shape, ...]:
-        """Give the shapes of the parts that ``>>`` hands on for an input."""
+        """Return the shapes of the fields that ``>>`` passes to the next compressor."""
         del shape
         return ()
 
     def chained(self, shape: Shape, error: float, unbiased: bool) -> Guarantee | None:
-        """Declare what holds for ``self >> inner``, if more than follows in general.
+        """Return a tighter guarantee for ``self >> inner`` than the generic, or None.
 
         ``error`` bounds the relative squared error, or variance, of ``inner`` on each
-        part that is handed on; ``unbiased`` says whether its mean is exact.
+        field passed to it; ``unbiased`` states whether ``inner`` is unbiased.
         """
         del shape, error, unbiased
         return None
 
     def importance(self, shape: Shape) -> Importance | None:
-        """Say where the state holds importance weights; most need none."""
+        """Return where the state holds importance weights, or None if it has none."""
         del shape
         return None
 
     @classmethod
     def addend(cls, payload: Payload) -> Addend:
-        """Prepare a payload for a dense sum; its fields are tensors, as for `decode`.
+        """Convert a payload to a term of a dense sum; its fields must be tensors.
 
-        Overridden by compressors whose sum needs no dense tensor for each payload.
+        Compressors override this if they can be summed without building a dense tensor
+        for each payload.
 
         Raises
         ------
@@ -427,7 +435,7 @@ class Compressor(ABC):
 
 
 def format_setting(value: object) -> str:
-    """Write a setting as the parser reads it."""
+    """Format the value of a setting for a spec string."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, str):
@@ -436,9 +444,10 @@ def format_setting(value: object) -> str:
 
 
 def all_finite(x: Tensor) -> bool:
-    """Whether no entry is NaN or infinite.
+    """Return whether no entry is NaN or infinite.
 
-    A finite sum has finite terms only: one fast pass is enough, unless it overflows.
+    A finite sum implies finite terms, so one fast pass suffices unless the sum
+    overflows.
     """
     sums = torch.float64 if x.dtype == torch.float64 else torch.float32
     total = x.detach().sum(dtype=sums)
@@ -446,7 +455,7 @@ def all_finite(x: Tensor) -> bool:
 
 
 def check_dtype(who: str, x: Tensor) -> Tensor:
-    """Refuse all but floating-point numbers; gives ``x`` back, detached.
+    """Check that ``x`` is a floating-point tensor, and return it detached.
 
     Raises
     ------
@@ -455,46 +464,48 @@ def check_dtype(who: str, x: Tensor) -> Tensor:
     """
     if x.dtype not in FLOAT_DTYPES:
         msg = (
-            f"{who}: expected float16, bfloat16, float32 or float64, found "
-            f"{x.dtype}; integers travel through identity()"
+            f"{who}: expected float16, bfloat16, float32 or float64, found {x.dtype}; "
+            "use identity() for integer tensors"
         )
         raise InputError(msg)
     return x.detach()
 
 
 def check_input(who: str, x: Tensor) -> Tensor:
-    """Refuse tensors that no lossy compressor can take; gives ``x`` back, detached.
+    """Check that ``x`` is valid input for a lossy compressor, and return it detached.
 
     Raises
     ------
     InputError
-        If ``x`` is not a floating-point tensor or holds NaN or infinity.
+        If ``x`` is not a floating-point tensor, or contains NaN or infinity.
     """
     check_dtype(who, x)
     if not all_finite(x):
         bad = int((~torch.isfinite(x)).sum())
         msg = (
-            f"{who}: expected finite numbers, found {bad} NaN or infinite entries "
-            f"of {x.numel()}; training has probably diverged, lower the step"
+            f"{who}: expected finite numbers, found {bad} NaN or infinite entries of "
+            f"{x.numel()}; training has probably diverged, so try a lower learning "
+            "rate"
         )
         raise InputError(msg)
     return x.detach()
 
 
 class Additive(Compressor):
-    """A compressor whose payloads are summed undecoded, and decoded once.
+    """A compressor whose payloads can be summed in compressed form and decoded once.
 
-    ``decode(add([a, b]))`` is ``decode(a) + decode(b)`` up to the rounding of the
-    dtype, or a `WireError` that says why the sum cannot be decoded.
+    ``decode(add([a, b]))`` equals ``decode(a) + decode(b)`` up to floating-point
+    rounding, or raises a `WireError` that explains why the sum cannot be decoded.
     """
 
     @staticmethod
     @abstractmethod
     def add(payloads: Sequence[Payload]) -> Payload:
-        """Sum at least one payload of equal kind, shape and dtype, undecoded.
+        """Sum one or more payloads of equal kind, shape and dtype without decoding.
 
         Raises
         ------
         WireError
-            If they were made with other settings, or the sum does not fit.
+            If the payloads were encoded with different settings, or the sum cannot be
+            represented.
         """

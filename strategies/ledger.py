@@ -1,4 +1,4 @@
-"""Counts the bytes of all messages, and estimates what Flower adds to them."""
+"""Accounting of communication cost: message sizes, and Flower's estimated overhead."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ Direction = Literal["up", "down"]
 Purpose = Literal["train", "evaluate"]
 _DIRECTIONS: tuple[Direction, ...] = get_args(Direction)
 _PURPOSES: tuple[Purpose, ...] = get_args(Purpose)
-#: Round, direction and purpose of messages that are summed.
+#: Round, direction and purpose: the key under which message sizes are summed.
 Kind: TypeAlias = tuple[int, Direction, Purpose]
 _MOMENTS = tuple(way + more for way in _DIRECTIONS for more in ("", "_dense"))
 
 
 @dataclass(frozen=True)
 class Entry:
-    """The arrays of one message.
+    """The size of one message.
 
     ``size_bytes`` is the sum of ``len(array.data)``, which Flower sends unchanged;
-    ``dense_bytes`` is the uncompressed size of the same model. ``socket_up`` and
-    ``socket_down`` estimate all bytes of the message on the socket of a deployed
-    client, with the client's own requests for it; see `socket_bytes`.
+    ``dense_bytes`` is the uncompressed size of the same arrays. ``socket_up`` and
+    ``socket_down`` estimate the network traffic that the message causes for a deployed
+    client, including the client's own calls to fetch or send it; see `socket_bytes`.
     """
 
     round: int
@@ -45,18 +45,18 @@ class Entry:
 
 @dataclass(frozen=True)
 class Addressee:
-    """The client that a message goes to or comes from, and its purpose.
+    """The client that a message is sent to or received from, and its purpose.
 
     Attributes
     ----------
     client : str
-        Key of the client.
+        Client key: the client's identity, independent of its node ID.
     round : int
         Round of the request.
     purpose : str
-        Task of the client, such as training.
+        The client's task, ``"train"`` or ``"evaluate"``.
     reads : Reads
-        What the client reads; on a network its messages may be coalesced.
+        The client's capabilities, which determine whether its messages are coalesced.
     """
 
     client: str
@@ -82,23 +82,27 @@ _TABLES = "seconds", "dropped", "gradients", "moments", "errors"
 
 @dataclass
 class Ledger:
-    """All messages of a training, by round, client, direction and purpose.
+    """Communication cost of a run, by round, client, direction and purpose.
 
-    Sizes are those of the arrays in the messages, envelopes included. What Flower adds
-    is estimated separately.
+    Use `round` or `rounds` for the metrics of each round, and `summary` for the totals
+    and compression ratios of the run.
+
+    Sizes are the measured sizes of the arrays in the messages, including fl-lowrank's
+    headers. Flower's overhead is estimated separately.
 
     Attributes
     ----------
     entries : list of Entry
-        Messages since the server was started. Checkpoints have only the totals of
-        earlier ones, or each round would take longer than the one before.
+        One entry per message since the server was started. Checkpoints store only the
+        totals, because writing all entries would slow down every further round.
     seconds, dropped, gradients, moments, errors : dict
-        By round: times, replies that were left out, gradients for importance weights,
-        bytes of moments, and the sum and number of the updates' errors.
+        Per round: encoding and decoding times, number of rejected replies, gradients
+        computed for importance weights, bytes of optimizer moments, and the sum and
+        count of the updates' compression errors.
     totals : dict
         Sums over all messages of a round, direction and purpose.
     clients : dict
-        Keys of all clients that messages went to.
+        Keys of all clients that were sent a message.
 
     Examples
     --------
@@ -117,7 +121,7 @@ class Ledger:
     errors: dict[int, tuple[float, int]] = field(default_factory=dict)
     totals: dict[Kind, Totals] = field(default_factory=dict)
     clients: dict[str, None] = field(default_factory=dict)
-    #: Where the last reply of each client stands in the entries, by purpose.
+    #: Index in ``entries`` of the last reply, by client and purpose.
     _last: dict[tuple[str, Purpose], int] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
@@ -128,14 +132,14 @@ class Ledger:
             self.add(entry)
 
     def add(self, entry: Entry) -> None:
-        """Add an entry, also to the totals."""
+        """Append an entry and add it to the totals."""
         if entry.direction == "up":
             self._last[entry.client, entry.purpose] = len(self.entries)
         self.entries.append(entry)
         self.clients[entry.client] = None
         kind = entry.round, entry.direction, entry.purpose
         old = self.totals.get(kind, _NONE)
-        # A reply without arrays would have none without compression either.
+        # A reply without arrays would also be empty without compression.
         dense = entry.dense_bytes if entry.size_bytes else 0
         self.totals[kind] = Totals(
             old.num_messages + 1,
@@ -146,7 +150,7 @@ class Ledger:
         )
 
     def plain(self) -> dict[str, Any]:
-        """Give the totals, in columns."""
+        """Return the totals as a state dict for a checkpoint."""
         rows = [
             (round_, _DIRECTIONS.index(way), _PURPOSES.index(purpose), *sums)
             for (round_, way, purpose), sums in self.totals.items()
@@ -155,7 +159,7 @@ class Ledger:
         return {
             "clients": list(self.clients),
             "totals": np.array(rows, np.int64).reshape(len(rows), width),
-            # As one text: a checkpoint would describe each number by itself.
+            # One JSON string, because a checkpoint stores metadata for each value.
             "tables": json.dumps(
                 {name: list(getattr(self, name).items()) for name in _TABLES}
             ),
@@ -163,7 +167,7 @@ class Ledger:
 
     @classmethod
     def resumed(cls, plain: Mapping[str, Any]) -> Ledger:
-        """Continue from what `plain` gave; earlier releases wrote every entry."""
+        """Restore a ledger from a checkpoint; older releases stored every entry."""
         clients, entries, totals = plain["clients"], list[Entry](), {}
         if "entries" in plain:
             entries = [
@@ -186,7 +190,7 @@ class Ledger:
         about: Addressee,
         dense_bytes: int,
     ) -> None:
-        """Add a message, with its records as the sender wrote them.
+        """Record a message, with its records as the sender wrote them.
 
         ``dense_bytes`` is the uncompressed size of its arrays.
         """
@@ -205,7 +209,7 @@ class Ledger:
         )
 
     def correct(self, about: Addressee, dense_bytes: int) -> None:
-        """Say what the last reply of a client takes uncompressed, once it is read."""
+        """Set the uncompressed size of a client's last reply, once it is parsed."""
         i = self._last[about.client, about.purpose]
         entry = self.entries[i]
         self.entries[i] = replace(entry, dense_bytes=dense_bytes)
@@ -215,28 +219,28 @@ class Ledger:
         self.totals[kind] = sums._replace(dense_bytes=dense)
 
     def add_seconds(self, round_: int, what: str, seconds: float) -> None:
-        """Add seconds of encoding (of all clients together) or decoding."""
+        """Add encoding time (summed over all clients) or decoding time to a round."""
         times = self.seconds.setdefault(round_, {})
         times[what] = times.get(what, 0.0) + seconds
 
     def add_error(self, round_: int, nmse: float) -> None:
-        """Add the normalised squared error of a client's compressed update."""
+        """Record the normalized squared error (NMSE) of one compressed update."""
         total, count = self.errors.get(round_, (0.0, 0))
         self.errors[round_] = total + nmse, count + 1
 
     def error(self, round_: int) -> float:
-        """Give the mean normalised squared error of a round's updates; 0 if unknown."""
+        """Return the mean NMSE of a round's updates, or 0 if none was reported."""
         total, count = self.errors.get(round_, (0.0, 0))
         return total / max(count, 1)
 
     def add_gradients(self, round_: int, count: int) -> None:
-        """Add gradients that a client has computed for importance weights."""
+        """Count gradients that a client computed for importance weights."""
         self.gradients[round_] = self.gradients.get(round_, 0) + count
 
     def add_moments(
         self, round_: int, direction: Direction, size: int = 0, *, dense: int = 0
     ) -> None:
-        """Add the part of a message that is moments of an optimizer.
+        """Record the bytes that optimizer moments take in a message.
 
         ``dense`` is their uncompressed size, which `Entry.dense_bytes` does not
         include.
@@ -246,7 +250,7 @@ class Ledger:
             sizes[what] = sizes.get(what, 0) + number
 
     def add_dropped(self, round_: int) -> None:
-        """Count a reply that could not be used."""
+        """Count a rejected reply."""
         self.dropped[round_] = self.dropped.get(round_, 0) + 1
 
     def bytes_of(
@@ -255,7 +259,7 @@ class Ledger:
         direction: Direction | None = None,
         purpose: Purpose | None = None,
     ) -> int:
-        """Sum the bytes of the matching messages; ``None`` matches all."""
+        """Return the total bytes of the matching messages; ``None`` matches all."""
         wanted = round_, direction, purpose
         return sum(
             sums.size_bytes
@@ -264,17 +268,56 @@ class Ledger:
         )
 
     def round(self, round_: int) -> dict[str, int | float]:
-        """Give the totals of one round.
+        """Return the communication metrics of one round.
 
-        ``bytes_up`` and ``bytes_down`` are those of training. ``bytes_up_dense`` is the
-        uncompressed size of the same replies, ``bytes_down_dense`` that of all messages
-        down, those for evaluation included. ``bytes_up_socket`` and
-        ``bytes_down_socket`` estimate all bytes on the sockets of deployed clients,
-        with what Flower adds. Times are in seconds. ``extra_gradients`` were computed
-        by clients for importance weights. ``nmse`` is the mean normalised squared error
-        of the updates, if they were sent by `Waterfill`. If moments are exchanged,
-        ``bytes_up_moments`` and ``bytes_down_moments`` are their part, and the same
-        names with ``dense`` their uncompressed size.
+        All values are totals over the clients of the round, unless stated otherwise.
+        The uplink compression ratio is ``bytes_up_dense / bytes_up``; the downlink
+        ratio is ``bytes_down_dense / (bytes_down + bytes_down_evaluate)``.
+
+        Returns
+        -------
+        round : int
+            Number of the round.
+        bytes_up : int
+            Bytes of the arrays in training replies (client to server).
+        bytes_down : int
+            Bytes of the arrays in training messages (server to client).
+        bytes_down_evaluate : int
+            Bytes of the arrays in evaluation messages.
+        bytes_up_evaluate : int
+            Bytes of the arrays in evaluation replies.
+        bytes_up_dense : int
+            Uncompressed size of the training replies.
+        bytes_down_dense : int
+            Uncompressed size of all downlink messages, for training and evaluation.
+        bytes_up_socket : int
+            Estimated uplink network traffic of a deployment, including Flower's
+            overhead.
+        bytes_down_socket : int
+            Estimated downlink network traffic of a deployment, including Flower's
+            overhead.
+        encode_seconds : float
+            Time that the clients spent encoding updates.
+        decode_seconds : float
+            Time that the server spent decoding updates.
+        extra_gradients : int
+            Number of gradients that clients computed for importance weights.
+        num_replies : int
+            Number of training replies received.
+        dropped : int
+            Number of replies that were rejected as unusable.
+        nmse : float
+            Normalized squared error of the compressed updates, averaged over the
+            clients. Present only if the updates were compressed with ``waterfill``.
+        bytes_up_moments : int
+            The part of ``bytes_up`` that carries optimizer moments. This key and the
+            next three are present only if moments are exchanged.
+        bytes_down_moments : int
+            The part of ``bytes_down`` that carries optimizer moments.
+        bytes_up_dense_moments : int
+            Uncompressed size of the uplink moments; part of ``bytes_up_dense``.
+        bytes_down_dense_moments : int
+            Uncompressed size of the downlink moments; part of ``bytes_down_dense``.
         """
         times, moments = self.seconds.get(round_, {}), self.moments.get(round_, {})
         sums = {
@@ -304,11 +347,11 @@ class Ledger:
         }
 
     def rounds(self) -> list[dict[str, int | float]]:
-        """Give the totals of every round, in order."""
+        """Return the metrics of every round, in order; see `round`."""
         return [self.round(r) for r in sorted({round_ for round_, _, _ in self.totals})]
 
     def summary(self) -> str:
-        """Say in one line what the training has sent, and its uncompressed size."""
+        """Return one line with the traffic and the compression ratios of the run."""
         sent, dense = [], []
         for way in _DIRECTIONS:
             sums = [t for (_, w, _), t in self.totals.items() if w == way]
@@ -316,28 +359,28 @@ class Ledger:
             sent.append(sum(t.size_bytes for t in sums))
             dense.append(sum(t.dense_bytes for t in sums) + sum(moments))
         text = (
-            f"{way} {_size(size)} in place of {_size(whole)} ({_ratio(size, whole)})"
-            for way, size, whole in zip(("sent", "got"), sent, dense, strict=True)
+            f"{way} {_size(size)} instead of {_size(whole)} ({_ratio(size, whole)})"
+            for way, size, whole in zip(("sent", "received"), sent, dense, strict=True)
         )
         socket_up = sum(t.socket_up for t in self.totals.values())
         socket_down = sum(t.socket_down for t in self.totals.values())
         return (
-            f"Clients {' and '.join(text)}, together {_ratio(sum(sent), sum(dense))}; "
-            f"deployed, with what Flower adds, about {_size(socket_up)} and "
-            f"{_size(socket_down)}"
+            f"Clients {' and '.join(text)}; overall compression ratio "
+            f"{_ratio(sum(sent), sum(dense))}. Estimated traffic including Flower's "
+            f"overhead: {_size(socket_up)} up, {_size(socket_down)} down"
         )
 
 
 def for_log(metrics: Mapping[str, Any]) -> MetricRecord:
-    """Keep the metrics of a round that the log shows: the app's, and bytes sent.
+    """Select the metrics of a round to log: the app's own, and the uplink bytes.
 
-    The results and `Ledger.rounds` hold all of them.
+    All metrics remain available in the result and in `Ledger.rounds`.
     """
     return MetricRecord({k: v for k, v in metrics.items() if k not in _DETAILS})
 
 
 def _size(size: int) -> str:
-    """Write a number of bytes with three digits."""
+    """Format a number of bytes with three significant digits."""
     if size < 1000:
         return f"{size} B"
     value, unit = size / 1000, "kB"
@@ -349,13 +392,12 @@ def _size(size: int) -> str:
 
 
 def _ratio(size: int, whole: int) -> str:
-    ratio = whole / max(size, 1)
-    if ratio < 1.05:
-        return "no less" if ratio > 0.95 else f"{size / max(whole, 1):.1f} times more"
-    return f"{ratio:.{0 if ratio >= 9.95 else 1}f} times less"
+    """Format a compression ratio; below 1x, compression has added bytes."""
+    ratio = whole / size if size else 1.0
+    return f"{ratio:.{0 if ratio >= 9.95 else 1 if ratio >= 0.95 else 2}f}x"
 
 
-#: Numbers of `Ledger.round` that the log leaves out.
+#: Keys of `Ledger.round` that are omitted from the log.
 _DETAILS = frozenset(
     Ledger(moments={0: dict.fromkeys(_MOMENTS, 0)}, errors={0: (0.0, 1)}).round(0)
 ) - {

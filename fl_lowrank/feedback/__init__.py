@@ -1,8 +1,11 @@
-"""Feedbacks: what is remembered around a compressor, with both ends of each method.
+"""Error-feedback methods, which compensate for compression error across rounds.
 
-A memory is a ``dict[str, Tensor]`` in the units of the update, and a value: nothing
-here changes its arguments. A feedback is three functions of the sender, and two of the
-receiver.
+Each method keeps a state on the client, called ``memory`` in the API: a
+``dict[str, Tensor]`` in the units of the update. For ``ef`` this is the residual, the
+compression error that has not been sent yet. All functions are pure and never modify
+their arguments. The sender calls ``begin``, ``prepare`` and ``settle``; the receiver
+calls ``share`` and ``estimate``. In the table, ``u`` is the update, ``C`` the
+compressor and ``N`` the total weight of the clients.
 
 ========  =========================  =========================  ==========  ==========
 name      prepare(mem, u) sends      settle(mem, c, applied)    share(c)    estimate
@@ -16,15 +19,16 @@ efdiana   C(e + u - mem)             mem + a c, e = the rest    a c         S/N 
 dasha     C(u - h - a (mem - h))     mem + c, h = u             c           S / N
 ========  =========================  =========================  ==========  ==========
 
-``ef(precision=bfloat16)`` stores its error in two bytes an entry;
-``ef(decay=0.95)`` lets it fade. With ``ef(ahead=0.5)``, to which `Feedback.fitted`
-completes ``ef``, a sender begins with half of what the receiver lacks in its model
-(`Feedback.begin`), and ``u`` is what training makes of that.
+``ef(precision=bfloat16)`` stores the residual in two bytes per entry, and
+``ef(decay=0.95)`` lets it decay. ``ef(ahead=0.5)`` is step-ahead error feedback, which
+`Feedback.fitted` makes the default for ``ef``: the sender adds half of its residual to
+the model before training (`Feedback.begin`), and ``u`` is the update from that starting
+point.
 
 ``c`` is what the receiver decodes from the message of the last `Feedback.prepare`. The
-sender settles it when it learns whether that message was applied, never before; a lost
-message leaves mem and h as they were. ``share`` is what the receiver adds to its
-running sum S of all memories.
+sender commits or rolls back its state (``settle``) only when it learns whether that
+message was applied; a lost message leaves ``mem`` and ``h`` unchanged. ``share`` is
+what the receiver adds to ``S``, the aggregated feedback state of all clients.
 """
 
 from __future__ import annotations
@@ -41,7 +45,7 @@ from .ef21 import EF21, EF21SGDM
 from .ef_diana import EFDiana
 from .variance import Dasha, Diana
 
-#: All feedbacks, by the name that a text may give.
+#: All error-feedback methods, by their name in spec strings.
 FEEDBACKS: dict[str, type[Feedback]] = {
     cls.name: cls for cls in (Plain, EF, EF21, EF21SGDM, Diana, EFDiana, Dasha)
 }
@@ -67,15 +71,15 @@ _EXAMPLE = "ef21sgdm(momentum=0.1)"
 
 @lru_cache
 def named(text: str | None) -> Feedback:
-    """Give the feedback that a text such as ``diana(rate=0.1)`` describes.
+    """Parse a spec string such as ``diana(rate=0.1)`` into an error-feedback method.
 
-    ``None`` and ``"none"`` are `Plain`. Rules give arrays feedbacks by their names, as
-    those of ``uplink`` do with compressors.
+    ``None`` and ``"none"`` select `Plain`, which disables error feedback. Rules assign
+    methods to arrays by name, with the same syntax as rules for ``uplink``.
 
     Raises
     ------
     SettingError
-        If there is no such feedback, or a setting is unknown or out of range.
+        If the method is unknown, or one of its settings is unknown or out of range.
 
     Examples
     --------
@@ -96,13 +100,14 @@ def named(text: str | None) -> Feedback:
 
 
 def _built(tree: object, text: str) -> Feedback:
-    """Build the feedback that a part of a text describes."""
+    """Build the error-feedback method for one parsed call of a spec string."""
     if not isinstance(tree, Call) or any(
         isinstance(value, Schedule) for _, value in tree.settings
     ):
         msg = (
-            f"feedback: expected numbers in {text[:80]!r}, found a schedule; memories "
-            "at both ends are made for one setting, give the uplink a schedule instead"
+            f"feedback: expected numbers in {text[:80]!r}, found a schedule; "
+            "error-feedback settings must stay constant during a run, so schedule "
+            "the uplink instead"
         )
         raise SettingError(msg)
     return FEEDBACKS[tree.name](**dict(tree.settings))

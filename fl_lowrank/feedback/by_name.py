@@ -1,4 +1,4 @@
-"""Feedbacks by the names of arrays: `ByName`."""
+"""Per-array error feedback, selected by name patterns: `ByName`."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from .base import Feedback, Tensors
 
 @dataclass(frozen=True)
 class ByName(Feedback):
-    """Gives each array the feedback of the first rule that fits its name.
+    """Apply to each array the error-feedback method of the first matching rule.
 
-    The receiver does the same for all arrays, so feedbacks with a sum of memories have
-    no part in rules.
+    The server treats all arrays alike, so methods with server-side state, such as
+    ``ef21``, cannot be used in rules.
 
     Parameters
     ----------
     rules : tuple of (str, Feedback)
-        Patterns and their feedbacks; the last pattern is ``*``.
+        Name patterns and their methods; the last pattern must be ``*``.
 
     Raises
     ------
     SettingError
-        If a feedback has a sum of memories, or if names may be left that no rule fits.
+        If a method has server-side state, or the last pattern is not ``*``.
     """
 
     name: ClassVar[str] = "rules"
@@ -41,8 +41,8 @@ class ByName(Feedback):
             if feedback.has_share:
                 msg = (
                     f"feedback: expected ef(...) or plain in rules, found '{pattern}: "
-                    f"{feedback}', which has a sum of memories at the server; use it "
-                    f'for all arrays: feedback="{feedback}"'
+                    f"{feedback}', which keeps state on the server; use it for all "
+                    f'arrays instead: feedback="{feedback}"'
                 )
                 raise SettingError(msg)
         if self.rules[-1][0] != "*":
@@ -53,27 +53,27 @@ class ByName(Feedback):
         return "; ".join(f"{pattern}: {feedback}" for pattern, feedback in self.rules)
 
     def of(self, name: str) -> Feedback:
-        """Give the feedback of one array."""
+        """Return the error-feedback method of one array."""
         return next(f for pattern, f in self.rules if fnmatchcase(name, pattern))
 
     def init(self, like: Tensors) -> dict[str, Tensor]:
-        """Give a memory of zeros, without arrays that need none."""
+        """Return an all-zero state, omitting arrays without error feedback."""
         parts = self._split(like)
         return {k: x for f, part in parts.items() for k, x in f.init(part).items()}
 
     def keys(self, names: Iterable[str]) -> list[str]:
-        """Give the names of the arrays that are remembered."""
+        """Return the keys of the state for these arrays."""
         return [key for name in names for key in self.of(name).keys([name])]
 
     def begin(self, memory: Tensors) -> dict[str, Tensor]:
-        """Let each feedback begin with its own arrays."""
+        """Call ``begin`` of each method on its arrays."""
         parts = self._split(memory)
         return {k: x for f, part in parts.items() for k, x in f.begin(part).items()}
 
     def prepare(
         self, memory: Tensors, update: Tensors
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """Let each feedback prepare its own arrays."""
+        """Call ``prepare`` of each method on its arrays."""
         kept, sent = dict[str, Tensor](), dict[str, Tensor]()
         for feedback, part in self._split(update).items():
             own = {key: memory[key] for key in feedback.keys(part)}
@@ -83,22 +83,22 @@ class ByName(Feedback):
         return kept, {name: sent[name] for name in update}
 
     def after(self, memory: Tensors, sent: Tensors) -> dict[str, Tensor]:
-        """Let each feedback settle its own arrays."""
+        """Commit the state of each method for its arrays."""
         parts = self._split(memory)
         after = (f.settle(part, sent, applied=True) for f, part in parts.items())
         return {key: x for part in after for key, x in part.items()}
 
     def fitted(self, guarantee: Guarantee) -> ByName:
-        """Let each feedback fill in its own settings."""
+        """Fill in the default settings of each method."""
         return ByName(tuple((p, f.fitted(guarantee)) for p, f in self.rules))
 
     def refusal(self, guarantee: Guarantee) -> str | None:
-        """Refuse what a feedback of any array refuses."""
+        """Return the first reason for which a method rejects the compressor."""
         found = (feedback.refusal(guarantee) for _, feedback in self.rules)
         return next((reason for reason in found if reason), None)
 
     def _split(self, tensors: Tensors) -> Mapping[Feedback, dict[str, Tensor]]:
-        """Separate arrays by their feedbacks."""
+        """Group arrays by their error-feedback method."""
         parts: dict[Feedback, dict[str, Tensor]] = {}
         for name, x in tensors.items():
             parts.setdefault(self.of(name), {})[name] = x

@@ -1,4 +1,4 @@
-"""EF21 and EF21-SGDM, for which both ends remember the same vector."""
+"""EF21 and EF21-SGDM, in which client and server track the same update estimate."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from .base import Feedback, Tensors, refuse_expanding
 
 
 class Tracking(Feedback):
-    """Both ends move one vector by what is sent; its mean estimates the update."""
+    """Base of methods in which both sides add each message to a shared estimate."""
 
     has_share: ClassVar[bool] = True
 
     def share(self, sent: Tensors) -> dict[str, Tensor]:
-        """Give the move of the vector."""
+        """Return the change of the shared estimate, which is the message itself."""
         return dict(sent)
 
     def estimate(
         self, total: Tensors, arrived: Tensors, weight: float, members: float
     ) -> dict[str, Tensor]:
-        """Give the mean of all members' moved vectors, times the share that took part.
+        """Return the mean of all clients' estimates, times the participation rate.
 
-        The factor keeps old updates from being applied in full again each round when
-        clients are sampled.
+        Under partial participation, this factor prevents stale updates from being
+        applied again in full every round.
         """
         factor = weight / members**2
         return {
@@ -38,18 +38,19 @@ class Tracking(Feedback):
 
 @dataclass(frozen=True)
 class EF21(Tracking):
-    """Both ends remember the same vector; what is sent is the distance to it.
+    """EF21: compress the difference between the update and a shared estimate of it.
 
-    The receiver's sum of memories is its estimate of the sum of updates. Needs
-    ``Contractive``. Converges linearly on heterogeneous quadratics, for full
-    participation; with sampled clients the receiver's estimate is stale.
+    The server keeps the sum of all clients' estimates and uses it in place of the sum
+    of their updates. Requires a ``Contractive`` compressor. With full participation it
+    converges linearly on heterogeneous quadratics; with partial participation the
+    server's estimate is stale.
 
     References
     ----------
     P. Richtarik, I. Sokolov, I. Fatkhullin, "EF21: A New, Simpler, Theoretically
     Better, and Practically Faster Error Feedback", NeurIPS 2021, arXiv 2106.05203,
-    algorithm 2. Difference: with sampled clients the estimate is multiplied by the
-    share of the members' weight that took part.
+    algorithm 2. Unlike in the paper, under partial participation the estimate is
+    multiplied by the participants' fraction of the total client weight.
 
     Examples
     --------
@@ -67,25 +68,26 @@ class EF21(Tracking):
     def prepare(
         self, memory: Tensors, update: Tensors
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """Send the distance between the update and the memory."""
+        """Compress the difference between the update and the shared estimate."""
         return dict(memory), {k: u - memory[k] for k, u in update.items()}
 
     def after(self, memory: Tensors, sent: Tensors) -> dict[str, Tensor]:
-        """Move the memory as the receiver did."""
+        """Add the message to the shared estimate, as the receiver did."""
         return dict(memory) | self.moved(memory, sent)
 
     def refusal(self, guarantee: Guarantee) -> str | None:
-        """Refuse unbiased compressors with a variance of 1 or more."""
+        """Reject compressors whose error can be as large as their input."""
         return refuse_expanding(guarantee)
 
 
 @dataclass(frozen=True)
 class EF21SGDM(EF21):
-    """EF21 on a running mean of the updates, which averages their noise out.
+    """EF21 with momentum: track a moving average of the updates, which reduces noise.
 
-    The client keeps ``v = (1 - momentum) v + momentum u``, from v = u at first, and
-    sends the distance between v and the shared vector. v moves whether the message
-    arrives or not: it holds the client's own updates alone. Wire cost: as EF21.
+    The client keeps ``v = (1 - momentum) v + momentum u``, starting from ``v = u``, and
+    compresses the difference between ``v`` and the shared estimate. ``v`` depends only
+    on the client's own updates, so it advances even if the message is lost. The
+    communication cost is the same as for EF21.
 
     Parameters
     ----------
@@ -119,21 +121,21 @@ class EF21SGDM(EF21):
     def prepare(
         self, memory: Tensors, update: Tensors
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """Send the distance between the running mean and the shared vector."""
+        """Compress the moving average minus the shared estimate."""
         shared, mean = slot(memory, "", update), slot(memory, "mean/", update)
         if any(bool(v.any()) for v in mean.values()):
             mean = {k: v + self.momentum * (update[k] - v) for k, v in mean.items()}
         else:
-            mean = dict(update)  # a mean of nothing starts at the first update
+            mean = dict(update)  # the average starts at the first update
         under_way = joined({"": shared, "mean/": mean})
         return under_way, {k: v - shared[k] for k, v in mean.items()}
 
 
 def slot(memory: Tensors, name: str, like: Tensors) -> dict[str, Tensor]:
-    """Take the vectors of one slot out of a memory, under the names in ``like``."""
+    """Extract the tensors with one prefix from a state, keyed as in ``like``."""
     return {k: memory[name + k] for k in like}
 
 
 def joined(slots: Mapping[str, Tensors]) -> dict[str, Tensor]:
-    """Join the vectors of all slots to one memory."""
+    """Merge groups of tensors into one state, prefixing their keys."""
     return {name + k: v for name, part in slots.items() for k, v in part.items()}

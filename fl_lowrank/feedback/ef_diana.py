@@ -1,4 +1,4 @@
-"""Error feedback around a shift that both ends learn: `EFDiana`."""
+"""Error feedback combined with a DIANA shift: `EFDiana`."""
 
 from __future__ import annotations
 
@@ -15,22 +15,24 @@ from .variance import Diana
 
 @dataclass(frozen=True)
 class EFDiana(Diana):
-    """Error feedback for what a client's earlier updates do not foretell.
+    """Error feedback on the part of an update that earlier updates do not predict.
 
-    Updates of one client are alike: where it takes part in every round, a running mean
-    of what arrived, the shift, holds half of the next one or more. Both ends know it,
-    and the message is the error plus the update less the shift. Needs ``Contractive``.
+    Successive updates of a client are correlated. If it participates in every round, a
+    moving average of its received updates, the shift, predicts half of the next update
+    or more. Client and server both know the shift, and the client compresses
+    ``residual + update - shift``. Requires a ``Contractive`` compressor.
 
     Parameters
     ----------
     rate : float
-        Step of the shift, in (0, 1]: it is a mean of some ``1 / rate`` updates.
+        Step size of the shift, in (0, 1]. The shift averages about ``1 / rate``
+        updates.
 
     References
     ----------
     E. Gorbunov, D. Kovalev, D. Makarenko, P. Richtarik, "Linearly Converging Error
-    Compensated SGD", NeurIPS 2020, arXiv 2010.12292 (EC-SGD-DIANA). Difference: the
-    shift moves by the same message, where theirs has an unbiased one of its own.
+    Compensated SGD", NeurIPS 2020, arXiv 2010.12292 (EC-SGD-DIANA). The paper updates
+    the shift with a second, unbiased message; here one message serves both purposes.
 
     Examples
     --------
@@ -49,18 +51,18 @@ class EFDiana(Diana):
     def prepare(
         self, memory: Tensors, update: Tensors
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """Send the distance between the shift, and error and update together."""
+        """Compress the residual plus the update, minus the shift."""
         shift, error = slot(memory, "", update), slot(memory, "error/", update)
         total = {k: u + error[k] for k, u in update.items()}
         to_send = {k: v - shift[k] for k, v in total.items()}
         return joined({"": shift, "error/": total}), to_send
 
     def after(self, memory: Tensors, sent: Tensors) -> dict[str, Tensor]:
-        """Subtract shift and message, which have arrived, and move the shift."""
+        """Subtract shift and message from the residual, and update the shift."""
         shift, total = slot(memory, "", sent), slot(memory, "error/", sent)
         error = {k: v - shift[k] - sent[k].to(v) for k, v in total.items()}
         return joined({"": self.moved(shift, sent), "error/": error})
 
     def refusal(self, guarantee: Guarantee) -> str | None:
-        """Refuse unbiased compressors with a variance of 1 or more."""
+        """Reject compressors whose error can be as large as their input."""
         return refuse_expanding(guarantee)

@@ -1,4 +1,4 @@
-"""Feedbacks that reduce the variance of unbiased compressors."""
+"""DIANA and DASHA, which reduce the variance of unbiased compressors."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from .ef21 import Tracking, joined, slot
 
 def _check_rate(who: str, rate: float | None) -> None:
     if rate is not None and not 0.0 < rate <= 1.0:
-        msg = f"{who}: expected rate in (0, 1], found {rate}; or leave it out"
+        msg = (
+            f"{who}: expected rate in (0, 1], found {rate}; omit it to use the default"
+        )
         raise SettingError(msg)
 
 
@@ -28,17 +30,18 @@ def _known(who: str, rate: float | None) -> float:
 
 @dataclass(frozen=True)
 class Diana(Feedback):
-    """Both ends learn a shift h; what is sent is the distance to it.
+    """DIANA: compress the difference between the update and a learned shift ``h``.
 
-    The shift moves by ``rate`` times what was sent, so that a random compressor's
-    variance vanishes as the shift approaches the update. The receiver's estimate,
-    mean of the shifts plus mean of what arrived, is unbiased. Needs ``Unbiased``.
+    Client and server add ``rate`` times each message to the shift, so the variance of a
+    random compressor vanishes as the shift approaches the update. The server's
+    estimate, the mean of the shifts plus the mean of the messages, is unbiased.
+    Requires an ``Unbiased`` compressor.
 
     Parameters
     ----------
     rate : float, optional
-        Step of the shifts, in (0, 1]. Left out, it is ``1 / (1 + omega)``, the largest
-        that the theory allows.
+        Step size of the shift, in (0, 1]. The default is ``1 / (1 + omega)``, the
+        largest value that the theory allows.
 
     References
     ----------
@@ -64,7 +67,7 @@ class Diana(Feedback):
         _check_rate(self.name, self.rate)
 
     def fitted(self, guarantee: Guarantee) -> Diana:
-        """Choose the rate by the compressor's variance."""
+        """Derive the default rate from the compressor's variance."""
         omega = variance_of(guarantee)
         if self.rate is not None or omega is None:
             return self
@@ -73,45 +76,45 @@ class Diana(Feedback):
     def prepare(
         self, memory: Tensors, update: Tensors
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """Send the distance between the update and the shift."""
+        """Compress the difference between the update and the shift."""
         return dict(memory), {k: u - memory[k] for k, u in update.items()}
 
     def after(self, memory: Tensors, sent: Tensors) -> dict[str, Tensor]:
-        """Move the shift as the receiver did."""
+        """Update the shift as the receiver did."""
         return self.moved(memory, sent)
 
     def share(self, sent: Tensors) -> dict[str, Tensor]:
-        """Give the move of the shift."""
+        """Return the change of the shift."""
         rate = _known(self.name, self.rate)
         return {k: rate * v for k, v in sent.items()}
 
     def estimate(
         self, total: Tensors, arrived: Tensors, weight: float, members: float
     ) -> dict[str, Tensor]:
-        """Give the mean shift of all members plus the mean of what arrived."""
+        """Return the mean shift of all clients plus the mean of the messages."""
         return {
             k: v / weight + (total[k] / members if k in total else 0.0)
             for k, v in arrived.items()
         }
 
     def refusal(self, guarantee: Guarantee) -> str | None:
-        """Refuse biased compressors."""
+        """Reject biased compressors."""
         return refuse_biased(guarantee)
 
 
 @dataclass(frozen=True)
 class Dasha(Tracking):
-    """Both ends remember an estimate g; what is sent is the change of the update.
+    """DASHA: compress the change of the update, to maintain a shared estimate ``g``.
 
-    The message is ``u - h - rate (g - h)``, h the last update that g includes: its last
-    term slowly removes the error that compression left in g. Needs ``Unbiased``, and
-    full gradients (the deterministic form, which stores the last one). A lost message
-    leaves g and h as they were.
+    The message is ``u - h - rate (g - h)``, where ``h`` is the last update included in
+    ``g``. The last term gradually removes the compression error from ``g``. Requires an
+    ``Unbiased`` compressor and full gradients: this is the deterministic variant, which
+    stores the last gradient. A lost message leaves ``g`` and ``h`` unchanged.
 
     Parameters
     ----------
     rate : float, optional
-        In (0, 1]. Left out, it is ``1 / (2 omega + 1)``, as in the theory.
+        In (0, 1]. The default is ``1 / (2 omega + 1)``, as in the theory.
 
     References
     ----------
@@ -137,7 +140,7 @@ class Dasha(Tracking):
         _check_rate(self.name, self.rate)
 
     def fitted(self, guarantee: Guarantee) -> Dasha:
-        """Choose the rate by the compressor's variance."""
+        """Derive the default rate from the compressor's variance."""
         omega = variance_of(guarantee)
         if self.rate is not None or omega is None:
             return self
@@ -146,7 +149,7 @@ class Dasha(Tracking):
     def prepare(
         self, memory: Tensors, update: Tensors
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """Send how the update has changed, and part of the estimate's error."""
+        """Compress the change of the update, plus a correction of the estimate."""
         rate = _known(self.name, self.rate)
         shared, told = slot(memory, "", update), slot(memory, "told/", update)
         to_send = {
@@ -155,11 +158,11 @@ class Dasha(Tracking):
         return joined({"": shared, "told/": told, "newest/": update}), to_send
 
     def after(self, memory: Tensors, sent: Tensors) -> dict[str, Tensor]:
-        """Move the estimate as the receiver did, and store the update in it."""
+        """Update the estimate as the receiver did, and store the update as ``h``."""
         shared = self.moved(memory, sent)
         newest = slot(memory, "newest/", sent)
         return joined({"": shared, "told/": newest, "newest/": newest})
 
     def refusal(self, guarantee: Guarantee) -> str | None:
-        """Refuse biased compressors."""
+        """Reject biased compressors."""
         return refuse_biased(guarantee)

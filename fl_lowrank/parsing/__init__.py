@@ -1,1 +1,1 @@
-"""Reads texts that name compressors, and rules that choose one for each tensor."""
+"""Parsers for spec strings, per-tensor rules and the values of settings."""

@@ -1,32 +1,32 @@
-"""Replaces characters of word processors and web pages by those of a keyboard."""
+"""Normalization of typographic characters, as pasted from documents, to ASCII."""
 
 from __future__ import annotations
 
 import unicodedata
 
 _QUOTES = "\"'`"
-#: Given by number, since they look alike on a screen.
+#: Written as code points, because they look like their ASCII counterparts.
 _ALIKE = {
     **dict.fromkeys("\u201c\u201d\u201e\u201f\u2033", '"'),
     **dict.fromkeys("\u2018\u2019\u201a\u201b\u2032\u00b4", "'"),
     **dict.fromkeys("\u2028\u2029", "\n"),
-    "\u2212": "-",  # the minus sign, which is no dash
+    "\u2212": "-",  # the minus sign, which Unicode does not class as a dash
 }
-#: Full-width letters and signs, as wide as Chinese ones, in the order of ASCII.
+#: Full-width forms of the ASCII characters, in ASCII order.
 _WIDE = range(0xFF01, 0xFF5F)
 
 
 def plain(text: str) -> str:
-    """Replace characters that look like those of a keyboard by these.
+    """Replace Unicode look-alikes with their ASCII equivalents.
 
-    Spaces, dashes, quotes, digits and full-width forms become ordinary ones. Characters
-    without width, such as a byte-order mark, are removed.
+    This covers spaces, dashes, quotes, digits and full-width forms. Zero-width
+    characters, such as a byte-order mark, are removed.
     """
     return text if text.isascii() else "".join(map(_plain, text))
 
 
 def unquoted(text: str) -> str:
-    """Remove spaces and quotes around the whole text."""
+    """Strip whitespace and any quotes that enclose the entire string."""
     text = text.strip()
     while (
         len(text) > 1

@@ -1,4 +1,4 @@
-"""Reads command lines as people type them, for `argparse`."""
+"""Lenient parsing of command-line flags and values, for `argparse`."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from typing import TypeVar
 from . import names, numbers
 
 Value = TypeVar("Value")
-#: A flag. Pasted commands often have one dash in place of two hyphens.
+#: Matches a flag. Pasted commands often have a dash instead of two hyphens.
 _FLAG = re.compile(
     r"(?:--|[\u2010-\u2015\u2212]-?){1,2}([a-z][\w-]*)(=.*)?", re.I | re.S
 )
 
 
 def flags(arguments: Sequence[str] | None = None) -> list[str]:
-    """Give the arguments, by default the process's, with flags in the usual form.
+    """Normalize the flags in ``arguments``, which defaults to ``sys.argv[1:]``.
 
-    Flags have small letters, two hyphens in front and one between words.
+    A normalized flag is lower case, starts with ``--`` and joins words with ``-``.
     """
     found = []
     for argument in sys.argv[1:] if arguments is None else arguments:
@@ -34,22 +34,22 @@ def flags(arguments: Sequence[str] | None = None) -> list[str]:
 
 
 def real(text: str) -> float:
-    """Read a number, as a type of `argparse`."""
+    """Parse a number; for use as an `argparse` type."""
     return _read(numbers.real, text)
 
 
 def whole(text: str) -> int:
-    """Read a whole number, as a type of `argparse`."""
+    """Parse an integer; for use as an `argparse` type."""
     return _read(numbers.whole, text)
 
 
 def bits_per_second(text: str) -> float:
-    """Read the speed of a link, as a type of `argparse`."""
+    """Parse a bandwidth such as ``20Mbit``; for use as an `argparse` type."""
     return _read(numbers.bits_per_second, text)
 
 
 def one_of(choices: Collection[str]) -> Callable[[str], str]:
-    """Give a type of `argparse` that finds the choice that a text means."""
+    """Return an `argparse` type that maps alternative spellings to a choice."""
     return lambda text: names.find(text, choices) or text
 
 

@@ -1,4 +1,4 @@
-"""Names as people write them: ``TopK``, ``top-k`` and ``top_k`` are one."""
+"""Lenient matching of names: ``TopK``, ``top-k`` and ``top_k`` are equivalent."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from functools import lru_cache
 
 from .characters import plain, unquoted
 
-#: Texts that are often written for a name, if a table lacks a name of that spelling.
+#: Groups of synonyms, which are tried if no name has the given spelling.
 _SYNONYMS = (
     ("f16", "fp16", "float16", "half"),
     ("bfloat16", "bf16"),
@@ -21,17 +21,16 @@ _SYNONYMS = (
     ("cuda", "gpu"),
 )
 
-_LONGEST = 80  # characters of a name that are compared with others
+_LONGEST = 80  # characters of a name that are used to suggest a similar one
 
-#: A text in quotes, or all characters before a separator, which [] may contain too.
+#: A quoted string, or everything up to a separator that is not inside ``[]``.
 _PART = re.compile(r"\s*(\"[^\"]*\"|'[^']*'|(?:\[[^\]]{0,99}\]|[^,;\n])+)")
 
 
 def listed(given: str | Iterable[object] | None) -> tuple[str, ...]:
-    """Give the names in a list, or in a text with separators between them.
+    """Return the names in a list or in a delimited string.
 
-    Separators are commas, semicolons and new lines, or spaces if there are none of
-    these.
+    The separators are commas, semicolons and newlines or, if there are none, spaces.
     """
     texts = [given] if isinstance(given, str) else map(str, given or ())
     parts = [part for text in texts for part in _PART.findall(unquoted(plain(text)))]
@@ -41,19 +40,19 @@ def listed(given: str | Iterable[object] | None) -> tuple[str, ...]:
 
 
 def shown(names: Sequence[object], most: int = 20) -> str:
-    """Write the first names for a message, and how many more there are."""
+    """Format the first ``most`` names for a message, followed by "and N more"."""
     more = f" and {len(names) - most} more" if len(names) > most else ""
     return ", ".join(map(str, names[:most])) + more
 
 
 @lru_cache(maxsize=4096)
 def folded(name: str) -> str:
-    """Keep only the letters and digits of a name, in one case."""
+    """Return only the letters and digits of a name, case-folded."""
     return "".join(filter(str.isalnum, name.casefold()))
 
 
 def find(name: str, names: Collection[str]) -> str | None:
-    """Find the one of ``names`` that a text means; None if there is none or several."""
+    """Return the entry of ``names`` that matches; None if none or several do."""
     if name in names:
         return name
     wanted = folded(name)
@@ -66,7 +65,7 @@ def find(name: str, names: Collection[str]) -> str | None:
 
 
 def find_start(name: str, names: Collection[str]) -> str | None:
-    """Like `find`, but the first letters of a name are enough."""
+    """Like `find`, but also accept a unique prefix of a name."""
     found = find(name, names)
     if found is None and len(wanted := folded(name)) > 1:
         longer = [known for known in names if folded(known).startswith(wanted)]
@@ -75,9 +74,9 @@ def find_start(name: str, names: Collection[str]) -> str | None:
 
 
 def choices(name: str, names: Iterable[str]) -> str:
-    """List the names for a message, after the one that is most like ``name``."""
+    """Format the valid names for an error message, suggesting the closest one."""
     names = list(names)
     by_form = {folded(known): known for known in names}
     near = get_close_matches(folded(name[:_LONGEST]), by_form, n=1)
     meant = f"did you mean {by_form[near[0]]}? " if near else ""
-    return f"{meant}there are {', '.join(names) or 'none'}"
+    return f"{meant}available: {', '.join(names) or 'none'}"

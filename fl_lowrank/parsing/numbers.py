@@ -1,9 +1,9 @@
-"""Reads numbers as people write them.
+"""Lenient parsing of numbers, with percentages, fractions and units.
 
-``0.01``, ``.01``, ``1e-2``, ``1%`` and ``1/100`` are one number, ``1000``, ``1e3``,
-``1_000``, ``1 000`` and ``1k`` another; ``100 kB`` and ``4 KiB`` are numbers of bytes.
-Texts that could mean two numbers are refused: ``0,01``, ``1,000``, and ``1.000`` if a
-whole number is wanted.
+``0.01``, ``.01``, ``1e-2``, ``1%`` and ``1/100`` are equivalent, as are ``1000``,
+``1e3``, ``1_000``, ``1 000`` and ``1k``. ``100 kB`` and ``4 KiB`` are sizes in bytes.
+Ambiguous input is rejected: ``0,01``, ``1,000``, and ``1.000`` where an integer is
+expected.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from .names import listed
 
 Number = TypeVar("Number", int, float)
 
-#: Advice if a comma stands between two digits.
+#: Error message for a comma between two digits.
 COMMA = (
-    "a comma between digits may be a decimal point or divide thousands: write a point, "
-    "as in 0.01, or digits alone, as in 1000"
+    "a comma between digits is ambiguous (decimal point or thousands separator): "
+    "write a point, as in 0.01, or digits alone, as in 1000"
 )
 _MAX_LENGTH = 4096
 _NUMBER = re.compile(
@@ -30,77 +30,77 @@ _NUMBER = re.compile(
     re.ASCII | re.IGNORECASE,
 )
 _THOUSANDS = re.compile(r"[-+]?\d{1,3}(?:\.\d{3})+(?![\de])", re.ASCII | re.I)
-_DIGITS = {"%": -2, "k": 3, "m": 6, "g": 9}  # by which a unit moves the decimal point
+_DIGITS = {"%": -2, "k": 3, "m": 6, "g": 9}  # decimal exponent of each unit
 _SPEED = re.compile(r"(.+?)\s*([kmg]?)(bits?|b)(?:ps|/s)?", re.IGNORECASE)
 _TIMES = re.compile(r"(?<=\d)\s*[x\u00d7*]\s*(?=\d)", re.IGNORECASE)
 _NO_FINITE = re.compile(r"[-+]?(?:nan|inf|infinity)", re.IGNORECASE)
 
 
 def real(text: str, *, of_bytes: bool = False) -> float:
-    """Read a number.
+    """Parse a number.
 
     Parameters
     ----------
     text : str
-        The number, see the module; ``nan`` and ``inf`` are read too, for settings to
-        refuse.
+        The number, in any form listed in the module docstring. ``nan`` and ``inf`` are
+        parsed too, and left for the setting to reject.
     of_bytes : bool
         Whether units such as kB are allowed.
 
     Raises
     ------
     ValueError
-        If the text is no number, or could mean two; the message says what to write.
+        If the string is not a number or is ambiguous; the message suggests a fix.
     """
     return _float(as_written(text, of_bytes=of_bytes))
 
 
 def whole(text: str, *, of_bytes: bool = False) -> int:
-    """Read a whole number, see `real`."""
+    """Parse an integer; see `real`."""
     text = unquoted(plain(text))
     if _THOUSANDS.match(text):
-        msg = "its point may divide thousands or begin a fraction: leave it out"
+        msg = "the point is ambiguous (decimal point or thousands separator): omit it"
         raise ValueError(msg)
     number = _read(text, of_bytes)
     if isinstance(number, int):
         return number
     if "%" in text or not number.is_integer():
-        msg = "it is not whole"
+        msg = "it is not an integer"
         raise ValueError(msg)
     return int(number)
 
 
 def as_written(text: str, *, of_bytes: bool = False) -> int | float:
-    """Read a number, see `real`; give an integer if it is written with digits alone."""
+    """Parse a number like `real`, but return an int if it has only digits."""
     text = unquoted(plain(text))
     if re.match(r"[-+]?0\d", text, re.ASCII):
-        msg = "it may lack its decimal point: write 0.1, 0.01 or 1"
+        msg = "a decimal point may be missing: write 0.1, 0.01 or 1"
         raise ValueError(msg)
     return _read(text, of_bytes)
 
 
 def bits_per_second(text: str) -> float:
-    """Read the speed of a link: ``20Mbit``, ``20 Mbit/s``, ``20 Mbps``, ``2.5 MB/s``.
+    """Parse a bandwidth: ``20Mbit``, ``20 Mbit/s``, ``20 Mbps`` or ``2.5 MB/s``.
 
     Raises
     ------
     ValueError
-        If the text is no speed, or not a positive one; the message says what to write.
+        If the string is not a positive bandwidth; the message suggests a fix.
     """
     found = _SPEED.fullmatch(unquoted(plain(text)))
     if found is None:
-        msg = "write the speed of a link, as 20Mbit or 2.5MB/s"
+        msg = "write a bandwidth, such as 20Mbit or 2.5MB/s"
         raise ValueError(msg)
     number, prefix, unit = found.groups()
     speed = real(number) * 10.0 ** _DIGITS.get(prefix.lower(), 0)
     if not 0.0 < speed < math.inf:
-        msg = "a link must have some speed, as 20Mbit"
+        msg = "the bandwidth must be positive and finite, such as 20Mbit"
         raise ValueError(msg)
     return 8.0 * speed if unit == "B" else speed
 
 
 def several(text: str, read: Callable[[str], Number]) -> list[Number]:
-    """Read numbers with commas, semicolons, spaces or x between them; see `real`."""
+    """Parse numbers separated by commas, semicolons, spaces or ``x``; see `real`."""
     if ";" in text and re.search(r"\d,\d", text, re.ASCII):
         raise ValueError(COMMA)
     return [read(part) for part in listed(_TIMES.sub(",", text))]
@@ -117,13 +117,13 @@ def _read(text: str, of_bytes: bool) -> int | float:
     found = _NUMBER.fullmatch(text) if len(text) <= _MAX_LENGTH else None
     if found is None:
         comma = re.search(r"\d,\d", text[:_MAX_LENGTH], re.ASCII)
-        msg = COMMA if comma else "write a number, as 100 or 0.01"
+        msg = COMMA if comma else "write a number, such as 100 or 0.01"
         raise ValueError(msg)
     sign, digits, exponent, unit = found.groups(default="")
     digits, unit = re.sub("[ _]", "", digits), unit.lower()
     if unit.startswith("b") or unit.endswith("b"):
         if not of_bytes:
-            msg = "it is no number of bytes: leave the unit out"
+            msg = "this setting is not a size in bytes: omit the unit"
             raise ValueError(msg)
         unit = unit.partition("b")[0]
     if digits.isdecimal() and not exponent and not unit:

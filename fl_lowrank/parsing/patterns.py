@@ -1,4 +1,4 @@
-"""Checks patterns against the names of a model, before it is trained."""
+"""Validation of name patterns against the arrays of a model, before training."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ..errors import SettingError, log
 from .rules import trees_of
 
 _WILD = re.compile(r"[*?\[]")
-_SHOWN = 8  # names of a model in a message
+_SHOWN = 8  # number of array names quoted in a message
 
 
 def check_names(
@@ -24,25 +24,25 @@ def check_names(
     feedback: Sequence[str] = (),
     rules: Mapping[str, object] | None = None,
 ) -> None:
-    """Log patterns that fit no array, once the model is known.
+    """Check name patterns against a model, and warn about those that match no array.
 
     Parameters
     ----------
     names : collection of str
         Names of all arrays.
     exact : sequence of str
-        Patterns of arrays that travel exactly.
+        Patterns of arrays that are sent losslessly.
     personal : sequence of str
-        Patterns of arrays that clients keep.
+        Patterns of personalized arrays, which stay on the clients.
     feedback : sequence of str
-        Patterns of the feedback's rules.
+        Patterns of the error-feedback rules.
     rules : mapping, optional
-        Compressors or rules, by the setting that holds them.
+        Compressors or rules, by the name of their setting.
 
     Raises
     ------
     SettingError
-        If a pattern is surely a mistake, see `check_patterns`.
+        If a pattern is certainly a mistake; see `check_patterns`.
     """
     warnings = check_patterns("exact", exact, names)
     warnings += check_patterns("personal", personal, names)
@@ -54,14 +54,14 @@ def check_names(
 
 
 def check_rules(who: str, text: str, names: Collection[str]) -> list[str]:
-    """Check rules against the names of a model, before it is trained.
+    """Check compressor rules against the array names of a model.
 
     Parameters
     ----------
     who : str
         Name of the setting, for messages.
     text : str
-        The rules, or a compressor, which fits all arrays.
+        The rules, or a single compressor, which applies to all arrays.
     names : collection of str
         Names of all arrays.
 
@@ -73,17 +73,17 @@ def check_rules(who: str, text: str, names: Collection[str]) -> list[str]:
     Raises
     ------
     SettingError
-        As for `check_patterns`, and if a rule can never be used, since an earlier one
-        fits all of its arrays, in any model.
+        As for `check_patterns`, and if a rule is unreachable for any model because an
+        earlier rule matches all of its arrays.
     """
     rules = trees_of(text)
     for i, (pattern, use) in enumerate(rules):
         for earlier, other in rules[:i]:
             if _covers(earlier, pattern) and str(use) != str(other):
                 msg = (
-                    f"{who}: the rule '{pattern}: {use}' is never used, since "
-                    f"'{earlier}: {other}' before it takes all that it fits; the first "
-                    "match wins: put it before that rule, or take it out"
+                    f"{who}: the rule '{pattern}: {use}' is never used, because the "
+                    f"earlier rule '{earlier}: {other}' matches all of its arrays; "
+                    "the first match wins, so move it before that rule or remove it"
                 )
                 raise SettingError(msg)
     return check_patterns(who, [pattern for pattern, _ in rules if pattern], names)
@@ -92,21 +92,21 @@ def check_rules(who: str, text: str, names: Collection[str]) -> list[str]:
 def check_patterns(
     who: str, patterns: Iterable[str], names: Collection[str]
 ) -> list[str]:
-    """Find patterns that fit no name of a model.
+    """Find patterns that match no array name of a model.
 
-    Those of other records, such as ``control/*``, cannot be checked before messages
-    have them; the log says how they are understood.
+    Patterns for other records, such as ``control/*``, cannot be checked until a message
+    contains the record, so their interpretation is only logged.
 
     Returns
     -------
     list of str
-        Warnings for patterns with a wildcard, which may be meant for other models.
+        Warnings for unmatched wildcard patterns, which may be meant for other models.
 
     Raises
     ------
     SettingError
-        If a pattern is a full name, or would fit in lower case: the array that it was
-        meant for would be treated differently, and nobody would notice.
+        If an unmatched pattern has no wildcard, or would match with different case. The
+        intended array would otherwise silently be treated like all others.
     """
     warnings = []
     for pattern in dict.fromkeys(patterns):
@@ -117,16 +117,19 @@ def check_patterns(
         more = f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else ""
         record, slash, _ = pattern.partition("/")
         if slash and meant is None and not _WILD.search(record):
-            text = "%s: %r is for a record %r beside the model, whose arrays are %s%s"
+            text = (
+                "%s: %r is taken to refer to a separate record %r, not to the model, "
+                "whose arrays are %s%s"
+            )
             log(INFO, text, who, pattern, record, shown, more)
             continue
         msg = (
-            f"{who}: {pattern!r} fits no array of the model"
+            f"{who}: {pattern!r} matches no array of the model"
             f"{f'; did you mean {meant!r}?' if meant else ''} (its arrays: "
             f"{shown}{more})"
         )
         if not _WILD.search(pattern):
-            msg += f"; if it is for other models, write '{pattern}*'"
+            msg += f"; if it is meant for other models, write '{pattern}*'"
             raise SettingError(msg)
         if meant is not None and meant.casefold() == pattern.casefold():
             raise SettingError(msg)
@@ -135,17 +138,17 @@ def check_patterns(
 
 
 def _covers(earlier: str, pattern: str) -> bool:
-    """Whether the earlier pattern fits all names that the later one fits.
+    """Return whether ``earlier`` matches every name that ``pattern`` matches.
 
-    That is known only if the wildcards of the earlier one are all ``*``, which also
-    matches other wildcards.
+    This can be decided only if ``earlier`` has no wildcard other than ``*``, which also
+    matches the wildcards of ``pattern``.
     """
     plainly = not re.search(r"[?\[]", earlier) and "[" not in pattern
     return plainly and fnmatchcase(pattern, earlier)
 
 
 def _meant(pattern: str, names: Collection[str]) -> str | None:
-    """Suggest a similar pattern that fits some name; None if there is none."""
+    """Return a similar pattern that matches some name, or None."""
     parts = (word for name in names for word in re.findall(r"\w+", name))
     words = {word.casefold(): word for word in parts}
 

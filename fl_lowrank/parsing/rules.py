@@ -1,14 +1,14 @@
-"""Reads texts of compressors, and rules that choose a compressor by a tensor's name.
+"""Parser for compressor spec strings and for rules that select by tensor name.
 
 ::
 
     rules := rule (";" rule)* [";"]
     rule  := pattern ("," pattern)* ":" chain
 
-Chains are those of `syntax`. A new line ends a rule too, and a ``#`` begins a comment.
-A list of patterns is the same as one rule for each. Texts arrive from the network, so
-they are parsed and never evaluated. The texts that clients are sent have no schedules;
-these are for the server, see `scheduled`.
+Chains are defined in `syntax`. A newline also ends a rule, and ``#`` starts a comment.
+A list of patterns is equivalent to one rule per pattern. Spec strings arrive from the
+network, so they are parsed and never evaluated. Those sent to clients contain no
+schedules, because the server resolves them first; see `scheduled`.
 """
 
 from __future__ import annotations
@@ -27,19 +27,20 @@ from .names import listed
 from .syntax import Call, Chain, Parser
 from .values import settings_of
 
-#: Most rules in a text; each is compared with each name of a model.
+#: Maximum number of rules in a spec string; each is matched against every array name.
 MAX_RULES = 256
-#: Patterns, and the tree of each one's compressor; a bare compressor has the pattern
-#: "".
+#: Pairs of a pattern and its compressor's syntax tree; a bare compressor has the
+#: pattern "".
 Trees: TypeAlias = tuple[tuple[str, object], ...]
 
-#: Quoted parts of a pattern, and characters that would end it: each fits any character.
+#: Matches a ``[...]`` set, which is kept, or a character that would end a pattern,
+#: which is replaced by the wildcard ``?``.
 _SPECIAL = re.compile(r"\[[^\]]{0,99}\]|[,:;=\"']|(?<=\s)#")
 
 
 @dataclass(frozen=True)
 class Rule:
-    """Tensors whose name fits ``pattern`` (as in a shell) use ``compressor``."""
+    """Use ``compressor`` for tensors whose name matches the glob ``pattern``."""
 
     pattern: str
     compressor: Compressor
@@ -49,13 +50,13 @@ class Rule:
 
 
 def parse(text: str) -> Compressor:
-    """Build the compressor that a text describes; ``str`` gives the text back.
+    """Build a compressor from a spec string; ``str`` converts it back.
 
     Raises
     ------
     SpecError
-        If the text is not understood, or holds a schedule; `SettingError` if a setting
-        is out of range.
+        If the spec string is invalid or contains a schedule; `SettingError` if a
+        setting is out of range.
 
     Examples
     --------
@@ -66,14 +67,14 @@ def parse(text: str) -> Compressor:
     if isinstance(found, Compressor):
         return found
     msg = (
-        f"spec: expected one compressor, found rules: {text[:200]!r}; they are for "
-        "a whole model: ModelCodec(text), or parse_rules(text)"
+        f"spec: expected one compressor, found rules: {text[:200]!r}; rules apply to "
+        "a whole model: use ModelCodec(text) or parse_rules(text)"
     )
     raise SpecError(msg)
 
 
 def parse_rules(text: str) -> list[Rule] | Compressor:
-    """Read ``pattern: compressor; ...``, or a bare compressor text.
+    """Parse rules of the form ``pattern: compressor; ...``, or a bare compressor.
 
     ``exact()`` is another name for ``identity()`` in rules.
 
@@ -88,12 +89,12 @@ def parse_rules(text: str) -> list[Rule] | Compressor:
 
 
 def trees_of(text: str) -> Trees:
-    """Split a text into rules, and read the tree of each pattern's compressor.
+    """Split a spec string into rules, and parse each compressor into a syntax tree.
 
     Raises
     ------
     SpecError
-        If the text is not understood, or has more than `MAX_RULES` rules.
+        If the spec string is invalid, or has more than `MAX_RULES` rules.
     """
     known = len(COMPRESSORS)
     try:
@@ -112,12 +113,12 @@ def _trees_of(text: str) -> Trees:
 
 
 def read_rules(parser: Parser, read: Callable[[], object], what: str) -> Trees:
-    """Read the rules of a parser's text; ``read`` takes what stands after a pattern.
+    """Parse a list of rules; ``read`` parses the part that follows each pattern.
 
     Raises
     ------
     SpecError
-        If the text is not understood, or has more than `MAX_RULES` rules.
+        If the spec string is invalid, or has more than `MAX_RULES` rules.
     """
     trees: list[tuple[str, object]] = []
     while True:
@@ -138,7 +139,7 @@ def read_rules(parser: Parser, read: Callable[[], object], what: str) -> Trees:
 
 
 def _patterns(parser: Parser, what: str) -> list[str]:
-    """Take the patterns of a rule; there are none if a compressor stands alone."""
+    """Consume the patterns of a rule; a bare compressor has none."""
     end = _colon(parser.text, parser.at)
     if end is None:
         return []
@@ -150,7 +151,7 @@ def _patterns(parser: Parser, what: str) -> list[str]:
 
 
 def _colon(text: str, begin: int) -> int | None:
-    """Find the colon of the rule that begins here, outside of brackets and quotes."""
+    """Find the colon of the rule at ``begin``, ignoring brackets and quotes."""
     depth, quote, last = 0, "", ","
     for at in range(begin, len(text)):
         character = text[at]
@@ -176,7 +177,7 @@ def _any(found: re.Match[str]) -> str:
 
 
 def built(trees: Trees, round_: int | None) -> list[Rule] | Compressor:
-    """Build the compressors of trees for a round; without one schedules are refused."""
+    """Build the compressors for a round; without a round, schedules are an error."""
     if not trees[0][0]:
         return _compressor(trees[0][1], round_)
     return [Rule(pattern, _compressor(tree, round_)) for pattern, tree in trees]
@@ -191,12 +192,12 @@ def _compressor(tree: object, round_: int | None) -> Compressor:
 
 
 def _value(tree: object, round_: int | None) -> object:
-    """Give a tree's value in a round: a compressor, number, text or truth value."""
+    """Evaluate a syntax tree for a round: a compressor, number, string or bool."""
     if isinstance(tree, Schedule):
         if round_ is None:
             msg = (
-                f"spec: {tree} is a schedule, a function of the round that only the "
-                "server knows; give it to Compressed(uplink=...), or send "
+                f"spec: {tree} is a schedule, which depends on the round and is "
+                "resolved by the server; pass it to Compressed(uplink=...), or use "
                 "parse_scheduled(text).at(round)"
             )
             raise SpecError(msg)

@@ -13,15 +13,15 @@ from .syntax import Call, Chain, check_length
 
 
 def parse_scheduled(text: str | Compressor) -> Scheduled:
-    """Read a compressor or rules whose settings may be schedules.
+    """Parse a spec string whose settings may be schedules.
 
-    A `Compressor` may be given instead of a text, also one of another package.
+    A `Compressor` instance, including a third-party one, is accepted too.
 
     Raises
     ------
     SpecError
-        If the text is not understood; `SettingError` if a setting is out of range in
-        some round.
+        If the spec string is invalid; `SettingError` if a setting is out of range in
+        any round.
 
     Examples
     --------
@@ -37,25 +37,26 @@ def parse_scheduled(text: str | Compressor) -> Scheduled:
 
 @dataclass(frozen=True)
 class Scheduled:
-    """Compressors or rules as functions of the round, for the server.
+    """A compressor or rules as a function of the round, for use on the server.
 
-    ``str`` gives the text that `parse_scheduled` reads. All settings are checked in
-    the first round, at all ends and jumps of schedules, and in some rounds between.
+    ``str`` returns the spec string for `parse_scheduled`. The settings are validated
+    for the first round, for all endpoints and steps of the schedules, and for a sample
+    of the rounds in between.
 
     Parameters
     ----------
     trees : tuple of (str, object)
-        Patterns, and the tree of each one's compressor; a bare compressor has the
+        Pairs of a pattern and its compressor's syntax tree; a bare compressor has the
         pattern "".
 
     Raises
     ------
     SettingError, SpecError
-        If there is a round without valid settings; the message names the round.
+        If the settings of some round are invalid; the message names the round.
     """
 
     trees: Trees
-    #: The different texts of the first round, of the last, and of all that are checked.
+    #: The distinct spec strings of the validated rounds, including the first and last.
     texts: tuple[str, ...] = field(init=False, compare=False, repr=False)
     _turns: frozenset[int] = field(init=False, compare=False, repr=False)
 
@@ -69,7 +70,7 @@ class Scheduled:
         return "; ".join(f"{p}: {tree}" if p else str(tree) for p, tree in self.trees)
 
     def at(self, round_: int) -> str:
-        """Give the text of a round, counted from the start of the training."""
+        """Return the spec string for a round, counted from the start of the run."""
         return self._written(round_) if self._turns else self.texts[0]
 
     def _written(self, round_: int) -> str:
@@ -80,14 +81,14 @@ class Scheduled:
             check_length(text)
         except CompressionError as error:
             if not self._turns:
-                raise  # as in every other round
+                raise  # no schedule, so the round is irrelevant
             msg = f"in round {round_}: {error}"
             raise type(error)(msg) from error
         return text
 
 
 def _turns(tree: object) -> set[int]:
-    """Give the rounds that show how the schedules in a tree change."""
+    """Return the rounds at which to validate the schedules in a syntax tree."""
     match tree:
         case Schedule():
             return tree.turns().union(*map(_turns, tree.parts()))

@@ -1,4 +1,4 @@
-"""Reads calls such as ``topk(fraction=0.01)``, one after the other.
+"""Recursive-descent parser for spec strings such as ``topk(fraction=0.01)``.
 
 ::
 
@@ -7,16 +7,17 @@
     setting := [name "="] value
     value   := number | word | quoted text | chain
 
-People write the same in other ways, which are read too: see `characters`, `names` and
-`numbers`; also ``:`` for ``=``, other brackets, and ``->``, ``|`` or ``»`` for ``>>``.
-The class of a call says which settings it takes. Every tree prints in one form, which
-all releases understand.
+Common alternative spellings are accepted: see `characters`, `names` and `numbers`; also
+``:`` for ``=``, other kinds of brackets, and ``->``, ``|`` or ``»`` for ``>>``. The
+class named by a call defines its valid settings. Every syntax tree prints in one
+canonical form, which all releases can parse.
 
-A call of one of `schedules` may stand wherever a value or a compressor may. Texts come
-from the network: they are never evaluated, and their length and depth are bounded.
+A schedule (see `schedules`) may appear wherever a value or a compressor may. Spec
+strings come from the network, so they are never evaluated, and their length and nesting
+depth are limited.
 
-Python's `ast` does not help: of ``topk(1%) -> natural`` it could only read the
-brackets, once stand-ins replace the rest, and it does not say what a text lacks.
+Python's `ast` is not used because it cannot parse input such as
+``topk(1%) -> natural``, and its errors do not say what is missing.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from .values import Setting, settings_of
 MAX_LENGTH = 4096
 _TOKEN = re.compile(
     r"\s*(?:"
-    # Anything that begins like a number; `numbers` decides whether it is one.
+    # Anything that starts like a number; `numbers` validates it.
     r"(?P<number>[-+]?\.?\d(?:(?<=e)[-+](?=\d)|[\w.%]|\s*/\s*(?=\d)"
     r"|\ (?=\d{3}(?![\w.])|%|(?:[kmg]i?)?b(?:ytes?)?\b))*)"
     r"|(?P<name>[a-z_](?:\w|-(?=\w))*)"
@@ -50,7 +51,7 @@ _TOKEN = re.compile(
     re.ASCII | re.IGNORECASE,
 )
 _COMMENT = re.compile(r"(\"[^\"\n]*\"|'[^'\n]*')|(?:^|(?<=\s))#.*", re.MULTILINE)
-#: The setting that a chain is read for, wherever it stands: a compressor.
+#: The setting for which every chain is parsed: one that takes a compressor.
 _COMPRESSOR = Setting(
     "spec", "compressor", frozenset({"Compressor"}), MISSING, (), False
 )
@@ -58,7 +59,7 @@ _COMPRESSOR = Setting(
 
 @dataclass(frozen=True)
 class Call:
-    """A name with its settings: numbers, texts, truth values and trees."""
+    """A name with its settings, which are numbers, strings, bools or syntax trees."""
 
     name: str
     settings: tuple[tuple[str, object], ...]
@@ -80,40 +81,43 @@ class Chain:
 
 
 def check_length(text: object, example: str = "f16()") -> None:
-    """Refuse long texts, and values that are no text.
+    """Check that a spec string is a string and is not too long.
 
-    The example of a text is for the message.
+    ``example`` is a valid spec string to show in the error message.
 
     Raises
     ------
     SpecError
-        If the value is no text, or has more than `MAX_LENGTH` characters.
+        If the value is not a string, or has more than `MAX_LENGTH` characters.
     """
     if not isinstance(text, str):
         kind = type(text).__name__
         msg = (
-            f"spec: expected a text, found a {kind}: {text}; write for example "
+            f"spec: expected a spec string, found a {kind}: {text}; write for example "
             f"{example!r}"
         )
         raise SpecError(msg)
     if len(text) > MAX_LENGTH:
-        msg = f"spec: a text of {len(text)} characters, at most {MAX_LENGTH} are read"
+        msg = (
+            f"spec: expected at most {MAX_LENGTH} characters, found {len(text)} "
+            "characters; use wildcards to shorten rules"
+        )
         raise SpecError(msg)
 
 
 class Parser:
-    """Reads a text in one pass.
+    """Single-pass parser for one spec string.
 
     Parameters
     ----------
     text : str
-        The text, as somebody has written it.
+        The spec string, as the user wrote it.
     classes : Mapping[str, type]
-        Dataclasses, by the names that calls may have.
+        The dataclasses that can be called, by name.
     what, example : str
-        Word for these classes, and a text that can be read, for messages.
+        For error messages: a noun for these classes, and a valid spec string.
     who : str
-        Name of the setting or class that complains.
+        Name of the setting or class with which error messages begin.
     """
 
     def __init__(
@@ -125,7 +129,7 @@ class Parser:
         who: str = "spec",
     ) -> None:
         check_length(text, example)
-        # Spaces replace comments, so that messages give the right place of an error.
+        # Replace comments with spaces, so that error positions remain correct.
         bare = _COMMENT.sub(
             lambda found: found[1] or " " * len(found[0]), unquoted(plain(text))
         )
@@ -139,25 +143,25 @@ class Parser:
         self._who = who
 
     def fail(self, why: str) -> NoReturn:
-        """Refuse the text, with the next token as the place of the error."""
+        """Raise `SpecError`, pointing to the next token."""
         rest = self.text[self.at :].lstrip()
         at = len(self.text) - len(rest)
         place = f"character {at + 1} ({rest[:12]!r})" if rest else "its end"
         msg = (
-            f"{self._who}: cannot read {self.text[:200]!r} at {place}: {why}; write "
+            f"{self._who}: cannot parse {self.text[:200]!r} at {place}: {why}; write "
             f"for example {self._example!r}"
         )
         raise SpecError(msg)
 
     def peek(self) -> tuple[str, str]:
-        """Give the kind of the next token, and the token."""
+        """Return the kind and the text of the next token, without consuming it."""
         found = _TOKEN.match(self.text, self.at)
         if found is None or found.lastgroup is None:
             return "end", ""
         return found.lastgroup, found[found.lastgroup]
 
     def accept(self, kind: str) -> str:
-        """Take the next token if it is of this kind; else give an empty text."""
+        """Consume the next token if it has this kind; else return an empty string."""
         found = _TOKEN.match(self.text, self.at)
         if found is None or found.lastgroup != kind:
             return ""
@@ -165,7 +169,7 @@ class Parser:
         return found[kind]
 
     def take(self, kind: str) -> str:
-        """Take the next token, which must be of this kind."""
+        """Consume the next token, which must be of this kind."""
         found = self.accept(kind)
         if not found:
             wanted = f"a {self._what}" if kind == "name" else "a comma or )"
@@ -173,20 +177,20 @@ class Parser:
         return found
 
     def separator(self) -> str:
-        """Take all semicolons, commas and spaces that come next."""
+        """Consume any semicolons, commas and whitespace that come next."""
         rest = self.text[self.at :]
         found = rest[: len(rest) - len(rest.lstrip("; ,\t\r\n"))]
         self.at += len(found)
         return found
 
     def end(self) -> None:
-        """Refuse any rest of the text, except for a last separator."""
+        """Raise `SpecError` if anything but a trailing separator remains."""
         self.separator()
         if self.at < len(self.text):
             self.fail(f"expected the end, found {self.peek()[1]}")
 
     def chain(self, depth: int = 0) -> object:
-        """Read a `Call`, a `Chain` of them, or a `Schedule`."""
+        """Parse a `Call`, a `Chain` of calls, or a `Schedule`."""
         quoted = self.accept("text")
         if quoted:
             inside = copy(self)
@@ -198,7 +202,7 @@ class Parser:
         return Chain(first, self.chain(depth + 1)) if self.accept("then") else first
 
     def call(self, depth: int = 0, wanted: Setting = _COMPRESSOR) -> Call | Schedule:
-        """Read a name with its settings; a schedule must give values for ``wanted``."""
+        """Parse a name with its settings; a schedule must yield ``wanted`` values."""
         if depth > MAX_DEPTH:
             self.fail(f"nested deeper than {MAX_DEPTH}")
         begin = self.at
@@ -208,7 +212,7 @@ class Parser:
         if known is None:
             self.at = begin
             there = names.choices(name, sorted(self._classes))
-            self.fail(f"there is no {self._what} {name[:80]!r}; {there}")
+            self.fail(f"unknown {self._what} {name[:80]!r}; {there}")
         cls = SCHEDULES[known] if schedule else self._classes[known]
         settings = settings_of(known, cls)
         if schedule:
@@ -227,7 +231,7 @@ class Parser:
     def _settings(
         self, name: str, settings: Mapping[str, Setting], depth: int
     ) -> dict[str, object]:
-        """Read the settings between the brackets."""
+        """Parse the settings between the brackets."""
         given: dict[str, object] = {}
         unnamed = True
         while not self.accept("closing"):
@@ -246,7 +250,9 @@ class Parser:
             else:
                 self.at = begin
                 if not (unnamed or name in SCHEDULES):
-                    self._fail_unnamed("settings without a name come first")
+                    self._fail_unnamed(
+                        "positional settings must come before named ones"
+                    )
                 known = self._place(name, list(settings.values()), len(given))
             if known in given:
                 self.at = begin
@@ -255,11 +261,11 @@ class Parser:
         return given
 
     def _place(self, name: str, settings: Sequence[Setting], count: int) -> str:
-        """Find the setting of a value without a name, after ``count`` other settings.
+        """Return the name of a positional setting that follows ``count`` others.
 
-        Its place decides, as in Python. If a class takes one of several settings, the
-        form of the number decides: topk(0.01) is a fraction, topk(100) a number of
-        entries.
+        The position decides, as in Python. If a class takes one of several alternative
+        settings, the form of the number decides: ``topk(0.01)`` is a fraction, and
+        ``topk(100)`` a number of entries.
         """
         kind, token = self.peek()
         if re.match(r"0\d", token) and self._after_comma():
@@ -272,13 +278,13 @@ class Parser:
         try:
             number = numbers.as_written(token)
         except ValueError as error:
-            self.fail(f"{name} takes no {token}; {error}")
+            self.fail(f"{name} does not accept {token}; {error}")
         whole = isinstance(number, int) or (number > 1 and number.is_integer())
         alike = [s for s in choice if s.counts == whole]
         if number == 1 and whole and not choice[0].counts:
-            alike = choice  # all of them, or one entry
+            alike = choice  # 1 could mean all entries or one entry
         elif whole:
-            alike = alike[:1]  # a rank or a number of entries comes first
+            alike = alike[:1]  # the rank or number of entries is listed first
         if count or len(alike) != 1:
             could = " or ".join(f"{s.name}={token}" for s in alike or choice)
             self._fail_unnamed(f"expected a name, as in {could}, found {token}")
@@ -288,12 +294,12 @@ class Parser:
         self.fail(numbers.COMMA if self._after_comma() else why)
 
     def _after_comma(self) -> bool:
-        """Whether a comma without spaces stands between the last digit and the next."""
+        """Return whether the parser is just after a comma between two digits."""
         near = self.text[max(self.at - 2, 0) : self.at + 1]
         return re.fullmatch(r"\d,\d", near) is not None
 
     def value(self, setting: Setting, depth: int) -> object:
-        """Read a value that the setting takes."""
+        """Parse a value of a type that the setting accepts."""
         kind, token = self.peek()
         if kind == "name" and names.find(token, SCHEDULES):
             return self.call(depth + 1, setting)
@@ -310,11 +316,11 @@ class Parser:
 
 
 def _inside(setting: Setting, wanted: Setting) -> Setting:
-    """Give a schedule's own setting, if the schedule is the value of ``wanted``."""
+    """Adapt a setting of a schedule to the setting ``wanted`` that it controls."""
     if setting.takes == {"object"}:
         return replace(wanted, owner=setting.owner, name=setting.name, default=MISSING)
     if setting.takes == {"float"}:
-        # Whole numbers stay whole: a rank may be scheduled too.
+        # Keep integers as integers, since a rank can be scheduled too.
         return replace(
             setting, takes=frozenset({"int", "float"}), of_bytes=wanted.of_bytes
         )

@@ -1,4 +1,4 @@
-"""Reads settings from values or texts: of programs, run configs and command lines."""
+"""Parsing of settings given as Python values or as strings, as in a run config."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _TRUTH = {
 }
 
 _KINDS = {
-    "int": "a whole number",
+    "int": "an integer",
     "float": "a number",
     "str": "a word",
     "bool": "true or false",
@@ -31,9 +31,9 @@ _KINDS = {
 
 
 def is_none(value: object, *, empty: bool = True) -> bool:
-    """Whether a value is None, or a text that says so.
+    """Return whether a value is None or a string such as ``"none"`` or ``"null"``.
 
-    An empty text does, unless ``empty`` says that it means something else.
+    An empty string also counts as None, unless ``empty`` is false.
     """
     if isinstance(value, str):
         return names.folded(value) in ("none", "null") or (empty and not value.strip())
@@ -43,26 +43,26 @@ def is_none(value: object, *, empty: bool = True) -> bool:
 def optional(
     read: Callable[..., Value], who: str, setting: str, value: object, **more: float
 ) -> Value | None:
-    """Read a setting that may also be None, by one of the functions below."""
+    """Parse an optional setting with ``read``, one of the functions below."""
     return None if is_none(value) else read(who, setting, value, **more)
 
 
 def real(who: str, setting: str, value: object, *, least: float = -math.inf) -> float:
-    """Read a number.
+    """Parse a setting that is a number.
 
     Parameters
     ----------
     who, setting : str
-        Name of the class and of its setting, for messages.
+        Names of the class and of its setting, for error messages.
     value : object
-        A number, or its text.
+        A number, or a string that contains one.
     least : float
-        The smallest number that is allowed.
+        The minimum allowed value.
 
     Raises
     ------
     SettingError
-        If the value is no number, or a smaller one.
+        If the value is not a number, or is below the minimum.
     """
     if isinstance(value, str):
         try:
@@ -71,29 +71,29 @@ def real(who: str, setting: str, value: object, *, least: float = -math.inf) -> 
             raise _refusal(who, setting, "a number", value, error) from None
     if isinstance(value, bool) or not isinstance(value, Real):
         raise _refusal(who, setting, "a number", value)
-    if least > -math.inf:  # NaN has its own answer from whoever asks
+    if least > -math.inf:  # without a minimum, the caller handles NaN
         require_at_least(who, setting, value, least)
     return float(value)
 
 
 def whole(who: str, setting: str, value: object, *, least: float = -math.inf) -> int:
-    """Read a whole number, see `real`."""
+    """Parse a setting that is an integer; see `real`."""
     if isinstance(value, str):
         try:
             value = numbers.whole(value)
         except ValueError as error:
-            raise _refusal(who, setting, "a whole number", value, error) from None
+            raise _refusal(who, setting, "an integer", value, error) from None
     if isinstance(value, float) and value.is_integer():
         value = int(value)
     if isinstance(value, bool) or not isinstance(value, SupportsIndex):
-        raise _refusal(who, setting, "a whole number", value)
+        raise _refusal(who, setting, "an integer", value)
     number = operator.index(value)
     require_at_least(who, setting, number, least)
     return number
 
 
 def truth(who: str, setting: str, value: object) -> bool:
-    """Read a truth value, see `real`."""
+    """Parse a setting that is a boolean; see `real`."""
     if isinstance(value, str):
         try:
             return _read_truth(value)
@@ -105,7 +105,7 @@ def truth(who: str, setting: str, value: object) -> bool:
 
 
 def word(who: str, setting: str, value: object, choices: Collection[str]) -> str:
-    """Find the one of ``choices`` that a text means, see `real`."""
+    """Parse a setting that is one of ``choices``; see `real`."""
     found = names.find(value, choices) if isinstance(value, str) else None
     if found is None:
         raise _refusal(who, setting, " or ".join(map(repr, choices)), value)
@@ -113,7 +113,7 @@ def word(who: str, setting: str, value: object, choices: Collection[str]) -> str
 
 
 def path(value: str | os.PathLike[str] | None) -> Path | None:
-    """Read a path, with ``~`` for the user's home; None for an empty text."""
+    """Parse a path, expanding ``~``; return None for an empty string."""
     text = unquoted(os.fspath(value)) if value is not None else ""
     return Path(text).expanduser() if text else None
 
@@ -128,7 +128,7 @@ def _refusal(
 
 
 def _read_truth(text: str) -> bool:
-    """Read a truth value; `ValueError` if the text is none."""
+    """Parse a boolean; raise `ValueError` if the string is not one."""
     found = names.find(text, _TRUTH)
     if found is None:
         msg = "write true or false"
@@ -138,20 +138,20 @@ def _read_truth(text: str) -> bool:
 
 @dataclass(frozen=True)
 class Setting:
-    """A field of a dataclass that texts can set.
+    """A field of a dataclass that a spec string can set.
 
     Attributes
     ----------
     owner, name : str
-        Name of the dataclass in texts, and of the field.
+        Name of the dataclass in spec strings, and name of the field.
     takes : frozenset of str
         Names of the field's types.
     default : object
         Default of the field; ``MISSING`` if a value must be given.
     choices : collection of str
-        The words that are allowed, from the field's metadata; none if any word is.
+        The allowed words, from the field's metadata; empty if any word is allowed.
     of_bytes : bool
-        Whether the field is a number of bytes.
+        Whether the field is a size in bytes.
     """
 
     owner: str
@@ -166,22 +166,22 @@ class Setting:
 
     @property
     def kind(self) -> str:
-        """Kinds of values that the setting takes, for messages."""
+        """Description of the accepted values, for error messages."""
         kinds = self.takes - ({"None", "int"} if "float" in self.takes else {"None"})
         return " or ".join(self.choices or [_KINDS.get(k, k) for k in sorted(kinds)])
 
     @property
     def counts(self) -> bool:
-        """Whether the field takes whole numbers only."""
+        """Whether the field accepts only integers."""
         return "int" in self.takes and "float" not in self.takes
 
     def read(self, text: str) -> object:
-        """Read a number, word or truth value.
+        """Parse a number, word or boolean.
 
         Raises
         ------
         ValueError
-            If the setting cannot take the text; the message says what to write.
+            If the string is not valid for this setting; the message suggests a fix.
         """
         if "None" in self.takes and names.folded(text) in ("none", "null"):
             return None
@@ -196,7 +196,7 @@ class Setting:
         return numbers.real(text, of_bytes=self.of_bytes)
 
     def fitted(self, value: object) -> object:
-        """Convert a number from a schedule to one that the setting takes."""
+        """Convert a number from a schedule to the numeric type of the setting."""
         if isinstance(value, float) and self.counts:
             return math.floor(value + 0.5)
         if type(value) is int and "int" not in self.takes:
@@ -205,7 +205,7 @@ class Setting:
 
 
 def settings_of(name: str, cls: type) -> dict[str, Setting]:
-    """Describe the fields of a dataclass that texts call by a name."""
+    """Describe the fields of a dataclass that spec strings call ``name``."""
     found = {}
     for f in fields(cls):
         kind = f.type.__name__ if isinstance(f.type, type) else str(f.type)

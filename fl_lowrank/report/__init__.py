@@ -1,6 +1,7 @@
-"""The cost of compression, before training: tables of compressors, tensors and models.
+"""Measurements of compressors on tensors and models, formatted as tables.
 
-`python -m fl_lowrank` prints them.
+They estimate the communication cost before any training. ``python -m fl_lowrank``
+prints them.
 """
 
 from __future__ import annotations

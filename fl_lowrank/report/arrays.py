@@ -1,4 +1,4 @@
-"""Converts arrays to the tensors that a client would send: dense, of real numbers."""
+"""Conversion of arrays to the dense, real-valued tensors that a client would send."""
 
 from __future__ import annotations
 
@@ -15,38 +15,41 @@ from ..mps import move_off_mps
 
 Array: TypeAlias = Tensor | NDArray[Any]
 
-#: Most entries of an array; a sparse one can announce any size.
+#: Maximum number of entries when densifying; a sparse tensor can declare any shape.
 MAX_ENTRIES = 1 << 28
 
 
 def is_array(value: object) -> TypeGuard[Array]:
-    """Whether a value is a tensor, or an array of numbers."""
+    """Return whether a value is a tensor or a numeric NumPy array."""
     if isinstance(value, np.ndarray):
         return value.dtype.kind in "biufc"
     return isinstance(value, Tensor)
 
 
 def as_sent(name: str, array: Array) -> Tensor:
-    """Give an array as a client would send it.
+    """Convert an array to the tensor that a client would send.
 
-    Complex numbers become pairs of real ones, in a last dimension of 2; sparse and
-    quantized tensors become dense ones.
+    Complex values become pairs of real values, in a last dimension of size 2. Sparse
+    and quantized tensors are converted to dense ones.
 
     Raises
     ------
     InputError
-        If the array is sparse and too large for that, or has a shape and no numbers.
+        If the array is sparse and too large to densify, or is on the meta device.
     """
     if isinstance(array, np.ndarray):
         native = array.astype(array.dtype.newbyteorder("="), order="C")
         try:
             array = torch.from_numpy(native)
         except TypeError as error:
-            msg = f"tensor {name!r}: expected numbers that torch has, found {error}"
+            msg = (
+                f"tensor {name!r}: expected a dtype that PyTorch supports, found "
+                f"{error}"
+            )
             raise InputError(msg) from None
     x = move_off_mps(array.detach())
     if x.is_meta:
-        msg = f"tensor {name!r}: expected numbers, found a shape on the meta device"
+        msg = f"tensor {name!r}: expected values, found only a shape on the meta device"
         raise InputError(msg)
     if x.layout != torch.strided:
         if math.prod(x.shape) > MAX_ENTRIES:
@@ -62,9 +65,10 @@ def as_sent(name: str, array: Array) -> Tensor:
 
 
 def is_mask(x: Tensor) -> bool:
-    """Whether infinite numbers are those of a mask, and not of a failed training.
+    """Return whether a tensor's infinities indicate a mask rather than divergence.
 
-    That is so if none of them is positive, or if there is at most one finite number.
+    A tensor counts as a mask if all its infinities are negative, or if all its finite
+    values are equal.
     """
     if x.isnan().any() or not x.isinf().any():
         return False

@@ -1,4 +1,4 @@
-"""Example texts of every compressor, at one rate or at several."""
+"""Example spec strings for every compressor, at one or several rates."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from ..compressors import COMPRESSORS
 from ..defaults import DEFAULT_UPLINK
 from ..parsing.scheduled import parse_scheduled
 
-#: Compressor of `strategies.Compressed` if none is named, once training is under way.
+#: The default uplink of `fl_lowrank.strategies.Compressed`, after its schedule ends.
 DEFAULT = parse_scheduled(DEFAULT_UPLINK).at(1000)
 
-#: Settings with which a compressor is shown; only the first if one is enough. Others
-#: have defaults for all settings, and are shown with these.
+#: Spec strings with which a compressor is shown; short tables use only the first.
+#: Compressors that are not listed are shown with their default settings.
 EXAMPLES: dict[str, tuple[str, ...]] = {
     "topk": (
         "topk(fraction=0.01)",
@@ -63,7 +63,7 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
     ),
 }
 
-#: Compositions that are worth showing; ``>>`` has no name in `COMPRESSORS`.
+#: Useful chains, listed separately because ``>>`` is not in `COMPRESSORS`.
 CHAINS = (
     "topk(fraction=0.05) >> natural()",
     "topk(fraction=0.01) >> natural()",
@@ -72,12 +72,12 @@ CHAINS = (
 
 
 def examples(name: str) -> tuple[str, ...]:
-    """Give example texts of the compressor ``name``, at least one."""
+    """Return at least one example spec string for the compressor ``name``."""
     return EXAMPLES.get(name, (f"{name}()",))
 
 
 def catalogue(every_rate: bool = False) -> list[str]:
-    """Give texts of all compressors and some chains, at one rate or at every one."""
+    """Return spec strings of all compressors and some chains, at one or all rates."""
     shown = [
         text
         for name in COMPRESSORS

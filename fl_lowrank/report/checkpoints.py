@@ -1,4 +1,4 @@
-"""Finds the model in a file of a trainer, and tells it from the rest."""
+"""Extraction of the model from a training checkpoint."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ from collections.abc import Iterator, Mapping
 from ..errors import InputError
 from .arrays import Array, is_array
 
-#: Keys under which trainers save the model, the likeliest first.
+#: Keys under which training frameworks save the model, the most likely first.
 MODEL_KEYS = (
     *("state_dict", "model_state_dict", "model_state", "model", "net", "network"),
     "module",
 )
-#: Prefixes that data parallelism and compilation put before all names of a model.
+#: Prefixes that DDP and ``torch.compile`` add to all parameter names.
 WRAPPERS = ("module.", "_orig_mod.")
 _NESTED = (Mapping, list, tuple)
 _MAX_DEPTH = 32  # a list may contain itself
 
 
 def arrays_in(found: object, name: str = "") -> dict[str, Array]:
-    """Give the arrays in nested dictionaries and lists, by dotted name.
+    """Return the arrays in nested dictionaries and lists, by dotted name.
 
-    If ``found`` is an array itself, it gets the given name.
+    If ``found`` is itself an array, it is returned under ``name``.
 
     Raises
     ------
@@ -32,13 +32,13 @@ def arrays_in(found: object, name: str = "") -> dict[str, Array]:
 
 
 def model_in(found: object, name: str = "") -> tuple[dict[str, Array], dict[str, int]]:
-    """Separate the model of a checkpoint from the rest.
+    """Separate the model in a checkpoint from everything else.
 
     Returns
     -------
     tuple of dict
-        The model's arrays by the names that they have in the model; and the number of
-        arrays in each part that is left out, such as the optimizer's state.
+        The model's arrays under their original names, and the number of arrays in each
+        ignored part of the checkpoint, such as the optimizer state.
     """
     if not isinstance(found, Mapping):
         return arrays_in(found, name), {}
@@ -72,7 +72,7 @@ def _walk(
 
 
 def _is_optimizer(value: object) -> bool:
-    """Whether a value is the state of an optimizer, or a list with one."""
+    """Return whether a value is an optimizer state, or a list containing one."""
     if isinstance(value, list):
         return any(map(_is_optimizer, value))
     return isinstance(value, Mapping) and "param_groups" in value

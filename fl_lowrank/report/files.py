@@ -1,4 +1,4 @@
-"""Reads tensors from files of strangers; nothing in a file is ever executed."""
+"""Safe loading of tensors from untrusted files; no code in a file is executed."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from ..errors import InputError
 from .arrays import Array, as_sent, is_array
 from .checkpoints import arrays_in, model_in
 
-# Objects that trainers store beside tensors: arguments, paths, and numbers of numpy.
-# They are built without running code of the file.
+# Objects that checkpoints commonly hold besides tensors: arguments, paths and NumPy
+# values. They can be constructed without running code from the file.
 _DTYPES = {type(np.dtype(code)) for code in np.typecodes["All"] if code != "O"}
 _BUILDERS: list[Any] = [np.float64().__reduce__()[0], np.empty(0).__reduce__()[0]]
 _HARMLESS: list[Any] = [
@@ -35,12 +35,12 @@ _HARMLESS: list[Any] = [
 
 
 def read_tensors(path: str | Path) -> dict[str, Tensor]:
-    """Read all tensors of a file of numpy, PyTorch or safetensors.
+    """Read all tensors of a NumPy, PyTorch or safetensors file.
 
-    Pickled objects are refused (``allow_pickle=False``, ``weights_only=True``).
-    Dictionaries and lists inside others give names with dots. Other values are left
-    out. A single tensor has the name of its file. See `as_sent` for complex, sparse and
-    quantized tensors.
+    Pickled objects are rejected (``allow_pickle=False``, ``weights_only=True``). Nested
+    dictionaries and lists produce dotted names, and values that are not arrays are
+    ignored. A single tensor is named after its file. See `as_sent` for complex, sparse
+    and quantized tensors.
 
     Raises
     ------
@@ -53,14 +53,13 @@ def read_tensors(path: str | Path) -> dict[str, Tensor]:
 
 
 def read_model(path: str | Path) -> tuple[dict[str, Tensor], dict[str, int]]:
-    """Read the model of a file, which may be the checkpoint of a trainer.
+    """Read the model from a file, which may be a full training checkpoint.
 
     Returns
     -------
     tuple of dict
-        The model's tensors, see `read_tensors`, by the names that they have in the
-        model; and the number of tensors in each part of the file that is left out, such
-        as the optimizer's state.
+        The model's tensors under their original names (see `read_tensors`), and the
+        number of tensors in each ignored part of the file, such as the optimizer state.
 
     Raises
     ------
@@ -77,7 +76,7 @@ def read_model(path: str | Path) -> tuple[dict[str, Tensor], dict[str, int]]:
 def largest(
     tensors: Mapping[str, Tensor], key: str | None = None
 ) -> tuple[str, Tensor]:
-    """Give the tensor ``key``, or the largest floating-point one, with its name.
+    """Return name and value of the tensor ``key``, or of the largest float tensor.
 
     Raises
     ------
@@ -89,8 +88,8 @@ def largest(
         key = max(real, key=lambda name: real[name].numel())
     if key not in real:
         names = ", ".join(list(real)[:20]) or "none"
-        what = "a tensor of real numbers" if key is None else f"the tensor {key!r}"
-        msg = f"report: expected {what}, found of real numbers: {names}"
+        what = "a floating-point tensor" if key is None else f"the tensor {key!r}"
+        msg = f"report: expected {what}; the file's floating-point tensors are: {names}"
         raise InputError(msg)
     return key, real[key]
 
@@ -110,34 +109,35 @@ def _load(path: Path) -> object:
     except OSError as error:
         msg = f"report: cannot open {str(path)!r}: {error.strerror or error}"
         raise InputError(msg) from error
-    except Exception as error:  # a damaged file may fail anywhere in its reader
+    except Exception as error:  # a corrupted file can raise any exception
         msg = (
-            f"report: cannot read {str(path)!r} safely: {_reason(error)}; save the "
-            'tensors alone, by torch.save(model.state_dict(), "model.pt") or '
+            f"report: cannot read {str(path)!r} safely: {_reason(error)}; save only "
+            'the tensors, with torch.save(model.state_dict(), "model.pt") or '
             'numpy.savez("model.npz", **arrays)'
         )
         raise InputError(msg) from error
 
 
 def _reason(error: Exception) -> str:
-    """Say in a few words why a reader has failed."""
+    """Summarize why loading a file failed."""
     text = str(error)
     if found := re.search(r"GLOBAL (\S+)|got <class '(\S+)'>", text):
         return (
-            f"it holds an object of {found[1] or found[2]}, which is code and no data"
+            f"it contains a pickled {found[1] or found[2]} object, which could "
+            "execute code"
         )
     if "TorchScript" in text:
         return "it is a TorchScript archive"
     if isinstance(error, ValueError | TypeError | MemoryError | zipfile.BadZipFile):
         return text.strip().partition("\n")[0]
-    return "it is damaged, or no file of numpy, PyTorch or safetensors"
+    return "it is corrupted, or not a NumPy, PyTorch or safetensors file"
 
 
 def _read_npy(path: Path) -> object:
     with path.open("rb") as file:
         array = np.lib.format.read_array(file, allow_pickle=False)
     if not is_array(array):
-        msg = f"it holds {array.dtype.name} and no numbers"
+        msg = f"it has the non-numeric dtype {array.dtype.name}"
         raise TypeError(msg)
     return array
 
@@ -154,14 +154,14 @@ def _read_torch(path: Path) -> object:
         checked(True),
         warnings.catch_warnings(),
     ):
-        warnings.simplefilter("ignore")  # that checks of sparse tensors take time
+        warnings.simplefilter("ignore")  # PyTorch warns that sparse checks are slow
         found: object = torch.load(path, map_location="cpu", weights_only=True)
     return found
 
 
 def _read_safetensors(path: Path) -> object:
     try:
-        # Only needed here, so it may not be installed.
+        # An optional dependency, needed only here.
         library: Any = importlib.import_module("safetensors.torch")
     except ImportError:
         msg = (
@@ -171,7 +171,7 @@ def _read_safetensors(path: Path) -> object:
     return library.load_file(path)
 
 
-#: Readers by suffix; files of PyTorch have many suffixes.
+#: Readers by file suffix; any other suffix is read as a PyTorch file.
 _READERS: dict[str, Callable[[Path], object]] = {
     ".npy": _read_npy,
     ".npz": _read_npz,

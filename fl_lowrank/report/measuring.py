@@ -1,4 +1,4 @@
-"""Measures one compressor on one tensor: real bytes, error and time."""
+"""Measurement of one compressor on one tensor: serialized size, error and time."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from ..wire import payloads
 
 _T = TypeVar("_T")
 _PATIENCE = 1.0  # seconds
-_FRAMING = 100  # bytes that a message has beside its numbers, about
+_FRAMING = 100  # approximate bytes of a message besides its values
 
 
 @dataclass(frozen=True)
@@ -31,19 +31,19 @@ class Row:
     Attributes
     ----------
     text : str
-        Text of the compressor.
+        Spec string of the compressor.
     guarantee : Guarantee or None
         Its guarantee for this shape; None if it cannot be used on it.
     numel : int
         Number of entries of the tensor.
     size_bytes : int or None
-        Size of the message; None if the tensor was refused.
+        Size of the message; None if the compressor rejected the tensor.
     nmse : float
-        ``|C(x) - x|^2 / |x|^2``.
+        Normalized squared error, ``|C(x) - x|^2 / |x|^2``.
     encode_ms, decode_ms : float
-        Milliseconds from the tensor to bytes, and back.
+        Milliseconds to encode the tensor to bytes, and to decode it.
     refusal : str
-        Why the tensor was refused, or empty.
+        Why the compressor rejected the tensor, or empty.
     """
 
     text: str
@@ -57,16 +57,16 @@ class Row:
 
     @property
     def bits_per_entry(self) -> float:
-        """Size of the message over the number of entries."""
+        """Size of the message in bits, divided by the number of entries."""
         if self.size_bytes is None or not self.numel:
             return math.nan
         return 8.0 * self.size_bytes / self.numel
 
     @property
     def efficiency(self) -> float:
-        """Bits over the fewest possible for Gaussian entries with this error.
+        """Size relative to the Gaussian rate-distortion bound at the same error.
 
-        NaN for exact copies, and for errors of 1 and more.
+        NaN if the error is 0, or at least 1.
         """
         if self.size_bytes is None or not 0.0 < self.nmse < 1.0:
             return math.nan
@@ -76,23 +76,24 @@ class Row:
 def measure(
     method: str | Compressor, x: Tensor, repeats: int = 1, seed: int = 0
 ) -> Row:
-    """Encode a tensor to bytes, and decode it again.
+    """Encode a tensor to bytes and decode it, measuring size, error and time.
 
     Parameters
     ----------
     method : str or Compressor
-        A compressor or its text; `SpecError` and `SettingError` are raised.
+        A compressor or a spec string; an invalid one raises `SpecError` or
+        `SettingError`.
     x : Tensor
         Tensor of a floating-point dtype.
     repeats : int
-        Times are the best of this many runs; none is started after a second.
+        Report the fastest of this many runs. No run starts after the first second.
     seed : int
-        Seed of the random numbers.
+        Random seed.
 
     Returns
     -------
     Row
-        The measurements. If the compressor refuses the tensor, the row says why.
+        The measurements. If the compressor rejects the tensor, the row has the reason.
     """
     compressor = parse(method) if isinstance(method, str) else method
     shape, rng = tuple(x.shape), stream(seed, "report")
@@ -110,7 +111,7 @@ def measure(
 
 
 def expected(text: str, x: Tensor) -> Row:
-    """Give a row as `measure` would, at once, with a size that is hardly exceeded."""
+    """Return a placeholder row with a generous size, to set column widths."""
     try:
         guarantee = parse(text).guarantee(tuple(x.shape))
     except CompressionError as error:
@@ -119,7 +120,7 @@ def expected(text: str, x: Tensor) -> Row:
 
 
 def nmse(x: Tensor, y: Tensor) -> float:
-    """Give ``|y - x|^2 / |x|^2`` in float64; 0 for equal tensors, even of NaN."""
+    """Return ``|y - x|^2 / |x|^2``, computed in float64; 0 for equal tensors."""
     x, y = x.detach().cpu(), y.cpu()
     if torch.equal(x, y):
         return 0.0
@@ -131,7 +132,7 @@ def nmse(x: Tensor, y: Tensor) -> float:
 
 
 def best_of(action: Callable[[], _T], repeats: int) -> tuple[float, _T]:
-    """Give the least milliseconds of some runs, and the result of the last."""
+    """Return the fastest of several runs in milliseconds, and the last result."""
     times = []
     for _ in range(max(repeats, 1)):
         start = time.perf_counter()

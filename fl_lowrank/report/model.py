@@ -1,4 +1,4 @@
-"""Measures a whole model's update, tensor by tensor, before any training."""
+"""Per-tensor measurement of a compressed model update, without training."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from .arrays import Array, as_sent, is_array, is_mask
 from .measuring import nmse
 from .text import table
 
-#: Rules for arrays that are no parameters, see `exact_arrays`.
+#: Rule for arrays that are sent losslessly; see `exact_arrays`.
 _EXACT = "*: identity()"
 
 
 @dataclass(frozen=True)
 class TensorRow:
-    """Measurements of tensors that are encoded together; mostly there is one."""
+    """Measurements of one tensor, or of several that are encoded together."""
 
     names: tuple[str, ...]
     compressor: str
@@ -42,15 +42,15 @@ class TensorRow:
 
 @dataclass(frozen=True)
 class ModelReport:
-    """The cost of one reply of a client.
+    """The communication cost of one client update.
 
     Attributes
     ----------
     rows : tuple of TensorRow
-        Compressed tensors in the order of the model, then the exact ones.
+        The compressed tensors in the order of the model, then the lossless ones.
     total_bytes : int
-        Size of all messages: that of the rows, and some bytes that frame them. The
-        envelope of a reply (about 100 bytes) and Flower's own bytes are not included.
+        Total size of the rows plus their framing. The header of a reply (about 100
+        bytes) and Flower's overhead are not included.
     dense_bytes : int
         Uncompressed size of the model.
     """
@@ -60,7 +60,7 @@ class ModelReport:
     dense_bytes: int
 
     def __str__(self) -> str:
-        head = ("tensor", "entries", "dense", "bytes", "ratio", "NMSE")
+        head = ("tensor", "entries", "raw bytes", "bytes", "ratio", "NMSE")
         framing = self.total_bytes - sum(row.size_bytes for row in self.rows)
         numel = sum(row.numel for row in self.rows)
         lines: list[tuple[str, ...]] = []
@@ -90,25 +90,26 @@ def model_report(
     exact: tuple[str, ...] = (),
     seed: int = 0,
 ) -> ModelReport:
-    """Encode an update once, by the same rules as a client, and measure it.
+    """Encode an update once, as a client would, and measure each tensor.
 
     Parameters
     ----------
     model : Mapping
-        Arrays of an update, see `as_sent`. Gaussian numbers replace shapes (of float32)
-        and layouts; real updates are less even, and often smaller.
+        The arrays of an update; see `as_sent`. A shape (taken as float32) or a layout
+        is filled with Gaussian values. Real updates have more structure, and often
+        compress better.
     spec : str or Compressor
         A compressor or rules, as for `ModelCodec` and the ``uplink`` of a strategy.
     exact : tuple of str
-        Patterns of further arrays that travel exactly, besides integers, the running
-        statistics of normalisation layers, and masks of infinite numbers.
+        Name patterns of additional arrays to send losslessly. Integer arrays, BatchNorm
+        running statistics and masks with infinite values always are.
     seed : int
-        Seed of the random numbers.
+        Random seed.
 
     Raises
     ------
     SpecError, SettingError
-        If the text is not understood, or if no rule fits a name.
+        If the spec string is invalid, or no rule matches a name.
     InputError
         If a tensor cannot be compressed; the message names the tensor.
     """
@@ -124,7 +125,7 @@ def split_update(
     exact: tuple[str, ...],
     seed: int,
 ) -> tuple[dict[str, Tensor], dict[str, Tensor], int]:
-    """Give the tensors to compress, the exact ones, and the uncompressed size of all.
+    """Return the tensors to compress, the lossless ones, and the total raw size.
 
     The arguments are those of `model_report`.
     """
@@ -140,8 +141,9 @@ def split_update(
 def _encoded(
     update: Mapping[str, Tensor], codec: ModelCodec, rng: Rng
 ) -> tuple[int, list[TensorRow]]:
-    """Give the size of the message, and a row for each of its parts."""
-    # Not codec.groups(): zeros are set apart, and a budget chooses its own groups.
+    """Return the size of the message, and a row for each of its parts."""
+    # Not codec.groups(): all-zero tensors are split off, and `Budget` chooses its own
+    # groups.
     encoded, rows = codec.encode(update, {}, rng), []
     for group, payload in encoded.parts:
         x = torch.cat([update[name].reshape(-1) for name in group.names])
@@ -156,7 +158,7 @@ def _encoded(
 def _tensor(
     name: str, value: Array | TensorLayout | Sequence[int], seed: int
 ) -> Tensor:
-    """Give a tensor as it would be sent; Gaussian numbers replace a mere shape."""
+    """Return a tensor as it would be sent; fill a bare shape with Gaussian values."""
     if is_array(value):
         return as_sent(name, value)
     if isinstance(value, TensorLayout):
@@ -166,8 +168,8 @@ def _tensor(
             shape, dtype = tuple(map(operator.index, value)), torch.float32
         except TypeError:
             msg = (
-                f"tensor {name!r}: expected numbers or a shape such as (64, 32), found "
-                f"a {type(value).__name__}"
+                f"tensor {name!r}: expected an array or a shape such as (64, 32), "
+                f"found a {type(value).__name__}"
             )
             raise InputError(msg) from None
     if dtype.is_complex:

@@ -1,4 +1,4 @@
-"""Shows what a command is doing, while its user waits for a table."""
+"""Progress display for long-running measurements."""
 
 from __future__ import annotations
 
@@ -12,14 +12,15 @@ _PERIOD = 1.0  # seconds
 
 
 class Progress:
-    """Writes to the error stream what is being done, if it takes longer than a second.
+    """Context manager that reports the current task on stderr, once per second.
 
-    On a terminal one line is overwritten again and again, and removed at the end.
+    Nothing is printed during the first second. On a terminal, a single line is updated
+    in place and erased at the end.
 
     Parameters
     ----------
     doing : str
-        What is done first, in words.
+        Description of the first task.
     """
 
     def __init__(self, doing: str) -> None:
@@ -44,7 +45,7 @@ class Progress:
             sys.stderr.write("\r\x1b[K")
 
     def over(self, texts: Sequence[str]) -> Iterator[str]:
-        """Yield compressors one by one, and show how many of them are done."""
+        """Yield the spec strings one by one, showing each with its position."""
         for number, text in enumerate(texts, 1):
             self._doing = f"{number} of {len(texts)}: {text}"
             yield text

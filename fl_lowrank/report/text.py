@@ -1,4 +1,4 @@
-"""Writes tables as aligned text, for terminals and files."""
+"""Plain-text tables for terminals and files."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ..types import Contractive, Exact, Guarantee, NoGuarantee, Unbiased
 from .measuring import Row
 
 _GAP = "  "
-_MAX_WIDTH = 60  # of a column of words
+_MAX_WIDTH = 60  # of a text column
 _MIN_WIDTH = 12
 
 
@@ -22,20 +22,20 @@ def table(
     left: Sequence[int] = (0,),
     width: int | None = None,
 ) -> str:
-    """Align columns; those in ``left`` hold words, the others numbers.
+    """Format a table; columns in ``left`` hold text, and the others numbers.
 
-    Words that do not fit are wrapped, but not in the first column, which people may
-    copy: they get a line of their own. In a row with fewer cells the last cell gets the
-    rest of the line.
+    Long text is wrapped, except in the first column, which users may want to copy: a
+    long first cell gets its own line. In a row with fewer cells, the last cell takes
+    the rest of the line.
 
     Parameters
     ----------
     head : sequence of str
-        Heads of the columns.
+        Column headers.
     rows : iterable of sequences of str
         Cells of the rows.
     left : sequence of int
-        Columns of words.
+        Indices of the left-aligned text columns.
     width : int, optional
         Width of a line; by default that of the terminal, or 80 if there is none.
     """
@@ -50,9 +50,9 @@ def table_lines(
     left: Sequence[int] = (0,),
     width: int | None = None,
 ) -> Iterator[str]:
-    """Yield the lines of a `table` one by one, while its rows are still being computed.
+    """Yield the lines of a `table` while its rows are still being computed.
 
-    Columns are as wide as the ``expected`` rows need.
+    Column widths are taken from the ``expected`` rows.
     """
     width = width or _width()
 
@@ -74,7 +74,7 @@ def table_lines(
 
 
 def paragraph(text: str) -> str:
-    """Wrap a text at the width of the terminal, or at 80 if there is none."""
+    """Wrap text to the width of the terminal, or to 80 columns without one."""
     return textwrap.fill(text, _width(), break_on_hyphens=False)
 
 
@@ -83,7 +83,7 @@ def _width() -> int:
 
 
 def _words(cell: str) -> str:
-    """Give a cell as one line, with its indentation."""
+    """Collapse a cell to one line, keeping its indentation."""
     return " " * (len(cell) - len(cell.lstrip(" "))) + " ".join(cell.split())
 
 
@@ -125,13 +125,13 @@ def describe(guarantee: Guarantee) -> str:
 
 
 def method_table(rows: Iterable[Row]) -> str:
-    """Write the guarantee and the size of each compressor."""
+    """Format a table of each compressor's guarantee and size."""
     rows = list(rows)
     return "\n".join(method_lines(rows, rows))
 
 
 def method_lines(rows: Iterable[Row], expected: Iterable[Row]) -> Iterator[str]:
-    """Yield the lines of a `method_table` one by one, while rows are being measured."""
+    """Yield the lines of a `method_table` while rows are being measured."""
     head = ("compressor", "guarantee", "bytes", "bits/entry")
     return table_lines(
         head, map(_method_cells, rows), map(_method_cells, expected), left=(0, 1)
@@ -140,12 +140,12 @@ def method_lines(rows: Iterable[Row], expected: Iterable[Row]) -> Iterator[str]:
 
 def _method_cells(row: Row) -> tuple[str, ...]:
     if row.guarantee is None or row.size_bytes is None:
-        return row.text, f"refused: {row.refusal}"
+        return row.text, f"rejected: {row.refusal}"
     return row.text, describe(row.guarantee), f"{row.size_bytes:,}", _bits(row)
 
 
 def rate_table(rows: Iterable[Row]) -> str:
-    """Write bytes, error and time of each compressor, the fewest bytes first."""
+    """Format a table of each compressor's size, error and time, smallest first."""
     head = ("compressor", "bytes", "bits", "NMSE", "enc ms", "dec ms", "x bound")
     lines: list[tuple[str, ...]] = []
     for row in sorted(rows, key=lambda row: row.size_bytes or math.inf):

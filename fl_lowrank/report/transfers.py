@@ -1,4 +1,4 @@
-"""Whether compression pays: times to encode, send and decode a whole update."""
+"""End-to-end time to encode, transfer and decode an update, for each compressor."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ UNCOMPRESSED = "uncompressed"
 
 @dataclass(frozen=True)
 class Transfer:
-    """Times of one update over a link, in seconds, or why it cannot be compressed."""
+    """Times in seconds for one update over a link, or why it was rejected."""
 
     text: str
     size_bytes: int = 0
@@ -36,7 +36,7 @@ class Transfer:
 
     @property
     def total(self) -> float:
-        """The sum of all times; infinite for a refusal."""
+        """The sum of all times; infinite if the compressor rejected the update."""
         return math.inf if self.refusal else self.encode + self.send + self.decode
 
 
@@ -47,21 +47,21 @@ def transfers(
     repeats: int = 3,
     seed: int = 0,
 ) -> list[Transfer]:
-    """Compare an update sent uncompressed and by each compressor, quickest first.
+    """Time an update uncompressed and with each compressor, fastest first.
 
     Parameters
     ----------
     model : Mapping
-        Arrays or layouts, as for `model_report`. Arrays that travel exactly do so in
-        all rows.
+        Arrays or layouts, as for `model_report`. Arrays that must be lossless count
+        with their uncompressed size in every row.
     texts : iterable of str
         Compressors or rules, as for the ``uplink`` of a strategy.
     bits_per_second : float
-        Speed of the link.
+        Bandwidth of the link.
     repeats : int
-        Times are the best of this many runs; none is started after a second.
+        Report the fastest of this many runs. No run starts after the first second.
     seed : int
-        Seed of the random numbers.
+        Random seed.
     """
     update, exact, dense = split_update(model, (), seed)
     layout, rng = layout_of(update), stream(seed, "report")
@@ -83,9 +83,9 @@ def transfers(
 
 
 def _total_nmse(update: Mapping[str, Tensor], found: Mapping[str, Tensor]) -> float:
-    """Give the relative squared error of all tensors together."""
+    """Return the normalized squared error of all tensors together."""
     peaks = [float(largest_magnitude(x)) for x in update.values()]
-    unit = max(peaks, default=0.0) or 1.0  # squares of huge numbers are infinite
+    unit = max(peaks, default=0.0) or 1.0  # rescale, or squares could overflow
     energies = {
         name: float((x.double() / unit).square().sum()) for name, x in update.items()
     }
@@ -94,10 +94,10 @@ def _total_nmse(update: Mapping[str, Tensor], found: Mapping[str, Tensor]) -> fl
 
 
 def transfer_table(rows: Sequence[Transfer]) -> str:
-    """Write the times, sizes and errors, and which compressor is best."""
+    """Format a table of times, sizes and errors, and name the fastest compressor."""
     head = ("compressor", "bytes", "NMSE", "encode s", "send s", "decode s", "total s")
     lines = [
-        (row.text, f"refused: {row.refusal}")
+        (row.text, f"rejected: {row.refusal}")
         if row.refusal
         else (
             *(row.text, f"{row.size_bytes:,}", f"{row.nmse:.3g}"),
@@ -107,16 +107,19 @@ def transfer_table(rows: Sequence[Transfer]) -> str:
     ]
     best = rows[0]
     if all(row.refusal for row in rows if row.text != UNCOMPRESSED):
-        verdict = "No compressor takes this update: see why each is refused."
+        verdict = "All compressors rejected this update; the table shows the reasons."
     elif best.text == UNCOMPRESSED:
-        verdict = "Compression does not pay on this link: sending takes less time."
+        verdict = (
+            "Compression does not pay off on this link: sending the update "
+            "uncompressed is faster."
+        )
     else:
         totals = {row.text: row.total for row in rows}
         ratio = totals[UNCOMPRESSED] / best.total
         verdict = (
-            f"Quickest: {best.text}, {ratio:.3g} times as fast as uncompressed. This "
-            f"counts the time of one message: the larger the NMSE, the more rounds a "
-            "training may need."
+            f"Fastest: {best.text}, {ratio:.3g} times as fast as uncompressed. This "
+            "is the time of one message; with a larger NMSE, training may need more "
+            "rounds."
         )
         if best.text != DEFAULT and math.isfinite(totals.get(DEFAULT, math.inf)):
             ratio = totals[UNCOMPRESSED] / totals[DEFAULT]

@@ -1,4 +1,4 @@
-"""Bytes: payloads, the frames of messages, requests and replies."""
+"""The wire format: serialization of payloads, requests and replies."""
 
 from __future__ import annotations
 

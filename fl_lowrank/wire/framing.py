@@ -1,7 +1,7 @@
-"""The frame of a message: magic, format version, checksum, bounded reading.
+"""Message framing: magic bytes, format version, checksum and bounds-checked reading.
 
-A message is two magic bytes, the format version, a body, and the CRC-32 of all that.
-The CRC tells damage, not forgery.
+A message consists of two magic bytes, the format version, a body, and the CRC-32 of all
+three. The CRC detects corruption but not tampering.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from ..errors import InputError, VersionError, WireError
 
 #: Magic bytes and version of payloads; requests and replies have their own.
 MAGIC, VERSION = b"FL", 1
-#: Bytes of a checksum.
+#: Size of a checksum in bytes.
 CHECKSUM_SIZE = 4
 
-#: Numbers of dtypes on the wire; never renumber.
+#: Dtype codes of the wire format; never renumber them.
 DTYPES: dict[int, torch.dtype] = {
     0: torch.float32,
     1: torch.float16,
@@ -34,36 +34,39 @@ DTYPES: dict[int, torch.dtype] = {
     9: torch.bool,
 }
 DTYPE_CODES = {dtype: code for code, dtype in DTYPES.items()}
-#: A message, or a part of one that is not copied.
+#: A message, or a zero-copy view of a part of one.
 Buffer: TypeAlias = bytes | memoryview
 
 
 def dtype_code(dtype: torch.dtype) -> int:
-    """Give the number of a dtype; `InputError` if it cannot travel."""
+    """Return the wire code of a dtype; raise `InputError` if it has none."""
     if dtype not in DTYPE_CODES:
         names = ", ".join(str(d).removeprefix("torch.") for d in DTYPE_CODES)
-        msg = f"wire: expected a dtype out of {names}, found {dtype}; convert it first"
+        msg = (
+            f"wire: expected one of the dtypes {names}, found {dtype}; convert the "
+            "tensor first"
+        )
         raise InputError(msg)
     return DTYPE_CODES[dtype]
 
 
 def checksum(*parts: bytes | memoryview) -> bytes:
-    """Give the checksum of parts as if they were joined."""
+    """Return the CRC-32 of the concatenated parts."""
     crc = functools.reduce(lambda crc, part: zlib.crc32(part, crc), parts, 0)
     return crc.to_bytes(CHECKSUM_SIZE, "little")
 
 
 def checked(data: bytes | bytearray | memoryview, what: str) -> memoryview:
-    """Give data without the checksum at the end; `WireError` if it does not match."""
+    """Verify and strip the trailing checksum; raise `WireError` on a mismatch."""
     body, found = memoryview(data)[:-CHECKSUM_SIZE], data[-CHECKSUM_SIZE:]
     if checksum(body) != bytes(found):
-        msg = f"{what}: the checksum does not match; it is cut or damaged"
+        msg = f"{what}: the checksum does not match; the data is truncated or corrupted"
         raise WireError(msg)
     return body
 
 
 def seal(*body: Buffer, magic: bytes = MAGIC, version: int | None = None) -> bytes:
-    """Put magic, version and checksum around a body, which may come in parts."""
+    """Frame a body, which may come in parts, with magic, version and checksum."""
     parts = (magic, bytes([version or VERSION]), *body)
     return b"".join((*parts, checksum(*parts)))
 
@@ -71,13 +74,13 @@ def seal(*body: Buffer, magic: bytes = MAGIC, version: int | None = None) -> byt
 def open_sealed(
     data: Buffer, magic: bytes = MAGIC, version: int | None = None
 ) -> Reader:
-    """Check magic, version and checksum, and give a reader of the body."""
+    """Verify magic, version and checksum, and return a reader for the body."""
     start, version = len(magic) + 1, version or VERSION
     what = "message" if magic == MAGIC else "envelope"
     if len(data) < start + CHECKSUM_SIZE or data[: len(magic)] != magic:
         msg = (
-            f"{what}: expected {magic!r} and more, found {len(data)} bytes starting "
-            f"with {bytes(data[:4])!r}; was it sent by fl-lowrank?"
+            f"{what}: expected a frame that starts with {magic!r}, found {len(data)} "
+            f"bytes starting with {bytes(data[:4])!r}; was it sent by fl-lowrank?"
         )
         raise WireError(msg)
     if data[len(magic)] != version:
@@ -90,14 +93,14 @@ def open_sealed(
 
 
 class Reader:
-    """Reads bytes from front to back, and never beyond their end.
+    """Sequential reader of bytes that never reads past their end.
 
     Parameters
     ----------
     data : Buffer
-        The bytes; only what is taken is copied.
+        The bytes to read; only the parts that are taken are copied.
     start, end : int
-        The part of the data that is read; all by default.
+        The range of ``data`` to read; by default all of it.
 
     Attributes
     ----------
@@ -111,7 +114,7 @@ class Reader:
         self.left = self._end - start
 
     def take(self, count: int | None = None) -> bytes:
-        """Take exactly ``count`` bytes; by default all that are left."""
+        """Read exactly ``count`` bytes; by default all remaining bytes."""
         count = self.left if count is None else count
         if count > self.left:
             msg = (
@@ -124,7 +127,7 @@ class Reader:
         return bytes(self._data[start : start + count])
 
     def passes(self, expected: bytes) -> bool:
-        """Take the expected bytes if they come next, and tell whether they did."""
+        """Consume ``expected`` if it comes next, and return whether it did."""
         start, size = self._end - self.left, len(expected)
         if size > self.left or self._data[start : start + size] != expected:
             return False
@@ -132,17 +135,17 @@ class Reader:
         return True
 
     def varint(self, at_most: int, what: str) -> int:
-        """Read a number that may not exceed ``at_most``."""
+        """Read a variable-length integer that must not exceed ``at_most``."""
         start = self._end - self.left
         value, end = read_varint(self._data, start)
         self.take(end - start)
         if value > at_most:
-            msg = f"wire: {what} is {value}, at most {at_most} is possible here"
+            msg = f"wire: expected {what} to be at most {at_most}, found {value}"
             raise WireError(msg)
         return value
 
     def finish(self) -> None:
-        """Refuse a message with bytes left over at its end."""
+        """Raise `WireError` if unread bytes remain."""
         if self.left:
             msg = f"wire: {self.left} bytes left over at the end"
             raise WireError(msg)

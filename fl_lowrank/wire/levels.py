@@ -1,27 +1,26 @@
-"""What the other end reads: one number, its level, which grows with the releases.
+"""Protocol versions, which identify the formats that a client or server can read.
 
-A client tells its level when it registers, and each request tells the server's. Nobody
-is sent a form of a higher level than his own.
+A client reports its protocol version when it registers, and every request carries the
+server's. Neither side is ever sent a format newer than its own version.
 """
 
-#: Release 0.1: requests, whose newer options are ignored; models, and changes of them.
+#: Release 0.1: requests (unknown options are ignored), full models and model deltas.
 FIRST = 1
-#: A `Manifest`, and refusals that are ordinary replies.
+#: Replies with a `Manifest`; rejections sent as ordinary replies.
 MANIFESTS = 2
-#: Release 0.2: several symbols in a byte; moments of optimizers.
+#: Release 0.2: several symbols packed into a byte; optimizer moments.
 PACKED = MOMENTS = 3
-#: Release 0.3: `Waterfill`; coalesced messages; a first model that begins from zeros;
-#: replies whose client has chosen arrays to send exactly.
+#: Release 0.3: `Waterfill`; coalesced messages; an initial global model encoded as a
+#: delta from zeros; replies in which the client chose arrays to send losslessly.
 WATERFILL = COALESCED = ZERO_MODEL = OWN_WAYS = 4
-#: Release 0.4: numbers in classes.
+#: Release 0.4: symbols coded by magnitude class.
 CLASSED = 5
-#: Release 0.5: tensors of which only is said that they equal others; changes of a model
-#: in several ArrayRecords.
+#: Release 0.5: tied tensors sent as references; model deltas in several ArrayRecords.
 TIED = SEVERAL_RECORDS = 6
-#: What this release reads.
+#: The protocol version of this release.
 NEWEST = 6
 
 
 def limited(reads: int, *, packed: bool) -> int:
-    """Lower a level for a reader that knows no classes, as release 0.4 named it."""
+    """Convert the ``packed`` flag of release 0.4 to a cap on the protocol version."""
     return min(reads, PACKED) if packed else FIRST

@@ -1,11 +1,11 @@
-"""Describes the arrays of a reply, if they are not simply those of the request.
+"""The manifest, which describes how a reply's arrays differ from the request's.
 
-A client describes its reply if it holds other records or arrays than the request, or
-arrays that came back unchanged: those are named, and not sent. A reply with the whole
-model, all arrays changed, needs no manifest.
+A client adds a manifest if its reply has other records or arrays than the request, or
+if arrays are unchanged; those are listed by name instead of being sent. A reply with
+the complete model, in which all arrays changed, needs no manifest.
 
-Arrays of several records are told apart by *flat names*: the plain name for arrays of
-the request's first record, ``record/array`` for others.
+Arrays of several records are distinguished by *flat names*: the plain name for arrays
+of the request's first record, and ``record/array`` for all others.
 
 On the wire a manifest is JSON of at most `MAX_BYTES`, compressed by zlib.
 """
@@ -27,11 +27,11 @@ from .framing import CHECKSUM_SIZE, DTYPES, Buffer, checked, checksum
 from .payloads import MAX_DIMENSIONS, MAX_ENTRIES, TensorLayout
 from .ways import CODED, Travel, Way
 
-#: Most bytes of the JSON text; the name of a layer has some 40.
+#: Maximum size of the uncompressed JSON; a layer name takes about 40 bytes.
 MAX_BYTES = 1 << 22
 _MAX_NAMES = 1 << 16
 
-#: How arrays travel for some reasons; for others they lose nothing.
+#: Encoding mode implied by a reason; all other reasons imply lossless encoding.
 _TRAVELS: dict[str, Travel] = {"": "coded", "ruled": "coded", "uneven": "relative"}
 _DTYPES = {str(dtype).removeprefix("torch."): dtype for dtype in DTYPES.values()}
 
@@ -47,7 +47,7 @@ class Record:
     names : tuple of str
         Names of its arrays, in order.
     prefix : str
-        Text that makes a name a flat name when put before it.
+        Prefix that turns an array name into a flat name.
     """
 
     key: str
@@ -57,7 +57,7 @@ class Record:
 
 @dataclass(frozen=True)
 class Manifest:
-    """Describes a reply; an empty one stands for the model with all arrays changed.
+    """Description of a reply; empty for the complete model with all arrays changed.
 
     Attributes
     ----------
@@ -65,31 +65,29 @@ class Manifest:
         Records of the reply; empty if it has one record, with the arrays of the
         request.
     new : Mapping
-        Layouts of arrays that the request did not hold, by flat name.
+        Layouts of arrays that were not in the request, by flat name.
     unchanged : frozenset of str
-        Flat names of arrays that are as the client received them, and are not sent.
+        Flat names of arrays that the client did not change; these are not sent.
     ways : Mapping
-        How arrays travel, by flat name, if the request does not say so.
+        Encoding of each array, by flat name, where it does not follow from the request.
     bits : frozenset of str
-        Flat names of arrays that are sent as the integers of their bits, since they
-        hold infinite numbers, or have dtypes that do not travel otherwise.
+        Flat names of arrays whose bit patterns are sent as integers, because they
+        contain infinities or have a dtype that the wire format lacks.
     zero_step : bool
-        The update was sent without the client's memory, and not divided by
+        The update was sent without error feedback, and was not divided by
         `Request.scale`.
     step : float
-        Step that the client's `Waterfill` has searched for, as the request named none;
-        0 for none.
+        Quantization step that the client's `Waterfill` found by search, because the
+        request specified none; otherwise 0.
     overall : float
-        The same step over the root mean square of what was to be sent.
+        That step divided by the root mean square of the compressor's input.
     nmse : float
-        Normalised squared error of what the client's `Waterfill` has sent; 0 if it is
-        not known.
+        Normalized squared error of the client's `Waterfill` compression; 0 if unknown.
     ranges : Mapping
-        Least and largest number of arrays that the client has clamped, by flat name;
-        infinite where it has not.
+        Lower and upper limits of arrays that the client clamped, by flat name; a limit
+        is infinite if that side was not clamped.
     complex : frozenset of str
-        Flat names of new arrays that are complex: they are sent as pairs of real
-        numbers.
+        Flat names of new complex arrays, which are sent as pairs of real values.
     """
 
     records: tuple[Record, ...] = ()
@@ -108,12 +106,12 @@ class Manifest:
         return self != Manifest()
 
     def pack(self) -> bytes:
-        """Give the manifest's bytes, none if it is empty.
+        """Serialize the manifest; an empty manifest takes no bytes.
 
         Raises
         ------
         InputError
-            If there are more names, or longer ones, than a reader accepts.
+            If the names exceed the size that a reader accepts.
         """
         if not self:
             return b""
@@ -149,30 +147,30 @@ class Manifest:
         text = json.dumps({k: v for k, v in fields.items() if v}, separators=(",", ":"))
         if len(text) > MAX_BYTES:
             msg = (
-                f"reply: expected names of at most {MAX_BYTES} bytes in all, found "
-                f"{len(text)}; send fewer arrays, or shorter names"
+                f"reply: expected array names of at most {MAX_BYTES} bytes in total, "
+                f"found {len(text)}; send fewer arrays, or use shorter names"
             )
             raise InputError(msg)
         return zlib.compress(text.encode(), 9)
 
     def way(self, name: str) -> Way:
-        """Give the way of an array that does not travel exactly by the request."""
+        """Return the encoding of an array that the request does not list as exact."""
         return self.ways.get(name, CODED)
 
     def framed(self) -> bytes:
-        """Give the bytes that stand before a payload: length, manifest and checksum."""
+        """Return the manifest with its length and checksum, to precede a payload."""
         packed = self.pack()
         body = len(packed).to_bytes(4, "little") + packed
         return body + checksum(body)
 
     @staticmethod
     def split(data: Buffer) -> tuple[Manifest, Buffer]:
-        """Read what `framed` wrote; give the manifest, and the bytes after it.
+        """Parse the output of `framed`; return the manifest and the remaining bytes.
 
         Raises
         ------
         WireError
-            If the bytes are anything else.
+            If the bytes do not start with a valid manifest.
         """
         end = 4 + int.from_bytes(data[:4], "little")
         after = end + CHECKSUM_SIZE
@@ -180,16 +178,16 @@ class Manifest:
         return Manifest.unpack(bytes(body[4:])), data[after:]
 
     @staticmethod
-    @lru_cache(maxsize=8)  # most replies of a training describe themselves alike
+    @lru_cache(maxsize=8)  # most replies of a run have the same manifest
     def unpack(data: bytes) -> Manifest:
-        """Read what `pack` wrote; `WireError` if it is anything else."""
+        """Parse the output of `pack`; raise `WireError` if it is malformed."""
         if not data:
             return Manifest()
         reader = zlib.decompressobj()
         try:
             text = reader.decompress(data, MAX_BYTES + 1)
             if len(text) > MAX_BYTES or not reader.eof or reader.unused_data:
-                raise ValueError(f"more than {MAX_BYTES} bytes, or cut")
+                raise ValueError(f"truncated, or more than {MAX_BYTES} bytes")
             return _parse(json.loads(text))
         except (
             AttributeError,
@@ -199,11 +197,11 @@ class Manifest:
             ValueError,
             zlib.error,
         ) as error:
-            msg = f"reply: its description makes no sense: {error!r}"
+            msg = f"reply: its manifest is malformed: {error!r}"
             raise WireError(msg) from error
 
     def layout(self, sent: Mapping[str, TensorLayout]) -> dict[str, TensorLayout]:
-        """Give the layouts of all arrays of the reply, in order.
+        """Return the layouts of all arrays of the reply, in order.
 
         Raises
         ------
@@ -217,15 +215,15 @@ class Manifest:
         missing = [name for name in names if name not in known]
         if missing or len(set(names)) < len(names):
             msg = (
-                f"reply: {len(names)} arrays, of which {missing[:3]} were not sent and "
-                "are not described, or some twice"
+                f"reply: expected {len(names)} arrays with distinct names and known "
+                f"shapes, found duplicate names or unknown arrays {missing[:3]}"
             )
             raise WireError(msg)
         return {name: known[name] for name in names}
 
 
 def _parse(plain: Mapping[str, Any]) -> Manifest:
-    """Read the JSON of a manifest; `ValueError` or the like if it makes no sense."""
+    """Parse a manifest's JSON; raise `ValueError` or similar if it is malformed."""
     records = []
     for key, prefix, names in plain.get("records", ()):
         _texts((key, prefix))
@@ -237,7 +235,7 @@ def _parse(plain: Mapping[str, Any]) -> Manifest:
             or any(type(size) is not int or size < 0 for size in shape)
             or math.prod(max(size, 1) for size in shape) >= MAX_ENTRIES
         ):
-            raise ValueError(f"no array has the shape {shape!r:.80}")
+            raise ValueError(f"invalid shape {shape!r:.80}")
         new[name] = TensorLayout(tuple(shape), _DTYPES[dtype])
     reasons = {
         name: why
@@ -245,7 +243,7 @@ def _parse(plain: Mapping[str, Any]) -> Manifest:
         for name in _texts(names)
     }
     if len({record.key for record in records}) < len(records):
-        raise ValueError("two records of one name")
+        raise ValueError("two records have the same name")
     keys = ("unchanged", "bits", "exact", "changes", "complex", "ruled")
     unchanged, bits, exact, changes, complex_, ruled = (
         frozenset(_texts(plain.get(key, ()))) for key in keys
@@ -266,7 +264,7 @@ def _parse(plain: Mapping[str, Any]) -> Manifest:
         low = -math.inf if least is None else least
         high = math.inf if most is None else most
         if not (type(low) is type(high) is float and low <= high):
-            raise ValueError(f"no numbers are from {low!r:.80} to {high!r:.80}")
+            raise ValueError(f"invalid range from {low!r:.80} to {high!r:.80}")
         ranges[name] = low, high
     return Manifest(
         tuple(records),
@@ -284,7 +282,7 @@ def _parse(plain: Mapping[str, Any]) -> Manifest:
 
 
 def _texts(values: Iterable[Any]) -> tuple[str, ...]:
-    """Check a list of names; the keys of a JSON object need no check."""
+    """Validate a list of names; the keys of a JSON object need no validation."""
     texts = tuple(values)
     if len(texts) > _MAX_NAMES or not all(isinstance(text, str) for text in texts):
         raise ValueError(f"expected at most {_MAX_NAMES} names, found {texts!r:.80}")

@@ -1,31 +1,32 @@
-"""Texts of a request as clients of earlier releases read them.
+"""Backward-compatible spec strings for clients of earlier releases.
 
-A request names a compressor and a feedback that all releases know. Later forms follow
-as options, the newest last, and the last one that a client knows counts.
+A request names a compressor and an error-feedback method that all releases support.
+Newer spec strings follow as options, the newest last, and each client uses the last one
+that it understands.
 """
 
 from __future__ import annotations
 
 import re
 
-#: Compressor that is sent to clients of releases that do not know ``waterfill``.
+#: Fallback compressor for clients of releases without ``waterfill``.
 BEFORE_WATERFILL = "topk(fraction=0.05) >> natural()"
-#: Compressor that is sent to clients of the release that knows neither ``nmse`` in it
-#: nor several in one text.
+#: Fallback compressor for clients whose ``waterfill`` supports neither ``nmse`` nor
+#: several occurrences in one spec string.
 BEFORE_NMSE = "waterfill(ratio=0.01)"
-#: The field of a request that each of these options replaces.
+#: The request field that each of these options overrides.
 REPLACED = {
     **dict.fromkeys(("codec", "uplink", "compressor"), "codec"),
     **dict.fromkeys(("feedback", "error"), "feedback"),
 }
-#: What the release after that of `BEFORE_NMSE` does not know in it.
+#: The ``waterfill`` setting unknown to the release after that of `BEFORE_NMSE`.
 _AFTER_NMSE = re.compile(r", most=\d+")
-#: What releases before 0.6 do not know in a feedback.
+#: The error-feedback setting unknown to releases before 0.6.
 _AHEAD = re.compile(r"\(ahead=[^,)]*\)|, ahead=[^,)]*")
 
 
 def for_all_releases(codec: str, feedback: str) -> tuple[str, str, list[str]]:
-    """Give a compressor and a feedback that all know, and options that replace them."""
+    """Return spec strings that all releases support, and options that override them."""
     options = []
     if ("nmse" in codec and "waterfill" in codec) or codec.count("waterfill") > 1:
         earlier = _AFTER_NMSE.sub("", codec)
@@ -36,7 +37,7 @@ def for_all_releases(codec: str, feedback: str) -> tuple[str, str, list[str]]:
         options.append(f"codec={codec}")
     codec = BEFORE_WATERFILL if options else codec
     earlier = without_ahead(feedback)
-    if ": " in earlier:  # rules, of which the first releases know only the last
+    if ": " in earlier:  # rules; the first releases only get the last one
         options.append(f"feedback={earlier}")
     if earlier != feedback:
         options.append(f"error={feedback}")
@@ -44,8 +45,8 @@ def for_all_releases(codec: str, feedback: str) -> tuple[str, str, list[str]]:
 
 
 def without_ahead(feedback: str) -> str:
-    """Give the text of a feedback as releases before 0.6 know it.
+    """Remove the ``ahead`` setting, unknown before release 0.6, from a spec string.
 
-    Both remember the same.
+    The client's state has the same format with and without it.
     """
     return _AHEAD.sub("", feedback)

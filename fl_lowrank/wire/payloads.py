@@ -1,19 +1,19 @@
-"""Payloads as bytes, written and read.
+"""Serialization and parsing of payloads.
 
-A message is ``b"FL"``, the format version, a body and the CRC-32 of all that. A body
-is::
+A message consists of ``b"FL"``, the format version, a body, and the CRC-32 of all
+three. A body is::
 
     dtype      1 byte
     shape      varint number of dimensions, then each as varint
     kind       varint
     fields     in the order of the kind, each: coding (1 byte), varint length, data
 
-The data of SYMBOLS, BITS and NESTED begin with what their decoder must know: a count,
-or a body. The bytes hold no names of fields; ``kind.fields`` gives them.
+The data of SYMBOLS and BITS fields begins with a count, and that of NESTED fields is
+another body. Field names are not serialized; they come from ``kind.fields``.
 
-Reading is strict and bounded. The shape must be the expected one, or have at most
-`MAX_ENTRIES` entries; every field must fit its payload; nothing may be left over.
-Anything else is a `WireError`.
+Parsing is strict and bounded. The shape must be the expected one or, if none is
+expected, have at most `MAX_ENTRIES` entries. No field may be larger than its payload
+allows, and no bytes may be left over. Any violation raises `WireError`.
 """
 
 from __future__ import annotations
@@ -62,18 +62,18 @@ from .framing import (
 )
 from .levels import CLASSED, PACKED, limited
 
-#: Most entries of a tensor that is read without an expected layout.
+#: Maximum number of entries of a tensor that is read without an expected layout.
 MAX_ENTRIES = 1 << 31
 MAX_DIMENSIONS = 16
 MAX_DEPTH = 8
-#: Most layouts whose bytes are cached.
+#: Maximum number of cached payload headers.
 MAX_HEADS = 4096
-#: A field may have this many values more than its payload has entries.
+#: Number of values by which a field may exceed the number of entries of its payload.
 _SPARE_ENTRIES = 64
-#: Payloads of hasty kinds with fewer entries, and their fields with fewer symbols, are
-#: not packed: that would take longer than coding them one by one.
+#: For kinds marked ``hasty``, payloads with fewer entries and fields with fewer symbols
+#: than this are not packed, because coding the symbols one by one is faster.
 _LEAST_ENTRIES, _LEAST_SYMBOLS = 1 << 17, 1 << 15
-_MAX_INTEGERS = 64  # in a field of VARINTS, and four more for each entry
+_MAX_INTEGERS = 64  # per VARINTS field, plus four per entry
 
 
 @dataclass(frozen=True)
@@ -94,18 +94,18 @@ Layout: TypeAlias = Mapping[str, TensorLayout]
 
 
 def layout_of(tensors: Mapping[str, Tensor]) -> dict[str, TensorLayout]:
-    """Give names, shapes and dtypes of a model's tensors, in order."""
+    """Return the names, shapes and dtypes of a model's tensors, in order."""
     return {k: TensorLayout(tuple(v.shape), v.dtype) for k, v in tensors.items()}
 
 
 def num_bytes(layout: Layout) -> int:
-    """Give the uncompressed size of a model."""
+    """Return the uncompressed size of a model in bytes."""
     return sum(t.numel * t.dtype.itemsize for t in layout.values())
 
 
 @dataclass
 class Later:
-    """A set of indices that is decoded later, together with many others.
+    """An index set whose decoding is deferred, so that many can be decoded in a batch.
 
     Attributes
     ----------
@@ -119,7 +119,7 @@ class Later:
     universe : int
         Number of possible indices.
     error : WireError, optional
-        Why the set cannot be decoded.
+        The reason why the set could not be decoded, if any.
     """
 
     fields: dict[str, Field]
@@ -133,10 +133,11 @@ _NOT_YET = Field(Coding.INDICES, torch.empty(0, dtype=torch.int64, device="cpu")
 
 
 def pack(payload: Payload, *, packed: bool = True, classed: bool = True) -> bytes:
-    """Write a payload as a message of its own.
+    """Serialize a payload as a self-contained message.
 
-    Many symbols are packed, which the first release cannot read (``packed=False``
-    avoids it), or put into classes, which is new with format 5 (``classed=False``).
+    Long symbol streams are packed several to a byte, which the first release cannot
+    read (disable with ``packed=False``), or coded by magnitude class, which needs
+    protocol version 5 (disable with ``classed=False``).
     """
     reads = CLASSED if packed and classed else limited(CLASSED, packed=packed)
     return seal(*body_parts(payload, reads))
@@ -145,7 +146,7 @@ def pack(payload: Payload, *, packed: bool = True, classed: bool = True) -> byte
 def unpack(
     data: bytes, kinds: Mapping[int, Kind], expect: TensorLayout | None = None
 ) -> Payload:
-    """Read a message; ``kinds`` gives meaning to kind numbers.
+    """Parse a message; ``kinds`` maps kind codes to payload formats.
 
     Raises
     ------
@@ -160,10 +161,10 @@ def unpack(
 
 
 def data_size(payload: Payload) -> int:
-    """Count the bytes of the fields alone, without shapes, kinds and lengths.
+    """Count the bytes of the fields only, excluding shapes, kinds and lengths.
 
-    Shapes, kinds and lengths are most of a message of a few numbers, but hardly count
-    beside a layer of a network.
+    This metadata dominates a message with a few values, but is negligible for a layer
+    of a network.
     """
     return sum(
         data_size(field.value)
@@ -174,21 +175,22 @@ def data_size(payload: Payload) -> int:
 
 
 def pack_body(payload: Payload) -> bytes:
-    """Write a payload without magic and checksum, to stand inside another."""
+    """Serialize a payload without magic and checksum, to embed it in a message."""
     return b"".join(body_parts(payload))
 
 
 def body_parts(payload: Payload, reads: int = CLASSED, haste: int = 0) -> list[bytes]:
-    """Like `pack_body`, but give the parts, to spare a copy.
+    """Like `pack_body`, but return the parts unjoined, which avoids a copy.
 
     Parameters
     ----------
     payload : Payload
         The payload.
     reads : int
-        Level of what the other end reads, see `levels`.
+        Protocol version of the receiver.
     haste : int
-        1 if a payload around this one is of a hasty kind, 2 if that one is small.
+        1 if an enclosing payload has a ``hasty`` kind, 2 if that payload is also small,
+        otherwise 0.
     """
     kind, numel = payload.kind, payload.numel
     if kind.hasty:
@@ -204,7 +206,9 @@ def body_parts(payload: Payload, reads: int = CLASSED, haste: int = 0) -> list[b
     ):
         found = {name: field.coding.name for name, field in payload.fields.items()}
         expected = {n: c.name for n, c in zip(kind.fields, kind.codings, strict=True)}
-        msg = f"wire: a payload {kind.name} has fields {expected}, found {found}"
+        msg = (
+            f"wire: expected fields {expected} in a {kind.name} payload, found {found}"
+        )
         raise ValueError(msg)
     parts = [_head(TensorLayout(payload.shape, payload.dtype)), write_varint(kind.code)]
     for field in payload.fields.values():
@@ -224,9 +228,9 @@ def unpack_body(
     multiplied: bool = False,
     later: list[Later] | None = None,
 ) -> Payload:
-    """Read one body; see `unpack`.
+    """Parse one body; see `unpack`.
 
-    If ``later`` is a list, sets of indices are added to it and not decoded.
+    If ``later`` is a list, index sets are appended to it instead of being decoded.
     """
     if depth > MAX_DEPTH:
         msg = f"wire: payloads nested deeper than {MAX_DEPTH}"
@@ -234,8 +238,8 @@ def unpack_body(
     shape, dtype, kind = _read_head(reader, kinds, expect, max_entries)
     if multiplied and kind.copies > 1:
         msg = (
-            f"wire: a payload {kind.name} inside one that holds several; the "
-            "message is damaged"
+            f"wire: found a {kind.name} payload nested in another payload with "
+            "several parts; the message is corrupted"
         )
         raise WireError(msg)
     multiplied, numel = multiplied or kind.copies > 1, math.prod(shape)
@@ -246,8 +250,8 @@ def unpack_body(
         is_nested = found == Coding.NESTED and name in kind.inner
         if found != coding and not is_nested:
             msg = (
-                f"wire: field {name!r} of kind {kind.name} travels as {coding.name}, "
-                f"found coding {found}; the message is damaged"
+                f"wire: expected coding {coding.name} for field {name!r} of kind "
+                f"{kind.name}, found coding {found}; the message is corrupted"
             )
             raise WireError(msg)
         own = Reader(reader.take(reader.varint(reader.left, "a field's length")))
@@ -256,7 +260,7 @@ def unpack_body(
                 *(own, kinds, None, depth + 1, room), multiplied=multiplied, later=later
             )
             own.finish()
-            room -= inner.numel  # together they hold no more than their payload
+            room -= inner.numel  # nested payloads share one size limit
             fields[name] = Field(Coding.NESTED, inner)
         elif coding == Coding.INDICES and later is not None:
             fields[name] = _NOT_YET
@@ -267,7 +271,7 @@ def unpack_body(
 
 
 def skip_body(reader: Reader, kinds: Mapping[int, Kind]) -> Kind:
-    """Skip one body without decoding it, and give its kind."""
+    """Skip one body without decoding it, and return its kind."""
     *_, kind = _read_head(reader, kinds, None, MAX_ENTRIES)
     for _ in kind.fields:
         reader.take(1)
@@ -277,7 +281,7 @@ def skip_body(reader: Reader, kinds: Mapping[int, Kind]) -> Kind:
 
 @lru_cache(maxsize=MAX_HEADS)
 def _head(layout: TensorLayout) -> bytes:
-    """Write dtype and shape; cached, as replies hold the same few tensors."""
+    """Serialize dtype and shape; cached, because replies repeat the same layouts."""
     dims = (write_varint(n) for n in (len(layout.shape), *layout.shape))
     return bytes([dtype_code(layout.dtype)]) + b"".join(dims)
 
@@ -288,7 +292,7 @@ def _read_head(
     expect: TensorLayout | None,
     max_entries: int,
 ) -> tuple[Shape, torch.dtype, Kind]:
-    """Read shape and dtype, which must be the expected ones, and the kind."""
+    """Parse and validate the header of a body: shape, dtype and kind."""
     if (
         expect is not None
         and len(expect.shape) <= MAX_DIMENSIONS
@@ -300,7 +304,7 @@ def _read_head(
         found = DTYPES.get(reader.take(1)[0])
         ndim = reader.varint(MAX_DIMENSIONS, "the number of dimensions")
         shape = tuple(reader.varint(max_entries, "a dimension") for _ in range(ndim))
-        # A zero among the dimensions must not hide a product that torch cannot hold.
+        # Count a zero dimension as 1, so it cannot hide a product that overflows.
         if found is None or math.prod(max(n, 1) for n in shape) > max_entries:
             msg = (
                 f"wire: expected a known dtype and at most {max_entries} entries, "
@@ -319,8 +323,8 @@ def _read_head(
         return shape, dtype, kinds[code]
     except KeyError:
         msg = (
-            f"wire: payload kind {code} is unknown here; install the same version of "
-            "fl-lowrank on both ends, and the package of the compressor if it has one"
+            f"wire: unknown payload kind {code}; install the same version of "
+            "fl-lowrank on both ends, and the compressor's package if it is a plugin"
         )
         raise WireError(msg) from None
 
@@ -343,7 +347,7 @@ def _field_parts(
             data = symbols.encode_symbols(values, patience)
         return [write_varint(values.numel()), data]
     if field.coding == Coding.RAW:
-        data = encode_raw(values)  # which refuses dtypes without a code
+        data = encode_raw(values)  # rejects dtypes without a wire code
         return [bytes([DTYPE_CODES[values.dtype]]), data]
     if isinstance(field, PackedBits):
         return [write_varint(field.count), encode_raw(values)]
@@ -355,7 +359,7 @@ def _field_parts(
 
 
 def _read_field(coding: Coding, reader: Reader, numel: int) -> Field:
-    """Read all that is left as one field."""
+    """Parse all remaining bytes as one field."""
     limit = numel + _SPARE_ENTRIES
     match coding:
         case Coding.SYMBOLS:
@@ -365,7 +369,7 @@ def _read_field(coding: Coding, reader: Reader, numel: int) -> Field:
             count = reader.varint(limit, "a number of bits")
             packed = np.frombuffer(reader.take(), np.uint8)
             check_mask(packed, count)
-            # Copied, since a tensor needs memory that can be written.
+            # Copy, because a tensor needs writable memory.
             return PackedBits(coding, torch.from_numpy(packed.copy()), count)
         case Coding.RAW:
             dtype, data = DTYPES.get(reader.take(1)[0]), reader.take()

@@ -1,4 +1,4 @@
-"""How an array travels, in either direction: one value for each."""
+"""The encoding chosen for one array, on the uplink or the downlink."""
 
 from __future__ import annotations
 
@@ -10,20 +10,22 @@ Travel: TypeAlias = Literal["exact", "lossless", "relative", "coded", "ruled"]
 
 @dataclass(frozen=True)
 class Way:
-    """How an array travels, and why.
+    """How an array is encoded, and why.
 
     Attributes
     ----------
     travel : str
-        ``"exact"``: as it is, without a memory. Of all others the update travels:
-        ``"lossless"``, or ``"relative"``, each entry rounded by its own size, or
-        ``"coded"`` by the request's compressor; ``"ruled"`` is the same for a statistic
-        that a rule names.
+        The encoding mode. ``"exact"`` sends the array's values, without error feedback.
+        All other modes send its update: ``"lossless"`` without loss, ``"relative"``
+        with each entry rounded relative to its own magnitude, and ``"coded"`` with the
+        request's compressor. ``"ruled"`` is ``"coded"`` for a normalization statistic
+        that a rule names explicitly.
     why : str
-        What is special of the array, if anything; `strategies.advice` has the texts.
+        Reason for a non-default mode, if any; `fl_lowrank.strategies.advice` has the
+        log message for each reason.
     is_change : bool
-        The array holds a change of the model: its update is relative to zero, not to
-        what was sent.
+        The array holds a model delta, so its update is taken relative to zero instead
+        of the array that the server sent.
     """
 
     travel: Travel = "coded"

@@ -38,7 +38,7 @@ def test_large_updates_are_quicker_on_a_gpu(monkeypatch: pytest.MonkeyPatch) -> 
 def test_devices_are_checked() -> None:
     assert CompressionMod().device == "auto"
     assert CompressionMod(device="GPU").device == "cuda"
-    with pytest.raises(SettingError, match="there are auto, cpu, cuda"):
+    with pytest.raises(SettingError, match="available: auto, cpu, cuda"):
         CompressionMod(device="tpu")
 
 

@@ -136,7 +136,7 @@ def test_what_is_missing_is_named() -> None:
 
 
 def test_rules_that_fit_nothing_are_told() -> None:
-    with pytest.warns(UserWarning, match=r"'conv\*' fits no array of the model"):
+    with pytest.warns(UserWarning, match=r"'conv\*' matches no array of the model"):
         workers("conv*: f16(); *: topk(k=3)")
 
 

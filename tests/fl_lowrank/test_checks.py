@@ -348,5 +348,5 @@ def test_rotated_quantizers_are_held_to_their_rate(name: str) -> None:
 
 
 def test_a_kind_without_decoder_is_named() -> None:
-    with pytest.raises(WireError, match="payload kind 900 is unknown here"):
+    with pytest.raises(WireError, match="unknown payload kind 900"):
         checks.check_zero_maps_to_zero(Halves(), (3,))

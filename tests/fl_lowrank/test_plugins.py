@@ -112,7 +112,7 @@ def test_who_does_not_have_it_is_told_the_package() -> None:
     with pytest.raises(SpecError, match=r"'peaks' is asked for.* is in\s+my-package"):
         plugins.require(("peaks=my-package",))
     payload, _ = module().Peaks().encode(torch.ones(3), {}, fll.rng.stream(0))
-    with pytest.raises(WireError, match="and the package of the compressor"):
+    with pytest.raises(WireError, match="and the compressor's package"):
         fll.unpack(fll.pack(payload))
     fll.register(module().Peaks)
     plugins.require(("peaks=my-package", "what=is this?\n"))

@@ -132,7 +132,7 @@ def test_a_refusal_is_a_row() -> None:
     for text in (method_table([row, good]), rate_table([row, good])):
         assert "NaN" in text
         assert "identity()" in text
-    with pytest.raises(SpecError, match="no compressor 'nothing'"):
+    with pytest.raises(SpecError, match="unknown compressor 'nothing'"):
         measure("nothing()", torch.ones(3))
 
 
@@ -296,7 +296,7 @@ def test_exact_arrays_may_hold_anything() -> None:
 def test_a_model_report_as_text() -> None:
     text = str(model_report(network(), "topk(fraction=0.1)"))
     lines = text.split("\n")
-    assert lines[0].split()[:4] == ["tensor", "entries", "dense", "bytes"]
+    assert lines[0].split()[:4] == ["tensor", "entries", "raw", "bytes"]
     assert lines[2] == "topk(fraction=0.1):"
     assert any("conv.bias" in line for line in lines)
     assert lines[-1].startswith("total")
@@ -354,7 +354,7 @@ def test_a_model_report_of_shapes() -> None:
     assert pairs.dense_bytes == expected.dense_bytes
     for wrong in ("64,32", (64, 3.5), None):
         with pytest.raises(
-            InputError, match=r"tensor 'w': expected numbers or a shape"
+            InputError, match=r"tensor 'w': expected an array or a shape"
         ):
             model_report({"w": wrong}, "topk(k=9)")  # type: ignore[dict-item]
 
@@ -479,7 +479,7 @@ def test_a_pickled_module_is_refused_with_what_to_save(tmp_path: Path) -> None:
         with pytest.raises(InputError) as caught:
             read_model(path)
         text = str(caught.value)
-        assert "an object of torch.nn.modules.container.Sequential" in text
+        assert "a pickled torch.nn.modules.container.Sequential" in text
         assert "torch.save(model.state_dict()" in text
         assert len(text) < 400
         assert "\x1b" not in text
@@ -532,9 +532,9 @@ def test_files_that_hold_something_else(tmp_path: Path) -> None:
     with pytest.raises(InputError, match=r"expected tensors in .*found dict"):
         read_tensors(tmp_path / "none.pt")
     integers = {"i": torch.ones(3, dtype=torch.int64), "x": torch.ones(1)}
-    with pytest.raises(InputError, match="the tensor 'i', found of real numbers: x"):
+    with pytest.raises(InputError, match=r"the tensor 'i'; .* tensors are: x"):
         largest(integers, "i")
-    with pytest.raises(InputError, match=r"a tensor of real numbers, found .*none"):
+    with pytest.raises(InputError, match=r"a floating-point tensor; .*none"):
         largest({"i": integers["i"]})
 
 
@@ -553,9 +553,9 @@ def test_a_rule_for_no_tensor_of_a_model(
     assert run("--Model", path, "--uplink", "gru*: f16; *: Top-K(10%)") == 0
     shown = capsys.readouterr()
     assert "topk(fraction=0.1)" in shown.out
-    assert "--uplink: 'gru*' fits no array of the model" in shown.err
+    assert "--uplink: 'gru*' matches no array of the model" in shown.err
     assert run("--model", path, "--uplink", "B: exact; *: topk(0.1)") == 2
-    assert "'B' fits no array of the model; did you mean" in capsys.readouterr().err
+    assert "'B' matches no array of the model; did you mean" in capsys.readouterr().err
 
 
 def test_all_methods_on_a_shape(capsys: pytest.CaptureFixture[str]) -> None:
@@ -630,8 +630,8 @@ def test_the_default_of_strategies_is_compared(
     texts = ("--compressor", "sign()", "--compressor", DEFAULT, "--repeats", "1")
     assert run("--model", path, "--bandwidth", "1 kbps", *texts) == 0
     told = " ".join(capsys.readouterr().out.split())
-    assert f"Quickest: {DEFAULT}" in told or f"The default, {DEFAULT}, is" in told
-    assert "the larger the NMSE, the more rounds" in told
+    assert f"Fastest: {DEFAULT}" in told or f"The default, {DEFAULT}, is" in told
+    assert "a larger NMSE, training may need more rounds" in told
     assert DEFAULT in catalogue()
 
 
@@ -674,7 +674,7 @@ def test_whether_compression_pays(
     torch.save(network(), path)
     chosen = ("--compressor", "f16()", "--compressor", "sign()", "--repeats", "1")
     for speed, verdict in (
-        ("8 kbps", "Quickest: sign()"),
+        ("8 kbps", "Fastest: sign()"),
         ("1e6 GB/s", "Compression does not pay"),
     ):
         assert run("--model", path, "--bandwidth", speed, *chosen) == 0
@@ -694,7 +694,7 @@ def test_a_link_for_an_update_that_nothing_takes_or_that_is_huge() -> None:
     (plain, refused) = transfers({"w": torch.tensor([math.nan])}, ["natural()"], 1e6)
     assert plain.text == "uncompressed"
     assert refused.refusal
-    assert "No compressor takes this update" in transfer_table([plain, refused])
+    assert "All compressors rejected this update" in transfer_table([plain, refused])
     huge = {"w": torch.tensor([1e200, 1.5e200], dtype=torch.float64)}
     (found,) = (t for t in transfers(huge, ["topk(k=1)"], 1e6) if t.nmse)
     assert found.nmse == pytest.approx(1.0 / 3.25)
@@ -710,12 +710,12 @@ def test_bytes_of_a_checkpoint(
     assert run("--model", path, "--uplink", "f16()") == 0
     whole = capsys.readouterr().out
     assert str(model_report(network() | mask, "f16()")) in whole
-    assert "travel exactly: 'mask'." in whole
-    assert "no part of the model: optimizer (1 tensors)." in whole
+    assert "infinite values: 'mask'." in whole
+    assert "not part of the model: optimizer (1 tensors)." in whole
     assert run(path, "--uplink", "f16()") == 0  # asks for a model, too
     assert capsys.readouterr().out == whole
     assert run("--model", path, "--gaussian", "--uplink", "f16()") == 0
-    assert "travel exactly: 'mask'." in capsys.readouterr().out
+    assert "infinite values: 'mask'." in capsys.readouterr().out
     assert run(path, "--compressor", "f16()") == 0
     assert capsys.readouterr().out.startswith("fc.weight: float32, shape (60, 72)")
     for key in ("conv.weight", "model.conv.weight"):
@@ -757,9 +757,9 @@ def test_errors_are_one_clear_line(
         ((str(tmp_path / "absent.npy"),), "No such file"),
         ((str(tmp_path / "nan.pt"),), "expected finite numbers in 'x'"),
         ((str(tmp_path / "nan.pt"), "--key", "y"), "the tensor 'y'"),
-        (("--compressor", "nothing()"), "no compressor 'nothing'"),
+        (("--compressor", "nothing()"), "unknown compressor 'nothing'"),
         (("--add", "spherical(alpha=0.1, block=30)"), "block=12 fits"),
-        (("--model", str(tmp_path / "nan.pt"), "--uplink", "("), "cannot read '('"),
+        (("--model", str(tmp_path / "nan.pt"), "--uplink", "("), "cannot parse '('"),
     ):
         assert run(*arguments) == 2
         out, err = capsys.readouterr()

@@ -78,7 +78,7 @@ def test_steps() -> None:
     ("text", "what"),
     [
         ("linear(1, 2, rounds=1)", "rounds of 2 to 2147483648, found 1"),
-        ("cosine(1, 2, rounds=2.5)", "takes a whole number, found 2.5"),
+        ("cosine(1, 2, rounds=2.5)", "takes an integer, found 2.5"),
         ("cosine(1, 2, rounds=true)", "found true"),
         ("linear(1, 2, rounds=4294967296)", "rounds of 2"),
         ("linear(1, 2, rounds=9, begin=0)", "begin of 1 to"),
@@ -178,12 +178,14 @@ def test_names_of_schedules_are_no_names_of_compressors() -> None:
 @pytest.mark.parametrize("text", [t for t in TEXTS if t != "topk(k=9) >> natural()"])
 def test_clients_refuse_schedules(text: str) -> None:
     for reader in (fll.parse_rules, ModelCodec):
-        with pytest.raises(SpecError, match=r"is a schedule, .* only the server knows"):
+        with pytest.raises(
+            SpecError, match=r"is a schedule, .* resolved by the server"
+        ):
             reader(text)
 
 
 def test_feedbacks_refuse_schedules() -> None:
-    with pytest.raises(SettingError, match="found a schedule; memories at both ends"):
+    with pytest.raises(SettingError, match="found a schedule; error-feedback"):
         feedback.named("ef21sgdm(momentum=linear(0.5, 0.1, rounds=9))")
 
 
@@ -193,11 +195,11 @@ def test_feedbacks_refuse_schedules() -> None:
         ("topk(fraction=linear(0.5, 0, rounds=9))", "in round 9: topk: .*found 0"),
         ("topk(fraction=linear(0, 0.5, rounds=9, begin=7))", "in round 1: topk"),
         ("topk(fraction=steps(0.5, at=8, then=2))", "in round 8: topk: .*found 2"),
-        ('topk(k=steps(9, at=8, then="a"))', "steps.then. takes a whole number"),
-        ("topk(k=steps(9, at=8, then=f16()))", "steps.then. takes a whole number"),
+        ('topk(k=steps(9, at=8, then="a"))', "steps.then. takes an integer"),
+        ("topk(k=steps(9, at=8, then=f16()))", "steps.then. takes an integer"),
         ("steps(f16(), at=8, then=9)", "expected a compressor, found 9"),
         ("cosine(1, 2, rounds=9)", "in round 1: spec: expected a compressor"),
-        ("steps(f16(), at=8, then=nothing())", "no compressor 'nothing'"),
+        ("steps(f16(), at=8, then=nothing())", "unknown compressor 'nothing'"),
         ("steps(f16() >> f16(), at=8, then=f16())", "in round 1: >>: f16"),
         (
             "*: topk(k=9); a: topk(k=linear(9, -9, rounds=9))",
@@ -222,7 +224,7 @@ def test_what_is_wrong_only_between_the_ends_is_found() -> None:
 
 
 def test_length_and_depth_are_bounded() -> None:
-    with pytest.raises(SpecError, match=f"at most {MAX_LENGTH} are read"):
+    with pytest.raises(SpecError, match=f"at most {MAX_LENGTH} characters"):
         fll.parse_scheduled("topk(k=9)" + " " * MAX_LENGTH)
     opening, closing = "steps(1, at=2, then=", ")"
     deepest = "topk(k=" + opening * MAX_DEPTH + "1" + closing * MAX_DEPTH + ")"
@@ -234,7 +236,7 @@ def test_length_and_depth_are_bounded() -> None:
     # A text may be short, and long only in some round.
     many = "aaaaaaaa: exact();" * 220 + "*: topk(k=steps(1, at=2, then=9999))"
     assert len(many) <= MAX_LENGTH
-    with pytest.raises(SpecError, match="in round 1: spec: a text of"):
+    with pytest.raises(SpecError, match="in round 1: spec: expected at most"):
         fll.parse_scheduled(many)
 
 

@@ -85,7 +85,10 @@ def test_repeating_what_no_row_is_about_counts_the_last() -> None:
     [
         (["--seeds", "0"], "--seeds must be from 1 to 1000"),
         (["--seeds", "2", "--set", "seed=x"], "seed"),
-        (["--uplink", "f16()", "--uplink", "nonsense()"], "no compressor 'nonsense'"),
+        (
+            ["--uplink", "f16()", "--uplink", "nonsense()"],
+            "unknown compressor 'nonsense'",
+        ),
         (["--seeds", "2", "--set", "checkpoint=/c"], "one checkpoint cannot serve 2"),
         (["--num-gpus-per-client", "-1"], "--num-gpus-per-client must be a share"),
         (["--num-gpus-per-client", "1.5"], "--num-gpus-per-client must be a share"),

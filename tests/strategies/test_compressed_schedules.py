@@ -109,7 +109,7 @@ def test_clients_refuse_a_schedule() -> None:
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
     with (
         logged() as lines,
-        pytest.raises(ProtocolError, match=r"a schedule, .* only the server knows"),
+        pytest.raises(ProtocolError, match=r"a schedule, .* resolved by the server"),
     ):
         train(Bad(FedAvg(), "topk(k=3)"), grid=grid, num_rounds=3)
     assert any("is a schedule" in line for line in lines)

@@ -126,7 +126,7 @@ REFUSED: list[tuple[Callable[[], Strategy], dict[str, Any], str, dict[str, Any]]
     (
         averages,
         {"uplink": "*: f16(); w: identity()"},
-        "put it before that rule, or take it out",
+        "move it before that rule or remove it",
         {"uplink": "w: identity(); *: f16()"},
     ),
     (averages, {"exact": "W"}, "did you mean 'w'?", {"exact": "w"}),
@@ -134,7 +134,7 @@ REFUSED: list[tuple[Callable[[], Strategy], dict[str, Any], str, dict[str, Any]]
     (
         averages,
         {"feedback": "w: ef21; *: ef"},
-        'use it for all arrays: feedback="ef21"',
+        'use it for all arrays instead: feedback="ef21"',
         {"feedback": "ef21"},
     ),
 ]
@@ -351,7 +351,7 @@ CALLS: list[tuple[Callable[[], object], str, Callable[[], object]]] = [
     ),
     (
         lambda: ModelCodec("topk(k=linear(9, 1, rounds=3))"),
-        "send parse_scheduled(text).at(round)",
+        "use parse_scheduled(text).at(round)",
         lambda: ModelCodec(parse_scheduled("topk(k=linear(9, 1, rounds=3))").at(1)),
     ),
     (

@@ -101,7 +101,7 @@ def test_a_grid_reads_texts_as_a_strategy_does() -> None:
         grid = CompressedGrid(LoopbackGrid(quadratic_app(), NUM_NODES), **given)
         found.append(train(FedAvg(), grid=grid).arrays["w"].data)
     assert found[0] == found[1]
-    with pytest.raises(SettingError, match="seed to be a whole number"):
+    with pytest.raises(SettingError, match="seed to be an integer"):
         CompressedGrid(LoopbackGrid(quadratic_app(), NUM_NODES), seed=0.5)
 
 
@@ -112,8 +112,8 @@ def test_a_grid_reads_texts_as_a_strategy_does() -> None:
         ({"evict_after": "0"}, "evict_after of at least 1, found 0"),
         ({"evict_after": "1,5"}, "found '1,5'; a comma between digits"),
         ({"max_norm": "much"}, "max_norm to be a number, found 'much'"),
-        ({"seed": "0.5"}, "seed to be a whole number, found '0.5'; it is not whole"),
-        ({"seed": True}, "seed to be a whole number, found True"),
+        ({"seed": "0.5"}, "seed to be an integer, found '0.5'; it is not an integer"),
+        ({"seed": True}, "seed to be an integer, found True"),
         ({"linear": "maybe"}, "linear to be true or false, found 'maybe'"),
         ({"node_timeout": "-1"}, "node_timeout of at least 0, found -1"),
     ],
@@ -156,21 +156,25 @@ def test_decentralised_arguments_as_texts() -> None:
     ],
 )
 def test_rules_that_fit_nothing_end_the_start(settings: dict[str, Any]) -> None:
-    with pytest.raises(SettingError, match=r"fits no array of the model|is never used"):
+    with pytest.raises(
+        SettingError, match=r"matches no array of the model|is never used"
+    ):
         train(Compressed(FedAvg(), **settings))
 
 
 def test_rules_that_may_be_for_other_models_are_told() -> None:
     with logged() as lines:
         train(Compressed(FedAvg(), "conv*: f16(); *: natural()"), num_rounds=1)
-    assert any("uplink: 'conv*' fits no array of the model" in line for line in lines)
+    assert any(
+        "uplink: 'conv*' matches no array of the model" in line for line in lines
+    )
 
 
 def test_rules_of_neighbours_that_fit_nothing() -> None:
     app = quadratic_app([ConsensusMod()])
-    with pytest.raises(SettingError, match="compressor: 'W' fits no array"):
+    with pytest.raises(SettingError, match="compressor: 'W' matches no array"):
         train(Consensus(metropolis(RING), compressor="W: f16(); *: natural()"), app)
-    with pytest.raises(SettingError, match="exact: 'v' fits no array"):
+    with pytest.raises(SettingError, match="exact: 'v' matches no array"):
         train(Gossip(RING, exact="v"), app)
 
 

@@ -308,7 +308,7 @@ def refused(rank: int, kind: str) -> str:
     ("kind", "message"),
     [
         ("pair", 'feedback="ef" cannot be used with randk.*shrunk'),
-        ("name", "'bais' fits no array of the model; did you mean 'bias'"),
+        ("name", "'bais' matches no array of the model; did you mean 'bias'"),
         ("importance", "importance weights.*use topk"),
         ("model", "expected a DistributedDataParallel.*found a Given"),
         ("rank", "found that of process 5 of 2"),

@@ -292,7 +292,7 @@ def test_text_rebuilds_it(feedback: Feedback) -> None:
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("ef22", r"no feedback 'ef22'; did you mean ef21\? there are dasha, diana, ef"),
+        ("ef22", r"unknown feedback 'ef22'; did you mean ef21\? available: dasha, di"),
         ("ef(rate=1)", r"ef has no setting 'rate'; its settings: precision"),
         ("plain(rate=1)", r"plain has no setting 'rate'; its settings: none"),
         ("ef(precision=int8)", "float16, bfloat16, float32, found 'int8'"),
@@ -302,12 +302,12 @@ def test_text_rebuilds_it(feedback: Feedback) -> None:
         ("diana(rate=0)", r"expected rate in \(0, 1\], found 0.0"),
         ("diana(rate=1, rate=1)", "rate is given twice"),
         ("dasha(rate=1-1)", "found -1"),
-        ("dasha(0,1)", "a comma between digits may be a decimal point"),
+        ("dasha(0,1)", "a comma between digits is ambiguous"),
         ("ef21sgdm(momentum=1.5)", r"expected momentum in \(0, 1\], found 1.5"),
-        ("ef21" * 100, "there is no feedback 'ef21ef21"),
+        ("ef21" * 100, "unknown feedback 'ef21ef21"),
         ("ef >> ef", "expected the end, found >>"),
         ("", "expected a feedback, found the end"),
-        ("a/*: ef21; *: ef", "found 'a/.*: ef21', which has a sum of memories"),
+        ("a/*: ef21; *: ef", "found 'a/.*: ef21', which keeps state on the server"),
         ("a/*: plain", "no rule for the other arrays in 'a/.*: plain'; add '; .*: ef'"),
     ],
 )

@@ -41,5 +41,5 @@ def test_a_mean_may_be_wherever_a_client_is() -> None:
 def test_a_reply_names_them() -> None:
     sent = Manifest(ranges={"w": (0.0, math.inf), "v": (-0.1, 0.3)})
     assert Manifest.unpack(sent.pack()) == sent
-    with pytest.raises(WireError, match="no numbers are from"):
+    with pytest.raises(WireError, match="invalid range from"):
         Manifest.unpack(Manifest(ranges={"w": (1.0, 0.0)}).pack())

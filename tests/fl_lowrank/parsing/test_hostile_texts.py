@@ -181,7 +181,7 @@ def test_the_number_of_exact_patterns_is_bounded() -> None:
     with pytest.raises(SettingError, match="at most 256 patterns"):
         replace(request, exact=("*a",) * 257).pack()
     body = data[:-4] + b"\0*a"
-    with pytest.raises(WireError, match="makes no sense"):
+    with pytest.raises(WireError, match="number of strings"):
         Request.unpack(body + _crc(body))
 
 
@@ -197,7 +197,7 @@ def test_every_number_of_a_feedback_is_checked() -> None:
                 obeyed += 1
                 assert 0.0 < getattr(found, key) <= 1.0
     assert obeyed == 12  # three numbers for each of four that have one
-    with pytest.raises(SettingError, match="at most 4096 are read"):
+    with pytest.raises(SettingError, match="at most 4096 characters"):
         feedback.named("diana(rate=0." + "0" * 4096 + "1)")
 
 

@@ -33,7 +33,7 @@ def test_a_name_in_full_or_in_another_case_is_a_mistake(
 ) -> None:
     with pytest.raises(SettingError) as caught:
         check_patterns("exact", [pattern], NAMES)
-    assert f"exact: {pattern!r} fits no array" in str(caught.value)
+    assert f"exact: {pattern!r} matches no array" in str(caught.value)
     assert f"did you mean {meant!r}?" in str(caught.value)
     assert "its arrays: conv1.weight, conv1.bias" in str(caught.value)
 
@@ -44,14 +44,17 @@ def test_a_name_in_full_or_in_another_case_is_a_mistake(
 )
 def test_a_wildcard_may_be_for_other_models(pattern: str, meant: str | None) -> None:
     (warning,) = check_patterns("exact", [pattern, "*"], NAMES)
-    assert f"{pattern!r} fits no array of the model" in warning
+    assert f"{pattern!r} matches no array of the model" in warning
     assert (f"did you mean {meant}?" in warning) == (meant is not None)
 
 
 @pytest.mark.parametrize(
     ("rules", "never"),
     [
-        ("*: natural(); fc.bias: f16()", "'fc.bias: f16()' is never used, since '*: n"),
+        (
+            "*: natural(); fc.bias: f16()",
+            "'fc.bias: f16()' is never used, because the earlier rule '*: n",
+        ),
         ("*: natural(); gru*: f16()", "'gru*: f16()' is never used"),
         ("*.bias: natural(); fc.bias: f16(); *: f16()", "'fc.bias: f16()' is never"),
     ],

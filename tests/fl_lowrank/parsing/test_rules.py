@@ -127,7 +127,7 @@ def test_exact_is_identity() -> None:
         ("topk(k=9, k=9)", "k is given twice"),
         ("topk(k=--9)", "expected a value, found -"),
         ("topk(k=9); f16()", "expected 'pattern: compressor' for every rule"),
-        ("topk(k=0x10)", "takes a whole number, found 0x10"),
+        ("topk(k=0x10)", "takes an integer, found 0x10"),
         ("topk(k=9\0)", "found \0"),
         ('topk(k="9', 'expected a value, found "'),
     ],
@@ -145,9 +145,9 @@ def test_grammar_errors_say_what_was_expected(text: str, what: str) -> None:
         ("f16(k=9)", "f16 has no setting 'k'; its settings: none"),
         ("shrunk()", "shrunk needs inner"),
         ("by_size(small=f16())", "by_size needs threshold, large"),
-        ("topk(k=1.5)", r"topk\(k\) takes a whole number, found 1.5"),
-        ("topk(k=true)", r"topk\(k\) takes a whole number, found true"),
-        ("topk(k=f16())", r"topk\(k\) takes a whole number, found f16"),
+        ("topk(k=1.5)", r"topk\(k\) takes an integer, found 1.5"),
+        ("topk(k=true)", r"topk\(k\) takes an integer, found true"),
+        ("topk(k=f16())", r"topk\(k\) takes an integer, found f16"),
         ("topk(fraction=false)", r"topk\(fraction\) takes a number, found false"),
         ("shrunk(inner=1)", "expected a compressor, found 1"),
         ("topk(name=1)", "no setting 'name'"),
@@ -191,15 +191,15 @@ def test_settings_out_of_range(text: str) -> None:
 
 def test_an_unknown_compressor_is_told_what_there_is() -> None:
     for name in ("topk2", "then", "import", "Compressor"):
-        with pytest.raises(SpecError, match=f"no compressor '{name}'") as caught:
+        with pytest.raises(SpecError, match=f"unknown compressor '{name}'") as caught:
             parse(f"{name}()")
         assert all(known in str(caught.value) for known in COMPRESSORS)
 
 
 def test_length_and_depth_are_bounded() -> None:
-    with pytest.raises(SpecError, match=f"at most {MAX_LENGTH} are read"):
+    with pytest.raises(SpecError, match=f"at most {MAX_LENGTH} characters"):
         parse("topk(k=9)" + " " * MAX_LENGTH)
-    with pytest.raises(SpecError, match=f"at most {MAX_LENGTH} are read"):
+    with pytest.raises(SpecError, match=f"at most {MAX_LENGTH} characters"):
         parse_rules("*: f16();" * MAX_LENGTH)
     for opening, inner, closing in [
         ("identity() >> ", "f16()", ""),
@@ -238,7 +238,7 @@ def test_a_bare_compressor_is_no_rule() -> None:
         (": f16()", "expected 'pattern: compressor'"),
         ("*:", "expected a compressor, found the end"),
         ("*: f16() *: f16()", r"expected the end, found \*"),
-        ("*: nothing()", "no compressor 'nothing'"),
+        ("*: nothing()", "unknown compressor 'nothing'"),
     ],
 )
 def test_rule_errors(text: str, what: str) -> None:

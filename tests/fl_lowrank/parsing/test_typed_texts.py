@@ -149,7 +149,9 @@ def test_old_clients_can_read_what_they_are_sent() -> None:
 
 def test_no_text() -> None:
     for value in (5, {"*": "f16()"}, b"f16()"):
-        with pytest.raises(SpecError, match=r"expected a text, found a .*; write"):
+        with pytest.raises(
+            SpecError, match=r"expected a spec string, found a .*; write"
+        ):
             fll.parse_scheduled(value)
 
 
@@ -157,7 +159,7 @@ def test_no_feedback() -> None:
     assert str(named(None)) == "plain"
 
 
-COMMA = "a comma between digits may be a decimal point or divide thousands"
+COMMA = "a comma between digits is ambiguous"
 
 
 @pytest.mark.parametrize(
@@ -166,18 +168,18 @@ COMMA = "a comma between digits may be a decimal point or divide thousands"
         ("topk(fraction=0,01)", "character 17 ('01)')", COMMA),
         ("topk(0,01)", "character 8 ('01)')", COMMA),
         ("topk(k=1,000)", "character 10 ('000)')", COMMA),
-        ("topk(k=1.000)", "character 8 ('1.000)')", "its point may divide thousands"),
-        ("topk(fraction=01)", "character 15 ('01)')", "may lack its decimal point"),
+        ("topk(k=1.000)", "character 8 ('1.000)')", "the point is ambiguous"),
+        ("topk(fraction=01)", "character 15 ('01)')", "decimal point may be missing"),
         ("linear(0,5, 0,01, rounds=9)", "character 15 ('01, rounds=9')", COMMA),
         ("topk(1)", "character 6 ('1)')", "fraction=1 or k=1"),
         ("ecsq(0.1)", "character 6 ('0.1)')", "step=0.1 or nmse=0.1"),
-        ("topk(k=100kB)", "character 8 ('100kB)')", "it is no number of bytes"),
-        ("topk(k=1%)", "character 8 ('1%)')", "it is not whole"),
+        ("topk(k=100kB)", "character 8 ('100kB)')", "is not a size in bytes"),
+        ("topk(k=1%)", "character 8 ('1%)')", "it is not an integer"),
         ("tpok(0.1)", "character 1 ('tpok(0.1)')", "did you mean topk?"),
         ("*.bias: f16(); *: topk(k=9", "its end", "expected a comma or )"),
         ("*.bias: f16();\n*: tpok(k=9)", "character 19 ('tpok(k=9)')", "mean topk?"),
         ("topk(fraction=0.01): *", "character 22 ('*')", "expected a compressor"),
-        ("topk(fraction=0.01, 5)", "character 21 ('5)')", "without a name come first"),
+        ("topk(fraction=0.01, 5)", "character 21 ('5)')", "before named ones"),
     ],
 )
 def test_the_place_of_a_mistake_is_told(text: str, place: str, why: str) -> None:

@@ -81,12 +81,12 @@ def test_options_are_patterns_without_a_match_to_older_clients() -> None:
     ],
 )
 def test_what_makes_no_sense_is_refused(fields: object) -> None:
-    with pytest.raises(WireError, match="makes no sense"):
+    with pytest.raises(WireError, match="is malformed"):
         Manifest.unpack(zlib.compress(json.dumps(fields).encode()))
 
 
 def test_a_small_message_cannot_fill_the_memory() -> None:
-    with pytest.raises(WireError, match="makes no sense"):
+    with pytest.raises(WireError, match="is malformed"):
         Manifest.unpack(zlib.compress(b" " * (1 << 26)))
 
 
@@ -102,7 +102,7 @@ def test_damage_is_noticed() -> None:
 
 
 def test_arrays_that_nobody_described_are_refused() -> None:
-    with pytest.raises(WireError, match="not described"):
+    with pytest.raises(WireError, match="unknown arrays"):
         Manifest(records=(Record("arrays", ("v",)),)).layout({"w": VECTOR})
-    with pytest.raises(WireError, match="twice"):
+    with pytest.raises(WireError, match="duplicate names"):
         Manifest(records=(Record("arrays", ("w", "w")),)).layout({"w": VECTOR})

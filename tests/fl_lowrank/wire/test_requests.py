@@ -168,9 +168,9 @@ def test_every_truncation_is_noticed() -> None:
 
 
 def test_a_request_is_no_reply() -> None:
-    with pytest.raises(WireError, match="expected b'FR'"):
+    with pytest.raises(WireError, match="starts with b'FR'"):
         Reply.unpack(REQUEST.pack())
-    with pytest.raises(WireError, match="expected b'FQ'"):
+    with pytest.raises(WireError, match="starts with b'FQ'"):
         Request.unpack(REPLY.pack())
 
 

@@ -123,7 +123,7 @@ def test_an_experiment_goes_on_where_it_was_stopped(
         (["--topology", "random:9,3,0"], "3 edges is not connected"),
         (["--weights", "heavy"], "unknown weights 'heavy'"),
         (["--model", "vgg"], "unknown model 'vgg'"),
-        (["--compressor", "topk("], "--compressor: spec: cannot read"),
+        (["--compressor", "topk("], "--compressor: spec: cannot parse"),
         (
             ["--method", "ring"],
             "unknown method 'ring', choose one of consensus, gossip",

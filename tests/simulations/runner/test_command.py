@@ -31,7 +31,7 @@ SMALL = (
     ("arguments", "message"),
     [
         (["--uplink", "topk(fraction=2)"], r"fraction in \(0, 1\], found 2"),
-        (["--uplink", "nonsense()"], "no compressor 'nonsense'.*topk"),
+        (["--uplink", "nonsense()"], "unknown compressor 'nonsense'.*topk"),
         (["--feedback", "magic"], "no feedback 'magic'.*ef21"),
         (["--dataset", "nope"], "unknown dataset 'nope'"),
         (["--model", "nope"], "unknown model 'nope'"),

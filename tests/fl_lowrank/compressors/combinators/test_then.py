@@ -161,7 +161,7 @@ def test_only_identity_takes_integers(dtype: torch.dtype) -> None:
     assert torch.equal(x, y)
     assert y.dtype == dtype
     for other in (F16(), TopK(k=1), SparseDitheringUnbiased()):
-        with pytest.raises(InputError, match="integers travel through identity"):
+        with pytest.raises(InputError, match=r"use identity\(\) for integer"):
             other.encode(x, {}, fll.rng.stream(0))
 
 

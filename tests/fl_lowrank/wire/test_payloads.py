@@ -237,7 +237,7 @@ def test_a_field_has_the_coding_of_its_kind() -> None:
             name = kind.fields[i]
             raw = Field(Coding.RAW, payload.tensor(name))
             forged = Payload(other, (3,), x.dtype, {**payload.fields, name: raw})
-            with pytest.raises(WireError, match=r"INDICES for field 'indices'"):
+            with pytest.raises(WireError, match=f"{kind.codings[i].name}.*{name!r}"):
                 fll.unpack(fll.pack(forged))
 
 

@@ -303,7 +303,7 @@ def test_what_does_not_fit_is_refused(tmp_path: Path) -> None:
     with pytest.raises(SettingError, match="other names, shapes or dtypes"):
         resume(ArrayRecord({"w": Array(np.zeros(3, np.float32))}))
     path.write_bytes(path.read_bytes()[:-9])
-    with pytest.raises(ProtocolError, match="damaged"):
+    with pytest.raises(ProtocolError, match="corrupted"):
         resume(initial_arrays())
     path.unlink()
     with pytest.raises(ProtocolError, match="there is no checkpoint"):

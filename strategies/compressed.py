@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
+from dataclasses import fields, replace
 from logging import INFO, WARNING
 from pathlib import Path
 from typing import Any
@@ -12,44 +12,38 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
-from fl_lowrank import feedback as feedbacks
 from fl_lowrank.default_device import cpu_by_default, device_of_app
 from fl_lowrank.defaults import DEFAULT_UPLINK, USUAL
 from fl_lowrank.downlink.leader import Downlink
 from fl_lowrank.errors import ProtocolError, SettingError
 from fl_lowrank.flower.arrays import check_initial
 from fl_lowrank.flower.internals import is_deployed, log
-from fl_lowrank.memory.create import MemoryMode, memory_folder, memory_mode
-from fl_lowrank.memory.usual import NormLimit
+from fl_lowrank.memory.create import MemoryMode, memory_mode
 from fl_lowrank.moments.settings import Moments
 from fl_lowrank.parsing import values
-from fl_lowrank.parsing.names import listed
-from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.rng import stream
 from fl_lowrank.types import Compressor
 
 from .aggregation.inbox import Inbox
 from .aggregation.round import Round
-from .checkpoint.compressed import begin_training, save_training
 from .fedbuff import FedBuff
 from .grid import CompressedGrid
 from .inner import traits as inners
-from .inner.state import InnerState
 from .ledger import Ledger, Purpose
 from .links import downlink as downlinks
 from .links.choosing_grid import ChoosingGrid
-from .links.exchange import LONGEST, Exchange
+from .links.exchange import LONGEST
 from .links.kept_models import KeptModels
-from .links.uplink import Uplink
-from .loop import EvaluateFn, Patience, Plan, ShouldStop, TrainingProgress, run_rounds
-from .moments import read_moments
+from .loop import EvaluateFn, Patience, Plan, ShouldStop, run_rounds
 from .nodes.coalescing import coalescing
 from .nodes.prompt import prompt
-from .nodes.registry import ClientRegistry
 from .nodes.sampling import OrderedGrid
 from .nodes.waiting import tells_of_nobody
-from .recovery import Recovery
+from .run import Run
+from .settings import ArraySelection, Settings
 
+#: Settings that can be read and set as attributes of the wrapper.
+_SETTINGS = frozenset(field.name for field in fields(Settings)) - {"who", "resume"}
 _ANEW = (
     "Compressed: start() was given the model of the last start(), but begins a new "
     "training, and first rounds take the most bytes. In a loop over start() leave the "
@@ -118,6 +112,8 @@ class Compressed(Strategy):
         continues. It takes the size of the model and of the inner strategy's arrays,
         and twice the model more for feedbacks with a sum of memories, or for a
         downlink.
+    resume : str or Path, optional
+        A checkpoint to continue from; the default of ``start(resume=...)``.
     memory : str
         What the server keeps for feedbacks with a sum of memories. ``"sum"`` (default)
         keeps only that sum, whatever the number of clients. ``"per-node"`` also keeps
@@ -188,13 +184,14 @@ class Compressed(Strategy):
         feedback: str | None = "ef",
         *,
         downlink: str | Compressor | bool | None = USUAL,
-        exact: str | Sequence[str] = (),
-        personal: str | Sequence[str] = (),
+        exact: ArraySelection = (),
+        personal: ArraySelection = (),
         scale_key: str = "lr",
         linear: bool | None = None,
         seed: int = 0,
         node_timeout: float = 600.0,
         checkpoint: str | Path | None = None,
+        resume: str | Path | None = None,
         memory: MemoryMode = "sum",
         memory_dir: str | Path | None = None,
         evict_after: int | None = None,
@@ -210,44 +207,32 @@ class Compressed(Strategy):
             )
             raise SettingError(msg)
         self.inner = inner
-        self.feedback = feedbacks.named(feedback)
-        who = "Compressed"
-        self.memory = memory_mode(memory)
-        self.checkpoint = values.path(checkpoint)
-        folder = values.path(memory_dir)
-        self.memory_dir = memory_folder(self.memory, folder, self.checkpoint)
-        self.evict_after = values.optional(
-            values.whole, who, "evict_after", evict_after, least=1
+        if memory_mode(memory) == "sum" and inners.has_own_loop(inner):
+            memory = "per-node"  # a custom loop receives individual replies
+        linear = values.optional(values.truth, "Compressed", "linear", linear)
+        self._run_settings = Settings.parse(
+            "Compressed",
+            uplink=uplink,
+            feedback=feedback,
+            downlink=downlink,
+            exact=exact,
+            personal=personal,
+            scale_key=scale_key,
+            weight_key=inners.weight_key(inner),
+            linear=inners.is_linear(inner) if linear is None else linear,
+            seed=seed,
+            node_timeout=node_timeout,
+            checkpoint=checkpoint,
+            resume=resume,
+            memory=memory,
+            memory_dir=memory_dir,
+            evict_after=evict_after,
+            max_norm=max_norm,
+            moments=moments,
+            registration=registration,
         )
-        self.max_norm = values.optional(values.real, who, "max_norm", max_norm)
-        NormLimit(self.max_norm)  # refuses what cannot be one
-        self.scale_key = scale_key
-        self.seed = values.whole(who, "seed", seed)
-        self.node_timeout = values.real(who, "node_timeout", node_timeout, least=0)
-        self.registration = values.truth(who, "registration", registration)
-        chosen = values.optional(values.truth, who, "linear", linear)
-        self.linear = inners.is_linear(inner) if chosen is None else chosen
-        self.uplink: Uplink | None = None
-        if uplink is not None and not values.is_none(uplink, empty=False):
-            codec = parse_scheduled(uplink)
-            # A loop of its own has a grid that keeps the vectors of each client.
-            per_node = self.memory == "per-node" or inners.has_own_loop(inner)
-            key = inners.weight_key(inner)
-            only = inners.evaluates_by_metrics(inner)
-            names = listed(exact), listed(personal)
-            self.uplink = Uplink(codec, key, *names, only)
-            for of_round in self.uplink.codecs:
-                inners.check_clipping(inner, self.feedback, of_round)
-            inners.check(inner, self.feedback, linear=self.linear, per_node=per_node)
-        self.moments = read_moments(who, moments, self.uplink)
-        if self.moments is not None:
-            inners.check_moments(inner, linear=self.linear)
-        self.downlink = downlinks.read(downlink, self.uplink)
-        self._has_usual_downlink = downlinks.is_usual(downlink)
-        self._exchange: Exchange | None = None
-        self._own_loop: CompressedGrid | None = None
-        self._progress = TrainingProgress(ArrayRecord())
-        self._inner_state = InnerState(None)
+        self._run_settings.check_strategy(inner)
+        self._current_run: Run | None = None
         self._patience = Patience()
         self._has_advised = False
         if inners.has_own_loop(inner):  # which may take other arguments
@@ -261,9 +246,9 @@ class Compressed(Strategy):
     @property
     def ledger(self) -> Ledger:
         """Bytes and times of the training that was started last."""
-        if self._own_loop is not None:
-            return self._own_loop.ledger
-        return Ledger() if self._exchange is None else self._exchange.ledger
+        return (
+            Ledger() if self._current_run is None else self._current_run.exchange.ledger
+        )
 
     @property
     def mean_moments(self) -> ArrayRecord:
@@ -272,10 +257,10 @@ class Compressed(Strategy):
         With it an optimizer on the server goes on where theirs are:
         ``load_moments(optimizer, model, RecordDict({"moments": ...}))``.
         """
-        if self._own_loop is not None:
-            return self._own_loop.mean_moments
         return (
-            ArrayRecord() if self._exchange is None else self._exchange.mean_moments()
+            ArrayRecord()
+            if self._current_run is None
+            else self._current_run.exchange.mean_moments()
         )
 
     def summary(self) -> None:
@@ -284,10 +269,10 @@ class Compressed(Strategy):
         log(INFO, "\t├──> Uplink: %s", codec)
         log(INFO, "\t├──> Feedback: %s", self.feedback)
         downlink: object = self.downlink
-        if downlink is not None and self._has_usual_downlink:
+        if downlink is not None and self._run_settings.auto_downlink:
             downlink = USUAL  # it depends on the size of the model
-        if self._exchange is not None:  # which knows the model
-            link = self._exchange.downlink
+        if self._current_run is not None:  # which knows the model
+            link = self._current_run.exchange.downlink
             downlink = link.codec if isinstance(link, Downlink) else None
         log(INFO, "\t├──> Downlink: %s", downlink or "whole models")
         if self.moments is not None:
@@ -354,47 +339,30 @@ class Compressed(Strategy):
             )
             raise SettingError(msg)
         self._patience = Patience()
-        path = values.path(resume)
-        goes_on = path is not None or self._is_loop(initial_arrays)
-        is_kept = path is not None or self.checkpoint is not None
-        self._inner_state = InnerState(self.inner if is_kept else None)
+        settings = replace(
+            self._run_settings.with_uplink(
+                metrics_only=inners.evaluates_by_metrics(self.inner)
+            ),
+            resume=values.path(resume) or self._run_settings.resume,
+        )
+        goes_on = settings.resume is not None or self._is_loop(initial_arrays)
         overlaps = (
             tells_of_nobody(grid)
             and should_stop is None
             and inners.keeps_evaluations(self.inner)
             and type(self).aggregate_evaluate is Compressed.aggregate_evaluate
         )
-        exchange = Exchange(
-            self.feedback,
-            self.uplink,
-            NormLimit(self.max_norm),
-            self.seed,
-            # A client may have to evaluate before it trains.
-            min(timeout or LONGEST, LONGEST) * (1 + overlaps),
-            self.scale_key,
-            registry=ClientRegistry(asks=self.registration),
-            moments=self.moments,
-            linear=self.linear,
-            # No later round would make up for what a single one has left out.
-            recovery=Recovery(
-                whole=num_rounds == 1
-                and not goes_on
-                and self.uplink is not None
-                and self.uplink.bounds_error
-            ),
-            evict_after=self.evict_after,
-            in_turn=overlaps,
-        )
-        self._progress = begin_training(
-            exchange,
-            initial_arrays,
-            self._inner_state,
-            path,
-            self.memory_dir,
-            self.downlink,
-            is_usual=self._has_usual_downlink,
-        )
-        self._exchange = exchange
+        run = Run(settings, self.inner)
+        exchange = run.exchange
+        # A client may have to evaluate before it trains.
+        exchange.timeout = min(timeout or LONGEST, LONGEST) * (1 + overlaps)
+        exchange.in_turn = overlaps
+        # No later round would make up for what a single one has left out.
+        is_single = num_rounds == 1 and not goes_on
+        if is_single and settings.uplink is not None and settings.uplink.bounds_error:
+            exchange.recovery.whole = True
+        run.progress = run.begin(initial_arrays)
+        self._current_run = run
         self.uplink = uplink = exchange.uplink  # subclasses read replies by it
         if uplink is not None and exchange.downlink is None and is_deployed():
             exchange.downlink = KeptModels(uplink.exact)
@@ -408,21 +376,23 @@ class Compressed(Strategy):
             evaluate_fn,
             should_stop,
         )
-        if self._progress.round < num_rounds:
-            log(INFO, "Compressed: starting with round %s", self._progress.round + 1)
+        if run.progress.round < num_rounds:
+            log(INFO, "Compressed: starting with round %s", run.progress.round + 1)
         self.summary()
         if evict:
             exchange.evict(evict)
-        self._save()  # no ticket may ever be given twice
+        run.save()  # no ticket may ever be given twice
         with device_of_app():  # subclasses may replace methods
-            about = self, plan, self._progress, self._save
+            about = self, plan, run.progress, run.save
             result = run_rounds(*about, overlaps=exchange.can_overlap)
         log(INFO, "Compressed: %s", exchange.ledger.summary())
         return result
 
     def _is_loop(self, initial: ArrayRecord) -> bool:
         """Whether a loop calls `start` for every round or a few; say what it costs."""
-        last = self._progress
+        if self._current_run is None:
+            return False
+        last = self._current_run.progress
         is_loop = bool(last.round) and downlinks.is_same(initial, last.arrays)
         if is_loop and not self._has_advised:
             self._has_advised = True
@@ -435,10 +405,19 @@ class Compressed(Strategy):
         After a restart it goes on from the model that clients were sent last, and
         counts its rounds anew; `FedBuff` goes on with the last version.
         """
-        resume, evict = given.pop("resume", None), given.pop("evict", ())
-        every = [*args, *given.values()]
-        every = [self._compressing(value, resume) for value in every]
-        grid = self._own_loop
+        resume = values.path(given.pop("resume", None)) or self._run_settings.resume
+        evict, every = given.pop("evict", ()), [*args, *given.values()]
+        grid: CompressedGrid | None = None
+        for i, value in enumerate(every):
+            if isinstance(value, Grid):
+                settings = replace(
+                    self._run_settings,
+                    who="CompressedGrid",
+                    linear=False,
+                    resume=resume,
+                )
+                grid = CompressedGrid._from_settings(value, settings, self.inner)
+                every[i], self._current_run = grid, grid._run
         if grid is not None and resume is not None:
             every = [
                 (grid.last_model or value) if isinstance(value, ArrayRecord) else value
@@ -458,51 +437,21 @@ class Compressed(Strategy):
         log(INFO, "Compressed: %s", self.ledger.summary())
         return result
 
-    def _compressing(self, value: Any, resume: str | Path | None) -> Any:
-        """Wrap an argument in a `CompressedGrid` if it is the grid."""
-        if not isinstance(value, Grid):
-            return value
-        chosen = None if self.downlink is None else str(self.downlink)
-        self._own_loop = CompressedGrid(
-            value,
-            # A loop of its own may read the arrays in all replies.
-            self.uplink and replace(self.uplink, metrics_only=False),
-            str(self.feedback),
-            scale_key=self.scale_key,
-            seed=self.seed,
-            node_timeout=self.node_timeout,
-            max_norm=self.max_norm,
-            memory_dir=self.memory_dir,
-            downlink=USUAL if self._has_usual_downlink else chosen,
-            moments=self.moments,
-            checkpoint=self.checkpoint,
-            resume=resume,
-            evict_after=self.evict_after,
-            strategy=self.inner,
-            registration=self.registration,
-        )
-        return self._own_loop
-
     def __getattr__(self, name: str) -> Any:
         """Give an attribute that only the inner strategy has."""
-        if name == "inner" or name.startswith("__"):
+        if name in ("inner", "_run_settings") or name.startswith("__"):
             raise AttributeError(name)
-        return getattr(self.inner, name)
+        return getattr(self._run_settings if name in _SETTINGS else self.inner, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Set attributes that only the inner strategy has there, as an app would."""
         ours = name in vars(self) or hasattr(type(self), name)
-        if self._is_made and not ours and hasattr(self.inner, name):
+        if self._is_made and not ours and name in _SETTINGS:
+            setattr(self._run_settings, name, value)
+        elif self._is_made and not ours and hasattr(self.inner, name):
             setattr(self.inner, name, value)
         else:
             super().__setattr__(name, value)
-
-    @cpu_by_default()
-    def _save(self) -> None:
-        """Write the checkpoint, if the user has named one."""
-        exchange = self._started()
-        if self.checkpoint is not None:
-            save_training(self.checkpoint, exchange, self._progress, self._inner_state)
 
     @cpu_by_default()
     def configure_train(
@@ -523,13 +472,13 @@ class Compressed(Strategy):
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Decode the replies, and let the inner strategy make the new model."""
-        exchange, replies = self._started(), list(replies)
+        exchange, replies = self._started().exchange, list(replies)
         if exchange.uplink is None:
             Inbox(exchange).hear(replies, purpose="train")
             with device_of_app():
                 arrays, metrics = self.inner.aggregate_train(server_round, replies)
         else:
-            model = self._progress.arrays
+            model = self._started().progress.arrays
             this = Round(exchange, exchange.uplink, server_round, self.inner, model)
             arrays, metrics = this.aggregate_train(replies, self._patience)
         if metrics is not None:
@@ -542,7 +491,7 @@ class Compressed(Strategy):
         self, server_round: int, replies: Iterable[Message]
     ) -> MetricRecord | None:
         """Let the inner strategy average the evaluations that it can use."""
-        exchange, replies = self._started(), list(replies)
+        exchange, replies = self._started().exchange, list(replies)
         if exchange.uplink is not None:
             this = Round(exchange, exchange.uplink, server_round, self.inner)
             return this.aggregate_evaluate(replies)
@@ -550,7 +499,6 @@ class Compressed(Strategy):
         with device_of_app():
             return self.inner.aggregate_evaluate(server_round, replies)
 
-    @cpu_by_default()
     def evict(self, *clients: str) -> None:
         """Take clients out of the memories, for instance after a poisoned reply.
 
@@ -567,15 +515,10 @@ class Compressed(Strategy):
         SettingError
             If the training has never met one of the clients.
         """
-        if self._own_loop is not None:
-            self._own_loop.evict(*clients)
-            return
         self._started().evict(clients)
-        if clients:
-            self._save()
 
-    def _started(self) -> Exchange:
-        if self._exchange is None:
+    def _started(self) -> Run:
+        if self._current_run is None:
             msg = (
                 "Compressed: its own start() was not called. In a loop of your own, "
                 "wrap the Grid and leave the strategy as it is: grid = "
@@ -583,7 +526,7 @@ class Compressed(Strategy):
                 "wrapper, as in Compressed(DifferentialPrivacy...(FedAvg()))"
             )
             raise ProtocolError(msg)
-        return self._exchange
+        return self._current_run
 
     def _configure(
         self,
@@ -593,7 +536,8 @@ class Compressed(Strategy):
         config: ConfigRecord,
         grid: Grid,
     ) -> list[Message]:
-        exchange, inner, trains = self._started(), self.inner, purpose == "train"
+        exchange, inner = self._started().exchange, self.inner
+        trains = purpose == "train"
         configure = inner.configure_train if trains else inner.configure_evaluate
         configure = device_of_app()(configure)
         if exchange.uplink is None:

@@ -206,8 +206,8 @@ def train(
 
 def exchange_of(strategy: Compressed) -> Exchange:
     """What the server knows of its clients, which no app has to look at."""
-    assert strategy._exchange is not None
-    return strategy._exchange
+    assert strategy._current_run is not None
+    return strategy._current_run.exchange
 
 
 def plain_and_compressed(

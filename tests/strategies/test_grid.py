@@ -12,7 +12,7 @@ from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
 from clients import CompressionMod
 from clients.storage import default, memory_format
-from fl_lowrank.errors import ProtocolError
+from fl_lowrank.errors import ProtocolError, SettingError
 from fl_lowrank.memory.vector_files import VectorFiles
 from fl_lowrank.testing import (
     DUPLICATED,
@@ -323,3 +323,10 @@ def test_other_messages_pass_untouched() -> None:
     assert list(asked.content["config"]) == ["a"]
     assert not grid.ledger.entries
     assert isinstance(grid, Grid)
+
+
+def test_grid_accepts_the_memory_setting() -> None:
+    under = LoopbackGrid(quadratic_app(), NUM_NODES)
+    CompressedGrid(under, "topk(fraction=0.2)", "ef21", memory="per-node")
+    with pytest.raises(SettingError, match='memory="per-node"'):
+        CompressedGrid(under, "topk(fraction=0.2)", "ef21", memory="sum")

@@ -66,6 +66,22 @@ def test_messages_are_coalesced_from_the_first_on(deployed, monkeypatch):
     assert [list(reply.content["arrays"]) for reply in replies] == [["w"]] * NUM_NODES
 
 
+@pytest.mark.parametrize("waits", [True, False])
+def test_a_plain_loop_over_the_grid_registers_nobody(waits, deployed, monkeypatch):
+    under = deployed(monkeypatch)
+    questions = questions_to(under.network)
+    grid = CompressedGrid(under, registration=False)
+    for _ in range(2):
+        assert len(list(grid.get_node_ids())) == NUM_NODES
+        messages = under.requests("train")
+        if waits:
+            grid.send_and_receive(messages)
+        else:
+            grid.pull_messages(grid.push_messages(messages))
+    assert not questions
+    assert set(grid.ledger.clients) == keys_of(under)
+
+
 def test_a_client_that_joins_trains_in_the_next_round(deployed, monkeypatch):
     grid = deployed(monkeypatch, away={2: (0.0, 30.0)})
 

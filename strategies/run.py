@@ -1,0 +1,216 @@
+"""`Run`: creates, checkpoints and resumes the server state of a compressed run."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from logging import INFO
+from typing import Any
+
+from flwr.app import ArrayRecord, Message
+from flwr.serverapp.strategy import Strategy
+
+from fl_lowrank.default_device import cpu_by_default
+from fl_lowrank.downlink.leader import Downlink
+from fl_lowrank.errors import SettingError
+from fl_lowrank.flower.arrays import snapshot
+from fl_lowrank.flower.internals import log
+from fl_lowrank.memory.create import memories_of
+from fl_lowrank.memory.per_client import PerClientMemories
+from fl_lowrank.memory.usual import NormLimit
+
+from .advice import Advice
+from .aggregation.inbox import Inbox
+from .checkpoint.reading import form_of, progress_in, read_checkpoint, write_checkpoint
+from .inner.state import InnerState
+from .ledger import Purpose
+from .links import downlink as downlinks
+from .links.exchange import LONGEST, Exchange
+from .loop import TrainingProgress
+from .nodes.registry import ClientRegistry
+from .settings import Settings
+
+
+class Run:
+    """The server state of one run, which all wrappers create in the same way.
+
+    Parameters
+    ----------
+    settings : Settings
+        The validated settings.
+    strategy : Strategy, optional
+        The strategy whose state belongs in the checkpoint.
+
+    Attributes
+    ----------
+    exchange : Exchange
+        The protocol state: error feedback, downlink, registry and ledger.
+    progress : TrainingProgress
+        The global model, the round number and the metrics.
+    has_begun : bool
+        Whether `begin` has been called.
+
+    Raises
+    ------
+    ProtocolError
+        If the checkpoint to resume from is missing or corrupted.
+    SettingError
+        If the strategy's state cannot be saved.
+    """
+
+    def __init__(self, settings: Settings, strategy: Strategy | None) -> None:
+        self.settings = settings
+        self.exchange = Exchange(
+            settings.feedback,
+            settings.uplink,
+            NormLimit(settings.max_norm),
+            settings.seed,
+            LONGEST,
+            settings.scale_key,
+            Advice(settings.who),
+            ClientRegistry(settings.who, asks=settings.registration),
+            moments=settings.moments,
+            linear=settings.linear,
+            evict_after=settings.evict_after,
+        )
+        is_saved = settings.checkpoint is not None or settings.resume is not None
+        self._inner_state = InnerState(strategy if is_saved else None)
+        self.has_begun = False
+        self.progress = TrainingProgress(ArrayRecord())
+        self._checkpoint: dict[str, Any] = {}  # its content, until the run begins
+        if settings.resume is not None:
+            self._checkpoint = read_checkpoint(settings.who, settings.resume, "book")
+            self.progress = TrainingProgress.resumed(self._checkpoint["progress"])
+        self._to_evict: tuple[str, ...] = ()
+        self._model_number, self._last_sent = -1, ArrayRecord()
+
+    @cpu_by_default()
+    def begin(self, initial: ArrayRecord) -> TrainingProgress:
+        """Fit the settings to the model, and restore the checkpoint if there is one.
+
+        Returns
+        -------
+        TrainingProgress
+            The progress in the checkpoint, or round 0 with the ``initial`` model.
+
+        Raises
+        ------
+        SettingError
+            If the settings do not match each other or the model, or if the checkpoint
+            has a different model, strategy or error-feedback method.
+        """
+        settings, exchange, state = self.settings, self.exchange, self._checkpoint
+        feedback = exchange.feedback
+        if exchange.uplink is not None:
+            exchange.uplink, feedback = exchange.uplink.fitted(feedback, initial)
+        progress = TrainingProgress(initial, first=form_of(initial))
+        if settings.resume is not None:
+            if state["feedback"] == str(exchange.feedback):  # saved before fitting
+                feedback = exchange.feedback
+            if state["feedback"] != str(feedback):
+                msg = (
+                    f"{settings.who}: {settings.resume} was written with feedback="
+                    f'"{state["feedback"]}", found "{feedback}"; resume with the same '
+                    "error-feedback method"
+                )
+                raise SettingError(msg)
+            progress = progress_in(settings.who, settings.resume, state, initial)
+            self._inner_state.resume(state["inner"])
+        folder = settings.memory_dir
+        exchange.memories = memories_of(feedback, folder, state.get("book"))
+        self._protect_client_vectors()
+        if exchange.uplink is not None:
+            exchange.downlink = downlinks.begin(
+                settings.downlink,
+                initial,
+                exchange.uplink.exact,
+                settings.seed,
+                state,
+                is_usual=settings.auto_downlink,
+            )
+        exchange.begin(state)
+        if isinstance(exchange.downlink, Downlink):
+            self._model_number = exchange.downlink.number
+        self.has_begun, self._checkpoint = True, {}
+        if self._to_evict:
+            exchange.evict(self._to_evict)
+        return progress
+
+    def log_settings(self) -> None:
+        """Log the uplink compressor and the error-feedback method in one line."""
+        if self.exchange.uplink is not None:
+            about = self.exchange.uplink.codec, self.exchange.memories.feedback
+            log(INFO, "%s: %s, feedback %s", self.settings.who, *about)
+
+    @cpu_by_default()
+    def save(self) -> None:
+        """Replace the checkpoint atomically, if the settings name one."""
+        path, exchange = self.settings.checkpoint, self.exchange
+        if path is None or not self.has_begun:
+            return
+        state = exchange.plain()
+        state |= {"progress": self.progress.plain(), "inner": self._inner_state.plain()}
+        if write_checkpoint(self.settings.who, path, exchange.memories.fid, state):
+            self._protect_client_vectors()
+
+    @cpu_by_default()
+    def evict(self, clients: str | Iterable[str]) -> None:
+        """Remove clients from the feedback state, at once or when the run begins."""
+        if not self.has_begun:
+            self._to_evict += (clients,) if isinstance(clients, str) else (*clients,)
+        elif clients:
+            self.exchange.evict(clients)
+            self.save()
+
+    def note_model(self, messages: Sequence[Message]) -> ArrayRecord | None:
+        """Return the model that all messages share, if any, and number it if it is new.
+
+        The downlink needs these numbers when the app, not `Compressed`, runs the loop.
+        """
+        model = downlinks.model_in(messages)
+        if model is None:
+            return None
+        self._model_number += not downlinks.is_same(model, self._last_sent)
+        # A copy of the record, because a loop may modify the one that it has sent.
+        self._last_sent = snapshot(model)
+        return self._last_sent
+
+    @cpu_by_default()
+    def compress(
+        self,
+        messages: Sequence[Message],
+        purpose: Purpose,
+        round_: int,
+        model: ArrayRecord | None,
+        num_nodes: int,
+    ) -> None:
+        """Attach requests to messages and compress the ``model`` from `note_model`."""
+        self.exchange.ask(
+            messages, purpose, round_, model, num_nodes, self._model_number
+        )
+
+    @cpu_by_default()
+    def decompress(
+        self, replies: Iterable[Message], given_up: Collection[str], round_: int
+    ) -> list[Message]:
+        """Return the replies with full models, and an error for each rejected one.
+
+        ``given_up`` holds the IDs of requests whose replies are no longer awaited.
+        """
+        replies, exchange = list(replies), self.exchange
+        if not self.has_begun:
+            return replies
+        if exchange.uplink is not None:
+            return Inbox(exchange).whole(replies, given_up, round_)
+        # Without an uplink, the replies' bytes are only counted.
+        known = {m.message_id for m, _ in exchange.under_way}
+        ours = [m for m in replies if m.metadata.reply_to_message_id in known]
+        Inbox(exchange).hear(ours, given_up, round_)
+        return replies
+
+    def _protect_client_vectors(self) -> None:
+        """Keep the per-client vector files that the newest checkpoint refers to."""
+        memories = self.exchange.memories
+        if isinstance(memories, PerClientMemories):
+            clients = memories.clients.items()
+            memories.files.note_checkpoint({c: m.applied for c, m in clients})
+            memories.settled()

@@ -1,0 +1,151 @@
+"""Parses and validates the settings of `Compressed` and `CompressedGrid`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from numbers import Integral
+from pathlib import Path
+from typing import Any, Self, TypeAlias
+
+from flwr.serverapp.strategy import Strategy
+
+from fl_lowrank import feedback as feedbacks
+from fl_lowrank.feedback import Feedback
+from fl_lowrank.memory.create import MemoryMode, memory_folder, memory_mode
+from fl_lowrank.memory.usual import NormLimit
+from fl_lowrank.moments.settings import Moments
+from fl_lowrank.parsing import values
+from fl_lowrank.parsing.names import listed
+from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
+from fl_lowrank.types import Compressor
+
+from .inner import traits
+from .links import downlink as downlinks
+from .links.uplink import Uplink
+from .moments import read_moments
+
+#: Selects arrays: by name patterns, or by indices if the arrays have no names.
+ArraySelection: TypeAlias = str | int | Iterable[str | int]
+
+
+@dataclass
+class Settings:
+    """The validated settings of a run; `Compressed` documents each of them.
+
+    Attributes
+    ----------
+    who : str
+        Name of the wrapper, for log and error messages.
+    uplink : Uplink, optional
+        The compressor together with ``exact`` and ``personal``. None leaves all
+        messages unchanged.
+    downlink : Scheduled, optional
+        The compressor of the global model. None sends the model uncompressed.
+    auto_downlink : bool
+        Whether the model's size decides the downlink compressor.
+    """
+
+    who: str
+    uplink: Uplink | None
+    feedback: Feedback
+    downlink: Scheduled | None
+    auto_downlink: bool
+    scale_key: str
+    linear: bool
+    seed: int
+    node_timeout: float
+    checkpoint: Path | None
+    resume: Path | None
+    memory: MemoryMode
+    memory_dir: Path | None
+    evict_after: int | None
+    max_norm: float | None
+    moments: Moments | None
+    registration: bool
+
+    @classmethod
+    def parse(
+        cls,
+        who: str,
+        *,
+        uplink: str | Compressor | None,
+        feedback: str | None,
+        downlink: str | Compressor | bool | None,
+        exact: ArraySelection,
+        personal: ArraySelection,
+        scale_key: str,
+        weight_key: str,
+        linear: bool,
+        seed: int,
+        node_timeout: float,
+        checkpoint: str | Path | None,
+        resume: str | Path | None,
+        memory: str,
+        memory_dir: str | Path | None,
+        evict_after: int | None,
+        max_norm: float | None,
+        moments: bool | Moments | None,
+        registration: bool,
+    ) -> Self:
+        """Parse the arguments of a wrapper. Numbers and flags may be strings.
+
+        Raises
+        ------
+        SpecError, SettingError
+            If a setting is invalid.
+        """
+        method, mode = feedbacks.named(feedback), memory_mode(memory)
+        file, folder = values.path(checkpoint), values.path(memory_dir)
+        if method.has_share or folder is not None:
+            folder = memory_folder(mode, folder, file)
+        max_norm = values.optional(values.real, who, "max_norm", max_norm)
+        NormLimit(max_norm)  # validates the range
+        link = None
+        if uplink is not None and not values.is_none(uplink, empty=False):
+            patterns = _parse_patterns(exact), _parse_patterns(personal)
+            link = Uplink(parse_scheduled(uplink), weight_key, *patterns)
+        return cls(
+            who=who,
+            uplink=link,
+            feedback=method,
+            downlink=downlinks.read(downlink, link),
+            auto_downlink=downlinks.is_usual(downlink),
+            scale_key=scale_key,
+            linear=linear,
+            seed=values.whole(who, "seed", seed),
+            node_timeout=values.real(who, "node_timeout", node_timeout, least=0),
+            checkpoint=file,
+            resume=values.path(resume),
+            memory=mode,
+            memory_dir=folder,
+            evict_after=values.optional(
+                values.whole, who, "evict_after", evict_after, least=1
+            ),
+            max_norm=max_norm,
+            moments=read_moments(who, moments, link),
+            registration=values.truth(who, "registration", registration),
+        )
+
+    def check_strategy(self, strategy: Strategy) -> None:
+        """Raise `SettingError` if the settings cannot work with the strategy."""
+        if self.uplink is not None:
+            for codec in self.uplink.codecs:
+                traits.check_clipping(strategy, self.feedback, codec)
+            per_node = self.memory == "per-node"
+            traits.check(strategy, self.feedback, linear=self.linear, per_node=per_node)
+        if self.moments is not None:
+            traits.check_moments(strategy, linear=self.linear)
+
+    def with_uplink(self, **changes: Any) -> Self:
+        """Return a copy in which some fields of the `Uplink` are replaced."""
+        return replace(self, uplink=self.uplink and replace(self.uplink, **changes))
+
+
+def _parse_patterns(selection: ArraySelection | None) -> tuple[str, ...]:
+    """Convert a selection of arrays to name patterns; an index becomes its digits."""
+    if isinstance(selection, int | Integral):
+        return (str(selection),)
+    if selection is None or isinstance(selection, str):
+        return listed(selection)
+    return listed(list(selection))

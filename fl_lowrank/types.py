@@ -26,7 +26,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import MISSING, dataclass, field, fields
 from enum import IntEnum
-from typing import ClassVar, TypeAlias
+from inspect import isfunction
+from typing import Any, ClassVar, TypeAlias
 
 import torch
 from torch import Tensor
@@ -34,6 +35,7 @@ from torch import Tensor
 from .codecs.numbers import unpack_mask
 from .codecs.packed_symbols import PackedSymbols
 from .errors import InputError
+from .mps import with_cpu_fallback
 from .numerics.partial_sums import Addend, Coded, Dense
 from .rng import Rng
 
@@ -344,6 +346,13 @@ class Compressor(ABC):
     #: one vector.
     joins: ClassVar[bool] = False
 
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        """Make the subclass encode MPS tensors on the CPU, since MPS has no float64."""
+        super().__init_subclass__(**kwargs)
+        for name in ("encode", "encode_all"):
+            if isfunction(method := vars(cls).get(name)):
+                setattr(cls, name, with_cpu_fallback(method))
+
     @property
     def elementwise(self) -> bool:
         """Whether entries are encoded independently, apart from a shared scale."""
@@ -363,6 +372,7 @@ class Compressor(ABC):
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
         """Compress ``x``, and return the payload and the state for the next call."""
 
+    @with_cpu_fallback
     def encode_all(
         self, tensors: Sequence[Tensor], state: State, rng: Rng
     ) -> tuple[Payload, State]:

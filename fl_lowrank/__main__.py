@@ -44,6 +44,7 @@ from .report import (
 )
 from .report.arrays import MAX_ENTRIES
 from .rng import stream
+from .system import escape_unencodable_output
 from .types import Shape
 from .wire.payloads import TensorLayout
 
@@ -205,6 +206,7 @@ def _is_about_model(
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Print the table that the arguments select, and return the exit code."""
+    escape_unencodable_output()
     parser = _parser()
     options = parser.parse_args(command.flags(arguments))
     show = _show_file if options.file else _show_shape

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from fl_lowrank.files import write_atomically
+from tests.platforms import posix_only
 
 
 @pytest.mark.parametrize("code", [errno.EINVAL, errno.ENOSYS, errno.ENOTSUP])
@@ -27,6 +28,7 @@ def test_where_nothing_can_be_synchronised_files_are_written(
     assert len(list(tmp_path.iterdir())) == 1
 
 
+@posix_only("Windows does not flush folders")
 def test_a_folder_that_may_not_be_read_holds_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,6 +13,7 @@ from clients import FileHome
 from clients.storage import cleanup
 from fl_lowrank.memory.client import Memory
 from tests.clients.memories import FULL, context
+from tests.platforms import posix_only
 
 DAY = 86_400.0
 
@@ -94,8 +95,6 @@ def test_folders_of_clients_that_are_gone_go(home: FileHome) -> None:
     (unlike / "x.full").write_text("mine")
     plain = home.folder / "photos"
     plain.mkdir()
-    link = home.folder / "link.memory"
-    link.symlink_to(gone)
     with home.open(context(3), fid(1)):
         for folder in (gone, held, foreign, unlike, plain):
             age(folder, 31.0)
@@ -107,7 +106,20 @@ def test_folders_of_clients_that_are_gone_go(home: FileHome) -> None:
     assert [p.name for p in foreign.iterdir()] == ["notes.txt"]
     assert [p.name for p in unlike.iterdir()] == ["x.full"]
     assert plain.exists()
+
+
+@posix_only("symbolic links need a privilege on Windows")
+def test_cleanup_does_not_follow_symbolic_links(tmp_path: Path) -> None:
+    home = FileHome(tmp_path / "home")
+    outside = keep(FileHome(tmp_path / "outside"), 1)
+    keep(home, 1)
+    link = home.folder / "link.memory"
+    link.symlink_to(outside.parent)
+    age(outside.parent, 31.0)
+    os.utime(link, (0, 0), follow_symlinks=False)
+    keep(home, 2)
     assert link.is_symlink()
+    assert outside.exists()
 
 
 def test_at_most_so_many_are_removed_at_a_time(
@@ -122,6 +134,7 @@ def test_at_most_so_many_are_removed_at_a_time(
     assert len(list(home.folder.iterdir())) == 4
 
 
+@posix_only("Windows cannot delete the open lock file")
 def test_a_folder_that_is_taken_away_is_made_again(home: FileHome) -> None:
     path = keep(home, 1)
     with home.open(context(), fid(1)) as slot:

@@ -22,9 +22,10 @@ SMALL, LARGE = 1_000_000, 1_000_001
 @pytest.fixture(autouse=True)
 def bare(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """A machine on which nothing is set."""
-    for name in (default.VARIABLE, "XDG_STATE_HOME"):
+    for name in (default.VARIABLE, "XDG_STATE_HOME", "LOCALAPPDATA"):
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setenv("HOME", str(tmp_path / "user"))
+    for name in ("HOME", "USERPROFILE"):
+        monkeypatch.setenv(name, str(tmp_path / "user"))
     monkeypatch.setattr(default, "SCRATCH", Scratch(tmp_path / "scratch"))
 
 
@@ -101,14 +102,14 @@ def test_deployed_clients_keep_files(
 
 @pytest.mark.parametrize("deployed", [False, True])
 def test_who_runs_the_node_comes_first(
-    monkeypatch: pytest.MonkeyPatch, deployed: bool
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, deployed: bool
 ) -> None:
     if deployed:
         deploy(monkeypatch)
-    monkeypatch.setenv("FL_LOWRANK_MEMORY_DIR", "/by/environment")
-    assert folder_of(choose("auto", context(), FID, 8)) == Path("/by/environment")
-    here = with_config(fl_lowrank_memory_dir="/by/config")
-    assert folder_of(choose("auto", here, FID, 8)) == Path("/by/config")
+    monkeypatch.setenv("FL_LOWRANK_MEMORY_DIR", str(tmp_path / "environment"))
+    assert folder_of(choose("auto", context(), FID, 8)) == tmp_path / "environment"
+    here = with_config(fl_lowrank_memory_dir=str(tmp_path / "config"))
+    assert folder_of(choose("auto", here, FID, 8)) == tmp_path / "config"
     with pytest.raises(SettingError, match="expected an absolute path"):
         choose("auto", with_config(fl_lowrank_memory_dir="here"), FID, 8)
 

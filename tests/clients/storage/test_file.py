@@ -9,6 +9,7 @@ import random
 import re
 import shutil
 import stat
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -31,6 +32,7 @@ from tests.clients.memories import (
     context,
     numbers,
 )
+from tests.platforms import posix_only
 
 NEWER = replace(
     FULL, seen=(1_790_000_001, 1), tensors={"w": numbers(50, 4)}, pending=(5, b"new")
@@ -266,6 +268,8 @@ def test_a_death_at_any_step_leaves_the_old_or_the_new_memory(
     home: FileHome, monkeypatch: pytest.MonkeyPatch, death: str, state_alone: bool
 ) -> None:
     (where, name), attempt, before, is_new = DEATHS[death]
+    if sys.platform == "win32" and death.endswith("the folder"):
+        pytest.skip("Windows does not flush folders")
     keep(home, FULL)
     with home.open(context(), FID) as slot:
         assert slot.memory is not None
@@ -281,6 +285,8 @@ def test_a_death_at_any_step_leaves_the_old_or_the_new_memory(
             raise Killed
         result = usual(*args, **kwargs)
         if calls == attempt:
+            if (where, name) == MAKE:
+                os.close(result[0])  # as the system does when a process is killed
             raise Killed
         return result
 
@@ -441,10 +447,10 @@ def test_what_is_not_ours_is_a_lost_memory(
     makers: list[Callable[[], object]] = [
         lambda: shutil.copy(home.path(context(), OTHER_FID), path),
         lambda: shutil.copy(home.path(context(3), FID), path),
-        lambda: path.symlink_to(elsewhere),
-        lambda: os.mkfifo(path),
         path.mkdir,
     ]
+    if sys.platform != "win32":
+        makers += [lambda: path.symlink_to(elsewhere), lambda: os.mkfifo(path)]
     for make in makers:
         path.unlink()
         make()
@@ -457,6 +463,7 @@ def test_what_is_not_ours_is_a_lost_memory(
     assert elsewhere.exists()
 
 
+@posix_only("files are not sparse by default on Windows")
 def test_a_huge_hole_is_not_read(
     home: FileHome, warnings: pytest.LogCaptureFixture
 ) -> None:
@@ -473,6 +480,7 @@ def test_a_huge_hole_is_not_read(
 # --- who may read it, and under what name
 
 
+@posix_only("Windows has no mode bits")
 @pytest.mark.parametrize("mask", [0o000, 0o022])
 def test_files_are_their_owners_alone(home: FileHome, mask: int) -> None:
     before = os.umask(mask)

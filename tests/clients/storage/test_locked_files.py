@@ -13,7 +13,6 @@ from flwr.app import Context, Message
 
 from clients import CompressionMod, FileHome
 from fl_lowrank.memory.client import Memory
-from tests import processes
 from tests.clients.memories import FULL, assert_same, is_pending
 from tests.clients.storage.writers import (
     NUM_KILLS,
@@ -34,10 +33,10 @@ from tests.clients.test_compression import (
 
 @pytest.mark.slow
 def test_processes_take_turns_and_may_be_killed(tmp_path: Path) -> None:
-    # Nothing that one has counted is lost to another one.
-    together = processes.run(count_together, tmp_path / "together")
+    # No process overwrites the increments of another.
+    together = count_together(tmp_path / "together")
     assert together == (NUM_PROCESSES * NUM_STEPS, True)
-    killed = processes.run(count_until_killed, tmp_path / "killed")
+    killed = count_until_killed(tmp_path / "killed")
     counts = [count for count, _ in killed]
     assert all(whole for _, whole in killed)
     assert len(counts) == NUM_KILLS

@@ -1,28 +1,30 @@
-"""Processes that write memories, some of them killed, and what is in the files then."""
+"""Processes that write one client's state concurrently, or until they are killed."""
 
 from __future__ import annotations
 
-import os
 import random
-import signal
 import time
-from collections.abc import Callable
+from collections.abc import Iterable
+from multiprocessing.process import BaseProcess
+from multiprocessing.synchronize import Barrier
 from pathlib import Path
 
 import torch
 
 from clients import FileHome
 from fl_lowrank.memory.client import Memory
+from simulations.runner.parallel import process_context
 from tests.clients.memories import FID, context
 
 NUM_PROCESSES = 3
 NUM_STEPS = 20
 NUM_KILLS = 12
 SIZE = 100_000
+_START_SECONDS = 240.0
 
 
 def step(home: FileHome) -> None:
-    """Count one further; all numbers of a memory are its count."""
+    """Increment the stored count, and set all entries of the stored tensor to it."""
     with home.open(context(), FID) as slot:
         count = 0 if slot.memory is None else slot.memory.base
         tensors = {"w": torch.full((SIZE,), float(count + 1))}
@@ -30,7 +32,7 @@ def step(home: FileHome) -> None:
 
 
 def found(home: FileHome) -> tuple[int, bool]:
-    """Give the count, and whether all numbers agree with it."""
+    """Return the stored count, and whether all entries agree with it."""
     with home.open(context(), FID) as slot:
         memory = slot.memory
     if memory is None:
@@ -38,42 +40,50 @@ def found(home: FileHome) -> tuple[int, bool]:
     return memory.base, bool((memory.tensors["w"] == memory.base).all())
 
 
-def fork(act: Callable[[], None]) -> int:
-    pid = os.fork()
-    if not pid:
-        try:
-            act()
-        finally:
-            os._exit(0)
-    return pid
+def _count(folder: Path, barrier: Barrier, steps: Iterable[int]) -> None:
+    torch.set_num_threads(1)
+    home = FileHome(folder)
+    barrier.wait(_START_SECONDS)
+    for _ in steps:
+        step(home)
+
+
+def _start(folder: Path, num_processes: int, num_steps: int) -> list[BaseProcess]:
+    """Start processes that count, and return once all of them have begun."""
+    processes = process_context("clients")
+    barrier = processes.Barrier(num_processes + 1)
+    started = [
+        processes.Process(
+            target=_count, args=(folder, barrier, range(num_steps)), daemon=True
+        )
+        for _ in range(num_processes)
+    ]
+    for process in started:
+        process.start()
+    barrier.wait(_START_SECONDS)
+    return started
 
 
 def count_together(folder: Path) -> tuple[int, bool]:
+    """Count in several processes, while this one reads without the lock."""
     home = FileHome(folder)
-
-    def count() -> None:
-        for _ in range(NUM_STEPS):
-            step(home)
-
-    for pid in [fork(count) for _ in range(NUM_PROCESSES)]:
-        os.waitpid(pid, 0)
+    for process in _start(folder, NUM_PROCESSES, NUM_STEPS):
+        while process.is_alive():
+            home.peek(context(), FID)
+            time.sleep(0.002)
     return found(home)
 
 
 def count_until_killed(folder: Path) -> list[tuple[int, bool]]:
-    home = FileHome(folder, durable=False)
-
-    def count() -> None:
-        while True:
-            step(home)
-
+    """Kill a counting process at random times; return the state after each kill."""
+    home = FileHome(folder)
     step(home)
     rng = random.Random(3)
     after = []
     for _ in range(NUM_KILLS):
-        pid = fork(count)
+        (process,) = _start(folder, 1, 10**9)
         time.sleep(0.05 + 0.05 * rng.random())
-        os.kill(pid, signal.SIGKILL)
-        os.waitpid(pid, 0)
+        process.kill()
+        process.join()
         after.append(found(home))
     return after

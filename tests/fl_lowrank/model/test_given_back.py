@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import mmap
+import sys
 from pathlib import Path
 
 import pytest
@@ -33,6 +34,7 @@ def test_a_sum_of_any_size(numel: int) -> None:
     assert float(sum_of_ones(numel)[1].sum()) == numel
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_what_is_given_back_takes_no_memory_and_the_rest_stays() -> None:
     numel, size = 2**22, 2**25
     sums, total = sum_of_ones(numel)

@@ -1,4 +1,4 @@
-"""The Flower app around the library: data, models, entry points, experiments."""
+"""A Flower app for experiments with the library: data, models and commands."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ PACKAGES = (
 
 
 def require_packages() -> None:
-    """Raise `ImportError` if a package of the extra ``simulations`` is missing.
+    """Raise `ImportError` if a package of the ``simulations`` extra is missing.
 
-    Importing this folder does not check that, since ``flwr run`` imports it before
-    Flower installs the packages.
+    The check does not run on import, because ``flwr run`` imports this package before
+    Flower installs the dependencies.
     """
     missing = [name for name in PACKAGES if find_spec(name) is None]
     if missing:
         msg = (
-            f"simulations needs {', '.join(missing)}: pip install -e '.[simulations]' "
-            "in the clone"
+            f"simulations needs {', '.join(missing)}: run pip install -e "
+            "'.[simulations]' in the repository"
         )
         raise ImportError(msg)

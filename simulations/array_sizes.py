@@ -1,4 +1,4 @@
-"""Bytes of each array in the clients' replies, measured on the replies themselves."""
+"""The bytes of each array in the clients' replies, read from the encoded messages."""
 
 from __future__ import annotations
 
@@ -18,14 +18,12 @@ from fl_lowrank.wire.requests import STYPE, Reply
 def array_sizes(
     sent: ArrayRecord, exact: Iterable[str], replies: Iterable[Message]
 ) -> dict[str, int]:
-    """Add up the bytes of each array over the replies of a round.
+    """Sum the bytes of each array over the replies of a round.
 
-    Nothing is decoded: it takes microseconds for each array.
-
-    Left out are replies with an error, replies that cannot be read, arrays that have
-    not changed, and the envelope of each reply, of some 100 bytes. `exact` has name
-    patterns of arrays that travel exactly besides those that always do. `together` says
-    what the keys are.
+    Nothing is decoded, so this takes microseconds per array. Error replies, unreadable
+    replies, unchanged arrays and each reply's envelope (about 100 bytes) are not
+    counted. `exact` lists name patterns of additional arrays that are sent losslessly.
+    The keys of the result are those of `together`.
     """
     model = SentModel({"arrays": sent}, exact)
     total: Counter[tuple[str, ...]] = Counter()
@@ -37,12 +35,12 @@ def array_sizes(
 
 
 def together(sizes: Mapping[tuple[str, ...], int]) -> dict[str, int]:
-    """Add up the bytes of vectors that have an array in common.
+    """Merge the sizes of array groups that overlap.
 
-    A message may send several arrays as one vector, and another message may join them
-    differently, as with `budget`. `sizes` has the bytes of vectors by the names of
-    their arrays. A key of the result has all names of joined arrays, with commas
-    between; no array is in two keys.
+    A message may encode several arrays as one vector, and another message may group
+    them differently, as `budget` does. `sizes` maps the array names of each group to
+    its bytes. Each key of the result lists the names of a merged group, separated by
+    commas; no array appears in two keys.
     """
     found: list[tuple[dict[str, None], int]] = []
     for names, size in sizes.items():
@@ -59,7 +57,7 @@ def _sizes_in(message: Message, model: SentModel) -> dict[tuple[str, ...], int]:
     for record in message.content.array_records.values():
         tied = tied_in(record)
         for name, array in record.items():
-            if name in tied:  # it travels once, under the first name
+            if name in tied:  # a tied array is sent once, under its first name
                 sizes[tied[name], name] = 0
                 continue
             if array.stype != STYPE:

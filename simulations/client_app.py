@@ -1,7 +1,7 @@
-"""The ClientApp: a client's share of the data, local SGD, local evaluation.
+"""The ClientApp: local training and evaluation on the client's data partition.
 
-The mod in the app's list compresses. All that the app does for it is to compute
-gradients, which some compressors ask for.
+`CompressionMod` does all of the compression. The app only supplies the gradient
+function that importance-weighted compressors need.
 """
 
 from __future__ import annotations
@@ -34,19 +34,19 @@ from .training import (
     usual_device,
 )
 
-# The share of a client's samples that it does not train on.
+# Fraction of a client's samples that is held out for evaluation.
 _HELD_OUT = 0.1
-# Samples on which a client computes gradients for importance weights: few, since each
-# search for weights takes several gradients.
+# Number of samples per gradient for importance weights. It is small, because each
+# search for weights evaluates several gradients.
 _GRADIENT_SAMPLES = 256
 
 
 def local_gradient(
     parameters: dict[str, Tensor], msg: Message, context: Context
 ) -> dict[str, Tensor]:
-    """Differentiate the client's loss, for compressors with importance weights.
+    """Return the gradient of the client's loss, for importance-weighted compressors.
 
-    The gradient is that of up to 256 samples, drawn anew in each round.
+    The gradient is computed on up to 256 samples, which are redrawn in each round.
     """
     settings = Settings.from_run_config(context.run_config)
     partition = Place.of(context).partition
@@ -70,8 +70,8 @@ app.query()(tell_place)
 def train(msg: Message, context: Context) -> Message:
     """Train the received model on the client's samples.
 
-    The message's config has `lr` and `server-round`. Beside the model the reply has the
-    number of samples, the mean loss and the seconds.
+    The message's config must have `lr` and `server-round`. The reply holds the model,
+    the number of samples, the mean loss and the training time in seconds.
     """
     start = time.perf_counter()
     settings = Settings.from_run_config(context.run_config)
@@ -133,8 +133,8 @@ def _samples(
 ) -> tuple[Tensor, Tensor]:
     held, used = _partition(settings.partitioning, Place.of(context))
     x, y = held if held_out else used
-    # Moved for each message, so that a GPU holds only samples of clients that are
-    # training.
+    # Move the samples for each message, so that the GPU holds only the data of clients
+    # that are training.
     return x.to(usual_device()), y.to(usual_device())
 
 
@@ -166,6 +166,6 @@ def _model(settings: Settings, state: Mapping[str, Tensor]) -> nn.Module:
 
 
 def _seed(seed: int, partition: int, server_round: int) -> int:
-    """Mix three numbers into one seed, so that runs repeat on any engine."""
+    """Derive a seed per client and round, so that any engine gives the same run."""
     state = np.random.SeedSequence((seed, partition, server_round))
     return int(state.generate_state(1, np.uint64)[0] >> np.uint64(1))

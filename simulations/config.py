@@ -1,7 +1,7 @@
 """The run config: all settings of a run, declared once.
 
-``[tool.flwr.app.config]`` of pyproject.toml repeats the keys and their defaults, since
-Flower refuses a key that is not there.
+``[tool.flwr.app.config]`` in pyproject.toml repeats the keys and their defaults,
+because Flower rejects keys that are not listed there.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from .task import TaskSettings
 from .training import OPTIMIZERS, PRECISIONS
 
 PROJECT_FOLDER = Path(__file__).resolve().parent.parent
-_MANY = 1e9
+_MAX_VALUE = 1e9
 
 
 # Cached, since clients read the run config with every message.
@@ -55,112 +55,112 @@ def _path(text: str) -> str:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Settings(TaskSettings):
-    """The settings of one run; a key of the run config is a field's name with hyphens.
+    """The settings of one run; each run config key is a field name with hyphens.
 
-    The names of compared runs, and of their folders, list settings in the order of the
-    fields.
+    The labels and folder names of compared runs list settings in field order.
     """
 
     named: ClassVar[str] = "run config: {}"
 
     partition: str = option(
         "dirichlet",
-        "How samples are spread over the clients; natural gives each "
-        "client the samples of one owner, such as a speaker.",
+        "How the data is partitioned among the clients; natural gives each client the "
+        "samples of one owner, such as a speaker.",
         choices=(*PARTITIONS, NATURAL),
     )
     alpha: float = option(
         0.5,
-        "Parameter of the Dirichlet partition: the smaller it is, the "
-        "more the clients' labels differ.",
+        "Concentration of the Dirichlet partition; smaller values make the labels "
+        "more non-IID.",
         least=1e-3,
-        most=_MANY,
+        most=_MAX_VALUE,
     )
     size_skew: float = option(
         0.8,
-        "How unequal clients are: the r-th largest has samples in "
-        "proportion to r ** -size_skew; 0 makes all equal.",
+        "Skew of the clients' dataset sizes: the r-th largest is proportional to r ** "
+        "-size_skew; 0 gives equal sizes.",
         least=0,
         most=3,
     )
     classes_per_client: int = option(
         2,
-        "Number of classes that a client has in the pathological partition.",
+        "Number of classes per client in the pathological partition.",
         least=1,
-        most=_MANY,
+        most=_MAX_VALUE,
     )
-    num_rounds: int = option(40, "Number of rounds.", least=1, most=_MANY)
+    num_rounds: int = option(40, "Number of rounds.", least=1, most=_MAX_VALUE)
     fraction_train: float = option(
-        1.0, "Share of the clients that trains in a round.", least=1e-9, most=1
+        1.0, "Fraction of the clients that train in each round.", least=1e-9, most=1
     )
     fraction_evaluate: float = option(
-        0.1, "Share of the clients that evaluates in a round.", least=0, most=1
+        0.1, "Fraction of the clients that evaluate in each round.", least=0, most=1
     )
     evaluate_every: int = option(
         1,
-        "Evaluate the server's model on the test set every so many "
-        "rounds, and also before the first round and after the last.",
+        "Number of rounds between evaluations of the global model on the test set. "
+        "The initial and the final model are always evaluated.",
         least=1,
-        most=_MANY,
+        most=_MAX_VALUE,
     )
     local_epochs: int = option(
-        2, "A client's passes over its data in a round.", least=1, most=_MANY
+        2, "Number of local epochs per round.", least=1, most=_MAX_VALUE
     )
     batch_size: int = option(
-        16, "Samples in each step of a client.", least=1, most=_MANY
+        16, "Batch size of local training.", least=1, most=_MAX_VALUE
     )
     local_steps: int = option(
         0,
-        "A client's steps in a round, however much data it has; 0 "
-        "trains for local-epochs.",
+        "Number of local steps per round, regardless of the client's dataset size; 0 "
+        "uses local-epochs.",
         least=0,
-        most=_MANY,
+        most=_MAX_VALUE,
     )
     optimizer: str = option("sgd", "The clients' optimizer.", choices=OPTIMIZERS)
-    lr: float = option(0.1, "The clients' learning rate.", least=1e-12, most=_MANY)
+    lr: float = option(0.1, "The clients' learning rate.", least=1e-12, most=_MAX_VALUE)
     lr_end_factor: float = option(
         1.0,
-        "Learning rate of the last round over that of the first; "
-        "between them it falls along half a cosine.",
+        "Final learning rate as a fraction of the initial one, reached by cosine "
+        "annealing.",
         least=1e-6,
         most=1,
     )
     momentum: float = option(0.0, "Momentum of the clients' sgd.", least=0, most=1)
     precision: str = option(
         "float32",
-        "Number type of the matrix products in a client's training; "
+        "Dtype of matrix multiplications in local training (mixed precision); "
         "parameters and updates are always float32.",
         choices=PRECISIONS,
     )
     uplink: str = option(
         DEFAULT_UPLINK,
-        "Compressor of the clients' updates; none turns compression and feedback off.",
+        "Spec string of the compressor for client updates; none disables compression "
+        "and error feedback.",
         read=_uplink,
     )
     feedback: str = option(
         "ef",
-        "How clients remember what the uplink's compressor dropped.",
+        "Error-feedback method, such as ef, ef21, diana or plain (no error feedback).",
         read=_feedback,
     )
     memory: str = option(
         "sum",
-        "What the server keeps for feedbacks that need it: the sum of "
-        "all clients' memories (sum), or the memory of each client on "
-        "disk (per-node).",
+        "Error-feedback state on the server, for methods that need one: the sum over "
+        "all clients (sum), or each client's state on disk (per-node).",
         choices=("sum", "per-node"),
     )
     downlink: str = option(
         USUAL,
-        "Compressor of the models that clients are sent. If updates are compressed, "
-        "auto takes a hundredth of their bytes, or more while the model changes fast. "
-        "identity() sends whole models.",
+        "Spec string of the compressor for the global model. If the uplink is "
+        "compressed, auto targets 100x compression, and less while the model changes "
+        "quickly. identity() sends uncompressed models.",
         read=_downlink,
     )
     moments: str = option(
         "reset",
-        "What becomes of AdamW's moments after a round: reset, kept by "
-        "each client (local), or averaged, in float32, compressed, or "
-        "in float32 every few rounds (periodic).",
+        "What happens to AdamW's moments after each round: they are discarded "
+        "(reset), kept by each client (local), averaged uncompressed (float32), "
+        "averaged uncompressed every few rounds (periodic), or averaged with "
+        "compression (compressed).",
         choices=("reset", "local", "float32", "periodic", "compressed"),
     )
     strategy: str = option(
@@ -170,55 +170,68 @@ class Settings(TaskSettings):
     )
     concurrency: int = option(
         10,
-        "Clients that train at any time with fedbuff, which waits for none; its rounds "
-        "are versions of the model.",
+        "Number of clients that train concurrently with fedbuff. fedbuff is "
+        "asynchronous: each of its rounds is one version of the global model.",
         least=1,
-        most=_MANY,
+        most=_MAX_VALUE,
     )
     buffer_size: int = option(
-        5, "Updates in a version of fedbuff.", least=1, most=_MANY
+        5,
+        "Number of updates that fedbuff aggregates into one model version.",
+        least=1,
+        most=_MAX_VALUE,
     )
     server_lr: float = option(
-        1.0, "The server's learning rate; fedavg has none.", least=1e-12, most=_MANY
+        1.0,
+        "The server's learning rate; fedavg ignores it.",
+        least=1e-12,
+        most=_MAX_VALUE,
     )
     decentralised: str = option(
         "",
-        "Train without a central model: the arguments of one run of "
-        "`python -m simulations decentralised`. Of the other keys only "
-        "timeout, out and checkpoint are read then, and the clients are"
-        " the vertices of the graph.",
+        "Train without a global model. The value holds the arguments of one run of "
+        "`python -m simulations decentralised`. The clients are the vertices of the "
+        "graph, and all other keys except timeout, out and checkpoint are ignored.",
     )
     client_speed: float = option(
         0.0,
-        "Samples a second that clients train on, in the median: results then have the "
-        "hours that the training would take. 0 measures no time.",
+        "Median training speed of the clients, in samples per second. Enables a "
+        "virtual clock, so that the results include simulated time; 0 disables it.",
         least=0,
-        most=_MANY,
+        most=_MAX_VALUE,
     )
     speed_spread: float = option(
         10.0,
-        "Factor within which the speeds of nine clients in ten lie.",
+        "Heterogeneity of the clients' speeds: the ratio of the 95th to the 5th "
+        "percentile.",
         least=1,
-        most=_MANY,
+        most=_MAX_VALUE,
     )
     start_seconds: float = option(
         0.0,
-        "Seconds that each training takes longer with client-speed, as when deployed: "
-        "a SuperNode asks for messages every 3 s, and starts a process for each.",
+        "Overhead in seconds that the virtual clock adds to each local training job. "
+        "A deployed SuperNode polls for messages every 3 s, and starts a process for "
+        "each.",
         least=0,
-        most=_MANY,
+        most=_MAX_VALUE,
     )
     mbit_up: float = option(
-        20.0, "Mbit/s from a client to the server.", least=1e-6, most=_MANY
+        20.0,
+        "Uplink bandwidth of each client in Mbit/s, for the virtual clock.",
+        least=1e-6,
+        most=_MAX_VALUE,
     )
     mbit_down: float = option(
-        100.0, "Mbit/s from the server to a client.", least=1e-6, most=_MANY
+        100.0,
+        "Downlink bandwidth of each client in Mbit/s, for the virtual clock.",
+        least=1e-6,
+        most=_MAX_VALUE,
     )
     timeout: float = option(
         600.0,
         "Seconds that the server waits for a round's replies.",
         least=1,
-        most=_MANY,
+        most=_MAX_VALUE,
     )
     seed: int = option(
         0,
@@ -227,32 +240,34 @@ class Settings(TaskSettings):
         most=2**63 - 1,
     )
     out: str = option(
-        "", "Folder of the results, an absolute path; empty for none.", read=_path
+        "",
+        "Absolute path of the results folder; if empty, no files are written.",
+        read=_path,
     )
     checkpoint: str = option(
         "",
-        "File that is written after every round; if it exists, the run "
-        "goes on from it.",
+        "Checkpoint file, written after every round. If it exists, the run resumes "
+        "from it.",
         read=_path,
     )
     evict: str = option(
         "",
-        "Clients to remove from the checkpoint's memories before the "
-        "run goes on, by key, with commas between.",
+        "Comma-separated keys of clients whose error-feedback state is removed from "
+        "the checkpoint before the run resumes.",
     )
     evict_after: int = option(
         0,
-        "Remove clients that were silent for so many rounds from the "
-        "memories; 0 removes none.",
+        "Remove a client's error-feedback state from the server after this many "
+        "rounds without a reply; 0 never does.",
         least=0,
-        most=_MANY,
+        most=_MAX_VALUE,
     )
     max_norm: float = option(
         1000.0,
-        "Leave out updates whose norm is more than so many times the "
-        "usual one; 0 leaves out none.",
+        "Reject updates whose norm exceeds this multiple of the typical norm; 0 "
+        "disables the check.",
         least=0,
-        most=_MANY,
+        most=_MAX_VALUE,
     )
 
     def __post_init__(self) -> None:
@@ -261,18 +276,18 @@ class Settings(TaskSettings):
             path = getattr(self, name)
             if path and not Path(path).is_absolute():
                 raise SimulationError(
-                    f"run config: {name} must be an absolute path, since Flower runs "
-                    f"the app in a folder of its own, found {path!r}."
+                    f"run config: {name} must be an absolute path, found {path!r}; "
+                    "Flower runs the app in a different working directory."
                 )
         if self.moments != "reset" and self.optimizer != "adamw":
             raise SimulationError(
-                f"run config: moments {self.moments!r} are those of adamw, found "
-                f"optimizer {self.optimizer!r}: choose optimizer 'adamw'."
+                f"run config: moments {self.moments!r} requires optimizer 'adamw', "
+                f"found optimizer {self.optimizer!r}."
             )
         if self.evict and not self.checkpoint:
             raise SimulationError(
-                "run config: evict takes clients out of a checkpoint's memories; name "
-                "the checkpoint too."
+                "run config: evict removes clients from a checkpoint, but no "
+                "checkpoint is set; set checkpoint too."
             )
 
     @classmethod
@@ -287,7 +302,7 @@ class Settings(TaskSettings):
 
     @property
     def partitioning(self) -> Partitioning:
-        """The settings of the partition alone."""
+        """The settings that determine the data partition."""
         return Partitioning(
             self.dataset,
             self.train_samples,
@@ -299,9 +314,9 @@ class Settings(TaskSettings):
         )
 
     def evaluates_after(self, server_round: int) -> bool:
-        """Tell whether the server's model is evaluated after a round.
+        """Return whether the global model is evaluated after a round.
 
-        Round 0 is the start of the training.
+        Round 0 stands for the initial model.
         """
         return (
             server_round % self.evaluate_every == 0 or server_round == self.num_rounds
@@ -321,7 +336,7 @@ def default_run_config() -> dict[str, Any]:
 
 
 def find_key(name: str) -> str:
-    """Find the key of the run config that a name in any spelling means."""
+    """Return the run config key that matches a name, in any accepted spelling."""
     keys = Settings.declared()
     found = names.find(name, keys)
     if found is None:

@@ -1,4 +1,4 @@
-"""Waiting for the clients: each says which partition of the data is its own."""
+"""Wait for the clients to connect and to report their data partitions."""
 
 from __future__ import annotations
 
@@ -24,25 +24,24 @@ _MOST_NAMED = 10
 
 @dataclass(frozen=True)
 class Place:
-    """A client's partition, and how many there are."""
+    """A client's partition ID, and the number of partitions."""
 
     partition: int
     num_partitions: int
 
     @classmethod
     def of(cls, context: Context) -> Place:
-        """Read the place from a client's node config."""
+        """Read the partition from a client's node config, or raise an error."""
         if place := cls.read(context.node_config):
             return place
         raise SimulationError(
-            "a client must know its partition of the data and how many there are, "
-            f"found node config {dict(context.node_config)}: start its SuperNode with "
-            f"{_ADVICE}."
+            "expected partition-id and num-partitions in the node config, found "
+            f"{dict(context.node_config)}: start the SuperNode with {_ADVICE}."
         )
 
     @classmethod
     def read(cls, config: Mapping[str, object]) -> Place | None:
-        """Read the place from a node config or an answer; None if it is not there."""
+        """Read the partition from a node config or reply; None if it is invalid."""
         match [config.get(key) for key in _KEYS]:
             case [int(partition), int(count)] if 0 <= partition < count:
                 return cls(partition, count)
@@ -50,54 +49,58 @@ class Place:
 
 
 def tell_place(msg: Message, context: Context) -> Message:
-    """Answer the question of `wait_for_clients` with the client's place."""
+    """Answer the query of `wait_for_clients` with the client's partition."""
     place = Place.of(context)
-    told = ConfigRecord()
-    told[_KEYS[0]], told[_KEYS[1]] = place.partition, place.num_partitions
-    return Message(RecordDict({"place": told}), reply_to=msg)
+    record = ConfigRecord()
+    record[_KEYS[0]], record[_KEYS[1]] = place.partition, place.num_partitions
+    return Message(RecordDict({"place": record}), reply_to=msg)
 
 
 def wait_for_clients(grid: Grid, timeout: float, *, for_all: bool = True) -> int:
-    """Wait for a client of each partition, and give the number of partitions.
+    """Wait until each partition has a client, and return the number of partitions.
 
-    After the timeout the run begins with the clients that are there. Without `for_all`
-    one client is enough, as for a run that goes on from a checkpoint. If all nodes
-    answer with errors, gives the number of nodes.
+    After the timeout, the run starts with the clients that are connected. If `for_all`
+    is False, one client is enough, as when resuming from a checkpoint. If all nodes
+    reply with errors, the number of nodes is returned.
     """
     deadline = time.monotonic() + timeout
     places: dict[int, Place | None] = {}
-    told = ""
+    last_logged = ""
     while True:
         connected = set(grid.get_node_ids())
         left = deadline - time.monotonic()
         if new := connected - places.keys():
-            places |= _ask(grid, new, max(left, _POLL_SECONDS))
+            places |= _query_partitions(grid, new, max(left, _POLL_SECONDS))
         there = [place for node in connected if (place := places.get(node))]
-        num_partitions = _agreed(there)
+        num_partitions = _agreed_num_partitions(there)
         missing = set(range(num_partitions)) - {place.partition for place in there}
         if there and not (missing and for_all):
             return num_partitions
         if connected and not there and connected <= places.keys():
-            return len(connected)  # the training will tell of their errors
+            return len(connected)  # the first round reports their errors
         if left <= 0:
             break
-        text = f"those of {_partitions(missing)}" if there else "the first one"
-        if text != told:
+        text = (
+            f"missing {_format_partitions(missing)}" if there else "none connected yet"
+        )
+        if text != last_logged:
             log(INFO, "Waiting up to %.0f s for clients: %s", left, text)
-            told = text
+            last_logged = text
         time.sleep(_POLL_SECONDS)
     if not there:
         raise SimulationError(
             f"no client connected within {timeout:.0f} s: start SuperNodes with "
-            f"{_ADVICE}, each with its own partition-id; the run config's timeout says "
-            "how long to wait."
+            f"{_ADVICE}, each with its own partition-id, or increase timeout in the "
+            "run config."
         )
-    log(WARNING, "Starting without the clients of %s", _partitions(missing))
+    log(WARNING, "Starting without the clients of %s", _format_partitions(missing))
     return num_partitions
 
 
-def _ask(grid: Grid, nodes: Iterable[int], timeout: float) -> dict[int, Place | None]:
-    """Ask nodes for their places: None after an error, no entry for a silent node."""
+def _query_partitions(
+    grid: Grid, nodes: Iterable[int], timeout: float
+) -> dict[int, Place | None]:
+    """Query the nodes' partitions: None for an error, no entry for a silent node."""
     requests = [
         Message(RecordDict(), node, MessageType.QUERY, ttl=timeout) for node in nodes
     ]
@@ -116,8 +119,8 @@ def _ask(grid: Grid, nodes: Iterable[int], timeout: float) -> dict[int, Place | 
     return places
 
 
-def _agreed(places: Iterable[Place]) -> int:
-    """Give the number of partitions; 0 without any client."""
+def _agreed_num_partitions(places: Iterable[Place]) -> int:
+    """Return the number of partitions that all clients report; 0 without clients."""
     by_number = {place.num_partitions: place.partition for place in places}
     if len(by_number) > 1:
         found = ", ".join(f"{n} (partition {i})" for n, i in sorted(by_number.items()))
@@ -128,7 +131,7 @@ def _agreed(places: Iterable[Place]) -> int:
     return max(by_number, default=0)
 
 
-def _partitions(numbers: Iterable[int]) -> str:
+def _format_partitions(numbers: Iterable[int]) -> str:
     named = sorted(numbers)
     more = f" and {len(named) - _MOST_NAMED} more" if len(named) > _MOST_NAMED else ""
     return f"partition {', '.join(map(str, named[:_MOST_NAMED]))}{more}"

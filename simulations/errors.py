@@ -1,4 +1,4 @@
-"""The one exception of the simulations, and the look-up that raises it."""
+"""The exception of the simulations, and name lookups that raise it."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ Value = TypeVar("Value")
 
 
 class SimulationError(Exception):
-    """A run cannot start or go on; the text is one sentence for the user."""
+    """A run cannot start or continue; the message is one sentence for the user."""
 
 
 def chosen(table: Collection[str], name: str, what: str) -> str:
-    """Find the entry of a table that a name in any spelling means.
+    """Return the entry of a table that matches a name, in any accepted spelling.
 
-    An unknown name raises `SimulationError`, which lists the entries; `what` is the
-    setting that has the name.
+    An unknown name raises `SimulationError`, which lists the valid entries. `what`
+    names the setting in that message.
     """
     found = names.find(name, table)
     if found is None:
@@ -29,5 +29,5 @@ def chosen(table: Collection[str], name: str, what: str) -> str:
 
 
 def choose(table: Mapping[str, Value], name: str, what: str) -> Value:
-    """Give the value in a table that a name in any spelling means, see `chosen`."""
+    """Return the value of the table entry that matches a name, in any spelling."""
     return table[chosen(table, name, what)]

@@ -1,4 +1,4 @@
-"""An older name of ``python -m simulations lossy``."""
+"""Alias of ``python -m simulations lossy``, kept for compatibility."""
 
 from __future__ import annotations
 

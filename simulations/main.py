@@ -1,4 +1,4 @@
-"""``python -m simulations``: the first word of the command line says what is run."""
+"""``python -m simulations``: dispatch on the first word of the command line."""
 
 from __future__ import annotations
 
@@ -12,25 +12,29 @@ from fl_lowrank.parsing.names import find
 
 @dataclass(frozen=True)
 class Command:
-    """A module whose ``main`` reads the rest of the command line, and what it does."""
+    """A subcommand: the module whose ``main`` runs it, and its line in the help."""
 
     module: str
-    does: str
+    description: str
 
 
 COMMANDS: Mapping[str, Command] = {
-    "decentralised": Command(".decentralised.main", "training without a server"),
-    "lossy": Command(".papers.lossy.main", "memories where messages are lost"),
-    "moments": Command(".papers.moments.main", "compression of AdamW's moments"),
-    "papers": Command(".papers.main", "what papers claim, and what was measured"),
-    "report": Command(".report.main", "the table and figures of a folder anew"),
+    "decentralised": Command(".decentralised.main", "train without a server"),
+    "lossy": Command(".papers.lossy.main", "test error feedback under message loss"),
+    "moments": Command(
+        ".papers.moments.main", "compare compressors on AdamW's moments"
+    ),
+    "papers": Command(".papers.main", "reproduce the claims of papers"),
+    "report": Command(
+        ".report.main", "regenerate the tables and plots of a results folder"
+    ),
 }
-#: Papers by the names of `papers.studies`; ``moments`` is a command of its own.
+#: Paper names as in `papers.studies`, except ``moments``, which is a subcommand.
 PAPERS = ("importance", "optimal", "low-rank", "consensus", "federated")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run what the command line names, and give the exit code."""
+    """Run the requested experiment or subcommand, and return the exit code."""
     words = list(sys.argv[1:] if argv is None else argv)
     first = words[0] if words else ""
     name = find(first, COMMANDS)

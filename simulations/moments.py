@@ -1,4 +1,4 @@
-"""An older name of ``python -m simulations moments``."""
+"""Alias of ``python -m simulations moments``, kept for compatibility."""
 
 from __future__ import annotations
 

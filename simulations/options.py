@@ -1,7 +1,7 @@
-"""Options of commands, declared once with default, meaning, range and choices.
+"""Command options, declared once with their default, help text, range and choices.
 
-Settings are frozen dataclasses whose fields are made by `option`. The run config, the
-flags of a command line with their help, and all checks come from there.
+Settings are frozen dataclasses whose fields are created by `option`. The run config,
+the command-line flags and all validation are derived from these declarations.
 """
 
 from __future__ import annotations
@@ -25,9 +25,8 @@ _OUT = "out"
 class Option:
     """A declared option.
 
-    Its key is the field's name with hyphens, and a number lies between `least` and
-    `most`. A text is one of the `choices`; without choices `read` brings it into its
-    standard form.
+    `key` is the field name with hyphens. A number must lie between `least` and `most`.
+    A string must be one of `choices`; without choices, `read` normalizes it.
     """
 
     key: str
@@ -40,14 +39,14 @@ class Option:
     read: Callable[[str], str]
 
     def converted(self, value: Any, who: str) -> Any:
-        """Convert what a user has typed to the option's type; `who` begins errors."""
+        """Convert user input to the option's type; `who` prefixes error messages."""
         try:
             if self.kind is float:
                 return values.real(who, self.key, value)
             if self.kind is int:
                 return values.whole(who, self.key, value)
             if isinstance(value, bool) or not isinstance(value, str | int | float):
-                msg = f"{self.key} must be a text, found {value!r}."
+                msg = f"{self.key} must be a string, found {value!r}."
                 raise SimulationError(f"{who}: {msg}")
             text = unquoted(str(value))
             if self.choices:
@@ -58,7 +57,10 @@ class Option:
             raise SimulationError(f"{who}: {why}") from error
 
     def check(self, value: Any, name: str) -> None:
-        """Refuse a value that is no choice or out of range; errors call it `name`."""
+        """Reject a value that is out of range or not a valid choice.
+
+        `name` is the option's name in the error message.
+        """
         if self.kind is str:
             if self.choices and value not in self.choices:
                 chosen(self.choices, value, self.key)
@@ -78,7 +80,7 @@ def option(
     choices: Collection[str] = (),
     read: Callable[[str], str] = str,
 ) -> Any:
-    """Declare an option, as a field of `Options`; the meaning is its help."""
+    """Declare an option as a field of `Options`; `meaning` is its help text."""
     about = {"help": meaning, "least": least, "most": most}
     about |= {"choices": choices, "read": read}
     return dataclasses.field(default=default, metadata=about)
@@ -86,9 +88,9 @@ def option(
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Options:
-    """Base class of settings, which are checked when an object is made."""
+    """Base class of settings, which are validated on construction."""
 
-    #: How messages name an option, with its key in place of the braces.
+    #: Template for an option's name in error messages; the key replaces the braces.
     named: ClassVar[str] = "--{}"
     _declared: ClassVar[Mapping[str, Option]]
 
@@ -111,43 +113,43 @@ class Options:
 
     @classmethod
     def converted(cls, key: str, value: Any) -> Any:
-        """Convert what a user has typed for a key to the type of its field."""
+        """Convert user input for a key to the type of its field."""
         who = cls.named.format(key).removesuffix(f": {key}")
         return cls.declared()[key].converted(value, who)
 
     @classmethod
     def fields_in(cls, found: argparse.Namespace) -> dict[str, Any]:
-        """Give the fields that a command line names, in the form of the settings."""
+        """Return the fields that were given on the command line, converted."""
         return {
             key.replace("-", "_"): cls.converted(key, text)
             for key, text in typed_flags(found, cls).items()
         }
 
     def to_run_config(self) -> dict[str, Any]:
-        """Give all values by key, as Flower and the files of a run want them."""
+        """Return all values by run config key, for Flower and the result files."""
         return {name.replace("_", "-"): value for name, value in vars(self).items()}
 
 
 def add_flags(
     parser: argparse.ArgumentParser, title: str, settings: type[Options], **more: Any
 ) -> None:
-    """Add a flag for each option but `out`: commands choose each run's folder."""
+    """Add a flag for each option except `out`, which the commands set per run."""
     group = parser.add_argument_group("settings", title)
     for key, one in settings.declared().items():
         if key != _OUT:
-            told = one.help
+            description = one.help
             if one.choices:
-                told += f" One of {', '.join(one.choices)}."
+                description += f" One of {', '.join(one.choices)}."
             group.add_argument(
                 f"--{key}",
                 metavar=one.kind.__name__.upper(),
-                help=f"{told} (default: {one.default!r})".replace("%", "%%"),
+                help=f"{description} (default: {one.default!r})".replace("%", "%%"),
                 **more,
             )
 
 
 def typed_flags(found: argparse.Namespace, settings: type[Options]) -> dict[str, Any]:
-    """Give the text of each flag of `add_flags` that the command line has, by key."""
+    """Return the raw values of the flags of `add_flags` that were given, by key."""
     texts = {
         key: getattr(found, key.replace("-", "_"))
         for key in settings.declared()

@@ -1,12 +1,12 @@
-"""The files of one run: the only thing that tables and figures are made from.
+"""The result files of one run, from which all tables and plots are built.
 
 A run's folder holds config.json (run config and versions), partition.json, rounds.jsonl
-(one line a round, round 0 before training), and after a failure error.json. Above the
-runs of an experiment, settings.json says what its folders are called in tables.
+(one line per round; round 0 is before training) and, after a failure, error.json. In an
+experiment's root folder, settings.json maps folder names to the labels in tables.
 
-A run that went on from a checkpoint with other settings has two more entries in
-config.json: `since`, the first round with the present settings, and `earlier`, a list
-of the former contents, each with its own `since`.
+If a run was resumed from a checkpoint with different settings, config.json has two more
+entries: `since`, the first round with the current settings, and `earlier`, a list of
+the previous contents, each with its own `since`.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 import fl_lowrank
+from fl_lowrank.defaults import DEFAULT_UPLINK
 
 from .errors import SimulationError
 
@@ -31,16 +32,16 @@ _NAMES = "settings.json"
 _ROUNDS = "rounds.jsonl"
 _FILES = ("config.json", "partition.json", _ROUNDS, "error.json")
 
-#: Settings that say where files lie, on which no result depends.
+#: Settings that are file paths; they do not affect results.
 PLACES = frozenset({"out", "checkpoint"})
-#: Settings that change how long a run goes on, but not its rounds.
+#: Settings that may change on resume without making the rounds incomparable.
 LENGTHS = frozenset({"num-rounds", "evaluate-every", "timeout", "evict"})
 
 Round = dict[str, Any]
 
 
 class Described(Protocol):
-    """Settings that can be written into a run's files."""
+    """Settings that can be stored in a run's files."""
 
     def to_run_config(self) -> dict[str, Any]:
         """Give the settings by name."""
@@ -49,15 +50,15 @@ class Described(Protocol):
 
 @dataclass(frozen=True)
 class RunFolder:
-    """Writes and reads one run's folder; without a path it writes nothing."""
+    """Reader and writer of one run's folder; writes nothing if `path` is None."""
 
     path: Path | None
 
     @classmethod
     def named(cls, out: str) -> RunFolder:
-        """Open, and if need be make, the folder of the run config's `out`.
+        """Open the folder given by the run config's `out`, and create it if needed.
 
-        With an empty `out` nothing is written.
+        If `out` is empty, nothing is written.
         """
         if not out:
             return cls(None)
@@ -74,13 +75,13 @@ class RunFolder:
     ) -> None:
         """Write config.json and partition.json before the first round.
 
-        A run that goes on from a checkpoint has a first round; a new one has none, and
-        `SimulationError` is raised if the folder holds another run.
+        `first_round` is given only when resuming from a checkpoint. For a new run,
+        `SimulationError` is raised if the folder already holds rounds.
         """
         if first_round is None and self.read_rounds():
             raise SimulationError(
                 f"{self.path} holds the rounds of another run: choose another out, or "
-                "go on with that run by its checkpoint."
+                "resume that run from its checkpoint."
             )
         versions = {name: metadata.version(name) for name in _VERSIONS_OF}
         versions["fl-lowrank"] = fl_lowrank.__version__
@@ -89,21 +90,21 @@ class RunFolder:
         if arrays is not None:
             config["arrays"] = {name: list(shape) for name, shape in arrays.items()}
         if first_round is not None:
-            config |= self._earlier(config, partition, first_round)
+            config |= self._settings_history(config, partition, first_round)
         self._write("config.json", config)
         self._write("partition.json", partition)
         self.clear_error()
 
-    def _earlier(
+    def _settings_history(
         self, config: dict[str, Any], partition: dict[str, Any], first_round: float
     ) -> dict[str, Any]:
-        """Give `since` and `earlier` for config.json, if settings have changed."""
+        """Return `since` and `earlier` for config.json if settings have changed."""
         before = self.read("config.json")
         if before is None:
             return {}
         known = self.read("partition.json") or {}
         before["num_clients"] = known.get("num_clients")
-        before.pop("arrays", None)  # a checkpoint is of one model
+        before.pop("arrays", None)  # resuming cannot change the model's shapes
         earlier, since = before.pop("earlier", []), before.setdefault("since", 0)
         others = before["num_clients"] != partition.get("num_clients")
         changes = changed(before["run_config"], config["run_config"])
@@ -114,32 +115,32 @@ class RunFolder:
     def append_round(self, entry: Round) -> None:
         """Append one line to rounds.jsonl.
 
-        It replaces the lines of the same round and of later ones, which a run that goes
-        on from a checkpoint does again.
+        Existing lines for this round and later ones are dropped, because a resumed run
+        repeats those rounds.
         """
         if self.path is None:
             return
         rounds = self.read_rounds()
         kept = [before for before in rounds if before["round"] < entry["round"]]
-        if len(kept) < len(rounds) or self._is_cut():
+        if len(kept) < len(rounds) or self._is_truncated():
             self.write_rounds([*kept, entry])
             return
         with (self.path / _ROUNDS).open("a", encoding="utf-8") as file:
             file.write(json.dumps(entry) + "\n")
 
     def write_rounds(self, rounds: Sequence[Round]) -> None:
-        """Write rounds.jsonl anew, whole or not at all."""
+        """Replace rounds.jsonl atomically."""
         self._replace(_ROUNDS, "".join(json.dumps(entry) + "\n" for entry in rounds))
 
-    def _is_cut(self) -> bool:
-        """Whether a process was killed while it wrote the last line."""
+    def _is_truncated(self) -> bool:
+        """Return whether the last line is incomplete, as after a killed process."""
         assert self.path is not None
         path = self.path / _ROUNDS
         written = path.read_bytes() if path.is_file() else b""
         return bool(written) and not written.endswith(b"\n")
 
     def clear(self) -> None:
-        """Remove a run's files, so that it can begin again."""
+        """Remove a run's files, so that the run can restart from scratch."""
         if self.path is not None:
             for name in _FILES:
                 (self.path / name).unlink(missing_ok=True)
@@ -150,11 +151,11 @@ class RunFolder:
             (self.path / "error.json").unlink(missing_ok=True)
 
     def write_error(self, error: Exception) -> None:
-        """Write why the run failed."""
+        """Record the exception that ended the run in error.json."""
         self._write("error.json", {"type": type(error).__name__, "message": str(error)})
 
     def read(self, name: str) -> dict[str, Any] | None:
-        """Read one of the json files; None if the run did not get so far."""
+        """Read one of the JSON files; return None if it does not exist."""
         if self.path is None or not (self.path / name).is_file():
             return None
         content: dict[str, Any] = json.loads((self.path / name).read_text("utf-8"))
@@ -168,7 +169,7 @@ class RunFolder:
         return [json.loads(line) for line in lines if line.endswith("\n")]
 
     def reaches(self, last: Mapping[str, float]) -> bool:
-        """Tell whether a round has one of these entries, or a higher one."""
+        """Return whether any round reaches one of the values in `last`, by key."""
         return any(
             entry[key] >= least
             for entry in self.read_rounds()
@@ -179,7 +180,7 @@ class RunFolder:
         self._replace(name, json.dumps(content, indent=2) + "\n")
 
     def _replace(self, name: str, text: str) -> None:
-        """Write a file, whole or not at all: the process may be killed."""
+        """Write a file atomically, because the process may be killed at any time."""
         if self.path is not None:
             new = self.path / f"{name}.new"
             new.write_text(text, encoding="utf-8")
@@ -189,33 +190,38 @@ class RunFolder:
 def changed(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
     """List the settings in which two runs differ.
 
-    Settings of `PLACES`, and those that only one of the runs has, are left out.
+    File paths, and settings that only one of the runs has, are ignored.
     """
     shared = before.keys() & now.keys() - PLACES
     return sorted(key for key in shared if before[key] != now[key])
 
 
+def uplink_label(uplink: str) -> str:
+    """Return the label of an uplink in tables: "default", or its spec string."""
+    return "default" if uplink == DEFAULT_UPLINK else uplink
+
+
 def folder_name(setting: str) -> str:
-    """Write a setting's name as a folder's, which no shell or file system minds."""
+    """Convert a setting's name to a folder name that is safe in any shell."""
     return re.sub(r"[^\w.=]+", "-", setting).strip("-.")[:_LONGEST_NAME] or "setting"
 
 
 def write_names(root: Path, names: Mapping[str, str]) -> None:
-    """Add names of an experiment's settings, by folder, to those in settings.json."""
+    """Add labels of an experiment's settings, by folder name, to settings.json."""
     root.mkdir(parents=True, exist_ok=True)
     text = json.dumps(read_names(root) | dict(names), indent=2) + "\n"
     (root / _NAMES).write_text(text, encoding="utf-8")
 
 
 def read_names(root: Path) -> dict[str, str]:
-    """Read the names of an experiment's settings, by folder.
+    """Read the labels of an experiment's settings, by folder name.
 
-    Without a settings.json there are none: then folders are named as the settings are.
+    Without settings.json the result is empty, and folder names serve as labels.
     """
     path = root / _NAMES
     return dict(json.loads(path.read_text("utf-8"))) if path.is_file() else {}
 
 
 def written(checkpoint: Path | None) -> Path | None:
-    """Give the path of a checkpoint if the file exists, else None."""
+    """Return the path of a checkpoint if the file exists, otherwise None."""
     return checkpoint if checkpoint is not None and checkpoint.exists() else None

@@ -1,4 +1,4 @@
-"""The end of a round: the server's model is evaluated, and a line is written."""
+"""After each round: evaluate the global model, and append to rounds.jsonl."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ from .training import evaluate, usual_device
 
 @dataclass(frozen=True)
 class Done:
-    """The rounds that a checkpoint holds.
+    """The progress stored in a checkpoint.
 
     Attributes
     ----------
     round : int
-        The last one.
+        The last completed round.
     arrays : ArrayRecord
-        The model after it.
+        The global model after that round.
     ledger : Ledger
-        Bytes of all these rounds.
+        The traffic of all completed rounds.
     evaluations : dict[int, MetricRecord]
-        Accuracy and loss of the server's model, by round. Those of the last round are
-        missing, since the checkpoint is written before.
+        Accuracy and loss of the global model, by round. The last round is missing,
+        because the checkpoint is written before the evaluation.
     """
 
     round: int
@@ -46,7 +46,7 @@ class Done:
     def read(cls, checkpoint: Path, initial: ArrayRecord) -> Done:
         """Read a checkpoint of `Compressed`.
 
-        The initial arrays have the names, shapes and dtypes that its model must have.
+        The stored model must match `initial` in names, shapes and dtypes.
         """
         state = read_checkpoint("Compressed", checkpoint, "book")
         progress = progress_in("Compressed", checkpoint, state, initial)
@@ -59,7 +59,7 @@ class Done:
 
 
 class Rounds:
-    """Writes one line for each round, wherever a run begins."""
+    """Writes one line of rounds.jsonl per round, for new and resumed runs."""
 
     def __init__(
         self,
@@ -78,15 +78,15 @@ class Rounds:
         self._settings = settings
         self._clock = clock
         self._last = time.perf_counter()
-        self._gone_on = 0  # the last round before this start
+        self._resumed_round = 0  # the last round of the checkpoint
 
     def close(self, server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
-        """Write the line of a round that has ended: the strategy's ``evaluate_fn``."""
-        measured = self._measured(server_round, arrays)
+        """Evaluate and record a completed round; this is the ``evaluate_fn``."""
+        measured = self._evaluate(server_round, arrays)
         now = time.perf_counter()
-        if server_round and server_round == self._gone_on:
+        if server_round and server_round == self._resumed_round:
             self._last = now
-            return measured or None  # its line is there
+            return measured or None  # this round is already recorded
         entry: Round = {**self._strategy.ledger.round(server_round), **measured}
         if server_round > 0:
             entry["array_bytes"] = self._strategy.array_bytes
@@ -97,33 +97,33 @@ class Rounds:
         return measured or None
 
     def complete(self) -> None:
-        """Add to each line what came later: clients evaluate while others train."""
+        """Add late metrics to each line, such as those of asynchronous evaluation."""
         ledger = self._strategy.ledger
         lines = self._folder.read_rounds()
         self._folder.write_rounds([e | ledger.round(e["round"]) for e in lines])
 
     def go_on(self, done: Done) -> None:
-        """Complete the lines of the rounds that a checkpoint holds.
+        """Restore any lines that are missing for the rounds of a checkpoint.
 
-        A run may be stopped between a round's checkpoint and its line, and go on in
-        another folder.
+        A run may have stopped between writing a round's checkpoint and its line, or may
+        be resumed in a different folder.
         """
         lines: dict[int, Round] = {
             entry["round"]: entry for entry in self._folder.read_rounds()
         }
-        # Round 0 is evaluated anew if nothing has come after it.
+        # If no round was completed, round 0 is evaluated again.
         for number in range(done.round + 1 if done.round else 0):
             if number in lines:
                 continue
             measured = done.evaluations.get(number, MetricRecord())
             if number == done.round and not measured:
-                measured = self._measured(number, done.arrays)
+                measured = self._evaluate(number, done.arrays)
             lines[number] = {**done.ledger.round(number), **measured}
-        self._gone_on = done.round
+        self._resumed_round = done.round
         kept = [lines[number] for number in sorted(lines) if number <= done.round]
         self._folder.write_rounds(kept)
 
-    def _measured(self, server_round: int, arrays: ArrayRecord) -> MetricRecord:
+    def _evaluate(self, server_round: int, arrays: ArrayRecord) -> MetricRecord:
         if not self._settings.evaluates_after(server_round):
             return MetricRecord()
         self._model.load_state_dict(arrays.to_torch_state_dict())

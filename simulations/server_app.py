@@ -1,4 +1,4 @@
-"""The ServerApp: the model, the strategy, central evaluation, the run's files."""
+"""The ServerApp: model, strategy, centralized evaluation and result files."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ logger = logging.getLogger("flwr")
 
 @app.main()
 def main(grid: Grid, context: Context) -> None:
-    """Run one federated training as the run config says."""
+    """Run federated training with the settings of the run config."""
     run_federated(grid, Settings.from_run_config(context.run_config))
 
 
 def run_federated(grid: Grid, settings: Settings) -> Result:
-    """Run one federated training over any grid, and write its files."""
+    """Run federated training over any grid, and write the result files."""
     folder = RunFolder.named(settings.out)
     try:
         if settings.decentralised:
@@ -52,7 +52,7 @@ def run_federated(grid: Grid, settings: Settings) -> Result:
 
 
 def _run(grid: Grid, settings: Settings, folder: RunFolder) -> Result:
-    random.seed(settings.seed)  # Flower's strategies sample nodes from this one
+    random.seed(settings.seed)  # Flower's strategies sample nodes with `random`
     strategy = build_strategy(settings)
     data = load_dataset(settings.dataset, settings.train_samples)
     model = build_model(
@@ -93,8 +93,8 @@ def _partition_statistics(
     parts = partition_dataset(settings.partitioning, num_clients)
     statistics = statistics_of(parts, data.train_y.numpy(), data.num_classes)
     logger.info(
-        "Partition %s of %s: %d clients with %d to %d samples (median %.0f), labels "
-        "of a client have %.2f of %.2f bits of entropy",
+        "Partition %s of %s: %d clients with %d to %d samples (median %.0f); mean "
+        "label entropy per client %.2f bits, of %.2f bits overall",
         settings.partition,
         settings.dataset,
         statistics["num_clients"],

@@ -1,4 +1,4 @@
-"""How long unequal clients train."""
+"""Simulated training times of clients with heterogeneous speeds."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from fl_lowrank.rng import stream
 from .config import Settings
 from .data import partition_dataset
 
-#: Nine in ten of normal numbers lie in an interval of so many standard deviations.
+#: Width, in standard deviations, of the central 90% of a normal distribution.
 _DEVIATIONS = 3.29
 
 
 def training_seconds(settings: Settings, num_clients: int) -> list[float]:
-    """Give the seconds of each client's training: its samples over its speed, and more.
+    """Return each client's training time: samples / speed, plus a fixed overhead.
 
-    Speeds are lognormal, as devices of several generations have them.
+    Speeds are log-normally distributed, to model devices of several generations.
     """
     spread = math.log(settings.speed_spread) / _DEVIATIONS
     draws = stream(settings.seed, "speeds").normal(num_clients).tolist()

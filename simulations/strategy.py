@@ -1,4 +1,4 @@
-"""The server's strategy: one of Flower's, inside the wrapper that compresses."""
+"""The server's strategy: a Flower strategy, wrapped in `Compressed`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from .config import Settings
 
 @dataclass(frozen=True)
 class Inner:
-    """A strategy, its argument for the learning rate, and fixed arguments."""
+    """An inner strategy, the name of its learning-rate argument, and constants."""
 
     make: Callable[..., FedAvg]
     lr_name: str | None = None
@@ -28,7 +28,7 @@ class Inner:
 
 
 class AnnealedBuffer(FedBuff):
-    """Sends clients the learning rate of each version."""
+    """FedBuff that sends the scheduled learning rate of each model version."""
 
     def __init__(self, settings: Settings, **options: Any) -> None:
         super().__init__(settings.concurrency, settings.buffer_size, **options)
@@ -49,19 +49,19 @@ STRATEGIES = {
     "fedadam": Inner(FedAdam, "eta", {"beta_1": 0.9, "beta_2": 0.99, "tau": 1e-3}),
     "fedbuff": Inner(AnnealedBuffer, "server_learning_rate"),
 }
-_AS_THEY_ARE = ("identity()",) * 4
+_UNCOMPRESSED = ("identity()",) * 4
 #: Settings of `Compressed` for each value of the run config's ``moments``.
 MOMENTS: Mapping[str, Moments | None] = {
     "reset": None,
     "local": Moments(first_period=0, second_period=0),
-    "float32": Moments(*_AS_THEY_ARE),
-    "periodic": Moments(*_AS_THEY_ARE, first_period=3, second_period=6),
+    "float32": Moments(*_UNCOMPRESSED),
+    "periodic": Moments(*_UNCOMPRESSED, first_period=3, second_period=6),
     "compressed": COMPACT,
 }
 
 
 class Annealed(Compressed):
-    """Sends clients the learning rate of each round, and measures their replies.
+    """`Compressed` that schedules the clients' learning rate and sizes their replies.
 
     Attributes
     ----------
@@ -86,7 +86,7 @@ class Annealed(Compressed):
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Measure the replies, and average them."""
+        """Record the size of each array in the replies, then aggregate them."""
         replies = list(replies)
         exact = () if self.uplink is None else self.uplink.exact
         self.array_bytes = array_sizes(self._model, exact, replies)
@@ -94,9 +94,9 @@ class Annealed(Compressed):
 
 
 def build_strategy(settings: Settings) -> Annealed:
-    """Build the strategy that a run config names.
+    """Build the strategy that a run config specifies.
 
-    With uplink `none` it only counts bytes.
+    With uplink `none`, the wrapper only counts bytes.
     """
     options: dict[str, Any] = {
         "fraction_evaluate": settings.fraction_evaluate,
@@ -111,7 +111,7 @@ def build_strategy(settings: Settings) -> Annealed:
     options |= known.constants
     if known.lr_name is not None:
         options[known.lr_name] = settings.server_lr
-    # Without an uplink fedbuff sends what its clients send, and nothing is remembered.
+    # FedBuff without an uplink compressor runs as in plain Flower, with no checkpoint.
     is_plain = settings.strategy == "fedbuff" and settings.uplink == "none"
     return Annealed(
         known.make(**options),

@@ -1,4 +1,4 @@
-"""The settings that training with a server and without one share."""
+"""The settings that federated and decentralised training share."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from .options import Options, option
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class TaskSettings(Options):
-    """What clients train, and on which data."""
+    """The dataset and the model."""
 
-    dataset: str = option("digits", "Data set.", choices=DATASETS)
+    dataset: str = option("digits", "Dataset.", choices=DATASETS)
     model: str = option("digits-cnn", "Model that clients train.", choices=MODELS)
     train_samples: int = option(
         0,
-        "Number of training samples to use, always the same ones; 0 uses all.",
+        "Size of a fixed subset of the training samples to use; 0 uses all.",
         least=0,
         most=1_000_000_000,
     )

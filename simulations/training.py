@@ -19,19 +19,19 @@ PRECISIONS = {"float32": torch.float32, "bfloat16": torch.bfloat16}
 
 
 def usual_device() -> torch.device:
-    """Give the GPU if PyTorch finds one, else the CPU."""
+    """Return the GPU if PyTorch finds one, otherwise the CPU."""
     return torch.device("cuda" if torch.cuda.is_available() else "cpu")
 
 
 class Optimizer(Protocol):
-    """The methods of `torch.optim` that a training calls."""
+    """The part of the `torch.optim` interface that training uses."""
 
     def zero_grad(self) -> None:
-        """Forget the gradients."""
+        """Reset the gradients."""
         ...
 
     def step(self) -> Any:
-        """Change the parameters by their gradients."""
+        """Update the parameters from their gradients."""
         ...
 
 
@@ -52,7 +52,7 @@ class SGD:
     @torch.no_grad()
     def step(self) -> None:
         """See `Optimizer`."""
-        if not self._velocities:  # now, to have the parameters' memory layout
+        if not self._velocities:  # created lazily, to match the parameters' layout
             self._velocities = [torch.zeros_like(p) for p in self._parameters]
         for p, v in zip(self._parameters, self._velocities, strict=True):
             assert p.grad is not None
@@ -60,9 +60,9 @@ class SGD:
 
 
 def adamw(model: nn.Module, lr: float) -> torch.optim.AdamW:
-    """Make PyTorch's AdamW with its defaults.
+    """Create PyTorch's AdamW with its default hyperparameters.
 
-    All parameters take one call of a kernel: three times as fast for small ones.
+    The fused kernel is three times as fast for small parameters.
     """
     return torch.optim.AdamW(model.parameters(), lr=lr, fused=True)
 
@@ -85,11 +85,11 @@ def train_locally(
     steps: int = 0,
     precision: str = "float32",
 ) -> float:
-    """Train a model in place on cross-entropy, and give the mean loss of the steps.
+    """Train a model in place with cross-entropy, and return the mean loss.
 
-    Batches depend on the seed alone. If `steps` is not 0, it replaces the epochs.
-    `precision` is the number type of matrix products; parameters, sums and steps are
-    always float32.
+    The batches depend only on the seed. A nonzero `steps` overrides `epochs`.
+    `precision` is the dtype of matrix multiplications; parameters, sums and optimizer
+    steps are always float32.
     """
     x = channels_last(model, x)
     model.train()
@@ -115,9 +115,9 @@ def _batches(count: int, size: int, seed: int) -> Iterator[Tensor]:
 
 
 def loss_gradient(model: nn.Module, x: Tensor, y: Tensor) -> dict[str, Tensor]:
-    """Differentiate the mean cross-entropy over all samples at once.
+    """Return the gradient of the mean cross-entropy over all samples, as one batch.
 
-    The model is left in training mode, as it is trained.
+    The model is put into training mode, and stays in it.
     """
     model.train()
     x = channels_last(model, x)
@@ -128,7 +128,7 @@ def loss_gradient(model: nn.Module, x: Tensor, y: Tensor) -> dict[str, Tensor]:
 
 @torch.no_grad()
 def evaluate(model: nn.Module, x: Tensor, y: Tensor) -> tuple[float, float]:
-    """Give the mean cross-entropy, and the share of correct predictions."""
+    """Return the mean cross-entropy and the accuracy."""
     model.eval()
     x = channels_last(model, x)
     loss, correct = 0.0, 0
@@ -142,19 +142,16 @@ def evaluate(model: nn.Module, x: Tensor, y: Tensor) -> tuple[float, float]:
 
 
 def computing_in(precision: str, device: torch.device) -> torch.autocast:
-    """Open a context in which products are computed in another precision.
-
-    It does nothing for float32.
-    """
+    """Return an autocast context for a precision; it is disabled for float32."""
     dtype = choose(PRECISIONS, precision, "precision")
     return torch.autocast(device.type, dtype, enabled=dtype is not torch.float32)
 
 
 def channels_last(model: nn.Module, x: Tensor) -> Tensor:
-    """Give images and kernels the memory layout in which convolutions are fastest.
+    """Convert a batch of images and the model to the channels-last memory format.
 
-    That is 1.4 times as fast on a CPU. Kernels are changed in place. Samples that are
-    no images are left as they are.
+    Convolutions are then 1.4 times as fast on a CPU. The model is converted in place.
+    Inputs that are not images are returned unchanged.
     """
     if x.ndim != 4:
         return x

@@ -26,7 +26,9 @@ def learn(num_rounds: int, patch: pytest.MonkeyPatch) -> tuple[float, float]:
     return float(last["accuracy"]), sent["bytes_up"] / sent["bytes_up_dense"]
 
 
-def test_it_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quickstart_trains_with_compressed_updates(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     accuracy, share = learn(2, monkeypatch)  # a single one would lose nothing
     assert accuracy > 0.1  # by chance
     assert share < 0.1

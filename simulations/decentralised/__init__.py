@@ -1,7 +1,8 @@
-"""Decentralised training, in one process: all clients' parameters are one tensor.
+"""Decentralised training in one process, with all clients' parameters in one tensor.
 
-``python -m simulations decentralised`` runs it; see ``--help``. No messages are sent
-here: this is the fast path for experiments, and the strategies say who mixes.
+Run it with ``python -m simulations decentralised``; see ``--help``. This fast path for
+experiments sends no messages, but uses the library's strategies to decide which clients
+mix their models.
 """
 
 from __future__ import annotations

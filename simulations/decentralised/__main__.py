@@ -1,4 +1,4 @@
-"""An older name of ``python -m simulations decentralised``."""
+"""Alias of ``python -m simulations decentralised``, kept for compatibility."""
 
 from __future__ import annotations
 

@@ -23,15 +23,15 @@ from .graphs import EXAMPLES, read_graph
 from .settings import DecentralisedSettings
 
 _DEFAULT_EXPERIMENT = "digits"
-#: The experiment that is one run, with the settings of the command line.
+#: The experiment that consists of one run, with the settings on the command line.
 OWN = "own"
 
 
 @dataclasses.dataclass(frozen=True)
 class DecentralisedArguments:
-    """The runs that a command line asks for, by the name of their setting.
+    """The requested runs, by the name of their setting.
 
-    `compared` has the names of the flags in which runs of the experiment differ.
+    `compared` holds the names of the flags in which the experiment's runs differ.
     """
 
     experiment: str
@@ -43,7 +43,7 @@ class DecentralisedArguments:
 
 
 def read_arguments(argv: Sequence[str] | None = None) -> DecentralisedArguments:
-    """Read the command line, and check all runs."""
+    """Parse the command line, and validate all runs."""
     found = _parser().parse_args(command.flags(argv))
     overrides = DecentralisedSettings.fields_in(found)
     experiment = found.experiment
@@ -56,10 +56,10 @@ def read_arguments(argv: Sequence[str] | None = None) -> DecentralisedArguments:
     names = [chosen(settings, name, "setting") for name in asked]
     root = folder_of(found, f"decentralised-{experiment}")
     tables = {name: settings[name] for name in names}
-    whole = {
+    complete = {
         name: vars(DecentralisedSettings(**changes)) for name, changes in tables.items()
     }
-    check_overrides(whole, overrides, "choose settings by --only")
+    check_overrides(complete, overrides, "select settings with --only")
     runs = {}
     for name, changes in tables.items():
         one = DecentralisedSettings(**{**changes, **overrides})
@@ -76,11 +76,11 @@ def read_arguments(argv: Sequence[str] | None = None) -> DecentralisedArguments:
 
 @functools.cache
 def from_text(text: str, out: str) -> DecentralisedSettings:
-    """Read the one run that a run config asks for, as on the command line."""
+    """Parse the run config's `decentralised` arguments, which must give one run."""
     try:
         runs = list(read_arguments(shlex.split(plain(text))).runs.values())
     except (SystemExit, ValueError) as error:
-        # argparse has told why, and would end the process.
+        # argparse has already printed the reason, and would exit the process.
         why = "see above" if isinstance(error, SystemExit) else str(error)
         raise SimulationError(
             f"run config: decentralised {text!r} cannot be read: {why}; try it with "
@@ -89,13 +89,13 @@ def from_text(text: str, out: str) -> DecentralisedSettings:
     if len(runs) != 1:
         raise SimulationError(
             f"run config: decentralised must name one run, found {len(runs)} in "
-            f"{text!r}; choose one by --only."
+            f"{text!r}; select one with --only."
         )
     return dataclasses.replace(runs[0], out=out)
 
 
 def _check(settings: DecentralisedSettings) -> None:
-    """Refuse settings that do not go with their graph, before a run is started."""
+    """Reject settings that do not match their graph, before any run starts."""
     num_clients = read_graph(settings.topology).num_nodes
     settings.periods_to_train(num_clients)
     settings.periods_to_mix(num_clients)
@@ -109,8 +109,8 @@ def _check(settings: DecentralisedSettings) -> None:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m simulations decentralised",
-        description="Decentralised training: all methods of an experiment, "
-        f"or one run of your own settings ({OWN}).",
+        description="Simulate decentralised training on a graph, without a server: "
+        f"all settings of an experiment, or one run with custom settings ({OWN}).",
         epilog=f"topologies: {EXAMPLES}",
     )
     parser.add_argument(
@@ -120,9 +120,9 @@ def _parser() -> argparse.ArgumentParser:
         f"are given, else {_DEFAULT_EXPERIMENT})",
     )
     parser.add_argument(
-        "--only", help="names of the experiment's settings to run, with commas between"
+        "--only", help="comma-separated names of the experiment's settings to run"
     )
-    add_folder_flags(parser, 1, "runs side by side")
-    title = "For all runs of an experiment, if they do not differ in them."
+    add_folder_flags(parser, 1, "number of parallel runs")
+    title = "A flag applies to all runs, unless the experiment compares that setting."
     add_flags(parser, title, DecentralisedSettings)
     return parser

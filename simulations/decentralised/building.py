@@ -1,4 +1,4 @@
-"""The samples and the models of a run's clients, on its device and in its dtype."""
+"""Build the clients' data and models, on the run's device and in its dtype."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ class ClientSamples:
     Attributes
     ----------
     data : Dataset
-        The whole data set.
+        The complete dataset.
     periods : list[int]
-        Steps from one batch to the next, for each client.
+        Each client's training period: the number of steps between two of its batches.
     shares : list[Tensor]
         Indices of the training samples that each client has.
     steps_per_epoch : int
-        Steps in which the clients, together, see as many samples as there are.
+        Number of steps in which the clients together make one pass over the data.
     """
 
     def __init__(
@@ -46,7 +46,7 @@ class ClientSamples:
         self._settings = settings
 
     def batch(self, client: int, number: int) -> tuple[Tensor, Tensor]:
-        """Give samples and labels of a client's batch, by its number from 0."""
+        """Return the samples and labels of a client's batch `number`, from 0."""
         index = self.batches.draw(client, number).to(self.data.train_y.device)
         return self.data.train_x[index], self.data.train_y[index]
 
@@ -58,10 +58,10 @@ class ClientSamples:
     def evaluate(
         self, models: ClientModels, parameters: Tensor, statistics: Tensor, own: Tensor
     ) -> tuple[float, float]:
-        """Give a model's loss and accuracy on the test set.
+        """Return a model's loss and accuracy on the test set.
 
-        The statistics of normalisation layers are recomputed from its `own` training
-        samples, given by index, if the settings want that.
+        With ``statistics="recomputed"``, the BatchNorm running statistics are first
+        recomputed from the training samples whose indices are in `own`.
         """
         if self._settings.statistics == "recomputed" and len(statistics):
             x = self.data.train_x[own.to(self.data.train_x.device)]
@@ -73,7 +73,7 @@ class ClientSamples:
 def build_clients(
     settings: DecentralisedSettings, num_clients: int, data: Dataset
 ) -> ClientModels:
-    """Make clients that start from the weights of the settings' seed."""
+    """Create the clients' models, all with the initial weights of the run's seed."""
     model = build_model(
         settings.model, data.sample_shape, data.num_classes, settings.seed
     )
@@ -87,7 +87,7 @@ def build_clients(
 
 
 def placed(data: Dataset, settings: DecentralisedSettings) -> Dataset:
-    """Move a data set to the device, and into the dtype, of a run."""
+    """Move a dataset to the run's device, and convert it to the run's dtype."""
     name = settings.device
     if name == "auto":
         name = usual_device().type

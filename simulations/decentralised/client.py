@@ -1,4 +1,4 @@
-"""Decentralised training through Flower: the client's part."""
+"""The client side of decentralised training through Flower."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _VELOCITY = "velocity"
 
 
 def train(msg: Message, context: Context, settings: DecentralisedSettings) -> Message:
-    """Take the local steps that are due; momentum stays in the context."""
+    """Run the requested local steps; the momentum buffer is kept in the context."""
     config = msg.content.config_records["config"]
     first, count = _number(config, FIRST_STEP_KEY), _number(config, STEPS_KEY)
     samples, client = _samples(settings), int(context.node_config["partition-id"])
@@ -72,7 +72,7 @@ def _samples(settings: DecentralisedSettings) -> ClientSamples:
 def _received(
     samples: ClientSamples, settings: DecentralisedSettings, msg: Message
 ) -> ClientModels:
-    """Give the one model of a message."""
+    """Load the model of a message, as `ClientModels` with a single client."""
     models = build_clients(settings, 1, samples.data)
     arrays = msg.content.array_records["arrays"]
     models.model.load_state_dict(arrays.to_torch_state_dict())

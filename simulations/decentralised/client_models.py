@@ -1,4 +1,4 @@
-"""Copies of one model, as rows of one tensor, and their local training."""
+"""The clients' models, stored as rows of one tensor, and their local training."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ Batch = tuple[int, Tensor, Tensor]  # client, samples, labels
 class ClientModels:
     """The models of all clients, which start from the same weights.
 
-    A client's parameters are loaded into `model` to be used. Its device and dtype are
-    those of the training.
+    To evaluate a client, its row is loaded into `model`, which also determines the
+    device and the dtype of training.
 
     Attributes
     ----------
     parameters, statistics : Tensor
-        Shapes (clients, d) and (clients, s): the model's parameters, and the floating
-        point buffers of its normalisation layers.
+        Shapes (clients, d) and (clients, s): the parameters, and the floating-point
+        buffers such as BatchNorm running statistics.
     velocities : Tensor | None
-        Shape (clients, d): momentum local to each client; None without momentum.
+        Shape (clients, d): each client's momentum buffer; None without momentum.
     layout : dict[str, TensorLayout]
         The tensors that make up a row of `parameters`.
     """
@@ -62,13 +62,12 @@ class ClientModels:
         self._gradients = vmap(grad_and_value(self._loss))
 
     def train(self, batches: Sequence[Batch], lr: float) -> float:
-        """Take one step of SGD on the cross-entropy of each batch.
+        """Take one SGD step on each batch, and return the mean cross-entropy.
 
-        Clients whose model is made of linear layers alone take it together (vmap);
-        batched convolutions would be slower than one after the other.
-
-        There is at most one batch for each client, and the others rest. Gives the mean
-        loss.
+        There is at most one batch per client; clients without a batch are unchanged.
+        Models that consist of linear layers only are trained together with `vmap`.
+        Other models are trained one after another, which is faster than batched
+        convolutions.
         """
         if self._vectorised:
             clients = torch.tensor([client for client, _, _ in batches])
@@ -77,12 +76,12 @@ class ClientModels:
             rows = self.parameters[clients.to(self.parameters.device)]
             found, losses = self._gradients(rows, x, y)
             for (client, _, _), gradient in zip(batches, found, strict=True):
-                self._descend(client, rows_as_tensors(gradient, self.layout), lr)
+                self._sgd_step(client, rows_as_tensors(gradient, self.layout), lr)
             return float(losses.mean())
         return sum(self._train_one(*batch, lr) for batch in batches) / len(batches)
 
     def gain_all(self, flows: Flows, edges: Tensor) -> None:
-        """Mix parameters and statistics along edges, given in the order of mixing."""
+        """Mix the parameters and the buffers along `edges`, in the given order."""
         rounding_residual.gain(
             self.parameters,
             self._parameters_rest,
@@ -92,7 +91,7 @@ class ClientModels:
         self.gain_statistics(flows, edges)
 
     def gain_statistics(self, flows: Flows, edges: Tensor) -> None:
-        """Mix the statistics alone; arguments as of `gain_all`."""
+        """Mix only the buffers; the arguments are those of `gain_all`."""
         rounding_residual.gain(
             self.statistics,
             self._statistics_rest,
@@ -101,9 +100,9 @@ class ClientModels:
         )
 
     def load(self, parameters: Tensor, statistics: Tensor) -> nn.Module:
-        """Put a row of parameters and one of statistics into the model.
+        """Load one row of parameters and one row of buffers into the model.
 
-        The model is the same object for all clients.
+        The returned module is shared by all clients.
         """
         with torch.no_grad():
             for p, value in zip(
@@ -116,27 +115,27 @@ class ClientModels:
         return self.model
 
     def held(self) -> tuple[Tensor, Tensor]:
-        """Copy parameters and statistics out of the model, as `load` takes them."""
+        """Return a copy of the model's parameters and buffers, as flat rows."""
         parameters = _flat(self._named.values())
         return parameters, _flat(self._buffers).to(parameters)
 
     @torch.no_grad()
     def recomputed(self, parameters: Tensor, x: Tensor) -> Tensor:
-        """Compute the statistics of normalisation layers anew.
+        """Recompute the BatchNorm running statistics, and return them as a row.
 
-        They are means over the batches of the first 1024 samples.
+        The statistics are averaged over the batches of the first 1024 samples.
         """
         model = self.load(parameters, self.statistics[0]).train()
         layers = [
             m for m in model.modules() if isinstance(m, nn.modules.batchnorm._BatchNorm)
         ]
-        usual = [layer.momentum for layer in layers]
+        momenta = [layer.momentum for layer in layers]
         for layer in layers:
             layer.reset_running_stats()
             layer.momentum = None  # a mean over all batches
         for batch in x[:_RECOMPUTE_SAMPLES].split(_RECOMPUTE_BATCH_SIZE):
             model(channels_last(model, batch))
-        for layer, momentum in zip(layers, usual, strict=True):
+        for layer, momentum in zip(layers, momenta, strict=True):
             layer.momentum = momentum
         return _flat(self._buffers).to(parameters)
 
@@ -150,13 +149,13 @@ class ClientModels:
     def _train_one(self, client: int, x: Tensor, y: Tensor, lr: float) -> float:
         self._load_statistics(self.statistics[client])
         model, x = self.model.train(), channels_last(self.model, x)
-        # Parameters are trained in place: with small batches, a copy takes as long.
+        # Train in place: with small batches, a copy would take as long as the step.
         rows = rows_as_tensors(self.parameters[client], self.layout)
         leaves = {name: _leaf(value, like=x) for name, value in rows.items()}
         with computing_in(self.precision, y.device):
             loss = functional.cross_entropy(functional_call(model, leaves, (x,)), y)
         found = torch.autograd.grad(loss, list(leaves.values()))
-        self._descend(client, dict(zip(leaves, found, strict=True)), lr)
+        self._sgd_step(client, dict(zip(leaves, found, strict=True)), lr)
         if self._buffers:
             self.statistics[client] = _flat(self._buffers)
         return float(loss.detach())
@@ -168,7 +167,9 @@ class ClientModels:
                 functional_call(self.model, values, (x,)), y
             )
 
-    def _descend(self, client: int, gradients: Mapping[str, Tensor], lr: float) -> None:
+    def _sgd_step(
+        self, client: int, gradients: Mapping[str, Tensor], lr: float
+    ) -> None:
         parameters = rows_as_tensors(self.parameters[client], self.layout)
         velocities = dict[str, Tensor]()
         if self.velocities is not None:
@@ -181,7 +182,7 @@ class ClientModels:
 
 
 def _leaf(value: Tensor, like: Tensor) -> Tensor:
-    """Give a tensor to differentiate by; kernels in the layout of the images."""
+    """Return an autograd leaf; convolution kernels get the images' memory format."""
     if value.ndim == like.ndim == _IMAGES_NDIM:
         value = value.contiguous(memory_format=torch.channels_last)
     return value.detach().requires_grad_()
@@ -193,5 +194,5 @@ def _flat(tensors: Iterable[Tensor]) -> Tensor:
 
 
 def _is_vectorisable(model: nn.Module) -> bool:
-    with_own = [m for m in model.modules() if list(m.parameters(recurse=False))]
-    return all(isinstance(m, nn.Linear) for m in with_own)
+    with_parameters = [m for m in model.modules() if list(m.parameters(recurse=False))]
+    return all(isinstance(m, nn.Linear) for m in with_parameters)

@@ -1,4 +1,4 @@
-"""One run: train, mix, measure, write."""
+"""Execute one decentralised run: train, mix, evaluate and write the results."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ class LocalTraining:
         self.messages = self.bytes = torch.zeros(len(topology.edges), dtype=torch.int64)
 
     def step(self) -> float:
-        """Train each client that is due on a batch, then mix.
+        """Train each client that is due on one batch, then mix the models.
 
-        Gives the mean loss of those that trained; not a number if nobody did.
+        Returns the mean training loss, or NaN if no client was due.
         """
         step, samples = self.num_steps, self.samples
         batches = [
@@ -55,11 +55,11 @@ class LocalTraining:
         return loss
 
     def measure(self) -> Round:
-        """Evaluate every client, and the mean of their models.
+        """Evaluate each client's model, and the average of all models.
 
-        The consensus distance is the root mean square over the clients of the distance
-        to the mean of the parameters, over the norm of the mean. Bytes are those so
-        far, both ways.
+        The consensus distance is the root mean square distance of the clients'
+        parameters from their average, divided by the norm of the average. Byte counts
+        are cumulative, and include both directions.
         """
         clients = self.clients
         mean = clients.parameters.mean(dim=0)
@@ -92,18 +92,18 @@ class LocalTraining:
     def accuracy_of_mean(
         self, parameters: torch.Tensor, statistics: torch.Tensor
     ) -> float:
-        """Evaluate the mean of all models, given as `ClientModels.load` takes it."""
+        """Return the test accuracy of the averaged model, given as flat rows."""
         own = torch.cat([share[:256] for share in self.samples.shares])
         return self.samples.evaluate(self.clients, parameters, statistics, own)[1]
 
     @property
     def total_steps(self) -> int:
-        """Steps of the whole run."""
+        """Number of steps in the complete run."""
         total = self.settings.epochs * self.samples.steps_per_epoch
         return min(total, self.settings.max_steps or total)
 
     def describe(self) -> dict[str, Any]:
-        """Describe what is fixed before the first step, for the run's files."""
+        """Describe the graph, the model size and the data, for partition.json."""
         mixing = self.mixer.mixing
         return {
             "num_agents": mixing.topology.num_nodes,
@@ -121,10 +121,10 @@ class LocalTraining:
 
 
 def run(settings: DecentralisedSettings, on_round: Callable[[Round], None]) -> None:
-    """Train as the settings say, and write the run's files.
+    """Execute a run, and write its result files.
 
-    If models become NaN or infinite, which compressors refuse, `SimulationError` is
-    raised.
+    Raises `SimulationError` if a compressor rejects a model with NaN or infinite
+    values.
     """
     folder = RunFolder.named(settings.out)
     training = LocalTraining(settings)
@@ -136,7 +136,7 @@ def run(settings: DecentralisedSettings, on_round: Callable[[Round], None]) -> N
             losses.append(training.step())
         except InputError as error:
             raise SimulationError(
-                f"{settings.out or 'run'}: diverged in step {step} ({error}); give a "
+                f"{settings.out or 'run'}: diverged in step {step} ({error}); use a "
                 "smaller --lr or --gamma."
             ) from error
         epoch, within = divmod(step, steps_per_epoch)
@@ -153,17 +153,17 @@ def run(settings: DecentralisedSettings, on_round: Callable[[Round], None]) -> N
 
 
 def told(entry: Round) -> str:
-    """Describe an evaluation in one line."""
+    """Format an evaluation as one progress line."""
     return (
-        f"epoch {entry['round']:.4g}, accuracy {entry['accuracy']:.4f} "
-        f"± {entry['accuracy_deviation']:.4f}, distance "
+        f"epoch {entry['round']:.4g}, accuracy {entry['accuracy']:.4f} ± "
+        f"{entry['accuracy_deviation']:.4f}, consensus distance "
         f"{entry['consensus_distance']:.2e}, {entry['seconds']:.0f} s"
     )
 
 
 def run_named(settings: DecentralisedSettings) -> str:
-    """Train on one core, tell of each evaluation, and give the run's folder."""
-    torch.set_num_threads(1)  # clients' batches are small: cores serve other runs
+    """Execute a run on one core, print each evaluation, and return its folder."""
+    torch.set_num_threads(1)  # batches are small; other runs use the other cores
     name = Path(settings.out).parent.name
 
     run(settings, lambda entry: print(f"{name}: {told(entry)}", flush=True))

@@ -1,4 +1,4 @@
-"""Lists of edges, as people, spreadsheets and networkx write them."""
+"""Parse edge lists, as written by hand, by spreadsheets or by networkx."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ Edge = tuple[int, int]
 
 _LONGEST_SHOWN = 60
 _NUMBER = re.compile(r"(?<![\w.])[\d.]")
-#: Two vertices with a line or an arrow between.
+#: Two vertices joined by a dash or an arrow.
 _JOINED = re.compile(r"(\d+)\s*-+>?\s*(\d+)(?![\d.])")
 _SEPARATOR = re.compile(r"[,;\t]")
 _GROUP = re.compile(r"[(\[]([^()\[\]]*)[)\]]")
-#: What networkx writes behind the ends of an edge, as {'weight': 0.5}.
+#: Edge attributes as networkx writes them, e.g. {'weight': 0.5}.
 _ATTRIBUTES = re.compile(r"\{[^{}]*\}")
 
 
 def read_edges(text: str) -> list[Edge]:
-    """Read a list such as ``0-1,1-2``, or the file that the text names.
+    """Parse an edge list such as ``0-1,1-2``, or the file with that name.
 
-    A row may hold several edges, or one with a weight, which has no meaning here. The
-    first row of a file may be a header, without any number; if its first name is empty,
-    the first column only numbers the rows.
+    A row may hold several edges, or one edge and a weight, which is ignored. The first
+    row of a file may be a header without numbers. If the header's first field is empty,
+    the first column is a row index, and is ignored.
     """
     path = Path(text.strip())
     is_file = os.path.isfile(path)
@@ -50,7 +50,7 @@ def read_edges(text: str) -> list[Edge]:
         for entries in _split(row):
             where = f"row {number}: " if is_file else ""
             found.append(_edge(entries, where, row))
-            # Rows of unequal lengths list a vertex's neighbours, and no weight.
+            # Rows of different lengths would be adjacency lists, not weighted edges.
             if len(entries) != (num_columns := num_columns or len(entries)):
                 msg = (
                     f"{where}expected {num_columns} numbers as in the rows before, "
@@ -58,16 +58,16 @@ def read_edges(text: str) -> list[Edge]:
                 )
                 raise SettingError(msg)
     if not found:
-        msg = "it has no edges; a single model is complete:1"
+        msg = "the graph has no edges; for a single model use complete:1"
         raise SettingError(msg)
     if min(map(min, found)) > 0:
-        msg = "its vertices must be numbered from 0, and 0 has no edge"
+        msg = "vertices must be numbered from 0, but vertex 0 has no edge"
         raise SettingError(msg)
     return found
 
 
 def _split(row: str) -> Iterable[list[str]]:
-    """Cut a row into edges, each a list of its numbers."""
+    """Split a row into edges, each a list of its fields."""
     row = _ATTRIBUTES.sub("", row)
     if groups := _GROUP.findall(row):
         return [_entries(group) for group in groups]
@@ -75,7 +75,7 @@ def _split(row: str) -> Iterable[list[str]]:
         words = re.split(r"[,;\s]+", _JOINED.sub(r"\1-\2", row))
         return [word.split("-") if word.count("-") == 1 else [word] for word in words]
     if (row.count(";"), row.count(",")) == (2, 1):
-        row = row.replace(",", ".")  # the comma is in a weight, as in 0;1;0,5
+        row = row.replace(",", ".")  # a decimal comma in the weight, as in 0;1;0,5
     parts = [_entries(part) for part in re.split("[,;]", row)]
     return [_entries(row)] if any(len(part) < 2 for part in parts) else parts
 
@@ -104,5 +104,5 @@ def _edge(entries: list[str], where: str, row: str) -> Edge:
 
 
 def shortened(text: str) -> str:
-    """Quote the beginning of a text, for a message."""
+    """Quote a string for an error message, and truncate it if it is long."""
     return repr(text if len(text) <= _LONGEST_SHOWN else f"{text[:_LONGEST_SHOWN]}...")

@@ -1,14 +1,18 @@
-"""The experiments: tables of settings, and nothing but tables.
+"""The predefined decentralised experiments, each a table of settings.
 
-``digits`` runs every method on a cycle of 4 in a minute. ``fashion`` is the comparison
-of S. Tikhonkov, "Research and Application of Consensus Algorithms for Distributed
-Training of Neural Networks" (thesis, St Petersburg State University, 2021, in Russian):
-table 6 (cycle of 4 with batches of 25, torus 6 x 6 with batches of 6, beside single
-models with 100 and 216) and, on Fashion-MNIST, its tables 4 (unbalanced) and 7
-(gossip). Rate, momentum and number of epochs are not stated there for this data set,
-nor are the periods of unequal clients; those here are our own. Its batches shrink with
-the number of clients instead of the rate growing, so the rate is the same for all.
-``cifar`` has the cycle of 4 of its tables 3 and 5, for 12 epochs in place of 200.
+``digits`` runs every method on a cycle of 4 clients, in about a minute.
+
+``fashion`` reproduces S. Tikhonkov, "Research and Application of Consensus Algorithms
+for Distributed Training of Neural Networks" (thesis, St Petersburg State University,
+2021, in Russian): table 6 (a cycle of 4 with batch size 25 and a 6 x 6 torus with batch
+size 6, against single models with batch sizes 100 and 216), and tables 4 (unbalanced)
+and 7 (gossip) transferred to Fashion-MNIST. The thesis does not state the learning
+rate, momentum or number of epochs for this dataset, nor the periods of the
+heterogeneous clients, so these values are our own. It shrinks the batch size with the
+number of clients instead of scaling the learning rate, so all settings share one
+learning rate.
+
+``cifar`` runs the cycle of 4 from tables 3 and 5, for 12 epochs instead of 200.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Texts such as ``cycle:4`` for the topologies of the library."""
+"""Parse topology strings such as ``cycle:4``."""
 
 from __future__ import annotations
 
@@ -24,23 +24,24 @@ def _small_world(n: int, degree: int, probability: float, seed: int = 0) -> Topo
     return topology.small_world(index(n), index(degree), probability, index(seed))
 
 
-def _whole(make: Callable[..., Topology]) -> Callable[..., Topology]:
+def _with_int_arguments(make: Callable[..., Topology]) -> Callable[..., Topology]:
     return lambda *given: make(*map(index, given))
 
 
-#: The numbers after the colon are the constructor's, e.g. those of `topology.torus`.
+#: The numbers after the colon are the arguments of a constructor, such as
+#: `topology.torus`.
 GRAPHS: dict[str, Callable[..., Topology]] = {
-    "cycle": _whole(lambda nodes, *chords: topology.cycle(nodes, chords)),
-    "torus": _whole(topology.torus),
-    "complete": _whole(topology.complete),
-    "star": _whole(topology.star),
-    "exponential": _whole(topology.exponential),
-    "margulis": _whole(topology.margulis),
-    "chordal-cycle": _whole(topology.chordal_cycle),
-    "random-regular": _whole(
+    "cycle": _with_int_arguments(lambda nodes, *chords: topology.cycle(nodes, chords)),
+    "torus": _with_int_arguments(topology.torus),
+    "complete": _with_int_arguments(topology.complete),
+    "star": _with_int_arguments(topology.star),
+    "exponential": _with_int_arguments(topology.exponential),
+    "margulis": _with_int_arguments(topology.margulis),
+    "chordal-cycle": _with_int_arguments(topology.chordal_cycle),
+    "random-regular": _with_int_arguments(
         lambda nodes, degree, seed=0: topology.random_regular(nodes, degree, seed)
     ),
-    "random": _whole(
+    "random": _with_int_arguments(
         lambda nodes, edges, seed=0: topology.random_edges(nodes, edges, seed)
     ),
     "small-world": _small_world,
@@ -54,9 +55,10 @@ EXAMPLES = (
 
 
 def read_graph(text: str) -> Topology:
-    """Make the topology that a text names.
+    """Build the topology that a string describes.
 
-    It has a name of `GRAPHS` and numbers, or ``edges:`` and a list, or a file of one.
+    The string is a name in `GRAPHS` followed by numbers, ``edges:`` followed by an edge
+    list, or the path of a file with an edge list.
     """
     given = unquoted(plain(text))
     name, *rest = re.split(r"[:=(]|\s(?=\d)", given, maxsplit=1)
@@ -70,7 +72,11 @@ def read_graph(text: str) -> Topology:
         make = choose(GRAPHS, name, "topology")
         return make(*several(numbers, _number))
     except (ValueError, TypeError, nx.NetworkXException) as error:
-        reason = str(error) if isinstance(error, SettingError) else "it cannot be read"
+        reason = (
+            str(error)
+            if isinstance(error, SettingError)
+            else "invalid format or arguments"
+        )
         raise SimulationError(
             f"--topology {shortened(text)}: {reason}; examples: {EXAMPLES}."
         ) from error

@@ -1,4 +1,4 @@
-"""From the command line to the table: runs, one after the other or side by side."""
+"""Execute decentralised runs, sequentially or in parallel, and print the report."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from .settings import DecentralisedSettings
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run what the command line asks for; 0 only if every run completed."""
+    """Run the requested experiment; return 0 only if every run completed."""
     return run_command(lambda: _run(read_arguments(argv), Console()))
 
 
@@ -33,32 +33,32 @@ def _run(arguments: DecentralisedArguments, console: Console) -> None:
     root = arguments.root
     asked = [(run, _asked(run)) for run in arguments.runs.values()]
     runs = runs_to_do(
-        asked, root, _complete, arguments.compared, resume=arguments.resume
+        asked, root, _with_defaults, arguments.compared, resume=arguments.resume
     )
     console.print(_plan(arguments), markup=False, highlight=False, soft_wrap=True)
     start = time.monotonic()
     failures = _run_all(runs, arguments.num_jobs)
     if len(failures) < len(runs) or not failures:
         write_report(root, console)
-        console.print(f"{time.monotonic() - start:.0f} s; results in {root}")
+        console.print(f"Finished in {time.monotonic() - start:.0f} s. Results: {root}")
     if failures:
         raise SimulationError("\n".join(failures))
 
 
 def _plan(arguments: DecentralisedArguments) -> str:
-    """Say what will be run, and how to run something else."""
+    """Describe the runs that will be executed, and how to select others."""
     if arguments.experiment != OWN:
         names = ", ".join(arguments.runs)
-        return f"Experiment {arguments.experiment}: {names} (--only chooses)."
+        return f"Experiment {arguments.experiment}: {names} (select some with --only)."
     (settings,) = arguments.runs.values()
     return (
-        f"One run of your own settings, with --method {settings.method}; to compare "
-        f"methods, name an experiment before them: {', '.join(EXPERIMENTS)}."
+        f"One run with custom settings and --method {settings.method}. To compare "
+        f"methods, name an experiment: {', '.join(EXPERIMENTS)}."
     )
 
 
 def _run_all(runs: Sequence[DecentralisedSettings], num_jobs: int) -> list[str]:
-    """Do all runs, and give the errors of those that have failed."""
+    """Execute all runs, and return the error messages of those that failed."""
     failures = []
     with ExitStack() as stack:
         if num_jobs == 1 or len(runs) == 1:
@@ -82,6 +82,6 @@ def _asked(run: DecentralisedSettings) -> AskedRun:
     return AskedRun(Path(run.out), run.to_run_config(), last)
 
 
-def _complete(run_config: Mapping[str, Any]) -> dict[str, Any]:
+def _with_defaults(run_config: Mapping[str, Any]) -> dict[str, Any]:
     """Add the defaults of settings that an older run did not have."""
     return {**DecentralisedSettings().to_run_config(), **run_config}

@@ -1,4 +1,4 @@
-"""Mixes all clients' models in one process, along the edges that the strategy names."""
+"""Mix all clients' models in one process, along the edges that a strategy selects."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from .settings import DecentralisedSettings
 
 @dataclass(frozen=True)
 class Sent:
-    """Messages and their bytes over each edge, both ways: int64, shape (edges,)."""
+    """Messages and bytes per edge, both directions: int64 tensors of shape (edges,)."""
 
     messages: Tensor
     bytes: Tensor
@@ -36,15 +36,15 @@ class Mixer:
     Attributes
     ----------
     strategy : Consensus | Gossip
-        Names the edges that mix at a step.
+        Selects the edges that mix at each step.
     mixing : Mixing
         The graph and its weights.
     message_bytes : int
         Size of one client's uncompressed model.
     gamma : float
-        Step of compressed consensus; 1 if nothing is compressed.
+        Consensus step size of CHOCO-Gossip; 1 without compression.
     gamma_rates : dict[float, float]
-        Convergence rate of each step that was tried; empty if gamma was given.
+        Convergence rate of each step size tried in tuning; empty if gamma was given.
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class Mixer:
             sent |= statistics
         self.message_bytes = _exact_bytes(sent)
         try:
-            self._choco = self._compressed(settings)
+            self._choco = self._build_choco(settings)
             self.strategy = self._strategy(settings, train_periods)
             rows = Rows(layout_of(clients.model.state_dict()))
             self._flows = self.strategy.flows(rows)
@@ -89,15 +89,15 @@ class Mixer:
             clients.parameters, self._state, self.strategy.draws.child(step), active
         )
         clients.gain_statistics(self._flows, edges)
-        # A message goes to all neighbours, those whose edge rests included, so that
-        # they know the sender's public copy.
+        # A message goes to all neighbours, even over inactive edges, so that each keeps
+        # an up-to-date public copy of the sender's model.
         first, second = topology.ends()
         sent = (sizes > 0).long()
         sizes = sizes + sent * self._statistics_bytes
         return Sent(sent[first] + sent[second], sizes[first] + sizes[second])
 
-    def _compressed(self, settings: DecentralisedSettings) -> Choco | None:
-        """Make the consensus over compressed messages, if asked for; tune its step."""
+    def _build_choco(self, settings: DecentralisedSettings) -> Choco | None:
+        """Create the CHOCO-Gossip mixer if a compressor is set, and tune its gamma."""
         if settings.compressor == "none":
             return None
         layout = self._clients.layout
@@ -134,7 +134,7 @@ class Mixer:
 
 
 def _exact_bytes(tensors: dict[str, Tensor]) -> int:
-    # Initial parameters may be zero, and zeros would cost nothing.
+    # Use ones: initial parameters may be zero, and zeros take no space when encoded.
     full = {name: torch.ones_like(tensor) for name, tensor in tensors.items()}
     data, _ = ModelCodec("identity()").encode(full, {}, rng.stream(0))
     return len(data)

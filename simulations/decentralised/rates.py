@@ -1,4 +1,4 @@
-"""The learning rate of a step."""
+"""The learning-rate schedule of decentralised runs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from .settings import DecentralisedSettings
 def learning_rate(
     settings: DecentralisedSettings, step: int, steps_per_epoch: int, num_clients: int
 ) -> float:
-    """Give the rate: a linear warm-up, then steps down at the milestones.
+    """Return the learning rate: linear warm-up, then step decay at the milestones.
 
     P. Goyal et al., "Accurate, Large Minibatch SGD: Training ImageNet in 1 Hour", 2017,
     arXiv 1706.02677: sections 2.1 (linear scaling) and 2.2 (gradual warm-up).

@@ -1,4 +1,4 @@
-"""The report of decentralised training, which is that of `simulations.report`."""
+"""Alias of ``python -m simulations report``, kept for compatibility."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who holds which samples, and the batches that clients draw from them."""
+"""Assign samples to the clients, and draw their batches."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from ..errors import SimulationError
 
 
 def share_out(num_samples: int, periods: Sequence[int], seed: int) -> list[Tensor]:
-    """Share samples out at random, in proportion to 1 / period of each client.
+    """Assign samples at random, in proportion to 1 / period of each client.
 
-    Gives the indices of each client's samples; each sample belongs to one client.
+    Returns the indices of each client's samples; each sample belongs to one client.
     """
     order = rng.stream(seed, "shares").bits32(num_samples).argsort(stable=True)
     powers = [Fraction(1, period) for period in periods]
@@ -28,7 +28,7 @@ def share_out(num_samples: int, periods: Sequence[int], seed: int) -> list[Tenso
 def steps_in_epoch(
     shares: Sequence[Tensor], periods: Sequence[int], batch_size: int
 ) -> int:
-    """Count the steps in which clients, together, see as many samples as there are."""
+    """Count the steps in which the clients together make one pass over the data."""
     return min(
         len(share) * period // batch_size
         for share, period in zip(shares, periods, strict=True)
@@ -36,9 +36,9 @@ def steps_in_epoch(
 
 
 class Batches:
-    """Draws the batches of clients, which pass through their samples again and again.
+    """Draws each client's batches by cycling through its samples.
 
-    Each pass has a new order. A batch may begin in one pass and end in the next.
+    The samples are reshuffled for each pass. A batch may span two passes.
     """
 
     def __init__(self, shares: Sequence[Tensor], batch_size: int, seed: int) -> None:
@@ -46,7 +46,7 @@ class Batches:
         if smallest < batch_size:
             raise SimulationError(
                 f"--batch-size {batch_size}: a client has only {smallest} samples; "
-                "give fewer clients or smaller batches."
+                "use fewer clients or smaller batches."
             )
         self._shares = shares
         self._batch_size = batch_size
@@ -54,21 +54,21 @@ class Batches:
         self._orders: dict[int, tuple[int, Tensor]] = {}
 
     def draw(self, client: int, number: int) -> Tensor:
-        """Give the indices of a client's batch, by its number from 0."""
+        """Return the sample indices of a client's batch `number`, counted from 0."""
         size = len(self._shares[client])
         parts, start, missing = [], number * self._batch_size, self._batch_size
         while missing:
-            turn, at = divmod(start, size)
-            part = self._order(client, turn)[at : at + missing]
+            epoch, at = divmod(start, size)
+            part = self._order(client, epoch)[at : at + missing]
             parts.append(part)
             start, missing = start + len(part), missing - len(part)
         return torch.cat(parts)
 
-    def _order(self, client: int, turn: int) -> Tensor:
+    def _order(self, client: int, epoch: int) -> Tensor:
         known, order = self._orders.get(client, (-1, torch.empty(0)))
-        if known != turn:
+        if known != epoch:
             share = self._shares[client]
-            bits = rng.stream(self._seed, "batches", client, turn).bits32(len(share))
+            bits = rng.stream(self._seed, "batches", client, epoch).bits32(len(share))
             order = share[bits.argsort(stable=True)]
-            self._orders[client] = turn, order
+            self._orders[client] = epoch, order
         return order

@@ -1,4 +1,4 @@
-"""Decentralised training through Flower, over any grid: the server's part."""
+"""The server side of decentralised training through Flower, over any grid."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ def run_decentralised(
     timeout: float,
     checkpoint: Path | None = None,
 ) -> Result:
-    """Train as the settings say, each client a node of the grid; write its files.
+    """Execute a run with one client per node of the grid, and write its files.
 
-    The checkpoint is replaced after every round, and the run goes on from it if it is
-    there. Rounds of the result are steps.
+    The checkpoint is overwritten after every round; if it exists, the run resumes from
+    it. Each round of the result is one step.
     """
     folder = RunFolder.named(settings.out)
     training = LocalTraining(settings)
@@ -38,7 +38,7 @@ def run_decentralised(
         state = read_checkpoint("Decentralised training", before, "room")
         first_round = (state["progress"]["round"] + 1) / steps_per_epoch
     folder.write_start(settings, training.describe(), first_round)
-    # The strategy of a training in one process that has not trained or mixed yet.
+    # Reuse the strategy of the in-process run, which has not trained or mixed yet.
     strategy = training.mixer.strategy
     strategy.evaluate_every = settings.evaluate_every * steps_per_epoch
     strategy.checkpoint = checkpoint

@@ -15,10 +15,10 @@ from ..errors import SimulationError
 from ..options import option
 from ..task import TaskSettings
 
-#: Devices of torch that are found in any spelling; others are taken as written.
+#: Device names that are accepted in any spelling; others go to PyTorch unchanged.
 _DEVICES = ("auto", "cpu", "cuda")
-#: Settings of one method, refused with the other. Weights have no effect with gossip,
-#: but may be given for all runs of an experiment, gossip among them.
+#: Settings that belong to one method, and are rejected with the other. `weights` has no
+#: effect with gossip, but is allowed so that it can be set for a complete experiment.
 _ONLY_FOR = {
     "gossip_edges": "gossip",
     "gossip_draw": "gossip",
@@ -36,111 +36,124 @@ def _device(text: str) -> str:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class DecentralisedSettings(TaskSettings):
-    """One run's settings; a flag of the command line is a field's name with hyphens."""
+    """The settings of one run; each flag is a field name with hyphens."""
 
     topology: str = option(
         "cycle:4",
-        "Who talks to whom, such as cycle:4 or torus:6x6. One vertex, complete:1, is a "
+        "Communication graph, such as cycle:4 or torus:6x6. complete:1 trains a "
         "single model.",
     )
     weights: str = option(
-        "metropolis", "Rule for the weights of the edges.", choices=RULES
+        "metropolis", "Rule that sets the mixing weights of the edges.", choices=RULES
     )
     method: str = option(
         "consensus",
-        "consensus: all edges mix whose ends are due; gossip: some edges drawn at "
-        "random.",
+        "consensus: mix over every edge whose two clients are due to mix; gossip: mix "
+        "over randomly drawn edges.",
         choices=("consensus", "gossip"),
     )
-    mix_every: int = option(1, "Steps from one mixing to the next.", least=1)
+    mix_every: int = option(
+        1, "Number of steps between two mixing operations.", least=1
+    )
     train_periods: str = option(
         "",
-        "Steps from one batch to the next, for each client, such as "
-        "1,1,2,2; a shorter list is repeated, an empty one means 1. A "
-        "client has samples in proportion to 1 / period.",
+        "Number of steps between two batches, per client, such as 1,1,2,2; larger "
+        "values model slower clients. A shorter list is repeated, and an empty one "
+        "means 1. Each client's dataset size is proportional to 1 / period.",
     )
     mix_periods: str = option(
-        "", "Steps from one mixing to the next, for each client, instead of mix-every."
+        "",
+        "Number of steps between two mixing operations, per client; replaces "
+        "mix-every.",
     )
-    gossip_edges: int = option(4, "Edges drawn for each mixing.", least=1)
+    gossip_edges: int = option(
+        4, "Number of edges that gossip draws per mixing operation.", least=1
+    )
     gossip_draw: str = option(
         "replacement",
-        "replacement: one edge after the other; matching: edges without a common end, "
-        "as many as fit.",
+        "How gossip draws edges. replacement: independently, and mixed in sequence; "
+        "matching: edges without a common vertex, as many as possible up to "
+        "gossip-edges.",
         choices=("replacement", "matching"),
     )
     compressor: str = option(
         "none",
-        "Compressor, or rules, for what clients send; none sends whole models.",
+        "Spec string of the compressor for the clients' messages; none sends "
+        "uncompressed models.",
         read=_compressor,
     )
     gamma: float = option(
-        0.0, "Step of compressed consensus; 0 finds one before training.", least=0
+        0.0,
+        "Consensus step size with a compressor (CHOCO-Gossip); 0 tunes it before "
+        "training.",
+        least=0,
     )
-    epochs: int = option(10, "Passes over all data.", least=1)
+    epochs: int = option(10, "Number of passes over the training data.", least=1)
     max_steps: int = option(
-        0, "Stop after so many steps; 0 trains all epochs.", least=0
+        0, "Maximum number of steps; 0 trains for all epochs.", least=0
     )
-    batch_size: int = option(16, "Samples in each step of a client.", least=1)
+    batch_size: int = option(16, "Batch size of each client.", least=1)
     lr: float = option(0.05, "Learning rate of the clients' SGD.", least=0)
     momentum: float = option(
-        0.9, "Momentum of the clients' SGD; it is not mixed.", least=0
+        0.9, "Momentum of the clients' SGD; momentum buffers are not mixed.", least=0
     )
     lr_scaling: str = option(
         "none",
-        "linear multiplies the rate by the number of clients.",
+        "linear multiplies the learning rate by the number of clients.",
         choices=("none", "linear"),
     )
     warmup_epochs: float = option(
-        1.0, "Epochs in which the rate rises linearly from 0.", least=0
+        1.0, "Number of epochs of linear learning-rate warm-up.", least=0
     )
     milestones: str = option(
-        "", "Shares of the training, such as 0.5,0.75, where the rate falls tenfold."
+        "",
+        "Fractions of the run, such as 0.5,0.75, at which the learning rate is "
+        "divided by 10.",
     )
     precision: str = option(
         "float32",
-        "Number type of the matrix products in training; float64 is "
-        "used for all numbers.",
+        "Dtype of matrix multiplications in training; float64 also applies to "
+        "parameters and data.",
         choices=("float32", "bfloat16", "float64"),
     )
     statistics: str = option(
         "mixed",
-        "Running statistics of normalisation layers: mixed with the "
-        "parameters, or recomputed from a client's own data before "
-        "evaluation.",
+        "BatchNorm running statistics are either mixed with the parameters, or "
+        "recomputed from each client's own data before evaluation.",
         choices=("mixed", "recomputed"),
     )
     evaluate_every: int = option(
         1, "Epochs between evaluations of all clients.", least=1
     )
     device: str = option(
-        "auto", "A device of torch; auto takes a GPU if there is one.", read=_device
+        "auto", "PyTorch device; auto uses a GPU if one is available.", read=_device
     )
     seed: int = option(
         0,
-        "Seed of initial weights, data shares, batches, draws and compressors.",
+        "Seed of the initial weights, the partition, batches, gossip edges and "
+        "compressors.",
         least=0,
     )
-    out: str = option("", "Folder for the results; empty for none.")
+    out: str = option("", "Results folder; if empty, no files are written.")
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.method == "gossip" and self.compressor != "none":
             raise SimulationError(
-                "--compressor is for --method consensus: the public copies of "
-                "compressed consensus need all neighbours to listen, found gossip."
+                "--compressor requires --method consensus, found gossip: compressed "
+                "consensus must send each message to all neighbours."
             )
         for name, method in _ONLY_FOR.items():
             value = getattr(self, name)
             if self.method != method and value != getattr(type(self), name):
                 raise SimulationError(
-                    f"{flag(name)} is for --method {method}, found {value!r} with "
+                    f"{flag(name)} requires --method {method}, found {value!r} with "
                     f"--method {self.method}."
                 )
         if self.gamma > 1.0 or (self.gamma and self.compressor == "none"):
             raise SimulationError(
-                "--gamma is the step of a --compressor, at most 1 (0 finds one), found "
-                f"{self.gamma:g} with --compressor {self.compressor!r}."
+                "--gamma must be at most 1 (0 tunes it) and requires a --compressor, "
+                f"found {self.gamma:g} with --compressor {self.compressor!r}."
             )
         if any(not 0.0 < share < 1.0 for share in self.milestone_shares()):
             raise SimulationError(
@@ -148,21 +161,21 @@ class DecentralisedSettings(TaskSettings):
             )
 
     def periods_to_train(self, num_clients: int) -> list[int]:
-        """Give each client's steps from one batch to the next."""
+        """Return each client's number of steps between two batches."""
         return _periods("train_periods", self.train_periods or "1", num_clients)
 
     def periods_to_mix(self, num_clients: int) -> list[int]:
-        """Give each client's steps from one mixing to the next."""
+        """Return each client's number of steps between two mixing operations."""
         text = self.mix_periods or str(self.mix_every)
         return _periods("mix_periods", text, num_clients)
 
     def milestone_shares(self) -> list[float]:
-        """Give the shares of the training after which the rate falls."""
+        """Return the fractions of the run at which the learning rate drops."""
         return _numbers("milestones", self.milestones, numbers.real)
 
 
 def flag(name: str) -> str:
-    """Name the flag of a field."""
+    """Return the command-line flag of a field."""
     return "--" + name.replace("_", "-")
 
 
@@ -181,6 +194,5 @@ def _numbers(name: str, text: str, read: Callable[[str], Any]) -> list[Any]:
         return numbers.several(text, read)
     except ValueError as error:
         raise SimulationError(
-            f"{flag(name)} must be numbers with commas between, found {text!r}; "
-            f"{error}."
+            f"{flag(name)} must be comma-separated numbers, found {text!r}; {error}."
         ) from None

@@ -1,4 +1,4 @@
-"""The experiments: tables of run configs, and nothing but tables."""
+"""The predefined experiments, each a table of run configs."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """The default task: handwritten digits, 20 clients, small enough for two cores.
 
-Twenty clients with Dirichlet(0.5) labels and sizes from 34 to 273 samples train the
-convolutional network of 55,018 parameters. The task itself is the default run config
-in pyproject.toml; updates are compressed as `Compressed` does by default.
+The clients have non-IID data (Dirichlet(0.5) labels, 34 to 273 samples each) and train
+a convolutional network with 55,018 parameters. The task is the default run config in
+pyproject.toml, with the default compression of `Compressed`.
 """
 
 from __future__ import annotations

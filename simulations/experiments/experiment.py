@@ -7,11 +7,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from fl_lowrank.defaults import DEFAULT_UPLINK
-
 from ..command import check_overrides
 from ..config import Settings, default_run_config
-from ..results import folder_name
+from ..results import folder_name, uplink_label
 
 
 @dataclass(frozen=True)
@@ -34,15 +32,15 @@ class Run:
 
 @dataclass(frozen=True)
 class Experiment:
-    """Every setting is run with every seed; all values are run config values.
+    """A grid of runs: every setting is run with every seed.
 
     Attributes
     ----------
     common : Mapping[str, Any]
-        Changes to the default run config for all settings.
+        Run config overrides that all settings share.
     settings : Mapping[str, Mapping[str, Any]]
-        Changes of each setting, by its name; a setting without a name is called by its
-        uplink.
+        Run config overrides of each setting, by name. A setting with an empty name is
+        labelled by its uplink.
     """
 
     num_clients: int
@@ -52,29 +50,32 @@ class Experiment:
 
     @property
     def compared(self) -> frozenset[str]:
-        """Keys of the run config that settings differ in, as their names say."""
+        """The run config keys that distinguish the settings."""
         return frozenset().union(*self.settings.values()) or frozenset({"uplink"})
 
     def comparing(self, options: Mapping[str, Sequence[Any]]) -> Experiment:
-        """Make a setting of each combination of values.
+        """Return an experiment with one setting per combination of option values.
 
-        Every setting of this experiment is combined with every combination of the
-        values, which are listed by key of the run config.
+        `options` lists the values by run config key. Each existing setting is combined
+        with each combination.
         """
         self._check(options)
         settings = {}
         for name, changes in self.settings.items():
             for values in itertools.product(*options.values()):
                 chosen = dict(zip(options, values, strict=True))
-                told = [
+                labels = [
                     str(value) if key == "uplink" else f"{key}={value}"
                     for key, value in chosen.items()
                 ]
-                settings[", ".join([name] * bool(name) + told)] = {**changes, **chosen}
+                settings[", ".join([name] * bool(name) + labels)] = {
+                    **changes,
+                    **chosen,
+                }
         return replace(self, settings=settings)
 
     def runs(self, overrides: Mapping[str, Any], num_clients: int | None) -> list[Run]:
-        """List the runs, one for each setting and seed, with what the user overrides.
+        """List the runs, one per setting and seed, with the user's overrides applied.
 
         A seed among the overrides replaces the list of seeds.
         """
@@ -83,8 +84,7 @@ class Experiment:
         found = []
         folders: dict[str, str] = {}
         for name, config in self._configs(overrides):
-            uplink = str(config["uplink"])
-            setting = name or ("default" if uplink == DEFAULT_UPLINK else uplink)
+            setting = name or uplink_label(str(config["uplink"]))
             if setting not in folders:
                 folders[setting] = _new_folder(setting, folders.values())
             settings = Settings.from_run_config(config)
@@ -94,7 +94,9 @@ class Experiment:
 
     def _check(self, keys: Iterable[str]) -> None:
         plain = dict(self._configs({}))
-        check_overrides(plain, keys, "make runs of your own, without an experiment")
+        check_overrides(
+            plain, keys, "run your own settings without naming an experiment"
+        )
 
     def _configs(
         self, overrides: Mapping[str, Any]
@@ -107,7 +109,7 @@ class Experiment:
 
 
 def _new_folder(setting: str, others: Collection[str]) -> str:
-    """Name the folder of a setting; a number tells it from others of that name."""
+    """Return a folder name for a setting, with a numeric suffix if it is taken."""
     plain = folder_name(setting)
     names = itertools.chain([plain], (f"{plain}-{i}" for i in itertools.count(2)))
     return next(name for name in names if name not in others)

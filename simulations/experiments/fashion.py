@@ -1,9 +1,10 @@
-"""Fashion-MNIST, 40 clients, the network of 1,474,550 parameters.
+"""Fashion-MNIST with 40 clients and a network with 1,474,550 parameters.
 
-Dirichlet(0.3) labels, sizes by a power law, one local epoch. A fifth of the training
-images is used, in 150 rounds, which are as many local steps as half of the images in 60
-rounds. There are many rounds since error feedback delays updates by a number of rounds.
-The server's model is evaluated every third round; a run takes 20 minutes on a core.
+Labels are Dirichlet(0.3), client sizes follow a power law, and clients train for one
+local epoch. The runs use a fifth of the training images for 150 rounds, which gives as
+many local steps as half of the images for 60 rounds. More rounds suit error feedback,
+which delays part of each update by several rounds. The global model is evaluated every
+third round. A run takes 20 minutes on one core.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _COMMON = {
     "batch-size": 32,
     "lr": 0.05,
     "precision": "bfloat16",
-    "downlink": "identity()",  # but where a table compares it
+    "downlink": "identity()",  # unless an experiment compares downlinks
 }
 
 FASHION = Experiment(
@@ -49,7 +50,7 @@ FASHION = Experiment(
     seeds=(0, 1),
 )
 
-#: One of each family, with error feedback and all clients.
+#: One compressor of each family, with error feedback and full participation.
 FASHION_METHODS = Experiment(
     num_clients=40,
     common=_COMMON | {"num-rounds": 60, "feedback": "ef"},
@@ -75,8 +76,8 @@ _DOWNLINKS: Mapping[str, dict[str, Any]] = {
     "budget": {"downlink": "budget(bytes=250000)"},
 }
 
-#: Compressed both ways, a tenth of the clients in a round. So many rounds that a client
-#: takes part thirty times: the first time it is sent the whole model.
+#: Uplink and downlink compression with 10% participation. Each client participates
+#: about 30 times, and receives the complete model the first time.
 FASHION_DOWNLINK = Experiment(
     num_clients=40,
     common=_COMMON
@@ -89,24 +90,24 @@ FASHION_DOWNLINK = Experiment(
         "feedback": "ef",
     },
     settings={
-        f"{server}-{downlink}": changes | way
-        for downlink, way in _DOWNLINKS.items()
+        f"{server}-{downlink}": changes | link_changes
+        for downlink, link_changes in _DOWNLINKS.items()
         for server, changes in _SERVERS.items()
     },
 )
 
-_SEVENTY_FIVE_TURNS = {
+_PARTIAL_PARTICIPATIONS = {
     "tenth": {"fraction-train": 0.1, "num-rounds": 750, "evaluate-every": 10},
     "quarter": {"fraction-train": 0.25, "num-rounds": 300, "evaluate-every": 4},
 }
-_MEMORIES: Mapping[str, dict[str, Any]] = {
+_FEEDBACK_METHODS: Mapping[str, dict[str, Any]] = {
     "fedavg": {"uplink": "none"},
     "ef": {"uplink": _TOPK, "feedback": "ef"},
     "ef-wide": {"uplink": "topk(fraction=0.05) >> natural()", "feedback": "ef"},
     "ef-waterfill": {"uplink": "waterfill(ratio=0.01)", "feedback": "ef"},
     "ef21-responders": {"uplink": _TOPK, "feedback": "ef21", "memory": "per-node"},
     "ef21-scaled": {"uplink": _TOPK, "feedback": "ef21"},
-    # Unbiased, as DIANA needs, with a fraction that takes about as many bytes.
+    # DIANA needs an unbiased compressor; this fraction gives a similar message size.
     "diana": {
         "uplink": "randk(fraction=0.025) >> natural_stochastic()",
         "feedback": "diana",
@@ -114,31 +115,32 @@ _MEMORIES: Mapping[str, dict[str, Any]] = {
     "plain": {"uplink": _TOPK, "feedback": "plain"},
 }
 
-#: Which feedback for sampled clients? A small network (101,770 parameters), so that
-#: every client can take part 75 times with three seeds.
+#: Error-feedback methods under partial participation. The network is small (101,770
+#: parameters), so that each client can participate 75 times, with three seeds.
 FASHION_PARTICIPATION = Experiment(
     num_clients=40,
     common=_COMMON | {"model": "mlp", "precision": "float32"},
     settings={
         f"{memory}-{share}": changes | rounds
-        for share, rounds in _SEVENTY_FIVE_TURNS.items()
-        for memory, changes in _MEMORIES.items()
+        for share, rounds in _PARTIAL_PARTICIPATIONS.items()
+        for memory, changes in _FEEDBACK_METHODS.items()
     },
     seeds=(0, 1, 2),
 )
 
-_WAITING: Mapping[str, dict[str, Any]] = {
+_STRATEGIES: Mapping[str, dict[str, Any]] = {
     "fedavg": {"strategy": "fedavg", "fraction-train": 0.1, "num-rounds": 40},
     "fedbuff": {"strategy": "fedbuff", "num-rounds": 80},
 }
 _MESSAGES: Mapping[str, dict[str, Any]] = {
-    "plain": {"uplink": "identity()"},  # which asks the same clients as the others
+    "plain": {"uplink": "identity()"},  # samples the same clients as the other rows
     "compressed": {},
     "both-ways": {"downlink": "true"},
 }
 
-#: Unequal clients on slow lines, of which ten train at a time: does it pay to wait for
-#: nobody? As many trainings with either strategy.
+#: Synchronous FedAvg against asynchronous FedBuff, with stragglers and slow links. Ten
+#: clients train at a time, and both strategies run the same number of local training
+#: jobs.
 FASHION_UNEQUAL = Experiment(
     num_clients=100,
     common=_COMMON
@@ -154,15 +156,16 @@ FASHION_UNEQUAL = Experiment(
         "mbit-down": 5.0,
     },
     settings={
-        f"{strategy}-{messages}": changes | way
-        for strategy, changes in _WAITING.items()
-        for messages, way in _MESSAGES.items()
+        f"{strategy}-{messages}": changes | link_changes
+        for strategy, changes in _STRATEGIES.items()
+        for messages, link_changes in _MESSAGES.items()
     },
     seeds=(0, 1, 2),
 )
 
-#: What two lines of code save where lines are slow, as accuracy by minutes and bytes. A
-#: deployed round takes ``start-seconds`` besides training and transfers.
+#: The default compression against plain Flower on slow links: accuracy by time and by
+#: traffic. ``start-seconds`` is the overhead of a deployed round, in addition to
+#: training and transfers.
 FASHION_LINES = Experiment(
     num_clients=4,
     common={

@@ -1,16 +1,16 @@
-"""A language model on plays: what becomes of AdamW's moments from round to round.
+"""A language model on plays: ways to handle AdamW's moments between rounds.
 
-A client is a speaking role, so that some have much more text than others. Four of 16
-train in a round, 20 steps of four texts each, a transformer of 0.42 million parameters.
-Without tiny Shakespeare in the data folder they learn the embedded text.
+Each client is a speaking role, so the amount of text varies widely. In each round 4 of
+16 clients train a transformer with 0.42 million parameters, for 20 steps with a batch
+size of 4. If Tiny Shakespeare is not in the data folder, the embedded text is used.
 
 References
 ----------
 Local Adam and DES-LOC, which average moments in float32, the latter every few rounds:
 A. Iacob et al., "DES-LOC: Desynced Low Communication Adaptive Optimizers for Training
-Foundation Models", 2025, arXiv 2505.22549. DiLoCo: see `strategies.DiLoCo`. SparseLoCo:
-A. Sarfi et al., "Communication Efficient LLM Pre-training with SparseLoCo", 2025, arXiv
-2508.15706.
+Foundation Models", 2025, arXiv 2505.22549. DiLoCo: see
+`fl_lowrank.strategies.DiLoCo`. SparseLoCo: A. Sarfi et al., "Communication Efficient
+LLM Pre-training with SparseLoCo", 2025, arXiv 2508.15706.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Old name of `fl_lowrank.testing`, for programs that import it."""
+"""Former name of `fl_lowrank.testing`, kept for compatibility."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Tables and figures, from the files of the runs."""
+"""Tables and plots, built from the result files of runs."""

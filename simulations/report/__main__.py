@@ -1,4 +1,4 @@
-"""An older name of ``python -m simulations report``."""
+"""Alias of ``python -m simulations report``, kept for compatibility."""
 
 from __future__ import annotations
 

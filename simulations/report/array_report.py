@@ -1,4 +1,4 @@
-"""The table of the bytes that each array of the model took on the uplink."""
+"""The table of uplink bytes per array of the model."""
 
 from __future__ import annotations
 
@@ -12,21 +12,22 @@ from ..array_sizes import together
 from ..errors import SimulationError
 from .summary import Summary
 
-_BYTES_PER_NUMBER = 4
+_FLOAT32_BYTES = 4
 
 
 def array_table(summary: Summary) -> Table:
-    """Show the mean message of a setting, over all clients, rounds and seeds.
+    """Break down the average uplink message of a setting by array.
 
-    A row is an array, or several arrays that travel as one vector. Result files of
-    earlier releases lack these sizes, and raise `SimulationError`.
+    The average is over all clients, rounds and seeds. Arrays that are encoded as one
+    vector share a row. Raises `SimulationError` for result files of earlier releases,
+    which do not record these sizes.
     """
     rounds = [e for run in summary.runs for e in run if e.get("array_bytes")]
     num_messages = sum(entry["num_replies"] for entry in rounds)
     if not num_messages:
         raise SimulationError(
-            f"{summary.name}: its files do not tell what single arrays took, as those "
-            "of earlier releases: run it again."
+            f"{summary.name}: the result files have no sizes per array, which earlier "
+            "releases did not record; run the experiment again."
         )
     measured: Counter[tuple[str, ...]] = Counter()
     for entry in rounds:
@@ -36,26 +37,32 @@ def array_table(summary: Summary) -> Table:
     total = sum(entry["bytes_up"] for entry in rounds)
     shapes = summary.config.get("arrays", {})
     table = Table(title=Text(summary.name), title_justify="left", padding=0)
-    table.add_column("array", overflow="fold")
-    for column in ("entries", "float32", "bytes", "of message", "x"):
+    table.add_column("Array", overflow="fold")
+    for column in (
+        "Entries",
+        "Bytes in\nfloat32",
+        "Bytes\nsent",
+        "Share of\nmessage",
+        "Compression\nratio",
+    ):
         table.add_column(column, justify="right", no_wrap=True)
     for names, size in sizes.items():
         numel = sum(math.prod(shapes.get(name, ())) for name in names.split(", "))
-        _add(table, _shortened(names), numel, size / num_messages, size / total)
+        _add_row(table, _group_label(names), numel, size / num_messages, size / total)
     envelope = total - sum(sizes.values())
-    _add(table, "envelope", 0, envelope / num_messages, envelope / total)
+    _add_row(table, "envelope", 0, envelope / num_messages, envelope / total)
     numel = sum(map(math.prod, shapes.values()))
-    _add(table, "all", numel, total / num_messages, 1.0)
+    _add_row(table, "total", numel, total / num_messages, 1.0)
     return table
 
 
-def _add(table: Table, name: str, numel: int, size: float, share: float) -> None:
-    dense = _BYTES_PER_NUMBER * numel
+def _add_row(table: Table, name: str, numel: int, size: float, share: float) -> None:
+    dense = _FLOAT32_BYTES * numel
     numbers = (f"{numel:,}", f"{dense:,}") if numel else ("", "")
-    ratio = f"{dense / size:.1f}" if numel and size else ""
+    ratio = f"{dense / size:.1f}x" if numel and size else ""
     table.add_row(Text(name), *numbers, f"{size:,.0f}", f"{share:.1%}", ratio)
 
 
-def _shortened(names: str) -> str:
+def _group_label(names: str) -> str:
     first, *others = names.split(", ")
     return f"{first} and {len(others)} more" if others else first

@@ -1,7 +1,7 @@
-"""The default task trained by plain Flower, measured once, to compare other runs with.
+"""The stored baseline: the default task, trained by plain Flower.
 
-``python -m simulations --uplink none`` measures it anew; the files in
-``experiments/uncompressed`` are those of such a run.
+The files in ``experiments/uncompressed`` are the results of
+``python -m simulations --uplink none``.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from ..results import LENGTHS, RunFolder, changed
 from .summary import Summary, read_summary
 
 NAME = "plain Flower"
-SOURCE = f"{NAME} was measured before, by python -m simulations --uplink none."
+SOURCE = f"{NAME}: a stored run of python -m simulations --uplink none."
 _FOLDER = Path(__file__).parents[1] / "experiments" / "uncompressed"
-#: Settings in which a run may differ from the uncompressed training.
+#: Compression settings: only these may differ between a run and the baseline.
 _COMPRESSION = {"uplink", "feedback", "memory", "downlink", "max-norm", "evict-after"}
 
 
 def baseline_of(summaries: Sequence[Summary]) -> Summary | None:
-    """Give the stored uncompressed training, or None if a run has another task."""
+    """Return the stored baseline, or None unless it is comparable with every run."""
     baseline = read_summary(NAME, [RunFolder(_FOLDER)])
     plain = baseline.config["run_config"]
     for summary in summaries:
@@ -36,8 +36,7 @@ def baseline_of(summaries: Sequence[Summary]) -> Summary | None:
             or not differences <= _COMPRESSION
         ):
             return None
-    # The learning rate is constant, so that a shorter training begins like a longer
-    # one.
+    # The learning rate is constant, so a shorter run is a prefix of a longer one.
     last = max(summary.num_rounds for summary in summaries)
     rounds = tuple(entry for entry in baseline.runs[0] if entry["round"] <= last)
     config = {**baseline.config, "run_config": {**plain, "num-rounds": last}}

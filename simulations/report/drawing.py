@@ -1,4 +1,4 @@
-"""How all figures draw curves."""
+"""Plotting helpers shared by all figures."""
 
 from __future__ import annotations
 
@@ -16,20 +16,21 @@ if TYPE_CHECKING:  # slow to import, and needed only at the end of a run
     from matplotlib.axis import Axis
     from matplotlib.figure import Figure
 
-#: Curves of more points than this have about so many markers.
+#: Approximate number of markers on a long curve.
 _NUM_MARKED = 12
 _FEW_DECADES = 1e3
 _MARKERS = "osD^vP*X<>"
 _LINES = ("-", "--", "-.", ":")
-_CHARACTERS_AN_INCH = 12.7  # of a legend
+_CHARACTERS_PER_INCH = 12.7  # in the font of the legend
 
 
 @dataclass(frozen=True)
 class Curve:
-    """The points of a curve, perhaps with error bars or a band.
+    """The points of a curve, with optional error bars or a band.
 
-    ``pale`` has the heights of a pale curve behind this one, ``deviation`` the length
-    of each point's error bar, and ``band`` the least and the largest x of each point.
+    ``pale`` holds the y values of a faint curve drawn behind this one, ``deviation``
+    the length of each point's error bar, and ``band`` the minimum and maximum x of each
+    point.
     """
 
     x: ArrayLike
@@ -41,10 +42,10 @@ class Curve:
 
 @dataclass(frozen=True)
 class Panel:
-    """Curves by name in one pair of axes.
+    """One subplot, with its curves by name.
 
-    ``log`` names the logarithmic axes, as in ``"xy"``. A thin line marks the height
-    ``mark``.
+    ``log`` names the logarithmic axes, e.g. ``"xy"``. ``mark`` is the y value of a
+    horizontal reference line.
     """
 
     xlabel: str
@@ -63,19 +64,19 @@ def draw_panels(
     size: tuple[float, float] = (6.5, 4.5),
     dpi: int = 110,
 ) -> None:
-    """Draw panels side by side; curves of one name look the same in all of them.
+    """Draw a grid of panels; curves with the same name have the same style in each.
 
-    ``size`` is that of a panel in inches; its letters have 10 points.
+    ``size`` is the size of one panel in inches. The font size is 10 points.
     """
     names = list(dict.fromkeys(name for panel in panels for name in panel.curves))
     num_columns = min(len(panels), num_columns)
     figure, all_axes = new_figure(-(-len(panels) // num_columns), num_columns, size)
     looks = dict(zip(names, _styles(len(names)), strict=True))
-    for name, look in looks.items():  # the first axes give the legend of all
+    for name, look in looks.items():  # the shared legend comes from the first axes
         all_axes[0].plot([], [], **look, label=name)
     for axes, panel in zip(all_axes, panels, strict=False):
         for name, curve in panel.curves.items():
-            places = _marked(names.index(name), len(names), np.size(curve.x))
+            places = _marker_positions(names.index(name), len(names), np.size(curve.x))
             _draw(axes, curve, looks[name], places)
         if panel.mark is not None:
             axes.axhline(panel.mark, color="grey", linewidth=1)
@@ -90,7 +91,7 @@ def draw_panels(
 def new_figure(
     num_rows: int, num_columns: int, size: tuple[float, float] = (6.5, 4.5)
 ) -> tuple[Figure, Sequence[Axes]]:
-    """Make a figure that needs no display, and its axes from left to right."""
+    """Create a figure that needs no display; return it with its axes in row order."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
@@ -128,7 +129,7 @@ def _scale(axes: Axes, log: str) -> None:
 
 
 def _styles(count: int) -> list[dict[str, Any]]:
-    """Give each of so many curves a colour, a marker and a line; 40 are different."""
+    """Return a colour, marker and line style per curve; styles repeat after 40."""
     from matplotlib import colormaps
 
     colors = colormaps["tab10"].colors  # type: ignore[attr-defined]  # a list has them
@@ -143,17 +144,17 @@ def _styles(count: int) -> list[dict[str, Any]]:
     ]
 
 
-def _marked(curve: int, count: int, num_points: int) -> tuple[int, int]:
-    """Give the first marked point of a curve, and the steps from one to the next.
+def _marker_positions(curve: int, count: int, num_points: int) -> tuple[int, int]:
+    """Return a curve's ``markevery``: the first marked point and the stride.
 
-    Markers of other curves stand elsewhere, unless all points have one.
+    The offset differs between curves, so that their markers do not overlap.
     """
     step = max(-(-num_points // _NUM_MARKED), 1)
     return step * curve // count, step
 
 
 def _write_plain_ticks(axis: Axis) -> None:
-    """Mark 1, 2, 5, 10, ... on a logarithmic axis, or powers of ten on a long one."""
+    """Put ticks at 1, 2, 5, 10, ... on a log axis, or at powers of 10 on a long one."""
     from matplotlib.ticker import LogLocator, NullFormatter, StrMethodFormatter
 
     low, high = axis.get_view_interval()
@@ -164,9 +165,9 @@ def _write_plain_ticks(axis: Axis) -> None:
 
 
 def _write_legend(figure: Figure, axes: Axes) -> None:
-    """Name the curves below all axes, where long names take no room from them."""
+    """Put the legend below the panels, where long names do not shrink the plots."""
     lines, names = axes.get_legend_handles_labels()
-    room = int(_CHARACTERS_AN_INCH * figure.get_figwidth())
+    room = int(_CHARACTERS_PER_INCH * figure.get_figwidth())
     wrapped = [textwrap.fill(name, 2 * room // 3) for name in names]
     width = max(max(map(len, name.splitlines())) for name in wrapped) + 8
     columns = min(max(1, room // width), len(names))

@@ -1,4 +1,4 @@
-"""The figure of an experiment with a server."""
+"""Plots of an experiment with a server."""
 
 from __future__ import annotations
 
@@ -12,21 +12,22 @@ from numpy.typing import NDArray
 from .drawing import Curve, Panel, draw_panels
 from .summary import NUM_LAST, Summary
 
-#: Curves of at least so many evaluations are drawn as running means.
+#: Curves with at least this many evaluations are smoothed by a running mean.
 _MANY_EVALUATIONS = 25
-_FEW_HOURS = 3.0  # which are drawn in minutes
+_FEW_HOURS = 3.0  # runs up to this length are plotted in minutes
 
 
 def write_figure(path: Path, summaries: Sequence[Summary]) -> None:
-    """Draw accuracy, or a text's loss, against rounds and megabytes up and both ways.
+    """Plot test accuracy against rounds, uplink traffic and total traffic.
 
-    Curves of many evaluations are drawn as the mean of the last five, over a pale trace
-    of each. The last half of the rounds is drawn once more by itself, so that curves
-    which end close together can be told apart. Runs with a clock are drawn against the
-    time in its place: rounds of several strategies may be of any length.
+    Language models are plotted by test loss. Long curves show the running mean of five
+    evaluations over a faint trace of the raw values. One panel zooms in on the second
+    half of the rounds, to separate curves that end close together. With a virtual clock
+    that panel shows time instead, because the length of a round depends on the
+    strategy.
     """
     half = max(summary.num_rounds for summary in summaries) / 2
-    texts = all(summary.is_text for summary in summaries)
+    by_loss = all(summary.is_text for summary in summaries)
     rounds: dict[str, Curve] = {}
     at_end: dict[str, Curve] = {}
     by_up: dict[str, Curve] = {}
@@ -44,24 +45,27 @@ def write_figure(path: Path, summaries: Sequence[Summary]) -> None:
             (by_all, summary.megabytes_sent, at > 0),
             (by_time, factor * summary.hours, at > 0),
         ):
-            curves[summary.name] = _curve(summary, texts, x, shown)
-    means = f", mean of {NUM_LAST}" if any(map(_is_long, summaries)) else ""
-    ylabel = f"test {'loss' if texts else 'accuracy'}{means}"
+            curves[summary.name] = _curve(summary, by_loss, x, shown)
+    means = f" (running mean of {NUM_LAST})" if any(map(_is_long, summaries)) else ""
+    ylabel = f"Test {'loss' if by_loss else 'accuracy'}{means}"
     panels = [
-        Panel("round", ylabel, rounds),
-        Panel("round, last half", ylabel, at_end),
-        Panel("MB sent up, all clients", ylabel, by_up, log="x"),
-        Panel("MB sent both ways, all clients", ylabel, by_all, log="x"),
+        Panel("Round", ylabel, rounds),
+        Panel("Round (second half of the run)", ylabel, at_end),
+        Panel("Uplink traffic of all clients (MB)", ylabel, by_up, log="x"),
+        Panel("Uplink + downlink traffic of all clients (MB)", ylabel, by_all, log="x"),
     ]
     if end > 0.0:
-        panels[:2] = [Panel(unit, ylabel, by_time, log="x"), panels[0]]
+        panels[:2] = [
+            Panel(f"Simulated time ({unit})", ylabel, by_time, log="x"),
+            panels[0],
+        ]
     draw_panels(path, panels)
 
 
 def write_picture(path: Path, summaries: Sequence[Summary]) -> None:
-    """Draw what a glance should tell: accuracy by minutes, and by megabytes.
+    """Plot a compact overview: test accuracy against time and against traffic.
 
-    Runs without a clock have rounds in the place of minutes.
+    Runs without a virtual clock are plotted against rounds instead of time.
     """
     has_clock = all(summary.hours[-1] > 0.0 for summary in summaries)
     by_time: dict[str, Curve] = {}
@@ -74,14 +78,18 @@ def write_picture(path: Path, summaries: Sequence[Summary]) -> None:
         ):
             curves[summary.name] = Curve(x[at > 0], summary.accuracy[at > 0])
     panels = [
-        Panel("minutes" if has_clock else "round", "test accuracy", by_time),
-        Panel("megabytes, up and down", "", by_bytes),
+        Panel(
+            "Simulated time (minutes)" if has_clock else "Round",
+            "Test accuracy",
+            by_time,
+        ),
+        Panel("Uplink + downlink traffic (MB)", "", by_bytes),
     ]
     draw_panels(path, panels, size=(4.2, 2.7), dpi=200)
 
 
 def running_mean(values: NDArray[np.float64], window: int) -> NDArray[np.float64]:
-    """Give for each value the mean of it and those before, at most `window` of them."""
+    """Return the trailing mean of each value, over at most `window` values."""
     ends = np.arange(1, len(values) + 1)
     starts = np.maximum(ends - window, 0)
     sums = np.concatenate(([0.0], np.cumsum(values)))
@@ -89,9 +97,9 @@ def running_mean(values: NDArray[np.float64], window: int) -> NDArray[np.float64
 
 
 def _curve(
-    summary: Summary, texts: bool, x: NDArray[Any], shown: NDArray[np.bool_]
+    summary: Summary, by_loss: bool, x: NDArray[Any], shown: NDArray[np.bool_]
 ) -> Curve:
-    measured = summary.loss if texts else summary.accuracy
+    measured = summary.loss if by_loss else summary.accuracy
     if not _is_long(summary):
         return Curve(x[shown], measured[shown])
     smooth = running_mean(measured, NUM_LAST)

@@ -1,4 +1,4 @@
-"""Figures of decentralised runs: curves, and the graph with its spectrum."""
+"""Plots of decentralised runs: training curves, and the graph with its spectrum."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from fl_lowrank.topology import Topology
 from .drawing import Curve, Panel, draw_panels, new_figure
 from .summary import Summary
 
-#: Larger graphs are drawn as a circle: the time to place vertices better grows with the
-#: square of their number.
+#: Larger graphs get a circular layout, because the time of the Kamada-Kawai layout is
+#: quadratic in the number of vertices.
 _NUM_PLACED = 100
-#: Share of the time between evaluations over which the bars of all curves are spread.
+#: Fraction of the evaluation interval over which the error bars are staggered.
 _SPREAD = 0.4
 _TITLE_WIDTH = 60
 
 
 def write_curves(path: Path, summaries: Sequence[Summary]) -> None:
-    """Draw accuracy and consensus distance over epochs, and over megabytes of an edge.
+    """Plot accuracy and consensus distance by epoch, and accuracy by traffic per edge.
 
-    Bars of one standard deviation over the clients stand a little beside each other, so
-    that none hides another.
+    Error bars show one standard deviation over the clients. They are staggered
+    horizontally, so that they do not overlap.
     """
     clients: dict[str, Curve] = {}
     mean: dict[str, Curve] = {}
@@ -38,31 +38,35 @@ def write_curves(path: Path, summaries: Sequence[Summary]) -> None:
     by_edge: dict[str, Curve] = {}
     for i, summary in enumerate(summaries):
         epochs, accuracy = summary.column("round"), summary.column("accuracy")
-        beside = ((i + 0.5) / len(summaries) - 0.5) * _SPREAD * epochs[0]
+        offset = ((i + 0.5) / len(summaries) - 0.5) * _SPREAD * epochs[0]
         deviation = summary.column("accuracy_deviation")
-        clients[summary.name] = Curve(epochs + beside, accuracy, deviation=deviation)
+        clients[summary.name] = Curve(epochs + offset, accuracy, deviation=deviation)
         mean[summary.name] = Curve(epochs, summary.column("accuracy_of_mean"))
-        apart = summary.column("consensus_distance")
-        if apart.any():  # a single model has none, and sends nothing
+        client_distance = summary.column("consensus_distance")
+        if client_distance.any():  # a single model has none, and sends nothing
             sent = summary.column("bytes_per_edge") / 1e6
-            distance[summary.name] = Curve(epochs, np.where(apart > 0, apart, np.nan))
+            distance[summary.name] = Curve(
+                epochs, np.where(client_distance > 0, client_distance, np.nan)
+            )
             by_edge[summary.name] = Curve(np.where(sent > 0, sent, np.nan), accuracy)
     panels = [
-        Panel("epoch", "test accuracy, mean ± deviation of clients", clients),
-        Panel("epoch", "test accuracy of the mean of their models", mean),
+        Panel("Epoch", "Client test accuracy (mean ± standard deviation)", clients),
+        Panel("Epoch", "Test accuracy of the averaged model", mean),
     ]
     if distance:
-        label = "distance to consensus / norm of the mean"
-        panels.append(Panel("epoch", label, distance, log="y"))
-        label = "test accuracy, mean of clients"
-        panels.append(Panel("MB over an edge, both ways", label, by_edge, log="x"))
+        label = "Relative consensus distance"
+        panels.append(Panel("Epoch", label, distance, log="y"))
+        label = "Client test accuracy (mean)"
+        panels.append(
+            Panel("Traffic per edge, both directions (MB)", label, by_edge, log="x")
+        )
     draw_panels(path, panels)
 
 
 def write_graph(path: Path, name: str, graph: Mapping[str, Any]) -> None:
-    """Draw a topology beside the eigenvalues of its mixing matrix.
+    """Draw a topology next to the eigenvalues of its mixing matrix.
 
-    The graph is as runs write it into partition.json.
+    `graph` is the content of a decentralised run's partition.json.
     """
     edges = tuple((int(i), int(j)) for i, j in graph["edges"])
     weights = torch.tensor(graph["weights"], dtype=torch.float64)
@@ -91,8 +95,8 @@ def write_graph(path: Path, name: str, graph: Mapping[str, Any]) -> None:
     connectivity = mixing.topology.algebraic_connectivity()
     spectrum.xaxis.set_major_locator(MaxNLocator(integer=True))
     spectrum.set(
-        xlabel="number",
-        ylabel="eigenvalue of the mixing matrix",
+        xlabel="Index",
+        ylabel="Eigenvalue of the mixing matrix",
         ylim=(-1.05, 1.05),
         title=f"rho {mixing.rho:.4f}, algebraic connectivity {connectivity:.4f}",
     )
@@ -101,7 +105,7 @@ def write_graph(path: Path, name: str, graph: Mapping[str, Any]) -> None:
 
 
 def _positions(topology: Topology) -> list[tuple[float, float]]:
-    """Place vertices so that their distances follow the paths between them."""
+    """Lay out the vertices so that distances reflect shortest paths (Kamada-Kawai)."""
     graph = nx.Graph()
     graph.add_nodes_from(range(topology.num_nodes))  # the order on the circle
     graph.add_edges_from(topology.edges)

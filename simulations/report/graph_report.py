@@ -1,4 +1,4 @@
-"""The table of decentralised training, and its pictures."""
+"""The table and the plots of decentralised runs."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 from rich.table import Table
 
 from .summary import Summary
+from .tables import new_table
 
 _MEASURED = (
     *("accuracy", "accuracy_deviation", "accuracy_of_mean", "consensus_distance"),
@@ -16,16 +17,17 @@ _MEASURED = (
 
 
 def graph_table(summaries: Sequence[Summary]) -> Table:
-    """Show accuracy, distance and bytes of each setting after its last evaluation."""
-    table = Table(
-        padding=0,
-        caption="accuracy in %: mean over the clients ± deviation, and of the mean of "
-        "their models; distance: of the clients to their mean, over its norm; MB over "
-        "an edge, both ways; ratio: uncompressed size / size of the same messages",
+    """Tabulate accuracy, consensus distance and traffic at the last evaluation."""
+    table = new_table(
+        [
+            *("Client\naccuracy (%)", "Averaged\nmodel (%)", "Consensus\ndistance"),
+            *("MB per\nedge", "Ratio", "Time\n(s)"),
+        ],
+        "Client accuracy: mean ± standard deviation over the clients.\n"
+        "Averaged model: test accuracy of the average of the clients' models.\n"
+        "Consensus distance: RMS distance to that average, relative to its norm.\n"
+        "MB per edge: both directions. Ratio: uncompressed size / bytes sent.",
     )
-    table.add_column("setting", overflow="fold")
-    for column in ("accuracy", "of mean", "distance", "MB/edge", "ratio", "s"):
-        table.add_column(column, justify="right", no_wrap=True)
     for summary in summaries:
         last = {key: summary.column(key)[-1] for key in _MEASURED}
         ratio = last["bytes_uncompressed"] / max(last["bytes"], 1)
@@ -35,14 +37,14 @@ def graph_table(summaries: Sequence[Summary]) -> Table:
             f"{100 * last['accuracy_of_mean']:.2f}",
             f"{last['consensus_distance']:.1e}",
             f"{last['bytes_per_edge'] / 1e6:.2f}",
-            f"{ratio:.1f}" if last["bytes"] else "-",
+            f"{ratio:.1f}x" if last["bytes"] else "-",
             f"{last['seconds']:.0f}",
         )
     return table
 
 
 def draw(root: Path, summaries: Sequence[Summary]) -> None:
-    """Draw the curves of all settings, and each different graph once."""
+    """Plot the curves of all settings, and draw each distinct graph once."""
     from .graph_figures import write_curves, write_graph
 
     write_curves(root / "curves.png", summaries)

@@ -1,6 +1,6 @@
-"""Tables and figures of an experiment, from its result files only.
+"""Tables and plots of an experiment, built from its result files only.
 
-``python -m simulations report runs/NAME`` writes them anew.
+``python -m simulations report runs/NAME`` regenerates them.
 """
 
 from __future__ import annotations
@@ -23,67 +23,74 @@ from .baseline import SOURCE, baseline_of
 from .figures import write_figure, write_picture
 from .graph_report import draw, graph_table
 from .notes import notes
-from .summary import Summary, read_summaries
+from .summary import NUM_LAST, Summary, read_summaries
+from .tables import new_table
 
 _LEVEL = 0.9
-#: Downlinks that no table needs to name: whole models, and the usual one.
+#: Downlink settings that row labels omit: uncompressed, and the default.
 _UNNAMED = "identity()", USUAL
-_NAME_WIDTH = 12
 
 
 def write_report(
     root: Path, console: Console, level: float = _LEVEL, *, arrays: bool = False
 ) -> None:
-    """Print the table of an experiment, and write its figures into its folder.
+    """Print the tables of an experiment, and write its plots into its folder.
 
-    The table has the first round whose accuracy reaches the level. With `arrays` a
-    second table has the bytes of each array in a client's message.
+    `level` is the target accuracy: the report shows the first round that reaches it.
+    `arrays` adds a table of the bytes of each array in a client's message.
     """
     summaries = read_summaries(root)
     if not summaries:
-        raise SimulationError(f"{root} holds no run that was evaluated after a round.")
+        raise SimulationError(
+            f"{root} holds no run with an evaluated round; expected a results folder "
+            "of python -m simulations."
+        )
     with_graph = [summary for summary in summaries if summary.graph]
     if with_graph:
         if len(with_graph) < len(summaries):
             raise SimulationError(
-                f"{root} holds training with a server and without: name a folder of "
-                "one of them."
+                f"{root} holds both federated and decentralised runs; pass a folder "
+                "with one kind only."
             )
         console.print(graph_table(summaries))
         draw(root, summaries)
         return
     baseline = baseline_of(summaries)
     rows = [*summaries, baseline] if baseline else summaries
-    console.print(_table(rows, level))
+    console.print(_training_table(rows, level))
+    console.print()
+    console.print(_communication_table(rows))
     for note in [*notes(rows), *([SOURCE] if baseline else [])]:
         console.print(note, markup=False, highlight=False)
     for summary in summaries if arrays else ():
         console.print(array_table(summary))
     write_figure(root / "plot.png", rows)
     if len(summaries) == 1:
-        told = _conclusion(summaries[0], baseline)
-        console.print(f"\n{told}", highlight=False, soft_wrap=True)
+        conclusion = _conclusion(summaries[0], baseline)
+        console.print(f"\n{conclusion}", highlight=False, soft_wrap=True)
 
 
 def _conclusion(summary: Summary, baseline: Summary | None) -> str:
-    """Sum up a training in one sentence."""
-    known = f" (plain Flower {_quality(baseline)})" if baseline else ""
+    """Summarize a run: the final accuracy or loss, and the traffic."""
+    reference = f" (plain Flower: {_quality(baseline)})" if baseline else ""
     dense = baseline.bytes_up if baseline else summary.bytes_up_dense
-    sent, ways = f"{_short_megabytes(summary.bytes_up)} up", ""
-    if summary.bytes_down < dense / 2:  # plain Flower sends as much down as up
-        sent, ways = (
-            f"{sent} and {_short_megabytes(summary.bytes_down)} down",
-            " each way",
-        )
+    traffic, directions = f"{_short_megabytes(summary.bytes_up)} uplink", ""
+    # Plain Flower's downlink is as large as its uplink.
+    if summary.bytes_down < dense / 2:
+        traffic += f" and {_short_megabytes(summary.bytes_down)} downlink"
+        directions = " each"
     if summary.bytes_up < dense:
-        sent += f" where plain Flower sends {_short_megabytes(dense)}{ways}"
-    return f"{_quality(summary)} after {summary.num_rounds} rounds{known}; {sent}."
+        traffic += f" (plain Flower: {_short_megabytes(dense)}{directions})"
+    return (
+        f"Final test {'loss' if summary.is_text else 'accuracy'}: {_quality(summary)} "
+        f"after {summary.num_rounds} rounds{reference}.\nTraffic: {traffic}."
+    )
 
 
 def _quality(summary: Summary) -> str:
-    """Tell of the last model: the table's mean lags far behind in a short training."""
+    """Format the final model's metric; the table's mean lags behind in a short run."""
     if summary.is_text:
-        return f"loss {summary.loss[-1]:.2f}"
+        return f"{summary.loss[-1]:.2f}"
     return f"{summary.accuracy[-1]:.1%}"
 
 
@@ -92,58 +99,58 @@ def _short_megabytes(size_bytes: float) -> str:
     return f"{size:.{0 if size >= 10 else 1 if size >= 1 else 2}f} MB"
 
 
-def _table(summaries: Sequence[Summary], level: float) -> Table:
-    texts = all(summary.is_text for summary in summaries)
-    measure = (
-        "loss: nats a character, after the last round"
-        if texts
-        else "accuracy: mean of the last 5 evaluations"
+def _training_table(summaries: Sequence[Summary], target: float) -> Table:
+    """Tabulate the model quality of each setting, and the time spent on compression."""
+    is_text = all(summary.is_text for summary in summaries)
+    if is_text:
+        headers = ["Test loss"]
+        caption = "Test loss: nats per character, after the last round"
+    else:
+        has_clock = any(summary.hours[-1] for summary in summaries)
+        unit = "Time" if has_clock else "Rounds"
+        headers = ["Test\naccuracy", f"{unit} to\n{target:.0%} accuracy"]
+        caption = f"Test accuracy: mean of the last {NUM_LAST} evaluations"
+    if any(len(summary.runs) > 1 for summary in summaries):
+        caption += ", ± standard deviation over seeds"
+    table = new_table(
+        [*headers, "Encoding and\ndecoding (s)"], f"{caption}.", title="Training"
     )
-    table = Table(
-        padding=0,  # ten columns in eighty characters
-        show_edge=False,
-        caption=f"{measure} (± deviation over seeds); MB, and codec in seconds: "
-        "all clients and rounds; x: float32 size / bytes sent",
-    )
-    for column in (
-        "setting",
-        *(("loss",) if texts else ("accuracy", f"{level:.0%} in")),
-        "up MB",
-        "down MB",
-        "eval MB",
-        "up x",
-        "down x",
-        "all x",
-        "codec",
-    ):
-        table.add_column(
-            column,
-            justify="left" if column == "setting" else "right",
-            overflow="fold",
-            no_wrap=column != "setting",
-            # In a narrow terminal the numbers must not squeeze the name out.
-            min_width=_NAME_WIDTH if column == "setting" else None,
-        )
     for summary in summaries:
         table.add_row(
             Text(_label(summary)),
-            *((_loss(summary),) if texts else _accuracy(summary, level)),
-            _megabytes(summary.bytes_up),
-            _megabytes(summary.bytes_down),
-            _megabytes(summary.bytes_evaluate),
-            f"{summary.uplink_ratio:.1f}",
-            f"{summary.downlink_ratio:.1f}",
-            f"{summary.total_ratio:.1f}",
+            *((_loss(summary),) if is_text else _accuracy(summary, target)),
             f"{summary.codec_seconds:.1f}",
         )
     return table
 
 
+def _communication_table(summaries: Sequence[Summary]) -> Table:
+    """Tabulate the traffic and the compression ratios of each setting."""
+    table = new_table(
+        [
+            *("Uplink\n(MB)", "Downlink\n(MB)", "Evaluation\n(MB)"),
+            *("Uplink\nratio", "Downlink\nratio", "Total\nratio"),
+        ],
+        "MB: sum over all clients and rounds, without Flower's overhead.\n"
+        "Ratio: compression ratio, uncompressed size / bytes sent.",
+        title="Communication",
+    )
+    for summary in summaries:
+        sizes = summary.bytes_up, summary.bytes_down, summary.bytes_evaluate
+        ratios = summary.uplink_ratio, summary.downlink_ratio, summary.total_ratio
+        table.add_row(
+            Text(_label(summary)),
+            *map(_megabytes, sizes),
+            *(f"{ratio:.1f}x" if ratio else "-" for ratio in ratios),
+        )
+    return table
+
+
 def _label(summary: Summary) -> str:
-    """Give the setting's name, with the downlink if the user has chosen one."""
+    """Return the setting's name, with the downlink spec if it is a custom one."""
     downlink = summary.config.get("run_config", {}).get("downlink", USUAL)
-    told = downlink in _UNNAMED or downlink in summary.name
-    return summary.name if told else f"{summary.name}\ndownlink {downlink}"
+    is_implied = downlink in _UNNAMED or downlink in summary.name
+    return summary.name if is_implied else f"{summary.name}\ndownlink {downlink}"
 
 
 def _megabytes(size_bytes: float) -> str:
@@ -151,34 +158,38 @@ def _megabytes(size_bytes: float) -> str:
 
 
 def _accuracy(summary: Summary, level: float) -> tuple[str, str]:
-    """Give the last accuracy, and when a level was reached."""
+    """Format the final accuracy, and the round or time that first reached `level`."""
     reached, when = summary.first_round_reaching(level), "never"
     if reached is not None:
         (hours,) = summary.hours[summary.evaluated_rounds == reached]
-        when = f"{60 * hours:.1f} min" if hours else f"{reached} r"
-    return _spread(summary.last_accuracy, summary.last_accuracy_deviation), when
+        when = f"{60 * hours:.1f} min" if hours else str(reached)
+    return _with_deviation(summary.last_accuracy, summary.last_accuracy_deviation), when
 
 
 def _loss(summary: Summary) -> str:
-    return _spread(summary.loss[-1], summary.last_loss_deviation)
+    return _with_deviation(summary.loss[-1], summary.last_loss_deviation)
 
 
-def _spread(mean: float, deviation: float | None) -> str:
+def _with_deviation(mean: float, deviation: float | None) -> str:
     return f"{mean:.4f}" + ("" if deviation is None else f" ± {deviation:.3f}")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Report on the folder that the command line names; gives the exit code."""
+    """Report on the folder named on the command line, and return the exit code."""
     parser = argparse.ArgumentParser(
         prog="python -m simulations report",
-        description="Print the table of an experiment anew, and draw its figures.",
+        description="Print the tables of an experiment and redraw its plots, from its "
+        "result files.",
     )
-    parser.add_argument("root", type=Path, help="an experiment's folder")
+    parser.add_argument(
+        "root", type=Path, help="results folder of an experiment, e.g. runs/NAME"
+    )
     parser.add_argument(
         "--level",
         type=command.real,
         default=_LEVEL,
-        help="tell the first round that reaches this accuracy (%(default)s)",
+        help="target accuracy, from 0 to 1: the table shows the first round that "
+        "reaches it (default: %(default)s)",
     )
     parser.add_argument(
         "--arrays",
@@ -189,7 +200,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--picture",
         type=Path,
-        help="also draw accuracy by minutes and by megabytes alone into this PNG file",
+        help="also plot accuracy against time and against traffic into this PNG file",
     )
 
     def report() -> None:

@@ -9,17 +9,17 @@ from typing import Any
 from ..results import LENGTHS, changed
 from .summary import Summary
 
-#: Settings that make the task: where runs differ in one, accuracies do not compare.
+#: Settings that define the task. Runs that differ in one are not comparable.
 _TASK = ("dataset", "model", "train-samples", "partition")
 
 
 def notes(summaries: Sequence[Summary]) -> Iterator[str]:
-    """Give footnotes of a table: settings in which its runs differ."""
+    """Yield the footnotes: incomplete runs, and settings in which runs differ."""
     for summary in summaries:
         done = summary.num_rounds
         asked = summary.config.get("run_config", {}).get("num-rounds", done)
         if done < asked:
-            yield f"{summary.name}: only {done} of {asked} rounds are there."
+            yield f"{summary.name}: only {done} of {asked} rounds were completed."
     yield from _differences(
         "number of rounds", {s.name: str(s.num_rounds) for s in summaries}
     )
@@ -32,7 +32,7 @@ def notes(summaries: Sequence[Summary]) -> Iterator[str]:
         known = {
             name: str(value) for name, value in values.items() if value is not None
         }
-        if not all(f"{key}=" in name for name in known):  # else names tell it
+        if not all(f"{key}=" in name for name in known):  # otherwise the labels show it
             yield from _differences(key, known)
     for summary in summaries:
         yield from _changes(summary)
@@ -43,24 +43,31 @@ def _differences(what: str, values: Mapping[str, str]) -> Iterator[str]:
     for name, value in values.items():
         names.setdefault(value, []).append(name)
     if len(names) > 1:
-        told = (f"{value} ({', '.join(group)})" for value, group in names.items())
-        yield f"The rows differ in {what}: {'; '.join(told)}."
+        descriptions = (
+            f"{value} ({', '.join(group)})" for value, group in names.items()
+        )
+        yield f"The rows differ in {what}: {'; '.join(descriptions)}."
 
 
 def _changes(summary: Summary) -> Iterator[str]:
-    """Tell which settings of a run changed when it went on from a checkpoint."""
+    """Describe the settings that changed when a run was resumed from a checkpoint."""
     parts: list[Mapping[str, Any]] = [
         *summary.config.get("earlier", ()),
         dict(summary.config) | {"num_clients": summary.num_clients},
     ]
     for before, now in itertools.pairwise(parts):
         old, new = before["run_config"], now["run_config"]
-        told = [
+        descriptions = [
             f"{key} {old[key]!r}, now {new[key]!r}"
             for key in changed(old, new)
             if key not in LENGTHS
         ]
         if before["num_clients"] != now["num_clients"]:
-            told.append(f"{before['num_clients']} clients, now {now['num_clients']}")
+            descriptions.append(
+                f"{before['num_clients']} clients, now {now['num_clients']}"
+            )
         until = now["since"] - 1
-        yield f"{summary.name}: until round {until} it had {', '.join(told)}."
+        yield (
+            f"{summary.name}: until round {until} the run had "
+            f"{', '.join(descriptions)}."
+        )

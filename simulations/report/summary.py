@@ -1,4 +1,4 @@
-"""Accuracies, losses and bytes of each setting, read from the files of its runs."""
+"""Accuracy, loss and traffic of each setting, read from the files of its runs."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..data import TEXTS
-from ..results import Round, RunFolder, read_names
+from ..results import Round, RunFolder, read_names, uplink_label
 
-_ALONE = "."  # a run that has the folder for itself, and is called by its uplink
-#: The reported accuracy is the mean of so many last evaluations.
+_ALONE = "."  # the folder holds a single run, which is named after its uplink
+#: The reported accuracy is the mean of this many final evaluations.
 NUM_LAST = 5
 
 
 @dataclass(frozen=True)
 class Summary:
-    """The runs of one setting, with several seeds.
+    """The runs of one setting, one per seed.
 
     Attributes
     ----------
@@ -31,7 +31,7 @@ class Summary:
     config : Mapping[str, Any]
         Content of the first run's config.json; empty if there is none.
     num_clients : int
-        Number of clients in the first run; 0 if its files do not say.
+        Number of clients in the first run; 0 if it was not recorded.
     graph : Mapping[str, Any]
         Content of partition.json in decentralised training, which has the edges of the
         graph; empty for training with a server.
@@ -45,12 +45,12 @@ class Summary:
 
     @property
     def num_rounds(self) -> int:
-        """Rounds that all seeds have done; only those are counted."""
+        """Number of rounds that all seeds completed; later rounds are ignored."""
         return min(int(rounds[-1]["round"]) for rounds in self.runs)
 
     @property
     def evaluated_rounds(self) -> NDArray[np.int64]:
-        """Rounds after which every seed's model was evaluated, 0 (before) first."""
+        """Rounds that were evaluated for every seed; round 0 is the initial model."""
         by_seed = [
             {entry["round"] for entry in rounds if "accuracy" in entry}
             for rounds in self.runs
@@ -59,7 +59,7 @@ class Summary:
 
     @property
     def is_text(self) -> bool:
-        """Whether its models are measured by the loss on a text."""
+        """Whether the task is language modelling, which is reported by loss."""
         return self.config.get("run_config", {}).get("dataset") in TEXTS
 
     @property
@@ -74,7 +74,7 @@ class Summary:
 
     @property
     def last_accuracy(self) -> float:
-        """Mean over seeds and the last 5 evaluations."""
+        """Mean test accuracy over seeds and the last 5 evaluations."""
         return float(self._last().mean())
 
     @property
@@ -90,17 +90,17 @@ class Summary:
 
     @property
     def bytes_up(self) -> float:
-        """Bytes of updates, envelopes included, of a run."""
+        """Uplink bytes of the updates in one run, including envelopes."""
         return self._total("bytes_up")
 
     @property
     def bytes_down(self) -> float:
-        """Bytes of models sent for training in a run."""
+        """Downlink bytes of the training requests in one run."""
         return self._total("bytes_down")
 
     @property
     def bytes_evaluate(self) -> float:
-        """Bytes of evaluate messages in a run, both ways."""
+        """Bytes of the evaluation messages in one run, uplink plus downlink."""
         return self._total("bytes_down_evaluate") + self._total("bytes_up_evaluate")
 
     @property
@@ -110,56 +110,56 @@ class Summary:
 
     @property
     def uplink_ratio(self) -> float:
-        """Size of the updates, uncompressed, over what was sent."""
+        """Uplink compression ratio: uncompressed size of the updates / bytes sent."""
         return self.bytes_up_dense / max(self.bytes_up, 1.0)
 
     @property
     def downlink_ratio(self) -> float:
-        """Size of all messages down, uncompressed, over what was sent.
+        """Downlink compression ratio, including evaluation requests.
 
-        0 for files from before this was counted.
+        It is 0 for older result files, which lack the uncompressed size.
         """
         sent = self._total("bytes_down") + self._total("bytes_down_evaluate")
         return self._total("bytes_down_dense") / max(sent, 1.0)
 
     @property
     def total_ratio(self) -> float:
-        """Size of all messages, uncompressed, over what was sent; 0 if unknown."""
+        """Compression ratio of all messages, uplink plus downlink; 0 if unknown."""
         dense = self._total("bytes_down_dense")
         dense += self._total("bytes_up_dense") if dense else 0.0
         return dense / max(self.bytes_up + self.bytes_down + self.bytes_evaluate, 1.0)
 
     @property
     def codec_seconds(self) -> float:
-        """Seconds of encoding, all clients, and decoding in a run."""
+        """Seconds spent in one run on encoding (by all clients) and decoding."""
         return self._total("encode_seconds") + self._total("decode_seconds")
 
     @property
     def megabytes_sent_up(self) -> NDArray[np.float64]:
-        """Cumulated megabytes of updates, mean over seeds, by evaluated round."""
+        """Cumulative uplink megabytes, mean over seeds, by evaluated round."""
         return self._megabytes("bytes_up")
 
     @property
     def megabytes_sent(self) -> NDArray[np.float64]:
-        """Cumulated megabytes of all messages, both ways, by evaluated round."""
-        ways = ("bytes_up", "bytes_down", "bytes_up_evaluate", "bytes_down_evaluate")
-        return np.sum([self._megabytes(way) for way in ways], axis=0)
+        """Cumulative megabytes of all messages, by evaluated round."""
+        keys = ("bytes_up", "bytes_down", "bytes_up_evaluate", "bytes_down_evaluate")
+        return np.sum([self._megabytes(key) for key in keys], axis=0)
 
     @property
     def hours(self) -> NDArray[np.float64]:
-        """Hours that training has taken, mean over seeds, by evaluated round.
+        """Simulated training time in hours, mean over seeds, by evaluated round.
 
-        They are 0 if the run had no clock.
+        All values are 0 if the run had no virtual clock.
         """
         return self._table("hours").mean(axis=0)[self.evaluated_rounds]
 
     def column(self, key: str) -> NDArray[np.float64]:
-        """Give a measurement of decentralised training by evaluation, mean of seeds."""
+        """Return a metric of a decentralised run by evaluation, averaged over seeds."""
         by_evaluation = zip(*self.runs, strict=False)
         return np.array([np.mean([e[key] for e in seeds]) for seeds in by_evaluation])
 
     def first_round_reaching(self, level: float) -> int | None:
-        """Find the first evaluated round whose mean accuracy reaches a level."""
+        """Return the first evaluated round whose mean accuracy reaches `level`."""
         reached = np.flatnonzero(self.accuracy >= level)
         return int(self.evaluated_rounds[reached[0]]) if len(reached) else None
 
@@ -177,7 +177,7 @@ class Summary:
         return float(self._table(key).sum(axis=1).mean())
 
     def _table(self, key: str) -> NDArray[np.float64]:
-        """Give a measurement by seed and round, as far as all seeds have come."""
+        """Return a metric by seed and round, for rounds that all seeds completed."""
         table = np.zeros((len(self.runs), self.num_rounds + 1))
         for row, rounds in zip(table, self.runs, strict=True):
             for entry in rounds:
@@ -187,10 +187,10 @@ class Summary:
 
 
 def read_summaries(root: Path) -> Sequence[Summary]:
-    """Read all runs below a folder, one summary for each setting that was evaluated.
+    """Read all runs below a folder; return one summary per evaluated setting.
 
-    Settings stand in the order of settings.json, the others behind them by name.
-    Decentralised ones stand in the order in which they were begun.
+    Settings follow the order of settings.json, and unlisted ones come last, sorted by
+    name. Decentralised runs are ordered by start time.
     """
     names = read_names(root)
     order = list(names)
@@ -200,8 +200,7 @@ def read_summaries(root: Path) -> Sequence[Summary]:
         folder = RunFolder(path.parent)
         evaluations = [e for e in folder.read_rounds() if "accuracy" in e]
         has_graph = any("accuracy_of_mean" in entry for entry in evaluations)
-        # With a server the first evaluation comes before any training, and is no
-        # result.
+        # With a server, the first evaluation is of the untrained model.
         if len(evaluations) < (1 if has_graph else 2):
             continue
         setting = root if path.parent == root else path.parent.parent
@@ -217,14 +216,14 @@ def read_summaries(root: Path) -> Sequence[Summary]:
 
 
 def read_summary(name: str, folders: Sequence[RunFolder]) -> Summary:
-    """Read the runs of one setting, a folder for each seed."""
+    """Read the runs of one setting, given one folder per seed."""
     first = folders[0]
     config = first.read("config.json") or {}
     partition = first.read("partition.json") or {}
     if name == _ALONE:
         parts = [*config.get("earlier", ()), config]
         uplinks = [part.get("run_config", {}).get("uplink") for part in parts]
-        name = ", then ".join(map(str, dict.fromkeys(filter(None, uplinks))))
+        name = ", then ".join(map(uplink_label, dict.fromkeys(filter(None, uplinks))))
         name = name or Path(str(first.path)).resolve().name
     return Summary(
         name,

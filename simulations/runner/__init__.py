@@ -1,1 +1,1 @@
-"""Start a run, watch it, stop everything that it started, say how it ended."""
+"""Start runs, monitor them, stop their processes, and report the outcome."""

@@ -29,12 +29,12 @@ from .gpus import check_gpus
 
 _DEFAULT_EXPERIMENT = "digits"
 _ENGINES = ("flower", "loopback")
-_MOST_SEEDS = 1000
+_MAX_SEEDS = 1000
 
 
 @dataclass(frozen=True)
 class Arguments:
-    """The runs that a command line asks for, and the keys that they differ in."""
+    """The requested runs, and the run config keys in which they differ."""
 
     runs: list[Run]
     compared: frozenset[str]
@@ -59,16 +59,19 @@ def read_arguments(argv: Sequence[str] | None = None) -> Arguments:
     for key, texts in typed_flags(found, Settings).items():
         given[key] = [_converted(key, text) for text in texts]
     if "=" in found.experiment:
-        raise SimulationError(f"write --set before {found.experiment!r} too.")
+        raise SimulationError(
+            "expected an experiment name, found a setting: write --set before "
+            f"{found.experiment!r} too."
+        )
     name = chosen(EXPERIMENTS, found.experiment, "experiment")
     experiment = EXPERIMENTS[name]
     root = folder_of(found, name)
     if found.resume:
-        experiment = _as_begun(experiment, root)
+        experiment = _with_original_defaults(experiment, root)
     options = {
         key: several
         for key, values in given.items()
-        if key not in FREE and len(several := _different(values)) > 1
+        if key not in FREE and len(several := _unique(values)) > 1
     }
     overrides = {key: values[-1] for key, values in given.items() if key not in options}
     if options:
@@ -79,13 +82,14 @@ def read_arguments(argv: Sequence[str] | None = None) -> Arguments:
     runs = experiment.runs(overrides, found.num_clients)
     if len(runs) > 1 and any(run.settings.checkpoint for run in runs):
         raise SimulationError(
-            f"run config: one checkpoint cannot serve {len(runs)} runs; name one run."
+            f"run config: a checkpoint belongs to one run, found {len(runs)} runs; "
+            "select one setting and one seed, or omit checkpoint."
         )
     check(runs)
     if found.engine == "flower" and any(run.settings.client_speed for run in runs):
         raise SimulationError(
-            "run config: with client-speed the time of clients is computed, which Ray "
-            "cannot do; add --engine loopback."
+            "run config: client-speed needs a virtual clock, which the flower engine "
+            "does not have; add --engine loopback."
         )
     if found.engine == "flower":
         check_gpus(found.num_gpus_per_client)
@@ -100,7 +104,7 @@ def read_arguments(argv: Sequence[str] | None = None) -> Arguments:
     )
 
 
-#: Defaults of earlier releases, by setting; the last one is today's.
+#: The defaults of all releases, by setting; the last one is the current default.
 _DEFAULTS = {
     "uplink": (
         "topk(fraction=0.1) >> natural()",
@@ -112,8 +116,8 @@ _DEFAULTS = {
 }
 
 
-def _as_begun(experiment: Experiment, root: Path) -> Experiment:
-    """Resume with the defaults of the release that began the folder."""
+def _with_original_defaults(experiment: Experiment, root: Path) -> Experiment:
+    """Apply the defaults of the release that started the run in a folder."""
     configs = [RunFolder(p.parent).read(p.name) for p in root.rglob("config.json")]
     begun = dict[str, str]()
     for key, (*earlier, now) in _DEFAULTS.items():
@@ -125,14 +129,14 @@ def _as_begun(experiment: Experiment, root: Path) -> Experiment:
 
 
 def check(runs: Sequence[Run]) -> None:
-    """Refuse runs whose settings no strategy takes, before anything is started."""
+    """Reject invalid settings before any run starts."""
     for run in runs:
         if run.num_clients < 1:
             raise SimulationError(
                 f"--num-clients must be at least 1, found {run.num_clients}."
             )
         try:
-            with quiet(CRITICAL):  # what it warns of stands in each run's log
+            with quiet(CRITICAL):  # warnings appear in each run's log
                 build_strategy(run.settings)
         except CompressionError as error:
             raise SimulationError(f"run config: {error}") from error
@@ -141,11 +145,13 @@ def check(runs: Sequence[Run]) -> None:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m simulations",
-        description="Train with many clients and compressed updates, through Flower. "
-        "Settings that are given several times are compared: --uplink A --uplink B.",
-        epilog="In place of an experiment, with flags of their own (NAME --help): "
-        + "".join(f"{name}, {command.does}; " for name, command in COMMANDS.items())
-        + f"or one paper: {', '.join(PAPERS)}.",
+        description="Simulate federated learning with compressed communication in "
+        "Flower. Repeat a setting to compare its values: --uplink A --uplink B.",
+        epilog="Subcommands, each with its own --help: "
+        + "".join(
+            f"{name} ({command.description}), " for name, command in COMMANDS.items()
+        )
+        + f"or the name of a paper: {', '.join(PAPERS)}.",
     )
     parser.add_argument(
         "experiment",
@@ -153,51 +159,55 @@ def _parser() -> argparse.ArgumentParser:
         default=_DEFAULT_EXPERIMENT,
         help=f"one of {', '.join(EXPERIMENTS)} (default: %(default)s)",
     )
-    jobs = "runs side by side with --engine loopback"
+    jobs = "number of parallel runs with --engine loopback"
     add_folder_flags(parser, os.cpu_count() or 1, jobs)
-    parser.add_argument("--num-clients", type=command.whole, help="number of clients")
+    parser.add_argument(
+        "--num-clients",
+        type=command.whole,
+        help="number of clients (default: set by the experiment)",
+    )
     parser.add_argument(
         "--seeds",
         type=command.whole,
-        help="number of runs of every setting, with seeds from --seed on",
+        help="number of seeds per setting, counting up from --seed",
     )
     parser.add_argument(
         "--set",
         action="append",
         default=[],
         metavar="KEY=VALUE",
-        help="any of the settings below, or several with spaces between",
+        help="set one of the settings below, or several separated by spaces",
     )
     parser.add_argument(
         "--import",
         action="append",
         default=[],
         metavar="MODULE",
-        help="module with compressors of your own, which --uplink may then "
-        "name; those of installed packages are found without it",
+        help="import a module that defines custom compressors, so that --uplink can "
+        "name them; compressors of installed packages are found automatically",
     )
     parser.add_argument(
         "--engine",
         type=command.one_of(_ENGINES),
         choices=_ENGINES,
         default="flower",
-        help="flower: flwr run and Ray; loopback: the same apps without them"
-        " (%(default)s)",
+        help="flower: run with flwr run and Ray; loopback: run the same apps in one "
+        "process (default: %(default)s)",
     )
     parser.add_argument(
         "--num-gpus-per-client",
         type=command.real,
         default=0.0,
-        help="share of a GPU that Ray reserves for a client, as 0.2 for five"
-        " clients on each (%(default)s: clients share all GPUs)",
+        help="fraction of a GPU that Ray reserves per client, e.g. 0.2 for five "
+        "clients per GPU (default: %(default)s, all clients share the GPUs)",
     )
-    title = "Keys of the run config. What is given several times is compared."
+    title = "Keys of the run config. Repeat a flag to compare its values."
     add_flags(parser, title, Settings, action="append")
     return parser
 
 
 def _import(module: str) -> None:
-    """Let texts name the compressors in a module, in all processes of the runs."""
+    """Make a module's compressors available to spec strings in all processes."""
     try:
         plugins.share_module(module)
     except (ImportError, ValueError) as error:
@@ -205,7 +215,7 @@ def _import(module: str) -> None:
 
 
 def _settings(text: str) -> dict[str, Any]:
-    """Read the keys and values after one --set."""
+    """Parse the KEY=VALUE pairs of one --set."""
     found = {}
     for part in _split(text):
         name, equals, value = part.partition("=")
@@ -218,12 +228,12 @@ def _settings(text: str) -> dict[str, Any]:
 
 def _converted(key: str, text: str) -> Any:
     value = Settings.converted(key, text)
-    # Flower runs the app in a folder of its own.
+    # Flower runs the app in a different working directory.
     return str(Path(value).absolute()) if key == "checkpoint" and value else value
 
 
 def _split(text: str) -> list[str]:
-    """Cut a text before each key that follows a comma or space, outside of brackets."""
+    """Split a --set value before each key that is outside parentheses."""
     parts, begin = [], 0
     for found in re.finditer(r"[,;\s]+([\w-]+)\s*=", text):
         before = text[: found.start()]
@@ -234,15 +244,15 @@ def _split(text: str) -> list[str]:
     return [*parts, text[begin:]]
 
 
-def _different(values: Sequence[Any]) -> list[Any]:
-    """Leave out repetitions; not by a set, which would lose the order."""
+def _unique(values: Sequence[Any]) -> list[Any]:
+    """Remove duplicates, and keep the order."""
     return [value for i, value in enumerate(values) if value not in values[:i]]
 
 
 def _seeds(first: int, count: int) -> tuple[int, ...]:
-    if not 1 <= count <= _MOST_SEEDS:
+    if not 1 <= count <= _MAX_SEEDS:
         raise SimulationError(
-            f"--seeds must be from 1 to {_MOST_SEEDS}, found {count}; it says how many "
-            "seeds there are, and --seed which is the first."
+            f"--seeds must be from 1 to {_MAX_SEEDS}, found {count}; --seeds is the "
+            "number of seeds, and --seed sets the first one."
         )
     return tuple(range(first, first + count))

@@ -1,4 +1,4 @@
-"""The reason why a run failed, in one sentence, from the files in its folder."""
+"""Explain in one sentence why a run failed, from the files in its folder."""
 
 from __future__ import annotations
 
@@ -10,31 +10,31 @@ from ..results import RunFolder
 
 LOG_NAME = "log.txt"
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
-#: What Ray says when it was not ready in time; no setting changes its limit.
+#: Ray's message when its startup times out. The limit cannot be configured.
 _RAY_LATE = "node timed out during startup"
 _CLIENT_ERROR = re.compile(r"Received error in reply from node \d+: (.*)")
 
 
 class LateRayError(SimulationError):
-    """Ray was not ready in time, as on a machine that is busy for a while."""
+    """Ray's startup timed out, which happens on a temporarily busy machine."""
 
 
 def check_ray(log_path: Path, begin: int) -> None:
-    """Raise `LateRayError` if the log says so behind the byte `begin`.
+    """Raise `LateRayError` if the log reports a timeout after byte offset `begin`.
 
-    The bytes before are of earlier attempts.
+    The log before that offset belongs to earlier attempts.
     """
     if _RAY_LATE in _read(log_path, begin):
         raise LateRayError(
-            "Ray did not start within its limit of 30 s, twice: end other work on this "
-            f"machine, or do without Ray by --engine loopback; see {log_path}."
+            "Ray did not start within its limit of 30 s, in two attempts: reduce the "
+            f"load on this machine, or use --engine loopback; see {log_path}."
         )
 
 
 def raise_written_error(folder: Path) -> None:
-    """Raise the error that the ServerApp wrote down, if it did, in one sentence.
+    """Raise the error that the ServerApp recorded in error.json, if there is one.
 
-    The first client's error is added if there is one.
+    The first client error in the log is appended as a hint.
     """
     error = RunFolder(folder).read("error.json")
     if error is None:
@@ -45,7 +45,7 @@ def raise_written_error(folder: Path) -> None:
         message = f"{error['type']}: {message}"
     client = _CLIENT_ERROR.search(_read(log_path))
     said = client[1].strip().rstrip(".") if client else ""
-    hint = f" (a client said: {said})" if said and said not in message else ""
+    hint = f" (client error: {said})" if said and said not in message else ""
     raise SimulationError(f"the ServerApp failed: {message}{hint}; see {log_path}.")
 
 

@@ -1,4 +1,4 @@
-"""One run through ``flwr run`` and Ray, and how it really ended."""
+"""Execute one run with ``flwr run`` and Ray, and determine whether it succeeded."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ from .superlink import CONNECTION, LocalSuperLink
 
 _POLL_SECONDS = 0.2
 _CHECK_SECONDS = 2.0
-# The process of the ServerApp, and the seconds that it may take to end by itself.
+# The name of the ServerApp's process, and the grace period after it has exited.
 _SERVER_PROCESS = "flwr-simulation"
-_GOODBYE_SECONDS = 6.0
-_MOST_SECONDS_TO_END = 60.0
+_GRACE_SECONDS = 6.0
+_EXIT_TIMEOUT_SECONDS = 60.0
 
 
 def run_with_flower(
@@ -40,18 +40,17 @@ def run_with_flower(
     *,
     num_gpus_per_client: float,
 ) -> None:
-    """Run one training through Flower's simulation runtime.
+    """Execute one run with Flower's simulation runtime.
 
-    If Ray does not start in time, it is tried once more: nothing has been trained yet.
-
-    `on_round` gets each line of rounds.jsonl. A run that did not complete raises
-    `SimulationError` with the reason.
+    If Ray's startup times out, the run is retried once; nothing has been trained by
+    then. `on_round` is called with each line of rounds.jsonl. Raises `SimulationError`,
+    with the reason, if the run does not complete.
     """
     try:
         _run_once(link, run, folder, on_round, num_gpus_per_client)
     except LateRayError:
-        # Else the end of the first ServerApp would be taken for that of the second.
-        end = time.monotonic() + _MOST_SECONDS_TO_END
+        # Wait for the first ServerApp, or its exit would be mistaken for the second's.
+        end = time.monotonic() + _EXIT_TIMEOUT_SECONDS
         while time.monotonic() < end and has_process(link.mark, _SERVER_PROCESS):
             time.sleep(_POLL_SECONDS)
         _run_once(link, run, folder, on_round, num_gpus_per_client)
@@ -84,7 +83,7 @@ def _run_once(
     raise_written_error(folder)
     if process.returncode != 0:
         raise SimulationError(
-            f"flwr run refused: {last_line(log_path)} (see {log_path})."
+            f"flwr run failed: {last_line(log_path)} (see {log_path})."
         )
     status = link.last_run().get("status", "unknown")
     num_rounds = len(results.read_rounds()) - 1
@@ -92,7 +91,7 @@ def _run_once(
         raise SimulationError(
             f"the ServerApp ended after {max(num_rounds, 0)} of "
             f"{run.settings.num_rounds} rounds without giving a reason (status "
-            f"{status!r}), as a killed process does; see {log_path}."
+            f"{status!r}); its process may have been killed; see {log_path}."
         )
 
 
@@ -113,10 +112,10 @@ def _watch(
             if has_process(link.mark, _SERVER_PROCESS):
                 server_seen, server_alive_at = True, now
             # The log stream of a killed ServerApp would stay open for a minute.
-            if server_seen and now - server_alive_at > _GOODBYE_SECONDS:
+            if server_seen and now - server_alive_at > _GRACE_SECONDS:
                 process.terminate()
                 process.wait()
-                # The status says how it ended.
+                # The run's status, not this code, reports the outcome.
                 process.returncode = 0
         if not link.is_alive():
             raise SimulationError(f"Flower's SuperLink died; see {link.log_path}.")
@@ -132,23 +131,25 @@ def _report(results: RunFolder, num_seen: int, on_round: OnRound) -> int:
 
 
 def to_toml(config: Mapping[str, Any]) -> str:
-    """Write a run config in one line, as ``flwr run --run-config`` wants it.
+    """Format a run config as one line for ``flwr run --run-config``.
 
-    Refuses texts that TOML cannot hold, as file names with bytes that are no text.
+    Rejects strings that TOML cannot represent, such as file names that are not valid
+    Unicode.
     """
-    return " ".join(f"{key}={_in_toml(key, v)}" for key, v in config.items())
+    return " ".join(f"{key}={_toml_value(key, v)}" for key, v in config.items())
 
 
-def _in_toml(key: str, value: str | float) -> str:
-    """Write a value; all but plain characters of a text by their number.
+def _toml_value(key: str, value: str | float) -> str:
+    """Format a TOML value, with Unicode escapes for all special characters.
 
-    Flower takes the first quotation mark in a text for its end, also an escaped one.
+    Flower ends a string at the first quotation mark, even at one escaped with a
+    backslash.
     """
     if not isinstance(value, str):
-        return repr(value).lower()  # True, 1e-05 and inf are written so
+        return repr(value).lower()  # TOML's spelling of true, 1e-05 and inf
     if any("\ud800" <= character <= "\udfff" for character in value):
         raise SimulationError(
-            f"run config: {key} holds bytes that are no text, {value!r}: rename the "
+            f"run config: {key} must be valid Unicode, found {value!r}: rename the "
             "file or folder."
         )
     return f'"{"".join(map(_escaped, value))}"'

@@ -1,19 +1,19 @@
-"""How many clients share a GPU, in numbers that Flower and Ray keep."""
+"""GPU fractions per client, in values that Flower and Ray represent correctly."""
 
 from __future__ import annotations
 
 from ..errors import SimulationError
 
-# Ray counts in ten-thousandths, and Flower stores a 32-bit float, which may be a little
-# more than was asked for: the last client would find no room.
+# Ray counts in units of 1/10,000 and Flower stores a float32, which may round the
+# fraction up. The last client would then not fit on the GPU.
 _RAY_UNITS = 10_000
 _MARGIN = 1e-6
 
 
 def gpu_share(asked: float) -> float:
-    """Give the share of a GPU to ask Flower for, so that as many clients fit as should.
+    """Return the GPU fraction to request, so that the intended number of clients fit.
 
-    It is a little less than one over their number.
+    The result is slightly below 1 / that number.
     """
     if asked == 0 or asked >= 1:
         return asked
@@ -22,12 +22,12 @@ def gpu_share(asked: float) -> float:
 
 
 def check_gpus(asked: float) -> None:
-    """Refuse a share that this machine lacks; Ray would need a minute to notice."""
+    """Reject a GPU request that this machine cannot meet; Ray would take a minute."""
     least = 1 / _RAY_UNITS
     if asked != 0 and not (least <= asked < 1 or (asked >= 1 and asked.is_integer())):
         raise SimulationError(
-            "--num-gpus-per-client must be a share of a GPU, as 0.2 for five clients, "
-            f"or a whole number, found {asked:g}."
+            "--num-gpus-per-client must be a fraction of a GPU, e.g. 0.2 for five "
+            f"clients per GPU, or an integer, found {asked:g}."
         )
     if asked == 0:
         return
@@ -36,6 +36,6 @@ def check_gpus(asked: float) -> None:
     found = torch.cuda.device_count()
     if found < asked:
         raise SimulationError(
-            f"--num-gpus-per-client {asked:g}: PyTorch finds {found or 'no'} GPU here; "
-            "leave it out, and clients train on what there is."
+            f"--num-gpus-per-client {asked:g}: PyTorch finds {found or 'no'} GPU on "
+            "this machine; omit the flag to train on the available devices."
         )

@@ -1,4 +1,4 @@
-"""Runs over the loopback grid: the same apps without Ray, several side by side."""
+"""Execute runs over the loopback grid: the same apps without Ray, in parallel."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ _POLL_SECONDS = 0.2
 
 
 def run_side_by_side(runs: Sequence[tuple[Run, Path, OnRound]], num_jobs: int) -> None:
-    """Run trainings in processes of their own over the loopback grid.
+    """Execute runs over the loopback grid, each in a separate process.
 
-    `num_jobs` of them run at a time, each on one core. If one fails, the others are
-    stopped, and `SimulationError` has the reason.
+    At most `num_jobs` run at a time, each on one core. If one fails, the others are
+    stopped, and `SimulationError` is raised with the reason.
     """
     context = process_context("simulations.client_app", "simulations.server_app")
     waiting = list(runs)
-    working: list[tuple[BaseProcess, _Watched]] = []
+    working: list[tuple[BaseProcess, _RunMonitor]] = []
     try:
         while waiting or working:
             while waiting and len(working) < num_jobs:
                 run, folder, on_round = waiting.pop(0)
                 process = context.Process(target=run_in_process, args=(run, folder))
                 process.start()
-                working.append((process, _Watched(folder, on_round)))
+                working.append((process, _RunMonitor(folder, on_round)))
             time.sleep(_POLL_SECONDS)
             for worker, watched in list(working):
                 ended = not worker.is_alive()
@@ -49,19 +49,19 @@ def run_side_by_side(runs: Sequence[tuple[Run, Path, OnRound]], num_jobs: int) -
 
 
 def run_in_process(run: Run, folder: Path) -> None:
-    """Run one training over the loopback grid, output to its log."""
+    """Execute one run over the loopback grid, with its output sent to its log."""
     with (folder / LOG_NAME).open("ab") as log:
         os.dup2(log.fileno(), 1)
         os.dup2(log.fileno(), 2)
     import torch
 
-    torch.set_num_threads(1)  # clients' batches are small: cores serve other runs
+    torch.set_num_threads(1)  # batches are small; other runs use the other cores
     train_here(run.num_clients, run.settings)
 
 
 def train_here(num_clients: int, settings: Settings) -> None:
     """Train over the loopback grid, with server and clients in this process."""
-    # Flower and the library: a process that only watches others does without.
+    # Imported here, because the process that only monitors runs does not need them.
     from fl_lowrank.testing import LoopbackGrid, TimedGrid
 
     from .. import client_app, server_app
@@ -82,20 +82,20 @@ def train_here(num_clients: int, settings: Settings) -> None:
     server_app.run_federated(grid, settings)
 
 
-class _Watched:
-    """A run's folder, whose new rounds are reported."""
+class _RunMonitor:
+    """Monitors a run's folder for new rounds."""
 
     def __init__(self, folder: Path, on_round: OnRound) -> None:
         self._folder = folder
         self._on_round = on_round
-        self._num_told = 0
+        self._num_reported = 0
 
     def report(self) -> None:
-        """Tell of new rounds."""
+        """Pass each new round to the callback."""
         rounds = RunFolder(self._folder).read_rounds()
-        for entry in rounds[self._num_told :]:
+        for entry in rounds[self._num_reported :]:
             self._on_round(entry)
-        self._num_told = len(rounds)
+        self._num_reported = len(rounds)
 
     def check(self, exit_code: int | None) -> None:
         """Raise if the run failed."""

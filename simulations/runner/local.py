@@ -1,4 +1,4 @@
-"""Commands and ports of this machine."""
+"""Executables and ports on the local machine."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from pathlib import Path
 
 
 def command(name: str) -> str:
-    """Find a command of this environment, also if the environment is not active."""
+    """Locate an executable of this environment, even if it is not activated."""
     beside = Path(sys.executable).parent / name
     return str(beside) if beside.exists() else shutil.which(name) or name
 
 
 def free_port() -> int:
-    """Find a port of this machine's loopback that nobody listens on."""
+    """Return an unused TCP port on 127.0.0.1."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         port: int = listener.getsockname()[1]
@@ -23,7 +23,7 @@ def free_port() -> int:
 
 
 def answers(port: int) -> bool:
-    """Say whether somebody listens on a port of this machine's loopback."""
+    """Return whether a server listens on a TCP port of 127.0.0.1."""
     with socket.socket() as client:
         client.settimeout(1.0)
         return client.connect_ex(("127.0.0.1", port)) == 0

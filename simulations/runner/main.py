@@ -1,4 +1,4 @@
-"""The command: runs one experiment, shows its progress, and reports."""
+"""Run one experiment, show its progress, and print the report."""
 
 from __future__ import annotations
 
@@ -30,28 +30,27 @@ _CHECKPOINT = "run.ckpt"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run what the command line asks for; 0 only if every run completed."""
+    """Run the requested experiment; return 0 only if every run completed."""
     return run_command(lambda: _run(read_arguments(argv), Console()))
 
 
 def _run(arguments: Arguments, console: Console) -> None:
     root = arguments.root
-    # Flower runs the app in another folder: relative paths mean the folder of the
-    # shell.
+    # Flower runs the app in a different working directory, so resolve the path now.
     if os.environ.get(DATA_VARIABLE):
         os.environ[DATA_VARIABLE] = str(Path(os.environ[DATA_VARIABLE]).resolve())
-    # A single run has the folder for itself, unless it is added to others.
+    # A single run writes directly into the folder, unless other runs are already there.
     alone = len(arguments.runs) == 1 and not any(root.glob("*/seed-*/config.json"))
     runs = [
-        _placed(run, root if alone else root / run.name, alone=alone)
+        _with_folder(run, root if alone else root / run.name, alone=alone)
         for run in arguments.runs
     ]
     asked = [(run, _asked(run)) for run in runs]
     left = runs_to_do(
-        asked, root, _complete, arguments.compared, resume=arguments.resume
+        asked, root, _with_defaults, arguments.compared, resume=arguments.resume
     )
     for dataset in {run.settings.dataset for run in left}:
-        load_dataset(dataset)  # what is missing is missed now, not when clients start
+        load_dataset(dataset)  # fail now if data is missing, not when clients start
     for run in left:
         Path(run.settings.out).mkdir(parents=True, exist_ok=True)
     if not alone:
@@ -60,14 +59,14 @@ def _run(arguments: Arguments, console: Console) -> None:
     if left:
         if not alone:
             num_settings = len({run.setting for run in left})
-            console.print(f"{len(left)} runs to do, of {num_settings} settings.")
+            console.print(f"Runs to execute: {len(left)} (settings: {num_settings}).")
         ENGINES[arguments.engine](left, root, arguments, console)
     write_report(root, console)
-    console.print(f"{time.monotonic() - start:.0f} s; results in {root}")
+    console.print(f"Finished in {time.monotonic() - start:.0f} s. Results: {root}")
 
 
-def _placed(run: Run, folder: Path, *, alone: bool) -> Run:
-    """Give a run its folder; a run that is alone also keeps a checkpoint there."""
+def _with_folder(run: Run, folder: Path, *, alone: bool) -> Run:
+    """Assign a run its folder; a single run also keeps a checkpoint there."""
     settings = dataclasses.replace(run.settings, out=str(folder))
     if alone and not settings.checkpoint and not settings.decentralised:
         settings = dataclasses.replace(settings, checkpoint=str(folder / _CHECKPOINT))
@@ -80,22 +79,22 @@ def _asked(run: Run) -> AskedRun:
     return AskedRun(Path(run.settings.out), settings, last)
 
 
-def _complete(run_config: Mapping[str, Any]) -> dict[str, Any]:
-    """Read the run config of a folder, which may be of an earlier release."""
+def _with_defaults(run_config: Mapping[str, Any]) -> dict[str, Any]:
+    """Read a stored run config, and fill in keys that its release did not have."""
     known = {**default_run_config(), **run_config}
     try:
         return Settings.from_run_config(known).to_run_config()
     except SimulationError as error:
         raise SimulationError(
-            "the folder holds a run whose settings cannot be read; one with a "
-            f"compressor of your own needs its --import again: {error}"
+            "the folder holds a run whose settings cannot be read; if it used a "
+            f"custom compressor, pass its --import again: {error}"
         ) from error
 
 
 def _with_flower(
     runs: Sequence[Run], root: Path, arguments: Arguments, console: Console
 ) -> None:
-    console.print("Starting Flower's SuperLink and Ray, which takes some seconds.")
+    console.print("Starting Flower's SuperLink and Ray; this takes a few seconds.")
     with LocalSuperLink(root / "superlink.log") as link, Display(console) as display:
         for run in runs:
             run_with_flower(
@@ -105,7 +104,7 @@ def _with_flower(
                 display.track(_title(run, root), run.settings.num_rounds),
                 num_gpus_per_client=arguments.num_gpus_per_client,
             )
-        console.print("Stopping Flower, and drawing the results.")
+        console.print("Stopping Flower and plotting the results.")
 
 
 def _with_loopback(

@@ -1,4 +1,4 @@
-"""Processes for trainings that run side by side."""
+"""Worker processes for parallel runs."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ if TYPE_CHECKING:  # not on every platform
 
 
 def process_context(*modules: str) -> ForkServerContext | SpawnContext:
-    """Make a context whose processes import the modules once for all of them.
+    """Return a multiprocessing context that preloads modules once for all workers.
 
-    Where the system cannot do that, each process imports them. This process is not
-    forked itself, since threads do not survive a fork, and torch has some.
+    On platforms without ``forkserver``, each worker imports them itself. The calling
+    process is never forked, because PyTorch's threads do not survive a fork.
     """
     if "forkserver" not in multiprocessing.get_all_start_methods():
         return multiprocessing.get_context("spawn")

@@ -16,7 +16,7 @@ _LINES_WITHOUT_TERMINAL = 10
 
 
 class Display:
-    """A progress bar in a terminal, a few lines elsewhere."""
+    """Shows progress bars in a terminal, and about ten lines per run otherwise."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -43,12 +43,12 @@ class Display:
         self._progress.stop()
 
     def track(self, name: str, num_rounds: int) -> RunDisplay:
-        """Show one more run; the result is called with each of its rounds."""
+        """Add a run to the display, and return the callback for its rounds."""
         return RunDisplay(self._console, self._progress, name, num_rounds)
 
 
 class RunDisplay:
-    """Shows the rounds of one run; call it with each."""
+    """The callback that shows the progress of one run."""
 
     def __init__(
         self, console: Console, progress: Progress, name: str, num_rounds: int
@@ -63,13 +63,13 @@ class RunDisplay:
         self._task = progress.add_task(name, total=num_rounds, numbers="starting")
 
     def __call__(self, entry: Round) -> None:
-        """Show a round, a line of rounds.jsonl."""
+        """Show a round, given as a line of rounds.jsonl."""
         number = entry["round"]
         self._bytes_up += entry["bytes_up"]
         self._accuracy = entry.get("accuracy", self._accuracy)  # not in every round
         self._loss = entry.get("loss", self._loss)
         numbers = (
-            f"accuracy {self._accuracy:.3f}  loss {self._loss:.3f}  sent up "
+            f"accuracy {self._accuracy:.3f}  loss {self._loss:.3f}  uplink "
             f"{self._bytes_up / 1e6:.2f} MB"
         )
         self._progress.update(self._task, completed=number, numbers=numbers)

@@ -1,4 +1,4 @@
-"""Going on with an experiment: complete runs are kept, all others begin again."""
+"""Resume an experiment: keep completed runs, and continue or restart the others."""
 
 from __future__ import annotations
 
@@ -13,22 +13,23 @@ from ..results import RunFolder, changed
 
 AnyRun = TypeVar("AnyRun")
 
-#: Key of the number of clients, which is compared but is no key of the run config.
+#: Key for the number of clients, which is compared but is not in the run config.
 NUM_CLIENTS = "num-clients"
 
 
 @dataclass(frozen=True)
 class AskedRun:
-    """A run that is asked for, with its folder and its last round.
+    """A requested run, with its folder and its stopping condition.
 
     Attributes
     ----------
     folder : Path
-        Where its results are, or will be.
+        The folder of the run's results.
     settings : Mapping[str, Any]
-        Its run config, with `NUM_CLIENTS` if that is not in it.
+        The run config, including `NUM_CLIENTS`.
     last : Mapping[str, float]
-        Entries of rounds.jsonl; the run is complete once a round reaches one of them.
+        Values by key of rounds.jsonl. The run is complete once a round reaches any of
+        them.
     """
 
     folder: Path
@@ -40,17 +41,17 @@ class AskedRun:
         return RunFolder(self.folder).reaches(self.last)
 
     def has_checkpoint(self) -> bool:
-        """Tell whether the run has a checkpoint to go on from."""
+        """Return whether the run has a checkpoint to resume from."""
         return Path(self.settings.get("checkpoint", "")).is_file()
 
     def check_beside(
         self, found: Path, settings: Mapping[str, Any], compared: Collection[str]
     ) -> None:
-        """Refuse to stand in one table with another run that cannot be compared.
+        """Check that this run is comparable with an existing run of the experiment.
 
-        The other run was found in a folder, with settings. The two may differ in the
-        settings `compared`, which are part of the rows' names; any other difference
-        raises `SimulationError`.
+        `found` and `settings` are the folder and the settings of the existing run. The
+        two may differ in the `compared` settings, which appear in the row labels. Any
+        other difference raises `SimulationError`.
         """
         if found in self.folder.parents or self.folder in found.parents:
             raise SimulationError(
@@ -72,8 +73,8 @@ class AskedRun:
         ]
         if other:
             raise SimulationError(
-                f"{found} holds a run with another {', '.join(other)}: choose another "
-                "--name, or give the same settings."
+                f"{found} holds a run with a different {', '.join(other)}: choose "
+                "another --name, or pass the same settings."
             )
 
 
@@ -85,9 +86,10 @@ def runs_to_do(
     *,
     resume: bool,
 ) -> list[AnyRun]:
-    """Give all runs for an unused folder, or those that `resume` has to repeat.
+    """Return the runs to execute: all of them, or with `resume` the incomplete ones.
 
-    `incomplete` has the other arguments.
+    Without `resume`, the folder must be empty. The other arguments are those of
+    `incomplete`.
     """
     if resume:
         return incomplete(runs, root, read, compared)
@@ -101,11 +103,11 @@ def incomplete(
     read: Callable[[Mapping[str, Any]], Mapping[str, Any]],
     compared: Collection[str],
 ) -> list[AnyRun]:
-    """Give the runs that are not complete, and clear their files.
+    """Return the incomplete runs, and clear the files of those without a checkpoint.
 
-    If `root` holds a run that does not belong to them, `SimulationError` is raised and
-    nothing is removed. `read` completes a stored run config, which may come from a
-    release with fewer keys.
+    If `root` holds an incompatible run, `SimulationError` is raised and nothing is
+    removed. `read` fills in a stored run config, which may come from a release with
+    fewer keys.
     """
     for path in sorted(root.rglob("config.json")):
         settings = _settings_in(RunFolder(path.parent), read)
@@ -114,7 +116,7 @@ def incomplete(
     left = [(run, asked) for run, asked in runs if not asked.is_complete()]
     for _, asked in left:
         folder = RunFolder(asked.folder)
-        # A run with a checkpoint goes on from it, and adds to its files.
+        # A run with a checkpoint resumes from it, and appends to its files.
         if asked.has_checkpoint():
             folder.clear_error()
         else:

@@ -74,7 +74,7 @@ def test_a_run_writes_its_files(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_models_come_compressed(tmp_path: Path) -> None:
+def test_the_downlink_is_compressed(tmp_path: Path) -> None:
     settings = _settings(
         out=str(tmp_path / "run"), downlink="uniform(bits=4)", num_rounds=3
     )
@@ -138,7 +138,7 @@ def test_a_run_goes_on_from_its_checkpoint(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_run_goes_on_without_the_memory_of_those_it_is_told(tmp_path: Path) -> None:
+def test_a_resumed_run_drops_the_state_of_evicted_clients(tmp_path: Path) -> None:
     settings = _settings(
         out=str(tmp_path / "run"),
         checkpoint=str(tmp_path / "run.ckpt"),
@@ -208,7 +208,7 @@ def test_strategies_without_compression(tmp_path: Path, strategy: str) -> None:
     assert last["bytes_up_dense"] < last["bytes_up"] < 1.01 * last["bytes_up_dense"]
 
 
-def test_each_training_takes_what_flower_needs_for_a_message() -> None:
+def test_start_seconds_are_added_to_each_training_job() -> None:
     short = training_seconds(_settings(client_speed=10.0), NUM_CLIENTS)
     long = training_seconds(
         _settings(client_speed=10.0, start_seconds=7.0), NUM_CLIENTS
@@ -218,7 +218,7 @@ def test_each_training_takes_what_flower_needs_for_a_message() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("uplink", ["none", "topk(fraction=0.01)"])
-def test_nobody_waits_for_the_slowest_client(tmp_path: Path, uplink: str) -> None:
+def test_fedbuff_does_not_wait_for_stragglers(tmp_path: Path, uplink: str) -> None:
     """Versions come while others train; each has its hours, and the bytes of it."""
     settings = _settings(
         out=str(tmp_path),
@@ -336,7 +336,7 @@ def test_a_wrong_pair_is_refused_before_any_round(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("uplink", ["topk(fraction=0.1)", "none", "budget(bytes=3000)"])
-def test_rounds_tell_what_each_array_took(uplink: str, tmp_path: Path) -> None:
+def test_rounds_record_the_bytes_of_each_array(uplink: str, tmp_path: Path) -> None:
     settings = _settings(out=str(tmp_path), uplink=uplink, model="digits-cnn-bn")
     run_federated(_grid(settings), settings)
     folder = RunFolder(tmp_path)

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from rich.console import Console
 
+from fl_lowrank.defaults import DEFAULT_UPLINK
 from simulations.errors import SimulationError
 from simulations.report.main import write_report
 from simulations.report.summary import read_summaries
@@ -69,12 +70,12 @@ def test_one_setting_over_seeds_is_called_by_its_uplink() -> None:
     assert found == [("sign()", "sign/seed-3"), ("sign()", "sign/seed-4")]
 
 
-def test_texts_that_look_alike_get_folders_of_their_own() -> None:
+def test_similar_spec_strings_get_separate_folders() -> None:
     found = rows("--uplink", "topk(k=9)", "--uplink", "*: topk(k=9)")
     assert len({name for _, name in found}) == 2
 
 
-def test_repeating_what_no_row_is_about_counts_the_last() -> None:
+def test_the_last_value_wins_for_settings_that_are_not_compared() -> None:
     arguments = ("--num-rounds", "3", "--num-rounds", "7", "--uplink", "f16()")
     (only,) = read_arguments([*arguments, "--uplink", "f16()"]).runs
     assert only.settings.num_rounds == 7
@@ -89,10 +90,10 @@ def test_repeating_what_no_row_is_about_counts_the_last() -> None:
             ["--uplink", "f16()", "--uplink", "nonsense()"],
             "unknown compressor 'nonsense'",
         ),
-        (["--seeds", "2", "--set", "checkpoint=/c"], "one checkpoint cannot serve 2"),
-        (["--num-gpus-per-client", "-1"], "--num-gpus-per-client must be a share"),
-        (["--num-gpus-per-client", "1.5"], "--num-gpus-per-client must be a share"),
-        (["--num-gpus-per-client", "nan"], "--num-gpus-per-client must be a share"),
+        (["--seeds", "2", "--set", "checkpoint=/c"], "belongs to one run, found 2"),
+        (["--num-gpus-per-client", "-1"], "--num-gpus-per-client must be a fraction"),
+        (["--num-gpus-per-client", "1.5"], "--num-gpus-per-client must be a fraction"),
+        (["--num-gpus-per-client", "nan"], "--num-gpus-per-client must be a fraction"),
         (["--num-gpus-per-client", "999"], "PyTorch finds .* GPU"),
     ],
 )
@@ -132,16 +133,16 @@ def test_the_table_tells_what_its_rows_do_not_share(tmp_path: Path) -> None:
     write(tmp_path / "a" / "seed-0", 4)
     write(tmp_path / "b" / "seed-0", 2, downlink="ecsq(nmse=0.2)")
     shown = reported(tmp_path)
-    assert "b: only 2 of 4 rounds are there." in shown
+    assert "b: only 2 of 4 rounds were completed." in shown
     assert "The rows differ in number of rounds: 4 (a); 2 (b)." in shown
-    assert shown.count("downlink ecsq(nmse=0.2)") == 1
+    assert shown.count("downlink ecsq(nmse=0.2)") == 2  # once per table
     assert "number of clients" not in shown
     write(tmp_path / "b" / "seed-0", 4)
     assert "differ" not in reported(tmp_path)
 
 
 @pytest.mark.slow
-def test_the_table_tells_what_a_run_had_before(tmp_path: Path) -> None:
+def test_the_report_notes_settings_changed_on_resume(tmp_path: Path) -> None:
     write(tmp_path, 4, uplink="sign()")
     config = json.loads((tmp_path / "config.json").read_text())
     before = {"run_config": config["run_config"] | {"uplink": "f16()"}, "since": 0}
@@ -149,7 +150,17 @@ def test_the_table_tells_what_a_run_had_before(tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text(json.dumps(config))
     shown = reported(tmp_path)
     assert "f16(), then sign()" in shown
-    assert "until round 2 it had uplink 'f16()', now 'sign()'" in shown
+    assert "until round 2 the run had uplink 'f16()', now 'sign()'" in shown
+
+
+@pytest.mark.slow
+def test_the_report_of_the_default_fits_80_columns(tmp_path: Path) -> None:
+    write(tmp_path, 4, uplink=DEFAULT_UPLINK)
+    shown = reported(tmp_path, width=80)
+    labels = [line.split("│")[0].strip() for line in shown.splitlines() if "│" in line]
+    assert labels == ["default", "default"]  # one line in each table
+    assert "90% accuracy" in shown
+    assert max(map(len, shown.splitlines())) <= 80
 
 
 def test_old_files_with_a_missing_or_repeated_round_are_read(tmp_path: Path) -> None:
@@ -187,7 +198,7 @@ def test_from_the_command_to_the_table(tmp_path: Path) -> None:
     both = ("--uplink", "sign()", "--uplink", "topk(fraction=0.1) >> natural()")
     ended = run(tmp_path, *arguments, *both)
     assert ended.exit_code == 0, ended
-    assert "2 runs to do, of 2 settings." in ended.stdout
+    assert "Runs to execute: 2 (settings: 2)." in ended.stdout
     # One more row; the others are kept, and what is not comparable is refused.
     ended = run(tmp_path, *arguments, "--uplink", "f16()", "--resume")
     assert ended.exit_code == 0, ended
@@ -196,4 +207,4 @@ def test_from_the_command_to_the_table(tmp_path: Path) -> None:
     assert found == ["sign()", "topk(fraction=0.1) >> natural()", "f16()"]
     ended = run(tmp_path, *arguments, *both, "--resume", "--set", "lr=0.7")
     assert ended.exit_code == 1
-    assert "another lr (0.1, now 0.7)" in ended.stderr
+    assert "a different lr (0.1, now 0.7)" in ended.stderr

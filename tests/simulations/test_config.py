@@ -84,11 +84,11 @@ def test_values_as_people_type_them(key: str, typed: object, value: object) -> N
         ({"speed": 1}, "unknown key 'speed'"),
         ({"out": "runs"}, "out must be an absolute path"),
         ({"checkpoint": "run.ckpt"}, "checkpoint must be an absolute path"),
-        ({"evict": "partition-1"}, "name the checkpoint too"),
+        ({"evict": "partition-1"}, "set checkpoint too"),
         ({"evict-after": -1}, "evict-after must be from 0"),
         ({"seed": True}, "seed to be an integer, found True"),
         ({"lr": "0,1"}, "a comma between digits is ambiguous"),
-        ({"uplink": False}, "uplink must be a text, found False"),
+        ({"uplink": False}, "uplink must be a string, found False"),
         ({"dataset": "mnist"}, "unknown dataset 'mnist', choose one of digits"),
     ],
 )
@@ -97,7 +97,7 @@ def test_errors_say_what_is_wrong(change: dict[str, object], message: str) -> No
         Settings.from_run_config(default_run_config() | change)
 
 
-def test_the_step_falls_by_half_a_cosine() -> None:
+def test_learning_rate_follows_cosine_annealing() -> None:
     settings = dataclasses.replace(Settings(), lr=0.2, lr_end_factor=0.5, num_rounds=5)
     steps = [settings.lr_in(r) for r in range(1, 6)]
     assert steps[0] == 0.2

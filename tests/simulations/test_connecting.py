@@ -44,13 +44,13 @@ def test_every_partition_is_waited_for_and_named(
     with caplog.at_level(logging.INFO, "flwr"):
         assert wait_for_clients(gathering(3), 60) == 3
     assert [text.partition("clients: ")[2] for text in messages(caplog)] == [
-        "the first one",
-        "those of partition 1, 2",
-        "those of partition 2",
+        "none connected yet",
+        "missing partition 1, 2",
+        "missing partition 2",
     ]
 
 
-def test_one_client_is_enough_to_go_on() -> None:
+def test_one_client_is_enough_to_resume() -> None:
     grid = gathering(3)
     assert wait_for_clients(grid, 60, for_all=False) == 3
     assert len(grid.messages) == 2  # one question, one answer
@@ -92,7 +92,9 @@ def test_a_client_that_leaves_before_it_is_asked_is_waited_for(leaving: int) -> 
         ([{"num-partitions": 1}, {"partition-id": 0}], r"found 1 .*, 2 "),
     ],
 )
-def test_clients_must_agree(node_configs: Sequence[dict[str, int]], found: str) -> None:
+def test_clients_must_agree_on_the_number_of_partitions(
+    node_configs: Sequence[dict[str, int]], found: str
+) -> None:
     grid = LoopbackGrid(app, 2, node_configs=node_configs)
     with pytest.raises(SimulationError, match=found):
         wait_for_clients(grid, 1)
@@ -104,7 +106,7 @@ def test_a_node_without_data_is_told_how_to_start(
     grid = LoopbackGrid(app, 2, node_configs=[{}, {"partition-id": "second"}])
     with caplog.at_level(logging.WARNING, "flwr"):
         assert wait_for_clients(grid, 0.1) == 2
-    assert "start its SuperNode with --node-config" in caplog.text
+    assert "start the SuperNode with --node-config" in caplog.text
     # Where nobody has any, the training tells of it at once.
     grid = LoopbackGrid(app, 2, node_configs=[{"partition-id": 7}] * 2)
     assert wait_for_clients(grid, 60) == 2

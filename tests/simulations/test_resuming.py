@@ -161,7 +161,7 @@ def asked(folder: Path, num_clients: int = 3, **settings: Any) -> tuple[Path, As
         ("", {}, "holds a single run|which cannot share its folder"),
     ],
 )
-def test_what_cannot_stand_in_one_table_is_refused(
+def test_resuming_rejects_incomparable_runs(
     name: str, changes: dict[str, Any], differs: str, tmp_path: Path
 ) -> None:
     write_run(tmp_path / "a" / "seed-0")
@@ -171,7 +171,7 @@ def test_what_cannot_stand_in_one_table_is_refused(
     assert (tmp_path / "a" / "seed-0" / "rounds.jsonl").read_bytes() == before
 
 
-def test_what_belongs_together_goes_on_in_a_moved_folder(tmp_path: Path) -> None:
+def test_comparable_runs_resume_in_a_moved_folder(tmp_path: Path) -> None:
     write_run(tmp_path / "old" / "a" / "seed-0")
     (tmp_path / "old").rename(tmp_path / "new")
     root = tmp_path / "new"

@@ -126,20 +126,18 @@ def test_report_prints_a_table_and_draws(tmp_path: Path) -> None:
     _write_run(tmp_path / "a" / "seed-0", [0.1, 0.5, 0.95])
     text = io.StringIO()
     write_report(tmp_path, Console(file=text, width=100))
-    row = next(line for line in text.getvalue().splitlines() if line.startswith("a "))
-    assert row.replace("│", " ").split()[:6] == [
-        "a",
-        "0.7250",
-        "2",
-        "r",
-        "0.00",
-        "0.00",
-    ]
+    training, communication = (
+        line.replace("│", " ").split()
+        for line in text.getvalue().splitlines()
+        if line.startswith("a ")
+    )
+    assert training == ["a", "0.7250", "2", "2.2"]
+    assert communication == ["a", "0.00", "0.00", "0.00", "40.0x", "10.0x", "12.3x"]
     assert (tmp_path / "plot.png").read_bytes()[:4] == b"\x89PNG"
 
 
 @pytest.mark.parametrize("hours", [0.0, 0.1])
-def test_a_picture_for_a_glance(hours: float, tmp_path: Path) -> None:
+def test_the_overview_picture_has_a_fixed_size(hours: float, tmp_path: Path) -> None:
     """It is drawn for a page some 830 pixels wide, and stays sharp on finer screens."""
     _write_run(tmp_path / "a" / "seed-0", [0.1, 0.4, 0.6])
     folder = RunFolder(tmp_path / "a" / "seed-0")
@@ -160,7 +158,7 @@ def test_a_legend_stays_inside_a_narrow_picture(names, tmp_path: Path) -> None:
     assert (imread(tmp_path / "a.png")[:, [0, -1]] == 1.0).all()  # white at both edges
 
 
-def test_the_last_line_tells_of_the_last_model(tmp_path: Path, capsys) -> None:
+def test_the_conclusion_reports_the_final_model(tmp_path: Path, capsys) -> None:
     _write_run(tmp_path / "a" / "seed-0", [0.1, 0.2, 0.5, 0.95])
     assert main([str(tmp_path)]) == 0
     assert "95.0% after 3 rounds" in capsys.readouterr().out

@@ -1,1 +1,1 @@
-"""Handwritten digits, learnt by clients that send compressed updates."""
+"""Federated learning on handwritten digits, with compressed communication."""

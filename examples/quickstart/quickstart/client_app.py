@@ -1,4 +1,4 @@
-"""The client of the app; only the line with `CompressionMod` is for compression."""
+"""The ClientApp. Adding `CompressionMod` is the only change for compression."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from . import task
 app = ClientApp(mods=[CompressionMod()])
 
 
-def received(msg: Message, context: Context) -> tuple[task.Net, tuple]:
-    """Give the model that was sent, and the client's data."""
+def load_model_and_data(msg: Message, context: Context) -> tuple[task.Net, tuple]:
+    """Return the received global model, and the client's train and test loaders."""
     model = task.Net()
     model.load_state_dict(msg.content["arrays"].to_torch_state_dict())
     node = context.node_config
-    if "data-path" in node:  # a real machine
+    if "data-path" in node:  # a deployed client with its own data
         samples = task.load_file(node["data-path"])
     else:
         samples = task.load_partition(node["partition-id"], node["num-partitions"])
@@ -26,8 +26,8 @@ def received(msg: Message, context: Context) -> tuple[task.Net, tuple]:
 
 @app.train()
 def train(msg: Message, context: Context) -> Message:
-    """Train on the client's data, and return the whole model."""
-    model, (training, _) = received(msg, context)
+    """Train on the local data, and reply with the model; the mod compresses it."""
+    model, (training, _) = load_model_and_data(msg, context)
     epochs, lr = context.run_config["local-epochs"], msg.content["config"]["lr"]
     loss = task.train(model, training, epochs, lr)
     metrics = {"train_loss": loss, "num-examples": len(training.dataset)}
@@ -40,8 +40,8 @@ def train(msg: Message, context: Context) -> Message:
 
 @app.evaluate()
 def evaluate(msg: Message, context: Context) -> Message:
-    """Test the model on data that the client has not trained on."""
-    model, (_, testing) = received(msg, context)
+    """Evaluate the global model on the client's held-out data."""
+    model, (_, testing) = load_model_and_data(msg, context)
     accuracy = task.test(model, testing)
     metrics = {"accuracy": accuracy, "num-examples": len(testing.dataset)}
     return Message(RecordDict({"metrics": MetricRecord(metrics)}), reply_to=msg)

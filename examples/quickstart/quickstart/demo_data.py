@@ -1,6 +1,6 @@
-"""Writes files as real clients have them: ``python -m quickstart.demo_data FOLDER 2``.
+"""Write data files for deployed clients: ``python -m quickstart.demo_data FOLDER 2``.
 
-Each has arrays ``images``, of 8 x 8 pixels from 0 to 16, and ``labels``.
+Each file has the arrays ``images`` (8 x 8 pixels, values 0 to 16) and ``labels``.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from sklearn.datasets import load_digits
 
 
 def main(folder: str, num_clients: str) -> None:
-    """Deal the digits out, a file for each client."""
+    """Split the digits evenly, and write one file per client."""
     digits, step = load_digits(), int(num_clients)
     Path(folder).mkdir(parents=True, exist_ok=True)
     for client in range(step):

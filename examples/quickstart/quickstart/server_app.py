@@ -1,4 +1,4 @@
-"""The server of the app; only the line with `Compressed` is for compression."""
+"""The ServerApp. Wrapping the strategy in `Compressed` is the only change."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ app = ServerApp()
 
 @app.main()
 def main(grid: Grid, context: Context) -> None:
-    """Train; the last lines of the log tell the accuracy and the bytes."""
+    """Run FedAvg; the last lines of the log report the accuracy and the traffic."""
     config = context.run_config
     strategy = FedAvg(fraction_train=config["fraction-train"])
     strategy = Compressed(strategy)

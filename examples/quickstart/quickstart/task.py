@@ -1,4 +1,4 @@
-"""The model, the data and the training: nothing here knows of Flower."""
+"""The model, data loading and training, in plain PyTorch."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ class Net(nn.Module):
         self.fc2 = nn.Linear(128, 10)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Give the logits of ten digits."""
+        """Return the logits of the ten classes."""
         x = functional.max_pool2d(functional.relu(self.conv(x)), 2)
         return self.fc2(functional.relu(self.fc1(x.flatten(1))))
 
 
 def load_partition(partition: int, num_partitions: int) -> TensorDataset:
-    """Give a simulated client its part of the 1,797 digits in scikit-learn."""
+    """Return a simulated client's partition of scikit-learn's 1,797 digits."""
     digits = load_digits()
     own = slice(partition, None, num_partitions)
     return _samples(digits.images[own], digits.target[own])
 
 
 def load_file(path: str) -> TensorDataset:
-    """Read a real client's digits; `demo_data` has such files."""
+    """Load a deployed client's data from a file such as `demo_data` writes."""
     with np.load(path) as file:
         return _samples(file["images"], file["labels"])
 
@@ -44,7 +44,7 @@ def _samples(images: np.ndarray, labels: np.ndarray) -> TensorDataset:
 
 
 def split(samples: TensorDataset) -> tuple[DataLoader, DataLoader]:
-    """Give four fifths to train, and one to test, the same in every round."""
+    """Split the samples 80/20 into train and test loaders, with a fixed seed."""
     sizes = [len(samples) - len(samples) // 5, len(samples) // 5]
     rng = torch.Generator().manual_seed(0)
     training, testing = torch.utils.data.random_split(samples, sizes, generator=rng)
@@ -52,7 +52,7 @@ def split(samples: TensorDataset) -> tuple[DataLoader, DataLoader]:
 
 
 def train(model: Net, batches: DataLoader, epochs: int, lr: float) -> float:
-    """Train, and give the mean loss."""
+    """Train the model, and return the mean loss."""
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)
     losses = []
     for _ in range(epochs):
@@ -67,8 +67,8 @@ def train(model: Net, batches: DataLoader, epochs: int, lr: float) -> float:
 
 @torch.no_grad()
 def test(model: Net, batches: DataLoader) -> float:
-    """Give the share of samples that are recognised."""
-    right = sum(
+    """Return the model's accuracy."""
+    correct = sum(
         int((model(images).argmax(1) == labels).sum()) for images, labels in batches
     )
-    return right / len(batches.dataset)
+    return correct / len(batches.dataset)

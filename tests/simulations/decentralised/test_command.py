@@ -29,7 +29,7 @@ def test_settings_alone_make_one_run(
     assert main([*arguments, *compressed, "--out", str(tmp_path)]) == 0
     shown = capsys.readouterr().out
     assert "own: epoch 1, accuracy" in shown
-    assert "MB/edge" in shown
+    assert "MB per edge" in shown
     folder = RunFolder(tmp_path / "a" / "own" / "seed-0")
     (entry,) = folder.read_rounds()
     assert entry["step"] == 5
@@ -53,9 +53,12 @@ def test_help_says_what_every_setting_means(capsys: pytest.CaptureFixture[str]) 
     with pytest.raises(SystemExit):
         read_arguments(["--help"])
     shown = " ".join(capsys.readouterr().out.split())
-    assert "--batch-size INT Samples in each step of a client. (default: 16)" in shown
-    assert "--weights STR Rule for the weights of the edges. One of max_degree" in shown
-    assert "a shorter list is repeated, an empty one means 1" in shown
+    assert "--batch-size INT Batch size of each client. (default: 16)" in shown
+    assert (
+        "--weights STR Rule that sets the mixing weights of the edges. One of "
+        "max_degree" in shown
+    )
+    assert "A shorter list is repeated, and an empty one means 1" in shown
     settings = shown[shown.index("--dataset STR D") :]
     assert (
         settings.count("(default: ") == len(vars(DecentralisedSettings())) - 1
@@ -97,7 +100,7 @@ def test_an_experiment_goes_on_where_it_was_stopped(
     (entry,) = RunFolder(tmp_path / "c" / "consensus" / "seed-0").read_rounds()
     assert entry["step"] == 2
     assert main([*one, *place, "--only", "gossip-2", "--lr", "0.3"]) == 1
-    assert "holds a run with another lr" in capsys.readouterr().err
+    assert "holds a run with a different lr" in capsys.readouterr().err
     assert done.read_rounds() == [before]
     # A folder may have been renamed, and is kept as it is.
     (tmp_path / "c").rename(tmp_path / "moved")
@@ -115,11 +118,14 @@ def test_an_experiment_goes_on_where_it_was_stopped(
         (["digits", "--only", "x"], "unknown setting 'x'"),
         (["digits", "--topology", "torus:3x3"], "is what single ('complete:1') and"),
         (["digits", "--gossip-edges", "3"], "--gossip-edges is what single (4) and"),
-        (["fashion", "--only", "cycle,torus", "--batch-size", "3"], "by --only"),
+        (["fashion", "--only", "cycle,torus", "--batch-size", "3"], "with --only"),
         (["--topology", "line:4"], "unknown topology 'line', choose one of cycle"),
-        (["--topology", "cycle:x"], "'cycle:x': it cannot be read; examples: cycle:4"),
-        (["--topology", "torus:3"], "'torus:3': it cannot be read"),
-        (["--topology", "cycle:4.5"], "'cycle:4.5': it cannot be read"),
+        (
+            ["--topology", "cycle:x"],
+            "'cycle:x': invalid format or arguments; examples: cycle:4",
+        ),
+        (["--topology", "torus:3"], "'torus:3': invalid format or arguments"),
+        (["--topology", "cycle:4.5"], "'cycle:4.5': invalid format or arguments"),
         (["--topology", "random:9,3,0"], "3 edges is not connected"),
         (["--weights", "heavy"], "unknown weights 'heavy'"),
         (["--model", "vgg"], "unknown model 'vgg'"),
@@ -128,20 +134,20 @@ def test_an_experiment_goes_on_where_it_was_stopped(
             ["--method", "ring"],
             "unknown method 'ring', choose one of consensus, gossip",
         ),
-        (["--method", "gossip", "--compressor", "sign()"], "--compressor is for"),
-        (["--method", "gossip", "--mix-periods", "2"], "--mix-periods is for"),
+        (["--method", "gossip", "--compressor", "sign()"], "--compressor requires"),
+        (["--method", "gossip", "--mix-periods", "2"], "--mix-periods requires"),
         (
             ["--gossip-edges", "2"],
-            "--gossip-edges is for --method gossip, found 2 with",
+            "--gossip-edges requires --method gossip, found 2 with",
         ),
         (["--train-periods", "1,0"], "--train-periods must be at most 4 numbers"),
         (["--mix-periods", "1,1,1,1,1"], "--mix-periods must be at most 4 numbers"),
-        (["--mix-periods", "a"], "--mix-periods must be numbers with commas between"),
+        (["--mix-periods", "a"], "--mix-periods must be comma-separated numbers"),
         (["--milestones", "0.5,2"], "--milestones must be between 0 and 1"),
         (["--gamma", "0.3"], "0.3 with --compressor 'none'"),
         (
             ["--gamma", "5", "--compressor", "sign()"],
-            "at most 1 (0 finds one), found 5",
+            "requires a --compressor, found 5",
         ),
         (["--topology", "chordal-cycle:9"], "expected a prime number of vertices"),
         (["--topology", "random-regular:5,3,0"], "no such graph can be drawn"),
@@ -170,7 +176,7 @@ def test_a_run_that_diverges_does_not_hide_the_others(
     assert main([*arguments, "--out", str(tmp_path), "--name", "x"]) == 1
     told = capsys.readouterr()
     assert "compressed/seed-0: diverged in step" in told.err
-    assert "give a smaller --lr or --gamma" in told.err
+    assert "use a smaller --lr or --gamma" in told.err
     assert "single" in told.out
     assert (tmp_path / "x" / "curves.png").exists()
 
@@ -183,7 +189,7 @@ def test_a_run_that_diverges_does_not_hide_the_others(
         (("--device", "abacus"), "--device 'abacus'"),
     ],
 )
-def test_what_shows_only_later_is_told_as_well(
+def test_errors_found_after_the_start_are_reported(
     changes: tuple[str, str],
     reason: str,
     tmp_path: Path,
@@ -210,7 +216,7 @@ def test_what_shows_only_later_is_told_as_well(
         ("edges:0-1,1-2,2-0", topology.cycle(3)),
     ],
 )
-def test_texts_of_graphs(text: str, expected: topology.Topology) -> None:
+def test_topology_strings_are_parsed(text: str, expected: topology.Topology) -> None:
     assert read_graph(text) == expected
 
 
@@ -220,7 +226,7 @@ def test_every_graph_of_the_table_is_tried() -> None:
 
 
 def _texts() -> list[str]:
-    (mark,) = test_texts_of_graphs.pytestmark  # type: ignore[attr-defined]
+    (mark,) = test_topology_strings_are_parsed.pytestmark  # type: ignore[attr-defined]
     return [text for text, _ in mark.args[1]]
 
 
@@ -304,15 +310,17 @@ def test_edges_from_a_file(lines: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("lines", "reason"),
     [
-        ("", "it has no edges; a single model is complete:1"),
-        ("source,target\n", "it has no edges"),
+        ("", "the graph has no edges; for a single model use complete:1"),
+        ("source,target\n", "the graph has no edges"),
         ("a b\nb c", "row 2: expected the numbers of two vertices, found 'b c'"),
         ("0 1\n\n1", "row 3: expected the numbers of two vertices, found '1'"),
         ("0 1 3\n1 2\n2 3", "row 2: expected 3 numbers as in the rows before"),
         ("0 1\n1 x" + 10_000 * "y", r"row 2: .{,200}; examples"),
     ],
 )
-def test_files_that_are_no_edges(lines: str, reason: str, tmp_path: Path) -> None:
+def test_invalid_edge_files_are_rejected(
+    lines: str, reason: str, tmp_path: Path
+) -> None:
     path = tmp_path / "edges.txt"
     path.write_text(lines)
     with pytest.raises(SimulationError, match=reason):
@@ -322,15 +330,15 @@ def test_files_that_are_no_edges(lines: str, reason: str, tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("edges:", "it has no edges"),
+        ("edges:", "the graph has no edges"),
         ("edges:1-2,2-3", "numbered from 0"),
         ("edges:0-1-2", "expected pairs such as 0-1, or a file"),
         ("edges:none.txt", "expected pairs such as 0-1, or a file"),
-        ("small-world:30.7,4,0.2", "it cannot be read"),
-        ("cycle:1,000", "it cannot be read"),
+        ("small-world:30.7,4,0.2", "invalid format or arguments"),
+        ("cycle:1,000", "invalid format or arguments"),
     ],
 )
-def test_topologies_that_are_none(text: str, reason: str) -> None:
+def test_invalid_topologies_are_rejected(text: str, reason: str) -> None:
     with pytest.raises(SimulationError, match=reason):
         read_graph(text)
 

@@ -85,7 +85,7 @@ def test_a_complete_graph_is_one_model_with_a_large_batch(model: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("model", ["logistic", "tanh"])
-def test_mixing_every_second_step_is_not(model: str) -> None:
+def test_mixing_every_second_step_differs_from_one_model(model: str) -> None:
     """After the last mixing, at step 48 of 0 to 49, the clients went their own ways."""
     assert (
         distance_to_one_model(LocalTraining(settings(model=model, mix_every=2))) > 1e-3
@@ -101,7 +101,7 @@ def images(num_samples: int) -> Dataset:
 
 
 @pytest.mark.slow
-def test_so_it_is_for_a_convolutional_network_in_float64() -> None:
+def test_a_complete_graph_equals_one_convolutional_model_in_float64() -> None:
     many = LocalTraining(
         settings(model="cnn", precision="float64", batch_size=2, lr=0.02), images(400)
     )
@@ -169,7 +169,7 @@ def test_mixing_does_not_move_the_mean(name: str, pulled: bool) -> None:
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("pulled", [False, True])
 @pytest.mark.parametrize("name", ALGORITHMS)
-def test_nor_do_ten_thousand_steps(name: str, pulled: bool) -> None:
+def test_ten_thousand_mixing_steps_preserve_the_mean(name: str, pulled: bool) -> None:
     found = drift(10_000, ALGORITHMS[name], pulled=pulled)
     print(f"the mean has moved by {found:.2g} of its norm")
     assert found < _ROUNDED
@@ -316,7 +316,7 @@ def test_statistics_can_be_recomputed() -> None:
     torch.testing.assert_close(found[:16], expected, rtol=1e-4, atol=1e-4)
 
 
-def test_shares_are_disjoint_and_as_large_as_the_power() -> None:
+def test_shares_are_disjoint_and_proportional_to_speed() -> None:
     shares = share_out(1201, [1, 1, 2, 4], seed=3)
     assert sorted(torch.cat(shares).tolist()) == list(range(1201))
     assert [len(share) for share in shares] == [437, 436, 219, 109]
@@ -365,7 +365,7 @@ def test_data_on_the_cpu_are_not_copied() -> None:
 @pytest.mark.parametrize(
     "task", [{}, {"model": "digits-cnn-bn", "precision": "float64"}], ids=str
 )
-def test_a_gpu_does_the_same(task: dict[str, Any]) -> None:
+def test_gpu_and_cpu_training_agree(task: dict[str, Any]) -> None:
     for name, changes in ALGORITHMS.items():
         found = []
         for device in ("cpu", "cuda"):

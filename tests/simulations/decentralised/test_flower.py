@@ -123,7 +123,7 @@ def test_a_run_goes_on_from_its_checkpoint(tmp_path: Path) -> None:
         ("digits --only gossip-2 --topology knot:3", "unknown topology 'knot'"),
     ],
 )
-def test_a_wrong_text_is_refused(text: str, message: str) -> None:
+def test_invalid_decentralised_arguments_are_rejected(text: str, message: str) -> None:
     run_config = default_run_config() | {"decentralised": text}
     settings = Settings.from_run_config(run_config)
     with pytest.raises(SimulationError, match=message):
@@ -132,7 +132,7 @@ def test_a_wrong_text_is_refused(text: str, message: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_so_does_flwr_run_on_ray(tmp_path: Path) -> None:
+def test_flwr_run_on_ray_agrees_with_one_process(tmp_path: Path) -> None:
     text = f"{COMMON} --model digits-cnn --max-steps 3"
     with LocalSuperLink(tmp_path / "superlink.log") as link:
         (entry,) = decentralised_on_ray(link, text, 4, tmp_path)

@@ -117,7 +117,7 @@ def test_logistic_gradient_equals_that_of_autograd() -> None:
     ],
     ids=str,
 )
-def test_it_converges_linearly_with_the_step_of_its_theorem(
+def test_feedback_converges_linearly_with_the_theoretical_step_size(
     name: str, feedback: Feedback, compressor: fll.Compressor
 ) -> None:
     problem = PROBLEMS[name]()
@@ -134,7 +134,9 @@ def test_it_converges_linearly_with_the_step_of_its_theorem(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("feedback", [Plain(), EF()])
-def test_others_stop_at_a_floor(problem: Problem, feedback: Feedback) -> None:
+def test_plain_and_ef_stall_at_an_error_floor(
+    problem: Problem, feedback: Feedback
+) -> None:
     history = run_feedback(
         problem, feedback, fll.TopK(fraction=0.25), step=0.1, num_rounds=600
     )

@@ -40,7 +40,7 @@ SMALL = (
         (["--set", "speed=1"], "unknown key 'speed'"),
         (["--set", "speed"], "expects KEY=VALUE"),
         (["--set", "out=/somewhere"], "out is set by --out"),
-        (["digits-compare", "--set", "checkpoint=/c"], "one checkpoint cannot serve 6"),
+        (["digits-compare", "--set", "checkpoint=/c"], "belongs to one run, found 6"),
         (["--num-rounds", "0"], "num-rounds must be from 1"),
         (["--num-clients", "0"], "--num-clients must be at least 1"),
         (["--num-jobs", "0"], "--num-jobs must be at least 1"),
@@ -131,7 +131,7 @@ def test_flags_change_all_runs_and_a_seed_replaces_the_seeds() -> None:
     }
 
 
-def test_how_long_runs_are_may_be_changed_where_they_differ_in_it() -> None:
+def test_num_rounds_may_be_overridden_even_where_settings_differ_in_it() -> None:
     runs = read_arguments(["fashion", "--num-rounds", "3", "--seed", "1"]).runs
     assert len(runs) == 6
     assert {(r.settings.num_rounds, r.settings.seed) for r in runs} == {(3, 1)}
@@ -145,7 +145,7 @@ def test_a_run_from_another_folder(
     assert ended.exit_code == 0, ended
     assert "round 2/2" in ended.stdout
     assert "Loading PyTorch" in ended.stdout.splitlines()[0]
-    assert re.search(r"after 2 rounds; .* where plain Flower sends", ended.stdout)
+    assert re.search(r"after 2 rounds\.\nTraffic: .*\(plain Flower: ", ended.stdout)
     folder = tmp_path / "runs" / "one"
     assert {path.name for path in folder.iterdir()} == {
         "config.json",
@@ -171,8 +171,8 @@ def test_an_experiment_goes_on_where_it_was_stopped(tmp_path: Path) -> None:
     files = {path: path.read_bytes() for path in root.rglob("rounds.jsonl")}
     assert len(files) == 6
     rows = [line for line in ended.stdout.splitlines() if "│" in line]
-    assert len(rows) == 2, ended.stdout
-    assert all("±" in row for row in rows)
+    assert len(rows) == 4, ended.stdout  # two settings in two tables
+    assert all("±" in row for row in rows[:2])
 
     path = root / "identity" / "seed-1" / "rounds.jsonl"
     stopped = RunFolder(path.parent)
@@ -182,13 +182,13 @@ def test_an_experiment_goes_on_where_it_was_stopped(tmp_path: Path) -> None:
     assert ended.exit_code == 0, ended
     assert "identity/seed-1: round 2/2" in ended.stdout
     assert ended.stdout.count("round 2/2") == 1
-    assert len([line for line in ended.stdout.splitlines() if "│" in line]) == 2
+    assert len([line for line in ended.stdout.splitlines() if "│" in line]) == 4
     again = [entry["accuracy"] for entry in stopped.read_rounds()]
     assert again == [entry["accuracy"] for entry in before]
 
     other = run(tmp_path, *arguments, "--resume", "--set", "lr=0.3")
     assert other.exit_code == 1
-    assert "holds a run with another lr" in other.stderr
+    assert "holds a run with a different lr" in other.stderr
     assert {path: path.read_bytes() for path in files} == files
 
 

@@ -36,7 +36,7 @@ def test_flower_reads_any_text_of_a_run_config(text: str) -> None:
 
 
 def test_a_path_that_is_no_text_is_refused() -> None:
-    with pytest.raises(SimulationError, match="out holds bytes that are no text"):
+    with pytest.raises(SimulationError, match="out must be valid Unicode"):
         to_toml({"out": os.fsdecode(b"/data/l\xe4ufe")})
 
 
@@ -116,7 +116,7 @@ def test_ray_may_be_late_once(tmp_path: Path, times: int) -> None:
     ended = run(tmp_path, *SMALL, "--num-rounds", "1", environment={"PYTHONPATH": path})
     assert (hook / "left").read_text() == "0"
     assert ended.exit_code == times - 1, ended
-    assert ("its limit of 30 s, twice: end other" in ended.stderr) == (times == 2)
+    assert ("its limit of 30 s, in two attempts" in ended.stderr) == (times == 2)
     assert not ended.processes_left()
 
 

@@ -1,22 +1,20 @@
-"""Lossless codecs: integers, bits, floats and index sets to bytes and back.
+"""Lossless codecs: bit packing and entropy coding of integers, floats and index sets.
 
-Encoders are pure functions of one tensor. Decoders are strict: they take bytes from
-strangers, raise :class:`~fl_lowrank.errors.WireError` and nothing else for bytes that
-no encoder wrote, and bound their memory by what the caller announces.
+Encoders are pure functions of one tensor. Decoders treat their input as untrusted:
+malformed bytes raise :class:`~fl_lowrank.errors.WireError` and no other exception, and
+memory use is bounded by the sizes that the caller passes in.
 
 =================  =====================================================================
-`classed_symbols`  integers that are larger in some places than in others, in streams of
-                   their own
-`packed_symbols`   many integers, several in a byte, in Huffman codes (`huffman`)
-`indices`          which of many places are meant: a mask, or the gaps between them as
-                   `symbols`, in Golomb-Rice codes (`rice`) or as those of a random set
-                   (`gaps`)
-`symbols`          integers near their entropy: coded by `ans` with a table (`tables`)
-                   that `planning` chooses; few or even ones without a model
-`numbers`          what all of them are made of: masks, unsigned integers of known
-                   widths, single integers, entries as they are
+`classed_symbols`  integers whose magnitude varies by region, one stream per class
+`packed_symbols`   long integer vectors, several values per byte, Huffman coded
+                   (`huffman`)
+`indices`          index sets, as a bitmap or as gaps coded with `symbols`, Golomb-Rice
+                   codes (`rice`) or a geometric model (`gaps`)
+`symbols`          integers near their entropy: `ans` with a frequency table (`tables`)
+                   chosen by `planning`, or plain bits for short or uniform vectors
+`numbers`          primitives: bitmaps, fixed-width integers, varints and raw entries
 =================  =====================================================================
 
-Each uses only those below it. `symbols` could code any integers; what stands above it
-saves time or bytes.
+Each module uses only the modules listed below it. `symbols` can encode any integers;
+the modules above it are faster or more compact in special cases.
 """

@@ -1,16 +1,16 @@
-"""Integers that are larger in some places than in others, with a table for each.
+"""Entropy coding of integers whose magnitude varies by region, one table per class.
 
-Factors of a matrix are such numbers: those of its first components are large, and those
-of its last ones hardly differ from zero. So blocks of neighbours are put into classes
-by their magnitude, and each class is a stream of `symbols` of its own. A stream of this
-form begins with 68 and holds::
+Quantized low-rank factors are an example: the leading components have large values, and
+the last ones are close to zero. Blocks of consecutive values are therefore grouped into
+classes by magnitude, and each class is encoded as a separate `symbols` stream. This
+format starts with the byte 68, followed by::
 
-    varint     numbers in a block
-    varint     bytes of the stream of classes, one for each block
-               that stream
-    for each class that occurs, from the lowest one on:
-        varint     bytes of its stream
-                   that stream
+    varint     number of values per block
+    varint     length in bytes of the class stream, which has one class per block
+               the class stream
+    for each class that occurs, in ascending order:
+      varint   length in bytes of its stream
+               its stream
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ from .packed_symbols import PackedSymbols, read_packed_symbols
 from .symbols import check_symbols, decode_symbols, plan_stream
 
 _MODE_CLASSED = 68
-_BLOCK, _CLASSES = 64, 4  # more of either save no more
+_BLOCK, _CLASSES = 64, 4  # larger values save no further bytes
 _MAX_BLOCK, _MAX_CLASSES = 1 << 16, 256
-#: Numbers: for fewer, tables take what classes save; for more, to read symbol by symbol
-#: takes a server with many clients too long.
+#: Range of vector lengths for this format. Below it, the tables cost more than the
+#: classes save. Above it, decoding is too slow for a server with many clients.
 _LEAST, _MOST = 1 << 11, 1 << 17
 _LEAST_SAVING = 0.03
-_NEAR_ZERO = 0.1  # magnitudes below this hardly differ
-#: Where the centres of classes begin, and how often they move.
+_NEAR_ZERO = 0.1  # magnitudes below this are treated as similar
+#: Initial class centers, as quantiles, and the number of Lloyd iterations.
 _QUANTILES, _MOVES = (0.05, 0.35, 0.65, 0.95), 8
 
 
 def encode_classed_symbols(symbols: Tensor, patience: int) -> bytes | None:
-    """Code a vector of integers in classes; None if they save too little.
+    """Encode an integer vector by classes, or return None if that saves too little.
 
-    Parameters and errors are those of `packed_symbols.encode_packed_symbols`.
+    See `packed_symbols.encode_packed_symbols` for the parameters and exceptions.
     """
     values = check_symbols(symbols)
     if not _LEAST <= len(values) <= _MOST:
@@ -66,10 +66,10 @@ def encode_classed_symbols(symbols: Tensor, patience: int) -> bytes | None:
 
 
 def _classes(blocks: NDArray[np.integer[Any]]) -> NDArray[np.uint8]:
-    """Give the class of each block, by the logarithm of its mean magnitude.
+    """Assign each block to a class by the logarithm of its mean magnitude.
 
-    Centres move to the means of their classes (S. Lloyd, "Least Squares Quantization in
-    PCM", 1982). Else classes would cut through blocks that are alike.
+    The classes are found by k-means (S. Lloyd, "Least Squares Quantization in PCM",
+    1982), because fixed boundaries could separate similar blocks.
     """
     means = np.abs(blocks.astype(np.float32)).mean(axis=1, dtype=np.float64)
     logs = np.log(means + _NEAR_ZERO)
@@ -85,17 +85,17 @@ def _classes(blocks: NDArray[np.integer[Any]]) -> NDArray[np.uint8]:
 
 
 def read_classed_symbols(data: bytes, count: int) -> PackedSymbols | Tensor:
-    """Invert :func:`encode_classed_symbols`, and what other encoders write.
+    """Decode the output of :func:`encode_classed_symbols` or another symbol encoder.
 
-    Parameters and errors are those of `packed_symbols.read_packed_symbols`.
+    See `packed_symbols.read_packed_symbols` for the parameters and exceptions.
     """
     if count < 1 or data[:1] != bytes([_MODE_CLASSED]):
         return read_packed_symbols(data, count)
     block, pos = read_varint(data, 1)
     if not 0 < block <= _MAX_BLOCK:
         raise WireError(
-            f"classed symbols: expected blocks of 1 to {_MAX_BLOCK} numbers, found "
-            f"{block}; the data are damaged"
+            f"classed symbols: expected blocks of 1 to {_MAX_BLOCK} values, found "
+            f"{block}; the data are corrupted"
         )
     length, pos = read_varint(data, pos)
     classes = decode_symbols(data[pos : pos + length], -(-count // block)).numpy()
@@ -104,7 +104,7 @@ def read_classed_symbols(data: bytes, count: int) -> PackedSymbols | Tensor:
     if low < 0 or high >= _MAX_CLASSES:
         raise WireError(
             f"classed symbols: expected classes from 0 to {_MAX_CLASSES - 1}, found "
-            f"{low} to {high}; the data are damaged"
+            f"{low} to {high}; the data are corrupted"
         )
     missing = len(classes) * block - count
     blocks = np.empty((len(classes), block), dtype=np.int64)
@@ -121,6 +121,6 @@ def read_classed_symbols(data: bytes, count: int) -> PackedSymbols | Tensor:
     if pos != len(data):
         raise WireError(
             f"classed symbols: expected {pos} bytes, found {len(data)}; the data are "
-            "cut or extended"
+            "truncated or have trailing bytes"
         )
     return torch.from_numpy(blocks.reshape(-1)[:count])

@@ -1,10 +1,11 @@
-"""Gaps of a uniformly random index set, coded without a table.
+"""Entropy coding of the gaps of a uniformly random index set, without a table.
 
-With k of d indices drawn, gaps are geometric with success probability ``k / d``,
-which both ends know. A gap is cut into a cell of ``2**shift`` values, coded by
-asymmetric numeral systems, and the place in the cell, ``shift`` plain bits: cells are
-so narrow against the mean gap that this costs less than 0.01 %. Cells beyond the last
-share one symbol, and how far beyond is coded as a stream of its own.
+If k of d indices are drawn, the gaps are geometrically distributed with success
+probability ``k / d``, which both the encoder and the decoder know. Each gap is split
+into a cell of ``2**shift`` values, coded with asymmetric numeral systems (ANS), and an
+offset within the cell, stored in ``shift`` plain bits. The cells are so narrow relative
+to the mean gap that this costs less than 0.01%. All cells from the last one on share an
+escape symbol, and the excess is coded in a separate stream.
 """
 
 from __future__ import annotations
@@ -20,24 +21,24 @@ from .ans import ans_decode, ans_encode
 from .numbers import pack_uints, read_varint, unpack_uints, write_varint
 from .symbols import decode_symbols, plan_stream
 
-_CELLS_A_MEAN_BITS = 6  # a mean gap spans 32 to 63 cells if it spans so many values
-_MEANS_COVERED = 16  # a random gap is longer with probability exp(-16)
+_CELLS_A_MEAN_BITS = 6  # the mean gap spans 32 to 63 cells, if it is that long
+_MEANS_COVERED = 16  # a random gap exceeds 16 means with probability exp(-16)
 
 
 class _Cells(NamedTuple):
     shift: int
-    weights: NDArray[np.float64]  # one a cell, and the last for all beyond
+    weights: NDArray[np.float64]  # one per cell; the last is for the escape symbol
 
 
 def write_random_gaps(gaps: NDArray[np.int64], universe: int) -> bytes:
-    """Code the gaps of an index set that is neither empty nor everything.
+    """Encode the gaps of an index set that is neither empty nor full.
 
     Parameters
     ----------
     gaps : ndarray of int64
-        How many indices each index skips, non-negative.
+        Number of positions skipped before each index; non-negative.
     universe : int
-        How many indices there are.
+        Number of possible indices.
 
     Returns
     -------
@@ -56,37 +57,37 @@ def write_random_gaps(gaps: NDArray[np.int64], universe: int) -> bytes:
 
 
 def read_random_gaps(data: bytes, count: int, universe: int) -> NDArray[np.int64]:
-    """Invert :func:`write_random_gaps`, strictly.
+    """Decode and validate the output of :func:`write_random_gaps`.
 
     Parameters
     ----------
     data : bytes
-        What :func:`write_random_gaps` returned, all of it.
+        The complete output of :func:`write_random_gaps`.
     count : int
-        In ``[1, universe)``.
+        Number of gaps, in ``[1, universe)``.
     universe : int
-        How many indices there are.
+        Number of possible indices.
 
     Returns
     -------
     ndarray of int64
-        Non-negative gaps, each below the universe.
+        Non-negative gaps, each below ``universe``.
 
     Raises
     ------
     WireError
-        If the bytes hold no such gaps.
+        If the bytes are not a valid encoding of such gaps.
     """
     shift, weights = _cells(count, universe)
     last = len(weights) - 1
     pos = -(-shift * count // 8)
-    # Slicing never fails: too few bytes are noticed by the strict readers.
+    # Slicing never fails; the readers below detect truncated input.
     places = unpack_uints(data[:pos], shift, count)
     size, pos = read_varint(data, pos)
     if size > len(data) - pos:
         raise WireError(
             f"read_random_gaps: expected {size} coded bytes, found {len(data) - pos}; "
-            "the data are cut or damaged"
+            "the data are truncated or corrupted"
         )
     cells = ans_decode(data[pos : pos + size], weights, count).astype(np.int64)
     is_beyond = cells == last
@@ -95,28 +96,28 @@ def read_random_gaps(data: bytes, count: int, universe: int) -> NDArray[np.int64
     if num_beyond and not 0 <= beyond.min() <= beyond.max() < universe:
         raise WireError(
             f"read_random_gaps: expected gaps below {universe}, found cells from "
-            f"{beyond.min()} to {beyond.max()} beyond the last; the data are damaged"
+            f"{beyond.min()} to {beyond.max()} beyond the last; the data are corrupted"
         )
     cells[is_beyond] += beyond
     if int(cells.max()) > (universe - 1) >> shift:
         raise WireError(
             f"read_random_gaps: expected gaps below {universe}, found one in cell "
-            f"{cells.max()} of {1 << shift} values; the data are damaged"
+            f"{cells.max()} of {1 << shift} values; the data are corrupted"
         )
     return (cells << shift) | places.view(np.int64)
 
 
 @lru_cache(maxsize=64)
 def _cells(count: int, universe: int) -> _Cells:
-    """Cut the geometric distribution into cells; both ends call this.
+    """Discretize the geometric distribution into cells, for encoder and decoder.
 
-    Only basic operations in float64, in a fixed order, and integer weights: every
-    machine finds the same numbers. Remembered, since the replies of a round have
-    tensors of the same few sizes.
+    The weights are integers computed by basic float64 operations in a fixed order, so
+    they are identical on every machine. The result is cached, since the replies of a
+    round contain tensors of the same few sizes.
     """
     mean = universe // count
     shift = max(0, mean.bit_length() - _CELLS_A_MEAN_BITS)
-    chosen = count / universe  # of one index, then of any in two, four, ...
+    chosen = count / universe  # probability of a hit in 1, then in 2, 4, ... positions
     for _ in range(shift):
         chosen *= 2.0 - chosen
     cells_in_use = ((universe - 1) >> shift) + 1

@@ -1,8 +1,8 @@
-"""The one door to zstandard: bytes to Huffman codes and back, at the speed of memory.
+"""Fast Huffman coding of bytes; the only module that uses zstandard.
 
-Of the format (RFC 8878) only the coding of literals is wanted. Repetitions are looked
-for in 64 places alone, and taken from seven bytes on: random data has next to none, and
-each would cost more than it saves.
+Only the literal coding of the Zstandard format (RFC 8878) is needed. Match finding is
+reduced to a hash table of 64 entries and a minimum match of seven bytes, because random
+data has almost no matches, and each would cost more than it saves.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _PARAMETERS = zstandard.ZstdCompressionParameters(
 
 
 def huffman_encode(values: NDArray[np.uint8]) -> bytes:
-    """Code bytes, each in about ``-log2`` of its frequency.
+    """Huffman-code bytes, each in about ``-log2(frequency)`` bits.
 
     Parameters
     ----------
@@ -29,7 +29,7 @@ def huffman_encode(values: NDArray[np.uint8]) -> bytes:
     Returns
     -------
     bytes
-        One frame, which tells the number of values.
+        One Zstandard frame, which records the number of values.
     """
     coder = zstandard.ZstdCompressor(compression_params=_PARAMETERS)
     return coder.compress(values.data)
@@ -41,32 +41,32 @@ def huffman_decode(data: bytes, count: int) -> NDArray[np.uint8]:
     Parameters
     ----------
     data : bytes
-        One frame, all of it.
+        One complete frame.
     count : int
-        How many values it holds, at least one.
+        Number of values in the frame, at least one.
 
     Returns
     -------
     ndarray of uint8
-        Not to be written into.
+        The decoded values, read-only.
 
     Raises
     ------
     WireError
-        If the bytes are not exactly one frame of so many values.
+        If the bytes are not exactly one frame of ``count`` values.
     """
     try:
-        # What a frame claims would be allocated before anything is read.
+        # Check the declared size first: the decompressor allocates it before reading.
         claimed = zstandard.frame_content_size(data)
         if claimed != count:
             raise WireError(
                 f"huffman_decode: expected a frame of {count} bytes, found one of "
-                f"{claimed}; the data are damaged"
+                f"{claimed}; the data are corrupted"
             )
         found = zstandard.ZstdDecompressor().decompress(data, allow_extra_data=False)
     except zstandard.ZstdError as error:
         raise WireError(
-            f"huffman_decode: expected a frame of {count} bytes, found none ({error}); "
-            "the data are cut, extended or damaged"
+            f"huffman_decode: expected a frame of {count} bytes, found none "
+            f"({error}); the data are corrupted or have the wrong length"
         ) from error
     return np.frombuffer(found, dtype=np.uint8)

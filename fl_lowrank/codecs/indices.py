@@ -1,13 +1,20 @@
-"""Index sets to bytes: the count and the places, whatever form is shortest.
+"""Encoding of index sets, in the shortest of several formats.
 
-The first byte tells the form: 0 nothing, 1 everything, 2 one bit for every index,
-3 gaps under the model of a uniformly random set (`gaps`), 4 gaps as a stream of
-symbols with a table of its own (`symbols`), which finds runs, rows and columns,
-5 the complement in one of these forms, 6 gaps in Golomb-Rice codes (`rice`), which are
-read in a tenth of the time of 3, and used where they take at most half a percent more:
-for few indices, and for many if so many are in use as suit codes of whole bits, such as
-0.5%, 1% or 2% of all. In a hurry 6 stands for 3, which is up to 2% shorter, and 4 must
-save a tenth.
+The first byte identifies the format:
+
+- 0: the empty set;
+- 1: all indices;
+- 2: a bitmap;
+- 3: gaps under the model of a uniformly random set (`gaps`);
+- 4: gaps as a `symbols` stream with a frequency table, which exploits runs, rows and
+  columns;
+- 5: the complement, in one of the other formats;
+- 6: gaps in Golomb-Rice codes (`rice`).
+
+Format 6 decodes ten times faster than format 3, and is used if it is at most 0.5%
+larger. That holds for small sets, and for large sets whose density suits codes with an
+integer number of bits, such as 0.5%, 1% or 2%. With reduced ``patience``, format 6
+always replaces format 3, which is up to 2% shorter, and format 4 must save 10%.
 """
 
 from __future__ import annotations
@@ -28,15 +35,15 @@ from .planning import FRAME_BYTES, PATIENCE
 from .rice import MAX_BITS, decode_rice_places, plan_rice
 from .symbols import decode_symbols, plan_stream
 
-_MANY_GAPS = 4096  # different ones, of which a table would not hold all
-_FREQUENT_GAPS = 64  # of few gaps, longer ones hardly ever have an entry of their own
-_FAST_COST = 1.005  # sizes that a fast form may have, to that of the shortest
-_HURRIED_SHARE = 0.9  # of the shortest other form: below it a table is worth its time
+_MANY_GAPS = 4096  # limit on the distinct gaps that a table can hold
+_FREQUENT_GAPS = 64  # in small sets, longer gaps rarely get a separate table entry
+_FAST_COST = 1.005  # allowed size of the fast format, relative to the shortest
+_HURRIED_SHARE = 0.9  # with reduced patience, a table must be below this relative size
 _NOTHING, _EVERYTHING, _BITMAP, _RANDOM, _STREAM, _COMPLEMENT, _RICE = range(7)
 
 
 def encode_indices(indices: Tensor, universe: int, patience: int = PATIENCE) -> bytes:
-    """Code a strictly increasing vector of indices, its length included.
+    """Encode a strictly increasing vector of indices, including its length.
 
     Parameters
     ----------
@@ -44,15 +51,15 @@ def encode_indices(indices: Tensor, universe: int, patience: int = PATIENCE) -> 
         One-dimensional, int64, strictly increasing, in ``[0, universe)``; on any
         device.
     universe : int
-        How many indices there are.
+        Number of possible indices.
     patience : int
         See `planning.plan`.
 
     Returns
     -------
     bytes
-        For a uniformly random set of k indices about
-        ``log2(binomial(universe, k)) / 8`` bytes, for clustered sets fewer.
+        About ``log2(binomial(universe, k)) / 8`` bytes for a uniformly random set of k
+        indices, and fewer for a clustered set.
 
     Raises
     ------
@@ -70,9 +77,9 @@ def encode_indices(indices: Tensor, universe: int, patience: int = PATIENCE) -> 
         places[0] >= 0 and places[-1] < universe and (places[1:] > places[:-1]).all()
     ):
         raise InputError(
-            f"encode_indices: expected strictly increasing indices in [0, {universe}), "
-            f"found {places.min()} to {places.max()} or not increasing; sort them and "
-            "remove doubles"
+            "encode_indices: expected strictly increasing indices in [0, "
+            f"{universe}), found {places.min()} to {places.max()} or not increasing; "
+            "sort them and remove duplicates"
         )
     if 2 * count > universe > count:
         others = np.flatnonzero(~_mask(places, universe))
@@ -86,9 +93,9 @@ def decode_indices(data: bytes, universe: int) -> Tensor:
     Parameters
     ----------
     data : bytes
-        What :func:`encode_indices` returned, all of it.
+        The complete output of :func:`encode_indices`.
     universe : int
-        How many indices there are; bounds the memory that is used.
+        Number of possible indices; bounds the memory use.
 
     Returns
     -------
@@ -98,7 +105,7 @@ def decode_indices(data: bytes, universe: int) -> Tensor:
     Raises
     ------
     WireError
-        If the bytes hold no such set.
+        If the bytes are not a valid encoding of such a set.
     """
     is_complement = data[:1] == bytes([_COMPLEMENT])
     if is_complement:
@@ -112,9 +119,9 @@ def decode_indices(data: bytes, universe: int) -> Tensor:
         places = np.arange(universe if form == _EVERYTHING else 0)
     else:
         raise WireError(
-            f"decode_indices: expected a form from 0 to {_RICE} (not nested) and its "
-            f"bytes, found {len(data)} bytes that begin with '{data[:1].hex()}'; the "
-            "data are damaged or of a later release"
+            f"decode_indices: expected a format from 0 to {_RICE} (not nested) and "
+            f"its data, found {len(data)} bytes that begin with '{data[:1].hex()}'; "
+            "the data are corrupted or from a newer release"
         )
     if is_complement:
         places = np.flatnonzero(~_mask(places, universe))
@@ -124,17 +131,17 @@ def decode_indices(data: bytes, universe: int) -> Tensor:
 def decode_index_sets(
     sets: Sequence[tuple[bytes, int]],
 ) -> list[Tensor | WireError]:
-    """Like :func:`decode_indices` for many sets, those of one size in one pass.
+    """Decode many index sets, batching the Rice-coded sets of equal size.
 
     Parameters
     ----------
     sets : sequence of tuple
-        The data and the universe of each.
+        The ``data`` and ``universe`` of each set, as for :func:`decode_indices`.
 
     Returns
     -------
     list of Tensor or WireError
-        In the same order; an error where the bytes hold no such set.
+        For each set in order, its indices, or the error if its bytes are invalid.
     """
     alike: dict[tuple[int, int, int], list[int]] = {}
     for i, (data, universe) in enumerate(sets):
@@ -144,7 +151,7 @@ def decode_index_sets(
     found: dict[int, Tensor] = {}
     for (universe, count, _), members in alike.items():
         bodies = [sets[i][0][1 + len(write_varint(count)) :] for i in members]
-        with suppress(WireError):  # one of them is at fault, which is found below
+        with suppress(WireError):  # the loop below finds the invalid set
             rows = decode_rice_places(bodies, count, universe)
             found.update(zip(members, map(torch.from_numpy, rows), strict=True))
     decoded = list[Tensor | WireError]()
@@ -157,13 +164,13 @@ def decode_index_sets(
 
 
 def announced_bytes(data: bytes, universe: int) -> int:
-    """Bound the memory that a decoded set takes, without decoding it."""
+    """Return a bound on the bytes of a decoded set, without decoding it."""
     head = _rice_head(data, universe)
     return 8 * (universe if head is None else head[0])
 
 
 def _rice_head(data: bytes, universe: int) -> tuple[int, int] | None:
-    """Read number and width of numbers in Golomb-Rice codes; None for all else."""
+    """Return the count and bit width of a Rice-coded set; None for other formats."""
     if len(data) < 3 or data[0] != _RICE:
         return None
     try:
@@ -210,8 +217,8 @@ def _read_gaps(data: bytes, universe: int, form: int) -> NDArray[np.int64]:
     count, pos = read_varint(data, 1)
     if not 0 < count < universe:
         raise WireError(
-            f"decode_indices: expected 1 to {universe - 1} indices, found {count} "
-            "announced; the data are damaged"
+            f"decode_indices: expected 1 to {universe - 1} indices, found a declared "
+            f"count of {count}; the data are corrupted"
         )
     if form == _RICE:
         rows = decode_rice_places([data[pos:]], count, universe)
@@ -220,24 +227,24 @@ def _read_gaps(data: bytes, universe: int, form: int) -> NDArray[np.int64]:
         gaps = read_random_gaps(data[pos:], count, universe)
     else:
         gaps = decode_symbols(data[pos:], count).numpy()
-    # The sum in float64 guards the exact one, which might overflow.
+    # Check the sum in float64 first, since the exact integer sum could overflow.
     if gaps.min() < 0 or gaps.sum(dtype=np.float64) > 1.001 * universe:
         raise WireError(
-            f"decode_indices: expected gaps of {universe} indices in all, found "
-            f"{gaps.min()} as the smallest and {gaps.sum(dtype=np.float64):.3g} in "
-            "all; the data are damaged"
+            "decode_indices: expected non-negative gaps that sum to at most "
+            f"{universe}, found a minimum of {gaps.min()} and a sum of "
+            f"{gaps.sum(dtype=np.float64):.3g}; the data are corrupted"
         )
     places = np.cumsum(gaps + 1) - 1
     if not 0 <= int(places[-1]) < universe:
         raise WireError(
             f"decode_indices: expected indices below {universe}, found {places[-1]}; "
-            "the data are damaged"
+            "the data are corrupted"
         )
     return places
 
 
 def _random_size(gaps: NDArray[np.int64], universe: int) -> float:
-    """Bytes of the form for random sets: of their number and the last one alone."""
+    """Estimate the bytes of the random-set format from the count and last index."""
     count, skipped = len(gaps), int(gaps.sum())
     chosen = count / universe
     bits = -count * math.log2(chosen) - skipped * math.log1p(-chosen) / math.log(2)
@@ -245,16 +252,17 @@ def _random_size(gaps: NDArray[np.int64], universe: int) -> float:
 
 
 def _hoped_stream_size(gaps: NDArray[np.int64]) -> float:
-    """Bytes that gaps as symbols take if all goes well, found without planning.
+    """Estimate optimistically the bytes of the gaps as a `symbols` stream.
 
-    Entropy, and for each different gap its place in the table and two bits: its count
-    there, and about one by which the entropy of so few symbols is underestimated (G.
-    Miller, 1955). Long gaps share a symbol with those of as many bits. Random sets are
-    told apart by this; to plan a stream takes longer than to write them.
+    The estimate is the entropy plus, for each distinct gap, its position in the table
+    and two bits: one for its count, and about one for the bias of the empirical entropy
+    of a small sample (G. Miller, 1955). Long gaps of equal bit length share a symbol.
+    This estimate cheaply rules out random sets, for which planning a stream would take
+    longer than encoding them.
     """
     sizes = list[float]()
     for end in (_MANY_GAPS, _FREQUENT_GAPS)[: 1 if len(gaps) > _MANY_GAPS else 2]:
-        # Those below the end have entries in the table.
+        # Gaps below ``end`` have separate entries in the table.
         symbols, open_bits = gaps, 0
         if int(gaps.max()) >= end:
             is_long = gaps >= end

@@ -1,8 +1,9 @@
-"""Plain numbers, without a model of what is likely; and their entropy.
+"""Serialization primitives without entropy coding, and an entropy estimate.
 
-Booleans take a bit each, lowest first; unsigned integers as many bits as their width,
-which both ends know. Single integers are unsigned LEB128 (seven bits a byte, lowest
-first), signed ones by zigzag. Entries of a tensor are little-endian, without a head.
+Booleans take one bit each, least significant first. Unsigned integers are packed at a
+width known to both the encoder and the decoder. Single integers are unsigned LEB128
+varints (seven bits per byte, least significant first), with zigzag encoding for signed
+values. Raw tensor entries are little-endian, without a header.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from torch import Tensor
 from ..errors import InputError, WireError
 
 _MAX_BYTES = 10  # ceil(64 / 7)
-# bfloat16 is unknown to numpy and travels as the 16-bit integer with its bits.
+# NumPy has no bfloat16, so its bit pattern is stored as a 16-bit integer.
 _WIRE_DTYPES: dict[torch.dtype, np.dtype[np.generic]] = {
     torch.float16: np.dtype("<f2"),
     torch.bfloat16: np.dtype("<i2"),
@@ -44,7 +45,7 @@ def write_varint(value: int) -> bytes:
     Returns
     -------
     bytes
-        One byte for every seven bits, the shortest form.
+        The shortest encoding, with one byte per seven bits.
 
     Raises
     ------
@@ -65,19 +66,19 @@ def write_varint(value: int) -> bytes:
 
 
 def read_varint(data: bytes | memoryview, pos: int) -> tuple[int, int]:
-    """Read an unsigned LEB128 integer, in its shortest form only.
+    """Read an unsigned LEB128 integer, accepting only the shortest encoding.
 
     Parameters
     ----------
     data : bytes
-        Bytes that hold the integer.
+        Buffer that contains the integer.
     pos : int
-        Where it starts.
+        Offset of its first byte.
 
     Returns
     -------
     tuple[int, int]
-        The value, and the position behind it.
+        The value, and the offset after it.
 
     Raises
     ------
@@ -85,7 +86,7 @@ def read_varint(data: bytes | memoryview, pos: int) -> tuple[int, int]:
         If the bytes end early, the form is not the shortest, or the value needs
         more than 64 bits.
     """
-    if pos < len(data) and data[pos] < 0x80:  # most of them
+    if pos < len(data) and data[pos] < 0x80:  # common case: a single byte
         return data[pos], pos + 1
     value = 0
     for index, byte in enumerate(data[pos : pos + _MAX_BYTES]):
@@ -94,17 +95,18 @@ def read_varint(data: bytes | memoryview, pos: int) -> tuple[int, int]:
             if byte == 0 and index:
                 raise WireError(
                     f"read_varint: expected the shortest form at byte {pos}, found "
-                    f"{index + 1} bytes for {value}; the data are damaged"
+                    f"{index + 1} bytes for {value}; the data are corrupted"
                 )
             if value >> 64:
                 raise WireError(
                     f"read_varint: expected at most 64 bits at byte {pos}, found "
-                    f"{value.bit_length()}; the data are damaged"
+                    f"{value.bit_length()}; the data are corrupted"
                 )
             return value, pos + index + 1
     raise WireError(
         f"read_varint: expected an integer of at most {_MAX_BYTES} bytes at byte "
-        f"{pos}, found no end of it in {len(data)} bytes; the data are cut or damaged"
+        f"{pos}, found an unterminated one in {len(data)} bytes; the data are "
+        "truncated or corrupted"
     )
 
 
@@ -119,7 +121,7 @@ def zigzag(value: int) -> int:
     Returns
     -------
     int
-        The unsigned image; below ``2**64`` if ``-2**63 <= value < 2**63``.
+        The unsigned code; below ``2**64`` if ``-2**63 <= value < 2**63``.
     """
     return 2 * value if value >= 0 else -2 * value - 1
 
@@ -172,19 +174,19 @@ def decode_raw(data: bytes, dtype: torch.dtype) -> Tensor:
     Parameters
     ----------
     data : bytes
-        Whole items only.
+        Raw entries; the length must be a multiple of the item size.
     dtype : torch.dtype
         The dtype that was encoded.
 
     Returns
     -------
     Tensor
-        One-dimensional, on the CPU, with memory of its own.
+        One-dimensional, on the CPU, not sharing memory with ``data``.
 
     Raises
     ------
     WireError
-        If the length is no multiple of the item size, or a bool is not 0 or 1.
+        If the length is not a multiple of the item size, or a bool is not 0 or 1.
     InputError
         If the dtype is not one that :func:`encode_raw` takes.
     """
@@ -192,12 +194,13 @@ def decode_raw(data: bytes, dtype: torch.dtype) -> Tensor:
     if len(data) % wire_dtype.itemsize:
         raise WireError(
             f"decode_raw: expected a multiple of {wire_dtype.itemsize} bytes for "
-            f"{dtype}, found {len(data)}; the data are cut or extended"
+            f"{dtype}, found {len(data)}; the data are truncated or have trailing "
+            "bytes"
         )
     if dtype == torch.bool and data.translate(None, b"\x00\x01"):
         raise WireError(
-            "decode_raw: expected bytes 0 and 1 for torch.bool, found others; "
-            "the data are damaged"
+            "decode_raw: expected bytes 0 and 1 for torch.bool, found others; the "
+            "data are corrupted"
         )
     stored = np.frombuffer(data, dtype=wire_dtype)
     x = torch.from_numpy(stored.astype(wire_dtype.newbyteorder("="), copy=True))
@@ -210,13 +213,13 @@ def _wire_dtype(caller: str, dtype: torch.dtype) -> np.dtype[np.generic]:
     except KeyError:
         names = ", ".join(str(known).removeprefix("torch.") for known in _WIRE_DTYPES)
         raise InputError(
-            f"{caller}: expected a dtype out of {names}, found {dtype}; "
-            "convert the tensor first"
+            f"{caller}: expected one of the dtypes {names}, found {dtype}; convert "
+            "the tensor first"
         ) from None
 
 
 def pack_mask(mask: NDArray[np.bool_]) -> bytes:
-    """Pack booleans, eight a byte, lowest bit first, the last padded with zeros.
+    """Pack booleans into bytes, least significant bit first, padded with zeros.
 
     Parameters
     ----------
@@ -231,7 +234,7 @@ def pack_mask(mask: NDArray[np.bool_]) -> bytes:
     Raises
     ------
     InputError
-        If the array is no vector of booleans.
+        If the array is not a vector of booleans.
     """
     if mask.dtype != np.bool_ or mask.ndim != 1:
         raise InputError(
@@ -242,12 +245,12 @@ def pack_mask(mask: NDArray[np.bool_]) -> bytes:
 
 
 def unpack_mask(data: bytes | NDArray[np.uint8], count: int) -> NDArray[np.bool_]:
-    """Invert :func:`pack_mask`, strictly.
+    """Decode and validate the output of :func:`pack_mask`.
 
     Parameters
     ----------
     data : bytes or ndarray of uint8
-        Exactly ``ceil(count / 8)`` bytes, the padding zero.
+        Exactly ``ceil(count / 8)`` bytes, padded with zeros.
     count : int
         How many bits to return.
 
@@ -267,7 +270,7 @@ def unpack_mask(data: bytes | NDArray[np.uint8], count: int) -> NDArray[np.bool_
 
 
 def check_mask(data: bytes | NDArray[np.uint8], count: int) -> None:
-    """Refuse what :func:`pack_mask` does not return for ``count`` booleans.
+    """Check that ``data`` is a valid output of :func:`pack_mask` for ``count`` bits.
 
     Raises
     ------
@@ -277,17 +280,17 @@ def check_mask(data: bytes | NDArray[np.uint8], count: int) -> None:
     if count < 0 or len(data) != -(-count // 8):
         raise WireError(
             f"mask: expected {-(-count // 8)} bytes for {count} bits, found "
-            f"{len(data)}; the data are cut, extended or announced wrongly"
+            f"{len(data)}; the data are corrupted or have the wrong length"
         )
     if count % 8 and data[-1] >> count % 8:
         raise WireError(
-            f"mask: expected zeros behind the last of {count} bits, found "
-            f"byte {data[-1]:#04x}; the data are damaged"
+            f"mask: expected zeros after the last of {count} bits, found byte "
+            f"{data[-1]:#04x}; the data are corrupted"
         )
 
 
 def entropy_bits(counts: NDArray[Any]) -> float:
-    """Bits below which no code of single values goes that occur so often."""
+    """Return the total order-0 entropy, in bits, of values with these counts."""
     found = counts[counts > 0].astype(np.float64)
     return float(found @ np.log2(found.sum() / found))
 
@@ -305,17 +308,18 @@ def bit_length(values: NDArray[np.uint64]) -> NDArray[np.int64]:
     ndarray of int64
         In ``[0, 64]``.
     """
-    # Without the bit behind its highest one, no value is rounded up to a power of two.
+    # Clear the bit after the leading one, so that the conversion to float cannot round
+    # up to the next power of two.
     found = (values & ~(values >> np.uint64(1))).astype(np.float64)
     return np.frexp(found)[1].astype(np.int64)
 
 
 def pack_uints(values: NDArray[np.uint64], width: int) -> bytes:
-    """Pack unsigned integers in so many bits each.
+    """Pack unsigned integers into ``width`` bits each.
 
-    Whole low bytes come first, one plane a byte position, then the remaining top bits
-    (fewer than eight) of all values as one stream of bits: so no loop runs over the
-    values and at most seven bits are padding.
+    The complete low bytes come first, as one plane per byte position. The remaining top
+    bits (fewer than eight) of all values follow as one bit stream. This layout needs no
+    loop over the values, and at most seven bits of padding.
 
     Parameters
     ----------
@@ -339,7 +343,7 @@ def pack_uints(values: NDArray[np.uint64], width: int) -> bytes:
 
 
 def pack_uneven_uints(values: NDArray[np.uint64], widths: NDArray[np.int64]) -> bytes:
-    """Like :func:`pack_uints`, each value in its own number of bits, at most 63."""
+    """Like :func:`pack_uints`, but with a separate width (at most 63) per value."""
     whole, rest = np.divmod(widths.astype(np.uint8), 8)
     planes = [
         _plane(values[whole > plane], plane).tobytes()
@@ -352,12 +356,12 @@ def pack_uneven_uints(values: NDArray[np.uint64], widths: NDArray[np.int64]) -> 
 
 
 def _plane(values: NDArray[np.uint64], plane: int) -> NDArray[np.uint8]:
-    """Give one byte of each value, the lowest one first."""
+    """Return byte number ``plane`` of each value; 0 is the least significant."""
     return (values >> np.uint64(8 * plane)).astype(np.uint8)
 
 
 def unpack_uints(data: bytes, width: int, count: int) -> NDArray[np.uint64]:
-    """Invert :func:`pack_uints`, strictly.
+    """Decode and validate the output of :func:`pack_uints`.
 
     Raises
     ------
@@ -368,7 +372,7 @@ def unpack_uints(data: bytes, width: int, count: int) -> NDArray[np.uint64]:
     if planes * count > len(data):
         raise WireError(
             f"unpack_uints: expected at least {planes * count} bytes for {count} "
-            f"integers, found {len(data)}; the data are cut"
+            f"integers, found {len(data)}; the data are truncated"
         )
     tops = unpack_narrow_rows([data[planes * count :]], rest, count)
     values: NDArray[np.uint64] = tops[0].astype(np.uint64)
@@ -381,7 +385,7 @@ def unpack_uints(data: bytes, width: int, count: int) -> NDArray[np.uint64]:
 
 
 def unpack_uneven_uints(data: bytes, widths: NDArray[np.int64]) -> NDArray[np.uint64]:
-    """Invert :func:`pack_uneven_uints`, strictly.
+    """Decode and validate the output of :func:`pack_uneven_uints`.
 
     Raises
     ------
@@ -393,7 +397,7 @@ def unpack_uneven_uints(data: bytes, widths: NDArray[np.int64]) -> NDArray[np.ui
     if start > len(data):
         raise WireError(
             f"unpack_uints: expected at least {start} bytes for {len(widths)} "
-            f"integers, found {len(data)}; the data are cut"
+            f"integers, found {len(data)}; the data are truncated"
         )
     bits = np.zeros((len(widths), 8), dtype=np.bool_)
     bits[np.arange(8) < rest[:, None]] = unpack_mask(
@@ -414,21 +418,21 @@ def unpack_uneven_uints(data: bytes, widths: NDArray[np.int64]) -> NDArray[np.ui
 def unpack_narrow_rows(
     rows: Sequence[bytes], width: int, count: int
 ) -> NDArray[np.uint8]:
-    """Like :func:`unpack_uints`, for many vectors of less than eight bits.
+    """Like :func:`unpack_uints`, for a batch of vectors with a width below 8 bits.
 
     Parameters
     ----------
     rows : sequence of bytes
-        Each exactly what :func:`pack_uints` returned; at least one.
+        One or more complete outputs of :func:`pack_uints`.
     width : int
-        Of every value, in ``[0, 7]``.
+        Bits per value, in ``[0, 7]``.
     count : int
-        How many values a row has.
+        Number of values per row.
 
     Returns
     -------
     ndarray of uint8
-        One row for each.
+        Shape ``(len(rows), count)``.
 
     Raises
     ------
@@ -439,10 +443,10 @@ def unpack_narrow_rows(
         check_mask(row, width * count)
     if width == 0:
         return np.zeros((len(rows), count), dtype=np.uint8)
-    # Eight values fill `width` bytes: each word is read from there, with what follows.
+    # Eight values occupy `width` bytes. Read an overlapping 64-bit word for each group.
     shape, strides = (len(rows), -(-count // 8)), (len(rows[0]), width)
     words = np.ndarray(shape, "<u8", b"".join(rows) + bytes(8), strides=strides).copy()
-    # Halves of a word are moved apart, then halves of these, until each has its byte.
+    # Move the halves of each word apart, recursively, until each value has one byte.
     for half in (4, 2, 1):
         ones = (1 << half * width) - 1
         low = sum(ones << start for start in range(0, 64, 16 * half))

@@ -1,20 +1,22 @@
-"""Many integers at the speed of memory: several a byte, and these in Huffman codes.
+"""Fast coding of long integer vectors: pack several per byte, then Huffman-code.
 
-Nearly all symbols of a quantiser are a few neighbouring values, the *core*. With so
-many as fit, two to five of them make one byte, so that a Huffman code, which gives each
-byte a whole number of bits, loses little. The few other symbols stand apart: their
-places as an index set, and their values.
+Nearly all symbols of a quantizer fall into a small range of consecutive values, the
+*core*. Depending on the size of the core, two to five symbols are packed into one byte,
+so a Huffman code, which spends an integer number of bits per byte, loses little. The
+few symbols outside the core (outliers) are stored separately, as an index set and their
+values.
 
-It is used for many symbols and where it costs at most 2% over the entropy. Bytes that
-Huffman codes do not suit, as those of mostly equal symbols, go through the coder of
-`symbols`, a step for each of them instead of one for each symbol; all other streams are
-those of `symbols`. A stream of this form begins with 67 and holds::
+This format is used for long vectors, if it costs at most 2% more than the entropy. If
+Huffman coding suits the packed bytes poorly, as when most symbols are equal, they are
+encoded with `symbols`, which then takes one step per byte instead of one per symbol.
+All other vectors are encoded directly with `symbols`. This format starts with the byte
+67, followed by::
 
-    varint     zigzag of the lowest value of the core
-    varint     how many values the core has, 2 to 256
-    varint     bytes of the index set of the other symbols; 0 if there are none
-               that index set, then a varint and the bytes of their stream
-    byte       0: the rest are bytes in Huffman codes; 1: a stream of `symbols`
+    varint     lowest value of the core, zigzag encoded
+    varint     size of the core, 2 to 256
+    varint     length in bytes of the outliers' index set; 0 if there are none
+               the index set, then a varint length and the stream of their values
+    byte       0: the rest is Huffman coded; 1: the rest is a `symbols` stream
 """
 
 from __future__ import annotations
@@ -39,38 +41,38 @@ from .tables import INT64_MAX, INT64_MIN
 
 _MODE_PACKED = 67
 _HUFFMAN, _STREAM = 0, 1
-_LEAST = 1 << 14  # symbols; for fewer, tables would count and the time does not
-_MOST_COST = 1.02  # of the entropy
-_MOST_APART = 0.2  # of the entropy, for symbols that are not in the core
-#: Size, over that with a wider core, from which on a narrower one is worth its time.
-#: Its bytes hold more neighbours, which are often alike in real updates.
+_LEAST = 1 << 14  # minimum symbols; below it, table size matters more than speed
+_MOST_COST = 1.02  # maximum size, relative to the entropy
+_MOST_APART = 0.2  # maximum cost of the outliers, relative to the entropy
+#: A narrower core is slower, so it is used only if it reduces the size by this factor.
+#: It packs more neighbors per byte, and neighbors are often similar in real updates.
 _NARROW_COST = 0.95
-_SAMPLE_PIECES, _PIECE = 32, 1 << 12  # of which the form is chosen
-_CHUNK = 15 << 12  # symbols packed or looked up at a time; whole bytes of each kind
-_TILE = 1 << 15  # numbers of a sum that stay in the cache while many are added
+_SAMPLE_PIECES, _PIECE = 32, 1 << 12  # the sample used to choose the format
+_CHUNK = 15 << 12  # symbols packed at a time; divisible by every count per byte
+_TILE = 1 << 15  # entries of a sum that stay in the cache while terms are added
 _MAX_SIZE = 256
-#: Most values of a core of which so many make a byte.
+#: Maps the number of symbols per byte to the largest core size that allows it.
 _SIZES = {1: 256, 2: 16, 3: 6, 4: 4, 5: 3, 8: 2}
-_CORES = (256, 64, 16, 6, 3)  # sizes that are tried
-_LEAST_STREAM = 1 << 17  # symbols; for fewer, the coder of `symbols` gains nothing
+_CORES = (256, 64, 16, 6, 3)  # core sizes to try
+_LEAST_STREAM = 1 << 17  # minimum symbols for which packing speeds up `symbols`
 
 
 @dataclass(frozen=True)
 class PackedSymbols:
-    """Symbols as they travel, for who need not see them one by one.
+    """Symbols in packed form, for operations that do not need them unpacked.
 
     Attributes
     ----------
     packed : ndarray of uint8
-        Several symbols each, the first one highest.
+        Several symbols per byte, with the first as the most significant digit.
     count : int
-        How many symbols there are.
+        Number of symbols.
     low, size : int
-        The core: so many values from ``low`` on.
+        The core consists of ``size`` consecutive values, starting at ``low``.
     places : Tensor
-        Where other symbols stand, ascending.
+        Sorted positions of the outliers, which are the symbols outside the core.
     others : Tensor
-        Their values, int64.
+        Values of the outliers, int64.
     """
 
     packed: NDArray[np.uint8]
@@ -82,12 +84,12 @@ class PackedSymbols:
 
     @property
     def nbytes(self) -> int:
-        """Memory that they take."""
+        """The memory used, in bytes."""
         return self.packed.nbytes + self.places.nbytes + self.others.nbytes
 
     @property
     def bounds(self) -> tuple[int, int]:
-        """Two values between which all symbols lie."""
+        """A lower and an upper bound on all symbols."""
         low, high = self.low, self.low + self.size - 1
         if self.others.numel():
             first, last = map(int, self.others.aminmax())
@@ -95,18 +97,18 @@ class PackedSymbols:
         return low, high
 
     def values(self, function: Callable[[Tensor], Tensor]) -> tuple[Tensor, Tensor]:
-        """Give what a function of single symbols gives for the core and for others."""
+        """Apply an elementwise function to the core values and to the outliers."""
         return function(self.low + torch.arange(self.size)), function(self.others)
 
     def mapped(self, function: Callable[[Tensor], Tensor]) -> Tensor:
-        """Give what a function of single symbols gives for all of them.
+        """Apply an elementwise function to all symbols, using a lookup table.
 
-        It is called with the values of the core, which need not all occur, and with
-        the others.
+        The function is called once with the values of the core, which need not all
+        occur, and once with the outliers.
         """
         core, others = self.values(function)
         dtype = core.dtype
-        if dtype == torch.bfloat16:  # NumPy has no such numbers
+        if dtype == torch.bfloat16:  # NumPy has no bfloat16
             core, others = core.view(torch.int16), others.view(torch.int16)
         table = core.numpy()
         if _per_byte(self.size) > 1:
@@ -117,39 +119,40 @@ class PackedSymbols:
         return found.view(dtype)
 
     def squared_norm(self, core: Tensor, others: Tensor) -> float:
-        """Sum the squares of `values` over all symbols, without placing them."""
+        """Return the squared norm of the mapped symbols, without unpacking them."""
         digits = _digits(self.size)
         per_byte = digits.shape[1]
         found = np.bincount(self.packed, minlength=len(digits))
         counts = np.bincount(digits.ravel(), found.repeat(per_byte), self.size)
-        # Something stands in the core where others are, and behind the end.
+        # Do not count the placeholders for the outliers, or the padding at the end.
         behind = np.arange(self.count, len(self.packed) * per_byte)
         for places in (self.places.numpy(), behind):
             row, column = np.divmod(places, per_byte)
             apart = digits[self.packed[row], column]
             counts -= np.bincount(apart, minlength=self.size)
-        # Squares may be infinite, also of values that do not occur.
+        # Skip values that do not occur, since their squares may be infinite.
         occurs = torch.from_numpy(counts > 0)
         squares = core.to(torch.float64).square()[occurs]
         total = squares.dot(torch.from_numpy(counts)[occurs])
         return float(total) + float(others.to(torch.float64).square().sum())
 
     def integers(self) -> Tensor:
-        """Give the symbols, int64."""
+        """Unpack the symbols to an int64 tensor."""
         return self.mapped(lambda symbols: symbols)
 
 
 def add_values(
     parts: Sequence[tuple[PackedSymbols, Tensor, Tensor]], out: Tensor
 ) -> None:
-    """Add what stands for the symbols of many messages to a vector, in place.
+    """Add the dequantized values of many messages to a vector, in place.
 
     Parameters
     ----------
     parts : sequence of tuple
-        Symbols, and their `PackedSymbols.values`, all in one dtype that NumPy has.
+        For each message, its symbols and the two results of `PackedSymbols.values`. All
+        values must have the same dtype, which NumPy must support.
     out : Tensor
-        As long as each of them.
+        The accumulator, with one entry per symbol of a message.
     """
     by_number: dict[int, list[_Rows]] = {}
     for part in parts:
@@ -175,20 +178,20 @@ def add_values(
 
 
 class _Rows(NamedTuple):
-    """What stands for the symbols of one message, a row for each byte."""
+    """A lookup table that expands each packed byte of a message to a row of values."""
 
     packed: NDArray[np.uint8]
     per_byte: int
-    table: NDArray[Any]  # the row of each byte
-    slots: NDArray[np.int64]  # of the other symbols, in the rows of their tile
+    table: NDArray[Any]  # one row of values per byte value
+    slots: NDArray[np.int64]  # flat position of each outlier within its tile
     others: NDArray[Any]
-    ends: list[int]  # of the others in each tile, after a 0
+    ends: list[int]  # outliers of tile t are ends[t]:ends[t + 1]
 
     @classmethod
     def of(cls, symbols: PackedSymbols, core: Tensor, others: Tensor) -> _Rows:
         digits = _digits(symbols.size)
         per_byte = digits.shape[1]
-        # NumPy copies rows of four numbers several times as fast as rows of three.
+        # NumPy copies rows of four values several times faster than rows of three.
         width = 4 if per_byte == 3 else per_byte
         table = np.zeros((len(digits), width), dtype=core.numpy().dtype)
         table[:, :per_byte] = core.numpy()[digits]
@@ -200,7 +203,7 @@ class _Rows(NamedTuple):
         return cls(symbols.packed, per_byte, table, slots, others.numpy(), ends)
 
     def put(self, tile: int, out: NDArray[Any]) -> NDArray[Any]:
-        """Write the rows of a tile; gives as many as there are."""
+        """Expand one tile into ``out``, and return the rows that were written."""
         height = len(out)
         index = self.packed[tile * height : (tile + 1) * height].astype(np.intp)
         found = out[: len(index)]
@@ -212,15 +215,15 @@ class _Rows(NamedTuple):
 
 
 class _Core(NamedTuple):
-    """Neighbouring values, of which several make a byte."""
+    """The range of consecutive values that are packed several to a byte."""
 
     low: int
     size: int
-    filler: int  # counted from the lowest one; stands where other symbols are
+    filler: int  # placeholder for outliers, as an offset from low
 
 
 def encode_packed_symbols(symbols: Tensor, patience: int = PATIENCE) -> bytes:
-    """Code a vector of integers; its length must be known to the decoder.
+    """Encode a vector of integers; the decoder must know its length.
 
     Parameters
     ----------
@@ -232,7 +235,7 @@ def encode_packed_symbols(symbols: Tensor, patience: int = PATIENCE) -> bytes:
     Returns
     -------
     bytes
-        At most 2% more than `symbols.encode_symbols` gives.
+        At most 2% larger than the output of `symbols.encode_symbols`.
 
     Raises
     ------
@@ -247,19 +250,19 @@ def encode_packed_symbols(symbols: Tensor, patience: int = PATIENCE) -> bytes:
 
 
 def read_packed_symbols(data: bytes, count: int) -> PackedSymbols | Tensor:
-    """Invert :func:`encode_packed_symbols`, as far as is needed to find all errors.
+    """Validate the output of :func:`encode_packed_symbols`, leaving it packed.
 
     Parameters
     ----------
     data : bytes
-        What it returned, or `symbols.encode_symbols`; all of it.
+        The complete output of that function, or of `symbols.encode_symbols`.
     count : int
-        How many symbols it holds; memory is bounded by this number and the data.
+        Number of symbols; this and the size of ``data`` bound the memory use.
 
     Returns
     -------
     PackedSymbols or Tensor
-        The latter, int64 and on the CPU, for streams of the other forms.
+        An int64 tensor on the CPU if the stream is not in the packed format.
 
     Raises
     ------
@@ -274,7 +277,7 @@ def read_packed_symbols(data: bytes, count: int) -> PackedSymbols | Tensor:
     if not 2 <= size <= _MAX_SIZE or not INT64_MIN <= low <= INT64_MAX + 1 - size:
         raise WireError(
             f"packed symbols: expected a core of 2 to {_MAX_SIZE} 64-bit integers, "
-            f"found {size} from {low} on; the data are damaged"
+            f"found {size} starting at {low}; the data are corrupted"
         )
     places = others = torch.empty(0, dtype=torch.int64)
     length, pos = read_varint(data, pos)
@@ -289,18 +292,18 @@ def read_packed_symbols(data: bytes, count: int) -> PackedSymbols | Tensor:
     if coder == _HUFFMAN:
         packed = huffman_decode(data[pos + 1 :], num_bytes)
     elif coder == _STREAM:
-        # Negative ones become far too large.
+        # As unsigned integers, negative values fail the range check below.
         packed = decode_symbols(data[pos + 1 :], num_bytes).numpy().view(np.uint64)
     else:
         raise WireError(
-            f"packed symbols: expected coder 0 or 1, found {coder}; the data are cut, "
-            "damaged or of a later release"
+            f"packed symbols: expected coder 0 or 1, found {coder}; the data are "
+            "truncated, corrupted or from a newer release"
         )
     top = len(_digits(size))
     if int(packed.max()) >= top:
         raise WireError(
             f"packed symbols: expected bytes below {top}, found {packed.max()}; the "
-            "data are damaged"
+            "data are corrupted"
         )
     packed_bytes = packed.astype(np.uint8, copy=False)
     return PackedSymbols(packed_bytes, count, low, size, places, others)
@@ -308,13 +311,13 @@ def read_packed_symbols(data: bytes, count: int) -> PackedSymbols | Tensor:
 
 @lru_cache(maxsize=_MAX_SIZE)
 def _per_byte(size: int) -> int:
-    """How many symbols of a core of so many values make a byte."""
+    """Return how many symbols fit in one byte, for a core of this size."""
     return max(number for number, most in _SIZES.items() if size <= most)
 
 
 @lru_cache(maxsize=_MAX_SIZE)
 def _digits(size: int) -> NDArray[np.intp]:
-    """Give the symbols of each byte, a row for each, counted from the lowest one."""
+    """Return a table that maps each byte to its symbols, as offsets in the core."""
     per_byte = _per_byte(size)
     grid = np.indices((size,) * per_byte, dtype=np.intp)
     rows = np.ascontiguousarray(grid.reshape(per_byte, -1).T)
@@ -348,11 +351,11 @@ def _write(
 def _pack(
     values: NDArray[np.integer[Any]], core: _Core
 ) -> tuple[NDArray[np.uint8], NDArray[np.int64], NDArray[np.integer[Any]]]:
-    """Give the bytes, and where other symbols stand and what they are."""
+    """Return the packed bytes, and the positions and values of the outliers."""
     per_byte = _per_byte(core.size)
     packed = np.empty(-(-len(values) // per_byte), dtype=np.uint8)
     places = [np.empty(0, dtype=np.int64)]
-    # Differences that wrap around are right: no two values have the same one.
+    # Wraparound is harmless: distinct values still have distinct differences.
     unsigned = values.view(f"u{values.itemsize}")
     low = unsigned.dtype.type(core.low % (1 << 8 * values.itemsize))
     for begin in range(0, len(values), _CHUNK):
@@ -371,15 +374,16 @@ def _pack(
 
 
 def _join(digits: NDArray[np.uint8], size: int) -> NDArray[Any]:
-    """Make a byte of several digits, the first one highest; of less than a chunk."""
+    """Pack one chunk of base-``size`` digits into bytes, most significant first."""
     per_byte = _per_byte(size)
     if per_byte == 1:
         return digits
     if per_byte == 8:
         return np.packbits(digits)
     if per_byte in (2, 4):
-        # Digits d0, d1, ... stand as the number sum d_i 256^i. Times sum (256 size)^i
-        # its highest byte is sum d_i size^(n-1-i), and nothing is carried there.
+        # Viewed as a word, the digits d0, d1, ... form the integer sum d_i 256^i.
+        # Multiplied by sum (256 size)^i, its top byte is sum d_i size^(n-1-i), with no
+        # carry into it.
         words = digits.view(f"<u{per_byte}")
         factor = sum((256 * size) ** i for i in range(per_byte))
         words *= words.dtype.type(factor % 256**per_byte)
@@ -398,10 +402,10 @@ def _join(digits: NDArray[np.uint8], size: int) -> NDArray[Any]:
 
 
 def _choose(values: NDArray[np.integer[Any]]) -> tuple[_Core, int] | None:
-    """Find core and coder by a sample; None if the form does not suit.
+    """Choose the core and coder from a sample; None if this format is unsuitable.
 
-    The widest core that does is taken, unless a narrower one takes far less: fewer
-    symbols then stand apart, each of which takes more time than many in the core.
+    The widest suitable core is preferred, unless a narrower one is much smaller. A wide
+    core has fewer outliers, and an outlier is far slower to code than a core symbol.
     """
     low, high = int(values.min()), int(values.max())
     sample = _sample(values)
@@ -412,7 +416,7 @@ def _choose(values: NDArray[np.integer[Any]]) -> tuple[_Core, int] | None:
     if len(found.outside) > len(sample) // 64:
         return None
     scale = len(values) / len(sample)
-    # What is outside costs the same in every form.
+    # Values outside the histogram's window cost the same in every format.
     entropy = scale * entropy_bits(found.counts) / 8
     most_bytes, best = _MOST_COST * entropy, None
     in_steps: list[tuple[int, _Core]] = []
@@ -422,7 +426,7 @@ def _choose(values: NDArray[np.integer[Any]]) -> tuple[_Core, int] | None:
             break
         start = core.low - found.start
         kinds_inside = np.count_nonzero(found.counts[max(start, 0) : start + core.size])
-        # Tables take half a byte for each value. Those apart are in one either way.
+        # A table takes half a byte per value; outliers need a table in any format.
         apart_bytes -= kinds_inside / 2
         packed, _, _ = _pack(sample, core)
         size = apart_bytes + scale * len(huffman_encode(packed))
@@ -443,9 +447,10 @@ def _choose(values: NDArray[np.integer[Any]]) -> tuple[_Core, int] | None:
 
 
 def _sample(values: NDArray[np.integer[Any]]) -> NDArray[np.integer[Any]]:
-    """Take pieces at equal distances, from end to end, or all of few values.
+    """Sample evenly spaced runs of a long vector; return a short vector unchanged.
 
-    These distances are hardly ever whole rows of a matrix, whose columns may differ.
+    The spacing is rarely a multiple of a matrix's row length, so the sample covers
+    different columns, whose statistics may differ.
     """
     if len(values) <= _SAMPLE_PIECES * _PIECE:
         return values
@@ -455,21 +460,21 @@ def _sample(values: NDArray[np.integer[Any]]) -> NDArray[np.integer[Any]]:
 
 
 def _core(found: Histogram, low: int, high: int, most: int) -> _Core:
-    """Place a core of at most so many values where most symbols are."""
+    """Choose the core of at most ``most`` values that covers the most symbols."""
     size = min(most, high - low + 1)
     counts = found.counts
     sums = np.concatenate([[0], np.cumsum(counts)])
     ends = np.minimum(np.arange(len(counts)) + size, len(counts))
     start = int((sums[ends] - sums[:-1]).argmax())
     begin = min(max(found.start + start, low), high + 1 - size)
-    # The most frequent one of the core: the one of all may stand apart.
+    # Use the core's most frequent value as the filler; the overall mode may be outside.
     first = max(begin - found.start, 0)
     mode = first + int(counts[first : begin - found.start + size].argmax())
     return _Core(begin, size, found.start + mode - begin)
 
 
 def _bytes_apart(found: Histogram, core: _Core) -> float:
-    """Estimate what the symbols that are not in a core cost: places and values."""
+    """Estimate the bytes for the positions and values of the outliers."""
     start = core.low - found.start
     counts = found.counts.copy()
     counts[max(start, 0) : start + core.size] = 0

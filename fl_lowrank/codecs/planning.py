@@ -1,6 +1,6 @@
-"""Choosing the table of a stream: the core and the precision that cost least.
+"""Selection of the frequency table (core and count precision) that costs least.
 
-The choice is the encoder's alone; a decoder reads the table and needs none of this.
+Only the encoder uses this module; the decoder reads the chosen table from the stream.
 """
 
 from __future__ import annotations
@@ -27,21 +27,22 @@ from .tables import (
 
 _SAMPLE_SIZE = 4096
 _PRECISIONS = np.arange(MAX_MANTISSA_BITS + 1)[:, None]
-#: Cores tried in vain before a search ends. With the first one messages are at most a
-#: few bytes larger, and found in a third of the time.
+#: Number of cores tried without improvement before the search stops. Keeping the first
+#: core makes a message at most a few bytes larger, and takes a third of the time.
 PATIENCE, LITTLE_PATIENCE = 4, 0
-_NEAR = 1.005  # times the entropy, below which no code goes, is near enough
-#: Bytes around the table and the coder's words: mode, core and lengths.
+_NEAR = 1.005  # the search stops within this factor of the entropy
+#: Overhead in bytes besides the table and the coded data: mode, core and lengths.
 FRAME_BYTES = 10
-_MANY = 1 << 15  # bytes from which on counting them in pairs is faster
+_MANY = 1 << 15  # from this many bytes, counting them in pairs is faster
 
 
 class Histogram(NamedTuple):
     """Counts of the values in a window, and the values outside it.
 
-    ``offsets`` are ``value - start`` modulo 2^64, bytes if the window spans all values
-    and they fit. As unsigned integers, only those of values inside the window are below
-    ``len(counts)``; ``outside`` are the others, in order.
+    ``offsets`` are ``value - start`` modulo 2^64, stored as bytes if the window spans
+    all values and they fit. Viewed as unsigned integers, an offset is below
+    ``len(counts)`` only if its value is inside the window. ``outside`` holds the other
+    values, in their original order.
     """
 
     start: int
@@ -51,9 +52,10 @@ class Histogram(NamedTuple):
 
 
 class Planned(NamedTuple):
-    """A table, and the bits of a stream without its frame.
+    """A frequency table, and the size of the stream in bits without its framing.
 
-    ``slots`` are those of the values in the window that occur, then of those outside.
+    ``slots`` holds the slots of the distinct values in the window, followed by those of
+    the values outside it.
     """
 
     table: Table
@@ -69,7 +71,7 @@ def histogram(values: NDArray[np.integer[Any]], low: int, high: int) -> Histogra
     values : ndarray of int64, int32, int16, int8 or uint8
         At least one value.
     low, high : int
-        The smallest and the largest of them.
+        The minimum and maximum of the values.
 
     Returns
     -------
@@ -79,7 +81,7 @@ def histogram(values: NDArray[np.integer[Any]], low: int, high: int) -> Histogra
     size = high - low + 1
     none = np.empty(0, dtype=np.int64)
     if size <= 1 << 8:
-        # The difference is right modulo 2**8, whatever the difference overflows.
+        # The difference may overflow, but is correct modulo 2**8.
         places = values.astype(np.uint8) - np.uint8(low % (1 << 8))
         return Histogram(low, _count_bytes(places, size), places, none)
     wide = values.astype(np.int64, copy=False)
@@ -87,7 +89,7 @@ def histogram(values: NDArray[np.integer[Any]], low: int, high: int) -> Histogra
         offsets = wide - low
         return Histogram(low, np.bincount(offsets, minlength=size), offsets, none)
     sample = wide[spread(len(wide), _SAMPLE_SIZE)]
-    # A value that occurs, so that the window is never empty.
+    # Use a value that occurs as the median, so that the window is never empty.
     median = int(np.partition(sample, len(sample) // 2)[len(sample) // 2])
     start = median - MAX_CORE_SIZE // 2
     start = max(INT64_MIN, min(start, INT64_MAX + 1 - MAX_CORE_SIZE))
@@ -98,7 +100,7 @@ def histogram(values: NDArray[np.integer[Any]], low: int, high: int) -> Histogra
 
 
 def _count_bytes(places: NDArray[np.uint8], size: int) -> NDArray[np.int64]:
-    """Count bytes two at a time: half the steps, and fewer wait for each other."""
+    """Count byte values in pairs, which halves the steps and reduces stalls."""
     even = len(places) & ~1
     if even < _MANY:
         return np.bincount(places, minlength=size)
@@ -115,9 +117,9 @@ def plan(found: Histogram, patience: int = PATIENCE) -> Planned:
     Parameters
     ----------
     found : Histogram
-        Of a stream with at least two distinct values.
+        Histogram of a stream with at least two distinct values.
     patience : int
-        Cores that are tried in vain before the search ends.
+        Number of cores to try without improvement before the search stops.
     """
     values, masses = _weighted(found, _SAMPLE_SIZE)
     cores = _cores(found)
@@ -141,7 +143,7 @@ def plan(found: Histogram, patience: int = PATIENCE) -> Planned:
 def _weighted(
     found: Histogram, most: int
 ) -> tuple[NDArray[np.int64], NDArray[np.float64]]:
-    """Give values in the window and at most so many outside, with weights."""
+    """Return the window's values and at most ``most`` others, with their weights."""
     kinds = np.flatnonzero(found.counts)
     outside = found.outside[spread(len(found.outside), most)]
     values = np.concatenate([kinds + found.start, outside])
@@ -153,7 +155,7 @@ def _weighted(
 def _with_core(
     core: tuple[int, int], values: NDArray[np.int64], masses: NDArray[np.float64]
 ) -> Planned:
-    """Find the best precision for a core, given values and how often each occurs."""
+    """Find the best count precision for a core, given values and their frequencies."""
     low, high = core
     below = max(low - int(values.min()), 0).bit_length()
     above = max(int(values.max()) - high, 0).bit_length()
@@ -172,13 +174,13 @@ def _with_core(
 
 
 def _cores(found: Histogram) -> Iterator[tuple[int, int]]:
-    """Spans of the values seen at least so often, for doubling thresholds."""
+    """Yield candidate cores: the span of values above each doubling count threshold."""
     counts, start = found.counts, found.start
     threshold, most, last = 1, int(counts.max()), None
     while threshold <= most:
         frequent = np.flatnonzero(counts >= threshold)
         core = start + int(frequent[0]), start + int(frequent[-1])
-        if core != last:  # they only shrink
+        if core != last:  # cores only shrink, so duplicates are adjacent
             yield core
         last = core
         threshold *= 2

@@ -1,16 +1,16 @@
-"""Geometric numbers in Golomb-Rice codes: no table, so few numbers suffice.
+"""Golomb-Rice codes for geometric data; with no table, they suit short vectors.
 
-A number is cut into its low ``w`` bits, as they are, and the rest in unary: so many
-zeros and a one. One width serves all, the one that takes fewest bytes. For numbers
-that are geometric with mean M this costs about ``log2 M + 1.56`` bits each, 0.12 above
-their entropy. First all low bits, then all unary parts::
+Each value is split into its low ``w`` bits, stored directly, and a quotient q, stored
+in unary as q zeros and a one. All values share the width that minimizes the size.
+Geometrically distributed values with mean M cost about ``log2 M + 1.56`` bits each,
+0.12 above their entropy. All low bits come first, then all unary parts::
 
     width      1 byte
     low bits   as `numbers.pack_uints` writes them
     unary      one bit each, lowest first, padded with zeros
 
-So all numbers are read at once. The few Rice codes of a table (`tables`) are read one
-by one, and each stands there in one piece.
+This layout allows vectorized decoding. The few Rice codes in a frequency table
+(`tables`) use the conventional interleaved layout instead, and are read one by one.
 
 S. W. Golomb, "Run-length encodings", 1966; R. F. Rice, "Some practical universal
 noiseless coding techniques", JPL 79-22, 1979.
@@ -38,13 +38,13 @@ from .numbers import (
 )
 from .symbols import StreamPlan
 
-#: Numbers are below ``2**MAX_BITS``.
+#: Values must be below ``2**MAX_BITS``.
 MAX_BITS = 40
-_CHUNK = 1 << 16  # numbers that stay in the cache
+_CHUNK = 1 << 16  # values processed at a time, to stay in the cache
 
 
 def encode_rice(numbers: Tensor) -> bytes:
-    """Code a vector of non-negative integers; its length must be known to the decoder.
+    """Encode a vector of non-negative integers; the decoder must know its length.
 
     Parameters
     ----------
@@ -54,7 +54,7 @@ def encode_rice(numbers: Tensor) -> bytes:
     Returns
     -------
     bytes
-        Empty for no numbers.
+        Empty for an empty vector.
 
     Raises
     ------
@@ -65,7 +65,7 @@ def encode_rice(numbers: Tensor) -> bytes:
 
 
 def plan_rice(values: NDArray[np.int64]) -> StreamPlan:
-    """Find the width for numbers and the size, without coding them yet.
+    """Choose the width and compute the encoded size, without encoding yet.
 
     Raises
     ------
@@ -79,7 +79,7 @@ def plan_rice(values: NDArray[np.int64]) -> StreamPlan:
             f"encode_rice: expected numbers in [0, 2^{MAX_BITS}), found "
             f"{int(values.min())} to {int(values.max())}"
         )
-    # The best width is next to the logarithm of the mean.
+    # The best width is close to the logarithm of the mean.
     guess = int(values.sum() // len(values)).bit_length()
     widths = np.arange(max(guess - 3, 0), guess + 1)
     bits = len(values) * (widths + 1)
@@ -99,14 +99,14 @@ def _write(values: NDArray[np.int64], width: int) -> bytes:
 
 
 def decode_rice(data: bytes, count: int) -> Tensor:
-    """Invert :func:`encode_rice`, strictly.
+    """Decode and validate the output of :func:`encode_rice`.
 
     Parameters
     ----------
     data : bytes
-        What :func:`encode_rice` returned, all of it.
+        The complete output of :func:`encode_rice`.
     count : int
-        How many numbers it holds; memory is bounded by this and the data.
+        Number of values; this and the size of ``data`` bound the memory use.
 
     Returns
     -------
@@ -125,7 +125,7 @@ def decode_rice(data: bytes, count: int) -> Tensor:
     if int(high.max()) >> (MAX_BITS - width):
         raise WireError(
             f"decode_rice: expected numbers below 2^{MAX_BITS}, found a larger one; "
-            "the data are damaged"
+            "the data are corrupted"
         )
     high <<= width
     high += low
@@ -135,36 +135,36 @@ def decode_rice(data: bytes, count: int) -> Tensor:
 def decode_rice_places(
     rows: Sequence[bytes], count: int, universe: int
 ) -> NDArray[np.int64]:
-    """Give increasing places whose gaps the numbers are, for many vectors in one pass.
+    """Decode a batch of Rice-coded gap vectors to sorted indices in one pass.
 
     Parameters
     ----------
     rows : sequence of bytes
-        Each what :func:`encode_rice` returned, all of it, and with the same first
-        byte; at least one.
+        One or more complete outputs of :func:`encode_rice`, all with the same first
+        byte (the width).
     count : int
-        How many numbers each holds, at least one.
+        Number of values per row, at least one.
     universe : int
-        Places are below it.
+        Exclusive upper bound on the indices.
 
     Returns
     -------
     ndarray of int64
-        One row for each, strictly increasing.
+        Shape ``(len(rows), count)``; each row is strictly increasing.
 
     Raises
     ------
     WireError
-        If one does not hold exactly `count` numbers, or a place is not below.
+        If a row does not hold exactly `count` values, or an index is out of range.
     """
     ends, low, width = _parts(rows, count)
     step = 1 << width
-    # Where bit e ends number i, the numbers up to it hold e - i steps of 2^width.
+    # If bit e terminates value i, the quotients of values 0 to i sum to e - i.
     num_steps = int(ends[:, -1].max()) + 1 - count
     if num_steps << width >= universe or count << width > 1 << 62:
         raise WireError(
-            f"decode_rice: expected places below {universe}, found one beyond; the "
-            "data are damaged"
+            f"decode_rice: expected indices below {universe}, found a larger one; the "
+            "data are corrupted"
         )
     rest = low - (np.int16(step - 1) if width < 8 else step - 1)
     rest[:, 0] += step - 1
@@ -172,8 +172,8 @@ def decode_rice_places(
     ends += np.add.accumulate(rest, axis=1, dtype=np.int64)
     if (last := int(ends[:, -1].max())) >= universe:
         raise WireError(
-            f"decode_rice: expected places below {universe}, found {last}; the data "
-            "are damaged"
+            f"decode_rice: expected indices below {universe}, found {last}; the data "
+            "are corrupted"
         )
     return ends
 
@@ -181,13 +181,13 @@ def decode_rice_places(
 def _parts(
     rows: Sequence[bytes], count: int
 ) -> tuple[NDArray[np.int64], NDArray[np.integer[Any]], int]:
-    """Give where unary parts end, the low bits, and how many these are; by rows."""
+    """Return each row's unary end positions and low bits, and the shared width."""
     width = rows[0][0] if rows[0] else MAX_BITS
     begin = 1 + width // 8 * count + (width % 8 * count + 7) // 8
     if count < 1 or width >= MAX_BITS or begin >= min(map(len, rows)):
         raise WireError(
             f"decode_rice: expected {count} numbers with {width} low bits, found "
-            f"{min(map(len, rows))} bytes; the data are cut or damaged"
+            f"{min(map(len, rows))} bytes; the data are truncated or corrupted"
         )
     packed = [row[1:begin] for row in rows]
     low: NDArray[np.integer[Any]]
@@ -200,7 +200,7 @@ def _parts(
     bits = unpack_mask(b"".join(unary), 8 * sum(map(len, unary)))
     (found,) = bits.nonzero()
     starts = np.array([0, *accumulate(8 * len(part) for part in unary)])
-    # Each row has as many ones as it should, and one of them in its last byte.
+    # Each row must contain ``count`` ones, at least one of them in its last byte.
     right = len(found) == count * len(rows) and all(part[-1] for part in unary)
     if right:
         first, last = found[::count], found[count - 1 :: count]
@@ -208,7 +208,7 @@ def _parts(
     if not right:
         raise WireError(
             f"decode_rice: expected {count} unary numbers to the last byte, found "
-            f"{len(found) / len(rows):g}; the data are damaged"
+            f"{len(found) / len(rows):g}; the data are corrupted"
         )
     ends: NDArray[np.int64] = found.reshape(len(rows), count)
     if len(rows) > 1:

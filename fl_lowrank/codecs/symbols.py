@@ -1,13 +1,13 @@
-"""Streams of integers to bytes near their order-0 entropy.
+"""Entropy coding of integer vectors, close to their order-0 entropy.
 
-Three ways, told apart by the first byte:
+The first byte identifies one of three formats:
 
-- 0 to 64: all values in so many bits above a minimum (0: a constant stream);
+- 0 to 64: offsets from the minimum, at this fixed bit width (0: a constant vector);
 - 65: zigzag varints, for a handful of values with outliers;
-- 66: symbols with a compact table (`tables`, chosen by `planning`), coded by asymmetric
-  numeral systems (`ans`), then the low bits of tail values as they are.
+- 66: asymmetric numeral systems (`ans`) with a compact frequency table (`tables`,
+  chosen by `planning`), followed by the raw low bits of the tail values.
 
-The encoder takes the shortest. No values: no bytes.
+The encoder picks the shortest format. An empty vector encodes to no bytes.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ from .planning import FRAME_BYTES, PATIENCE, Histogram, Planned, histogram, plan
 from .tables import INT64_MAX, Entries, Table
 
 _MODE_VARINTS, _MODE_ANS = 65, 66
-_MAX_VARINTS = 64  # they are read one by one
-_LOOKED_UP = 1 << 15  # places at a time, for a processor's cache
+_MAX_VARINTS = 64  # limited because varints are decoded one by one
+_LOOKED_UP = 1 << 15  # indices looked up at a time, to stay in the CPU cache
 Entry = TypeVar("Entry", bound=np.generic)
 _SYMBOL_DTYPES = (torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8)
 
 
 def encode_symbols(symbols: Tensor, patience: int = PATIENCE) -> bytes:
-    """Code a vector of integers; its length must be known to the decoder.
+    """Encode a vector of integers; the decoder must know its length.
 
     Parameters
     ----------
@@ -68,7 +68,7 @@ def encode_symbols(symbols: Tensor, patience: int = PATIENCE) -> bytes:
 
 
 def check_symbols(symbols: Tensor) -> NDArray[np.integer[Any]]:
-    """Refuse all but vectors of integers; gives the vector on the CPU."""
+    """Check that a tensor is a vector of integers, and return it as a NumPy array."""
     if symbols.dtype not in _SYMBOL_DTYPES or symbols.dim() != 1:
         raise InputError(
             "encode_symbols: expected a one-dimensional integer tensor, found "
@@ -84,9 +84,9 @@ def decode_symbols(data: bytes, count: int) -> Tensor:
     Parameters
     ----------
     data : bytes
-        What :func:`encode_symbols` returned, all of it.
+        The complete output of :func:`encode_symbols`.
     count : int
-        How many symbols it holds; memory is bounded by this number and the data.
+        Number of symbols; this and the size of ``data`` bound the memory use.
 
     Returns
     -------
@@ -101,7 +101,7 @@ def decode_symbols(data: bytes, count: int) -> Tensor:
     if count < 0 or (count == 0) != (len(data) == 0):
         raise WireError(
             f"decode_symbols: expected bytes for {count} symbols, found {len(data)} "
-            "bytes; the data are cut, extended or announced wrongly"
+            "bytes; the data are corrupted or have the wrong length"
         )
     if count == 0:
         return torch.empty(0, dtype=torch.int64)
@@ -115,13 +115,13 @@ def decode_symbols(data: bytes, count: int) -> Tensor:
     else:
         raise WireError(
             f"decode_symbols: expected mode 0 to {_MODE_ANS}, found {mode}; the data "
-            "are damaged or of a later release"
+            "are corrupted or from a newer release"
         )
     return torch.from_numpy(values)
 
 
 class StreamPlan(NamedTuple):
-    """A way to code some values: its size, nearly exact, and how to do it."""
+    """A planned encoding: its approximate size, and a function that writes it."""
 
     size_bytes: float
     write: Callable[[], bytes]
@@ -130,7 +130,7 @@ class StreamPlan(NamedTuple):
 def plan_stream(
     values: NDArray[np.integer[Any]], patience: int = PATIENCE
 ) -> StreamPlan:
-    """Find the shortest way to code values, without coding them yet.
+    """Choose the shortest format for the values, without encoding them yet.
 
     Parameters
     ----------
@@ -142,7 +142,7 @@ def plan_stream(
     Returns
     -------
     StreamPlan
-        Its ``write()`` gives the bytes that :func:`decode_symbols` reads.
+        Its ``write()`` returns the bytes that :func:`decode_symbols` reads.
     """
     if len(values) == 0:
         return StreamPlan(0, bytes)
@@ -161,7 +161,7 @@ def plan_stream(
         return best
     found = histogram(values, low, high)
     if best.size_bytes <= FRAME_BYTES + entropy_bits(found.counts) / 8:
-        return best  # to plan takes as long as to code thousands
+        return best  # planning a table takes as long as encoding thousands of values
     planned = plan(found, patience)
     size_bytes = FRAME_BYTES + planned.bits / 8
     if best.size_bytes <= size_bytes:
@@ -169,28 +169,28 @@ def plan_stream(
     write = partial(_write_ans, values, found, planned)
     if len(values) > _MAX_VARINTS:
         return StreamPlan(size_bytes, write)
-    data = write()  # of few values the estimate may be far too small
+    data = write()  # for short vectors the estimate may be far too small
     return min(best, StreamPlan(len(data), lambda: data), key=lambda w: w.size_bytes)
 
 
 def look_up(table: NDArray[Entry], places: NDArray[np.integer[Any]]) -> NDArray[Entry]:
-    """Give ``table[places]``; what places outside the table give means nothing.
+    """Return ``table[places]``; the result for out-of-range indices is unspecified.
 
     Parameters
     ----------
     table : ndarray
-        Numbers, or rows of them; not empty.
+        Non-empty; each entry is a value or a row of values.
     places : ndarray of integers
         One-dimensional, of any integer dtype but uint64.
     """
     found = np.empty((len(places), *table.shape[1:]), dtype=table.dtype)
     if table.ndim == 1 and (np.diff(table) == 1).all():
-        # Consecutive numbers need no table.
+        # A table of consecutive values reduces to an addition.
         np.add(places, table[0], out=found, dtype=table.dtype, casting="unsafe")
         return found
     for begin in range(0, len(places), _LOOKED_UP):
         part = slice(begin, begin + _LOOKED_UP)
-        # NumPy widens narrow indices: here never more than a chunk of them.
+        # NumPy converts narrow indices to int64; limit that copy to one chunk.
         index = places[part].astype(np.int64, copy=False)
         table.take(index, axis=0, mode="clip", out=found[part])
     return found
@@ -212,7 +212,7 @@ def _read_fixed(data: bytes, count: int, width: int) -> NDArray[np.int64]:
     if highest > INT64_MAX:
         raise WireError(
             f"decode_symbols: expected 64-bit integers, found {highest}; the data are "
-            "damaged"
+            "corrupted"
         )
     return (offsets + np.uint64(low % (1 << 64))).view(np.int64)
 
@@ -220,8 +220,8 @@ def _read_fixed(data: bytes, count: int, width: int) -> NDArray[np.int64]:
 def _read_varints(data: bytes, count: int) -> NDArray[np.int64]:
     if count > _MAX_VARINTS:
         raise WireError(
-            f"decode_symbols: expected at most {_MAX_VARINTS} varints, found {count} "
-            "announced; the data are damaged"
+            f"decode_symbols: expected at most {_MAX_VARINTS} varints, found a "
+            f"declared count of {count}; the data are corrupted"
         )
     values, pos = [], 1
     for _ in range(count):
@@ -230,7 +230,8 @@ def _read_varints(data: bytes, count: int) -> NDArray[np.int64]:
     if pos != len(data):
         raise WireError(
             f"decode_symbols: expected the end after {count} varints, found "
-            f"{len(data) - pos} more bytes; the data are extended or damaged"
+            f"{len(data) - pos} more bytes; the data are corrupted or have trailing "
+            "bytes"
         )
     return np.array(values, dtype=np.int64)
 
@@ -241,7 +242,7 @@ def _write_ans(
     table, slots, _ = planned
     kinds = np.flatnonzero(found.counts)
     symbols_of = np.searchsorted(table.slots, slots)
-    # One look-up a value, by its place in the window; others are overwritten.
+    # Look up each value by its offset in the window, then fix up those outside.
     in_window = np.zeros(len(found.counts), dtype=np.int32)
     in_window[kinds] = symbols_of[: len(kinds)]
     symbols = look_up(in_window, found.offsets)
@@ -272,7 +273,7 @@ def _read_ans(data: bytes, count: int) -> NDArray[np.int64]:
     if size > len(data) - pos:
         raise WireError(
             f"decode_symbols: expected {size} coded bytes, found {len(data) - pos}; "
-            "the data are cut or damaged"
+            "the data are truncated or corrupted"
         )
     symbols = ans_decode(data[pos : pos + size], table.weights, count)
     tails, in_tails = _tails(symbols, entries)
@@ -282,8 +283,8 @@ def _read_ans(data: bytes, count: int) -> NDArray[np.int64]:
     found = bases + offsets
     if ((found < bases) != (offsets < 0)).any():  # the sum has wrapped around
         raise WireError(
-            "decode_symbols: expected 64-bit integers, found values beyond; the data "
-            "are damaged"
+            "decode_symbols: expected 64-bit integers, found values that overflow; "
+            "the data are corrupted"
         )
     core = entries.bases[entries.signs == 0]
     if len(core):
@@ -296,7 +297,7 @@ def _read_ans(data: bytes, count: int) -> NDArray[np.int64]:
 def _tails(
     symbols: NDArray[np.int32], entries: Entries
 ) -> tuple[NDArray[np.int64], NDArray[np.int32]]:
-    """Give where symbols of buckets stand, and these; they lie around the core's."""
+    """Return the positions and symbols of the tail values, outside the core."""
     first = np.count_nonzero(entries.signs < 0)
     end = len(entries.signs) - np.count_nonzero(entries.signs > 0)
     places = np.flatnonzero((symbols < first) | (symbols >= end))

@@ -1,20 +1,21 @@
-"""The table of a symbol stream: which integers share a symbol, and how often it occurs.
+"""The frequency table of a symbol stream: its alphabet and its quantized counts.
 
-Single values are symbols of their own in a *core*; the tails beside it fall into
-buckets. A value at distance ``t >= 1`` from the core is in bucket ``floor(log2(t))`` of
-its side, as in Elias' gamma code, and the lower bits of ``t`` travel as they are. So at
-most 128 buckets cover all other 64-bit integers, and heavy tails need few bytes.
+Each value in a central range, the *core*, is a separate symbol. The tails on both sides
+are grouped into buckets. As in Elias' gamma code, a value at distance ``t >= 1`` from
+the core is in bucket ``floor(log2(t))`` of its side, and the lower bits of ``t`` are
+stored raw. At most 128 buckets therefore cover all other 64-bit integers, and heavy
+tails need few bytes. A *slot* is the index of a core value or a bucket in the alphabet.
 
-Counts are rounded to a short mantissa; 4 bits cost a stream less than 0.01 % of its
-size, small streams take fewer. A table is one string of bits::
+Counts are rounded to a short mantissa. With 4 bits, this costs less than 0.01% of the
+stream's size; small streams use fewer bits. A table is one bit string::
 
-    gamma      how many values the core has
-    gamma      buckets below the core, plus one; then those above it
-    3 bits     of a mantissa
-    gamma      lengths of runs of slots, present and absent in turn
+    gamma      size of the core
+    gamma      number of buckets below the core, plus one; then the same for above
+    3 bits     width of the mantissa
+    gamma      run lengths of slots, alternately present and absent
     4 bits     width of the low part of the Rice codes
     gamma      code of the first count
-    Rice       differences of neighbouring codes, zigzag: neighbours are alike
+    Rice       zigzag differences of adjacent count codes, which tend to be small
 
 References
 ----------
@@ -45,7 +46,7 @@ _MAX_TABLE_BYTES = 1 << 16
 
 
 class Entries(NamedTuple):
-    """What slots mean: ``value = base + sign * offset``, offsets of ``width`` bits."""
+    """How slots decode: ``base + sign * offset``, with an offset of ``width`` bits."""
 
     bases: NDArray[np.int64]
     signs: NDArray[np.int64]
@@ -54,7 +55,7 @@ class Entries(NamedTuple):
 
 @dataclass(frozen=True)
 class Alphabet:
-    """Slots from left to right: far to near buckets, the core, near to far buckets.
+    """The slots in order of value: the lower buckets, the core, the upper buckets.
 
     Attributes
     ----------
@@ -71,31 +72,32 @@ class Alphabet:
 
     @property
     def is_exact(self) -> bool:
-        """Whether each slot holds a single value: then these ascend with the slots."""
+        """Whether each slot holds a single value, so that values are consecutive."""
         return max(self.buckets_below, self.buckets_above) <= 1
 
     def locate(
         self, values: NDArray[np.int64]
     ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-        """Give the slots of values, and how many bits these leave open."""
+        """Return the slot of each value, and the number of raw offset bits it needs."""
         if not (self.buckets_below or self.buckets_above):
             return values - self.low, np.zeros_like(values)
-        nearest = np.minimum(np.maximum(values, self.low), self.high)  # of the core
+        # Nearest core value.
+        nearest = np.minimum(np.maximum(values, self.low), self.high)
         signs = np.where(values < nearest, -1, 1)
-        # Up to 2^64 - 1: right as unsigned integers.
+        # Distances reach 2^64 - 1, so view them as unsigned integers.
         distances = (signs * (values - nearest)).view(np.uint64)
         lengths = bit_length(distances)  # 0 in the core
         slots = self.buckets_below + (nearest - self.low) + signs * lengths
         return slots, np.maximum(lengths - 1, 0)
 
     def entries(self, slots: NDArray[np.int64]) -> Entries:
-        """Say what slots mean."""
+        """Return the base, sign and offset width of each slot."""
         places = slots - self.buckets_below
         nearest = np.minimum(np.maximum(places, 0), self.high - self.low)
         beyond = places - nearest  # steps from the core; 0 in it
         signs = np.sign(beyond)
         widths = np.maximum(np.abs(beyond) - 1, 0)
-        # A bucket may begin 2^63 beyond the core: right modulo 2^64.
+        # A bucket may start 2^63 beyond the core; the sum is correct modulo 2^64.
         return Entries(self.low + nearest + (signs << widths), signs, widths)
 
 
@@ -106,13 +108,13 @@ class Table:
     Attributes
     ----------
     alphabet : Alphabet
-        Its first and its last slot are present.
+        The alphabet; its first and last slots always occur.
     slots : ndarray of int64
         The slots that occur, ascending; at least two.
     levels : ndarray of int64
-        Their rounded counts as codes, see :func:`level_of_counts`.
+        Codes of the slots' rounded counts; see :func:`level_of_counts`.
     mantissa_bits : int
-        Bits behind the leading one of a count, in ``[0, 7]``.
+        Bits kept after the leading one of a count, in ``[0, 7]``.
     """
 
     alphabet: Alphabet
@@ -126,7 +128,7 @@ class Table:
         return weights_of_levels(self.levels, self.mantissa_bits)
 
     def to_bytes(self) -> bytes:
-        """Write the table, its length first: typically 8 to 180 bytes."""
+        """Serialize the table with a length prefix; typically 8 to 180 bytes."""
         alphabet, steps = self.alphabet, _steps(self.levels)
         width = int(rice_bits(steps).argmin())
         bits = [
@@ -146,27 +148,28 @@ class Table:
 
     @staticmethod
     def read(data: bytes, pos: int) -> tuple[Table, int]:
-        """Invert :meth:`to_bytes`, strictly; gives the position behind it, too.
+        """Read and validate a table; return it and the offset after it.
 
         Raises
         ------
         WireError
-            If the bytes from ``pos`` on hold no valid table.
+            If no valid table starts at ``pos``.
         """
         image, pos = read_varint(data, pos)
         size, pos = read_varint(data, pos)
         if size > min(len(data) - pos, _MAX_TABLE_BYTES):
             raise WireError(
-                f"Table: expected a table of at most {_MAX_TABLE_BYTES} bytes, "
-                f"found {size} of {len(data) - pos} left; the data are damaged"
+                f"Table: expected a table of at most {_MAX_TABLE_BYTES} bytes, found "
+                f"a declared size of {size} with {len(data) - pos} bytes left; the "
+                "data are corrupted"
             )
         bits = BitReader(data[pos : pos + size])
         core_size, below, above = bits.gamma(), bits.gamma() - 1, bits.gamma() - 1
         if core_size > MAX_CORE_SIZE or max(below, above) > 64:
             raise WireError(
                 f"Table: expected a core of at most {MAX_CORE_SIZE} values and 64 "
-                f"buckets a side, found {core_size}, {below} and {above}; the data are "
-                "damaged"
+                f"buckets per side, found {core_size}, {below} and {above}; the data "
+                "are corrupted"
             )
         low = unzigzag(image)
         alphabet = Alphabet(low, low + core_size - 1, below, above)
@@ -175,7 +178,7 @@ class Table:
         if lowest < INT64_MIN or highest > INT64_MAX:
             raise WireError(
                 f"Table: expected 64-bit integers, found slots from {lowest} to "
-                f"{highest}; the data are damaged"
+                f"{highest}; the data are corrupted"
             )
         mantissa_bits = bits.fixed(3)
         slots = _read_slots(bits, below + core_size + above)
@@ -187,7 +190,7 @@ class Table:
         if min(levels) < 1 or max(levels) >= end:
             raise WireError(
                 f"Table: expected codes of counts in [1, {end}), found {min(levels)} "
-                f"to {max(levels)}; the data are damaged"
+                f"to {max(levels)}; the data are corrupted"
             )
         table = Table(alphabet, slots, np.array(levels, dtype=np.int64), mantissa_bits)
         return table, pos + size
@@ -196,10 +199,10 @@ class Table:
 def level_of_counts(
     counts: NDArray[np.int64], mantissa_bits: int | NDArray[np.int64]
 ) -> NDArray[np.int64]:
-    """Round positive counts to codes from 1 on that ascend with the count.
+    """Quantize positive counts to monotonically increasing codes, starting at 1.
 
-    Counts up to ``2 * 2**mantissa_bits`` are kept exactly, larger ones to so many bits
-    behind the leading one.
+    Counts up to ``2 * 2**mantissa_bits`` are exact. Larger counts keep
+    ``mantissa_bits`` bits after the leading one.
     """
     shifts = np.maximum(bit_length(counts.view(np.uint64)) - 1 - mantissa_bits, 0)
     levels: NDArray[np.int64] = (shifts << mantissa_bits) + (counts >> shifts)
@@ -209,7 +212,7 @@ def level_of_counts(
 def weights_of_levels(
     levels: NDArray[np.int64], mantissa_bits: int | NDArray[np.int64]
 ) -> NDArray[np.float64]:
-    """Give the middle of the counts that share a code: a positive integer."""
+    """Return the midpoint of the counts that share each code, a positive integer."""
     shifts = np.maximum((levels >> mantissa_bits) - 1, 0)
     mantissas = levels - (shifts << mantissa_bits)
     counts: NDArray[np.int64] = (mantissas << shifts) + ((1 << shifts) >> 1)
@@ -221,7 +224,7 @@ def table_bits(
 ) -> NDArray[np.float64]:
     """Estimate the bits of :meth:`Table.to_bytes` for each row of codes.
 
-    Without the few that depend on the alphabet only.
+    The few bits that depend only on the alphabet are not included.
     """
     runs = _runs(slots).astype(np.float64)
     run_bits = (2 * np.frexp(runs)[1] - 1).sum()
@@ -232,11 +235,12 @@ def table_bits(
 
 
 def rice_bits(numbers: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Count the bits of Rice codes for each width of the low part that may be best.
+    """Return the size in bits of the Rice codes for each candidate width.
 
-    Those of widths from 0 on stand on the last axis; of several rows, each is counted.
+    The last axis of the result is the width, starting at 0. Each input row is counted
+    separately.
     """
-    # The best width is at most that of the mean.
+    # The best width is at most the bit length of the mean.
     mean = int(numbers.sum(axis=-1).max()) // max(numbers.shape[-1], 1)
     widths = np.arange(min(mean.bit_length(), _MAX_RICE_WIDTH) + 1)
     shifted = numbers[..., None, :] >> widths[:, None]
@@ -246,13 +250,13 @@ def rice_bits(numbers: NDArray[np.int64]) -> NDArray[np.int64]:
 
 
 def _steps(levels: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Differences of neighbouring codes, zigzag: 0, -1, 1, -2, ... to 0, 1, 2, 3."""
+    """Return the zigzag-encoded differences of adjacent codes."""
     steps = levels[..., 1:] - levels[..., :-1]
     return (steps << 1) ^ (steps >> 63)
 
 
 def _runs(slots: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Lengths of runs, present and absent in turn; both ends are present."""
+    """Return the lengths of alternating present and absent runs of slots."""
     is_present = np.zeros(slots[-1] - slots[0] + 3, dtype=np.bool_)
     is_present[slots - slots[0] + 1] = True
     ends = np.flatnonzero(is_present[1:] != is_present[:-1])
@@ -267,33 +271,33 @@ def _read_slots(bits: BitReader, size: int) -> NDArray[np.int64]:
         if run > size - pos:
             raise WireError(
                 f"Table: expected runs that end with a present slot at {size}, found "
-                f"one to {pos + run}; the data are damaged"
+                f"one to {pos + run}; the data are corrupted"
             )
         present[pos : pos + run] = is_present
         pos, is_present = pos + run, not is_present
     slots = np.flatnonzero(present)
     if len(slots) < 2:
         raise WireError(
-            "Table: expected at least two slots, found one; the data are damaged"
+            "Table: expected at least two slots, found one; the data are corrupted"
         )
     return slots
 
 
 @lru_cache(maxsize=1 << 10)
 def _gamma(value: int) -> str:
-    """Write ``value >= 1`` behind as many zeros as bits follow its leading one."""
+    """Return the Elias gamma code of ``value >= 1`` as a string of bits."""
     return f"{value:0{2 * value.bit_length() - 1}b}"
 
 
 @lru_cache(maxsize=1 << 10)
 def _rice(value: int, width: int) -> str:
-    """Write the part above `width` bits in unary, zeros and a one, then the rest."""
+    """Return the Rice code of ``value``: a unary quotient, then `width` low bits."""
     high, low = value >> width, value & ((1 << width) - 1)
     return f"{1 << width | low:0{high + 1 + width}b}"
 
 
 class BitReader:
-    """Reads codes from a string of bits, the highest one of a byte first, strictly."""
+    """A validating reader of bit strings, most significant bit first."""
 
     def __init__(self, data: bytes) -> None:
         size = 8 * len(data)
@@ -306,26 +310,28 @@ class BitReader:
         if end > len(self._digits):
             raise WireError(
                 f"BitReader: expected {width} more bits, found "
-                f"{len(self._digits) - self._pos}; the data are cut or damaged"
+                f"{len(self._digits) - self._pos}; the data are truncated or corrupted"
             )
         value = int(self._digits[self._pos : end] or "0", 2)
         self._pos = end
         return value
 
     def gamma(self) -> int:
-        """Read an Elias-gamma code: an integer from 1 on, of at most 64 bits."""
+        """Read an Elias gamma code: a positive integer of at most 64 bits."""
         start, one = self._pos, self._digits.find("1", self._pos)
-        end = 2 * one - start + 1  # as many bits behind the one as zeros before it
+        # The zero prefix gives the number of bits after the one.
+        end = 2 * one - start + 1
         if not 0 <= one - start <= _MAX_ZEROS or end > len(self._digits):
             raise WireError(
-                "BitReader: expected a gamma code of at most 64 bits, found zeros or "
-                f"the end from bit {start} on; the data are cut or damaged"
+                f"BitReader: expected a gamma code of at most 64 bits at bit {start}, "
+                "found too many zeros or the end of the data; the data are truncated "
+                "or corrupted"
             )
         self._pos = end
         return int(self._digits[one:end], 2)
 
     def rice(self, width: int, count: int) -> list[int]:
-        """Read so many Rice codes whose low part has `width` bits."""
+        """Read ``count`` Rice codes whose low part has `width` bits."""
         digits, pos, found = self._digits, self._pos, list[int]()
         for _ in range(count):
             one = digits.find("1", pos)
@@ -333,19 +339,19 @@ class BitReader:
             if one < 0 or end > len(digits):
                 raise WireError(
                     f"BitReader: expected {count} Rice codes, found {len(found)}; the "
-                    "data are cut or damaged"
+                    "data are truncated or corrupted"
                 )
-            # Read with the low part, the one counts as another step of 2^width.
+            # The terminating one is parsed with the low part and adds 2^width.
             found.append((one - pos - 1 << width) + int(digits[one:end], 2))
             pos = end
         self._pos = pos
         return found
 
     def finish(self) -> None:
-        """Raise unless only the zeros of the last byte are left."""
+        """Raise `WireError` unless only the last byte's zero padding is left."""
         rest = self._digits[self._pos :]
         if len(rest) > 7 or "1" in rest:
             raise WireError(
                 f"BitReader: expected the end of the bits, found {len(rest)} more; "
-                "the data are extended or damaged"
+                "the data are corrupted or have trailing bytes"
             )

@@ -1,4 +1,4 @@
-"""The compressors, one family a file, and the table of their names in texts."""
+"""The built-in compressors, one folder per family, and their spec string names."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from .sparse.importance_sampling import MdStochastic
 from .sparse.topk import RandK, Threshold, TopK
 from .spherical.spherical import Spherical, SphericalUnbiased
 
-#: All compressors by the names that texts use; ``>>`` stands between two of them.
+#: Built-in compressors by their name in spec strings. `Then` is written as ``>>``.
 COMPRESSORS: dict[str, type[Compressor]] = {
     cls.name: cls
     for cls in (

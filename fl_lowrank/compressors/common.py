@@ -1,7 +1,7 @@
-"""Shared parts of compressors: the table of decoders, and common checks.
+"""The decoder registry, and validation helpers shared by all compressors.
 
-The table is here, below the compressors, so that one compressor can decode another's
-payloads.
+The registry does not import any compressor, so one compressor can use it to decode the
+payloads of another.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from ..numerics.partial_sums import Addend, Factors, Patched, add_all
 from ..rng import Rng
 from ..types import Coding, Compressor, Field, Kind, Payload, all_finite
 
-#: Decoders by kind of payload: each is the class whose ``kind`` that is.
+#: Maps each payload kind to the compressor class that decodes it.
 DECODERS: dict[Kind, type[Compressor]] = {}
 _MOST_BYTES = 1 << 62
 
 
 def decode(payload: Payload) -> Tensor:
-    """Rebuild the tensor, in the payload's shape and dtype.
+    """Reconstruct the tensor, with the payload's shape and dtype.
 
     Raises
     ------
@@ -35,7 +35,7 @@ def decode(payload: Payload) -> Tensor:
 
 
 def addend(payload: Payload) -> Addend:
-    """Prepare a payload for a dense sum.
+    """Convert a payload to a term that can be accumulated into a dense sum.
 
     Raises
     ------
@@ -47,9 +47,10 @@ def addend(payload: Payload) -> Addend:
 
 
 def decode_alone(payload: Payload) -> Tensor:
-    """Rebuild a tensor of which no other end needs the same bits.
+    """Reconstruct a tensor that need not be bit-identical on other machines.
 
-    Products of factors take half the time then, and less of its memory.
+    Compared with `decode`, this halves the time to multiply low-rank factors and uses
+    less memory.
     """
     found = addend(payload)
     if not isinstance(found, Factors | Patched):
@@ -73,7 +74,7 @@ def resolved(payload: Payload) -> Payload:
 
 
 def keep_count(fraction: float | None, k: int | None, numel: int) -> int:
-    """Say how many entries to keep: ``k``, or the fraction rounded up; at least 1."""
+    """Return ``k``, or ``ceil(fraction * numel)``, clamped to [1, numel]."""
     if k is None:
         assert fraction is not None
         k = math.ceil(fraction * numel)
@@ -81,7 +82,7 @@ def keep_count(fraction: float | None, k: int | None, numel: int) -> int:
 
 
 def check_keep(who: str, fraction: float | None, k: int | None) -> None:
-    """Raise `SettingError` unless one of ``fraction`` and ``k`` is given, in range."""
+    """Raise `SettingError` unless either ``fraction`` or ``k`` is set and valid."""
     if (fraction is None) == (k is None):
         msg = (
             f"{who}: expected either fraction or k, found fraction={fraction} and "
@@ -97,37 +98,40 @@ def check_keep(who: str, fraction: float | None, k: int | None) -> None:
 
 
 def check_bytes(who: str, number: int) -> None:
-    """Refuse sizes that no message has; `SettingError`."""
+    """Raise `SettingError` if a byte budget is outside [1, 2^62]."""
     if not 1 <= number <= _MOST_BYTES:
         msg = f"{who}: expected bytes in [1, 2^62], found {number}"
         raise SettingError(msg)
 
 
 def need(condition: bool, payload: Payload, what: str) -> None:
-    """Raise `WireError` unless a condition holds for the payload."""
+    """Raise `WireError`, describing the problem as ``what``, unless ``condition``."""
     if not condition:
         raise fault(payload, what)
 
 
 def fault(payload: Payload, what: str) -> WireError:
-    """Give the error of `need`, for loops in which writing ``what`` takes too long."""
+    """Build the `WireError` that `need` raises.
+
+    Hot loops call this directly, so that ``what`` is formatted only on failure.
+    """
     msg = (
-        f"{payload.kind.name}: {what}, for a tensor of shape {payload.shape}; the "
-        "message is damaged or its sender is at fault"
+        f"{payload.kind.name}: invalid payload for a tensor of shape {payload.shape}: "
+        f"{what}; the message is corrupted or was encoded incorrectly"
     )
     return WireError(msg)
 
 
 def finish(payload: Payload, flat: Tensor) -> Tensor:
-    """Give decoded values the payload's dtype and shape; too large ones are clipped.
+    """Cast decoded values to the payload's dtype and shape, clipping on overflow.
 
-    The input was finite, so the nearest finite number is never farther from it.
+    The input was finite, so clipping to the finite range never increases the error.
     """
     return settled(payload, flat).reshape(payload.shape)
 
 
 def settled(payload: Payload, values: Tensor) -> Tensor:
-    """Give some decoded values the payload's dtype, as `finish` does for all."""
+    """Cast decoded values to the payload's dtype like `finish`, without reshaping."""
     out = values.to(payload.dtype)
     if payload.dtype.is_floating_point and not all_finite(out):
         need(not bool(out.isnan().any()), payload, "decodes to NaN")
@@ -137,29 +141,29 @@ def settled(payload: Payload, values: Tensor) -> Tensor:
 
 
 def check_range(who: str, x: Tensor, factor: float) -> None:
-    """Refuse entries that would overflow their dtype when multiplied."""
+    """Raise `InputError` if ``x * factor`` would overflow the dtype of ``x``."""
     peak = float(largest_magnitude(x.detach()))
     check_peak(who, peak, x.dtype, factor)
 
 
 def check_peak(who: str, peak: float, dtype: torch.dtype, factor: float) -> None:
-    """Refuse a largest magnitude that would overflow the dtype when multiplied."""
+    """Raise `InputError` if ``peak * factor`` would overflow ``dtype``."""
     if peak * factor > torch.finfo(dtype).max:
         msg = (
-            f"{who}: entries up to {peak:.3g} times {factor:.3g} do not fit "
+            f"{who}: entries up to {peak:.3g} times {factor:.3g} would overflow "
             f"{dtype}; scale the tensor down or use a wider dtype"
         )
         raise InputError(msg)
 
 
 def narrowed(values: Tensor, dtype: torch.dtype) -> Tensor:
-    """Convert values to ``dtype``, unless one would become infinite."""
+    """Cast values to ``dtype``, or return them unchanged if any would overflow."""
     narrow = values.to(dtype)
     return narrow if all_finite(narrow) else values
 
 
 def draw_seed(rng: Rng, purpose: str) -> int:
-    """Draw a seed to send; it has 63 bits, so that int64 holds it."""
+    """Draw a seed to send to the decoder; it has 63 bits so that it fits in int64."""
     return rng.child(purpose).key >> 1
 
 
@@ -171,7 +175,7 @@ def read_seed(payload: Payload) -> int:
 
 
 def shift(x: Tensor, exponent: int) -> Tensor:
-    """Multiply by ``2^exponent``, in two steps if the factor may be too large."""
+    """Multiply by ``2^exponent``, in two steps if the factor itself could overflow."""
     if abs(exponent) < 100:
         return x * 2.0**exponent
     half = exponent // 2

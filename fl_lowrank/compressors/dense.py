@@ -1,7 +1,7 @@
-"""Compressors that send every entry: `Identity` exactly, `F16` with 11 bits.
+"""Compressors that send every entry: `Identity` losslessly, `F16` as float16.
 
-Wire cost: 8, 16, 32 or 64 bits an entry for `Identity`, by the input's dtype, and
-16 bits for `F16`, with about 12 bytes of frame.
+Wire cost: 8, 16, 32 or 64 bits per entry for `Identity`, depending on the input's
+dtype, and 16 bits for `F16`, plus about 12 bytes of framing.
 """
 
 from __future__ import annotations
@@ -33,21 +33,21 @@ from .common import fault, finish, need, shift
 DENSE = Kind(0, "dense", ("values",), (Coding.RAW,), inner=("values",))
 HALF = Kind(1, "half", ("values", "exponent"), (Coding.RAW, Coding.VARINTS))
 
-#: For smaller powers, 2^power times any finite float16 is a normal float32.
+#: If |power| is below this, 2^power times any finite float16 is a normal float32.
 _EXACT_POWER = 100
 
 
 def dense_payload(x: Tensor) -> Payload:
-    """Make a payload of a whole tensor without changing it; integers too."""
+    """Wrap a tensor of any dtype, including integers, in an uncompressed payload."""
     field = Field(Coding.RAW, x.reshape(-1))
     return Payload(DENSE, tuple(x.shape), x.dtype, {"values": field})
 
 
 @dataclass(frozen=True)
 class Identity(Compressor):
-    """Send the tensor unchanged; integer and boolean tensors too.
+    """Send the tensor uncompressed. Supports integer and boolean tensors too.
 
-    Guarantee: ``Exact()``. Wire cost: the tensor's own bits.
+    Guarantee: ``Exact()``. Wire cost: the size of the tensor.
 
     Examples
     --------
@@ -65,16 +65,16 @@ class Identity(Compressor):
     elementwise: ClassVar[bool] = True
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Nothing is lost."""
+        """Return ``Exact()``: the encoding is lossless."""
         del shape
         return Exact()
 
     def inner_shapes(self, shape: Shape) -> tuple[Shape, ...]:
-        """Give the shape of all entries, as a vector."""
+        """Return the shape of the flattened tensor."""
         return ((math.prod(shape),),)
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Wrap the tensor."""
+        """Wrap the tensor in a dense payload."""
         del rng
         if x.is_floating_point():
             check_input(self.name, x)
@@ -82,7 +82,7 @@ class Identity(Compressor):
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:
-        """Give the values their shape."""
+        """Reshape the values to the payload's shape."""
         values = payload.tensor("values")
         need(values.numel() == payload.numel, payload, f"{values.numel()} values")
         return finish(payload, values)
@@ -92,12 +92,12 @@ class Identity(Compressor):
 class F16(Compressor):
     """Round every entry to float16 after scaling by one power of two.
 
-    The scale puts the largest magnitude into [2^14, 2^15), so nothing overflows,
-    and entries down to 2^-28 of the largest keep 11 bits.
+    The scale maps the largest magnitude into [2^14, 2^15), so nothing overflows, and
+    entries as small as 2^-28 of the largest keep 11 significant bits.
 
-    Guarantee: ``Contractive(delta)`` with ``1 - delta = 2^-22 + d 2^-78``: half a
-    unit in the last place, squared, and the same for subnormal entries.
-    Wire cost: 16 bits an entry.
+    Guarantee: ``Contractive(delta)`` with ``1 - delta = 2^-22 + d 2^-78``. The two
+    terms are the squared rounding errors (half a unit in the last place) of normal and
+    of subnormal entries. Wire cost: 16 bits per entry.
 
     Examples
     --------
@@ -111,7 +111,7 @@ class F16(Compressor):
     elementwise: ClassVar[bool] = True
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Half a unit in the last place of a binary float with 11 bits."""
+        """Return the bound for rounding to 11 significant bits."""
         return Contractive(1.0 - 2.0**-22 - math.prod(shape) * 2.0**-78)
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
@@ -129,7 +129,7 @@ class F16(Compressor):
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:
-        """Multiply by the power of two again."""
+        """Undo the power-of-two scaling."""
         values, exponent = payload.tensor("values"), payload.tensor("exponent")
         if values.dtype != torch.float16 or values.numel() != payload.numel:
             raise fault(payload, f"{values.numel()} values of {values.dtype}")

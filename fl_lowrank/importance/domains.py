@@ -1,4 +1,4 @@
-"""The sets that importance weights lie in, and steps within each set."""
+"""Feasible sets for importance weights, each with its descent step."""
 
 from __future__ import annotations
 
@@ -11,44 +11,49 @@ from torch import Tensor
 
 from ..errors import SettingError
 
-#: Weights below this share of the mean start from it, or they would never grow again.
+#: Initial weights are raised to this fraction of the mean, so that they can grow.
 FLOOR = 1e-3
 
 
 class Domain(ABC):
-    """A set of weights, and how to move in it; points are flat tensors of one block."""
+    """A feasible set of weights, and its descent step.
+
+    A *point* is the domain's internal representation of the weights, a flat tensor.
+    """
 
     @abstractmethod
     def enter(self, weights: Tensor) -> Tensor:
-        """Give the point for any weights, even if they are outside of the set."""
+        """Map arbitrary weights, even infeasible ones, to a point of the domain."""
 
     @abstractmethod
     def weights(self, point: Tensor) -> Tensor:
-        """Give the weights of a point."""
+        """Return the weights that a point represents."""
 
     @abstractmethod
     def move(self, point: Tensor, gradient: Tensor, eta: float) -> Tensor:
-        """Step against the gradient."""
+        """Take a descent step of size ``eta``, staying within the domain."""
 
     @abstractmethod
     def slope(self, point: Tensor, gradient: Tensor) -> Tensor:
-        """Add the regulariser's gradient; constants do not matter on a simplex."""
+        """Add the regularizer's gradient, up to a constant on a simplex."""
 
     @abstractmethod
     def first_eta(self, gradient: Tensor) -> float:
-        """Give the size of the first trial."""
+        """Return the step size of the first trial."""
 
 
 @dataclass(frozen=True)
 class Simplex(Domain):
-    """Weights of at least 0 with a fixed sum; points are their logarithms.
+    """Non-negative weights with a fixed sum; points are their logarithms.
 
     Parameters
     ----------
     total : float, optional
-        The sum; by default the number of entries, so that w = 1 is the plain step.
+        Sum of the weights. Defaults to the number of entries, so that w = 1, the
+        unweighted update, is feasible.
     entropy : float
-        Factor of ``sum w log w``, in units of the loss; it pulls towards equal weights.
+        Coefficient of the regularizer ``sum w log w``, in units of the loss. It pulls
+        the weights toward equal values.
     """
 
     total: float | None = None
@@ -63,7 +68,7 @@ class Simplex(Domain):
             raise SettingError(msg)
 
     def enter(self, weights: Tensor) -> Tensor:
-        """Lift weights that are nearly 0, and scale all to the sum."""
+        """Raise near-zero weights to the floor, and normalize to the required sum."""
         mean = weights.mean()
         if not bool(mean > 0.0):
             weights, mean = torch.ones_like(weights), torch.ones_like(mean)
@@ -74,25 +79,25 @@ class Simplex(Domain):
         return torch.log_softmax(logs, 0) + math.log(total)
 
     def weights(self, point: Tensor) -> Tensor:
-        """Give the exponentials of the point."""
+        """Return the exponential of the point."""
         return point.exp()
 
     def move(self, point: Tensor, gradient: Tensor, eta: float) -> Tensor:
-        """Take a mirror step, implicit in the regulariser."""
+        """Take a mirror descent step that treats the regularizer implicitly."""
         return self._scaled((point - eta * gradient) / (1.0 + eta * self.entropy))
 
     def slope(self, point: Tensor, gradient: Tensor) -> Tensor:
-        """Give ``grad phi + entropy log w``."""
+        """Return ``grad phi + entropy log w``."""
         return gradient + self.entropy * point if self.entropy else gradient
 
     def first_eta(self, gradient: Tensor) -> float:
-        """Let the ratio of two weights change by e at most."""
+        """Return the step size that changes ratios of weights by at most e."""
         return _inverse(float(gradient.max() - gradient.min()))
 
 
 @dataclass(frozen=True)
 class Cube(Domain):
-    """Weights between two bounds; projected gradient.
+    """Box-constrained weights, optimized by projected gradient descent.
 
     Parameters
     ----------
@@ -116,20 +121,20 @@ class Cube(Domain):
         return weights.clamp(self.low, self.high)
 
     def weights(self, point: Tensor) -> Tensor:
-        """Points are weights."""
+        """Return the point itself, which holds the weights directly."""
         return point
 
     def move(self, point: Tensor, gradient: Tensor, eta: float) -> Tensor:
-        """Step against the gradient, and clip."""
+        """Take a gradient step, and clip to the bounds."""
         return (point - eta * gradient).clamp(self.low, self.high)
 
     def slope(self, point: Tensor, gradient: Tensor) -> Tensor:
-        """Give the gradient itself: there is no regulariser."""
+        """Return the gradient unchanged, since there is no regularizer."""
         del point
         return gradient
 
     def first_eta(self, gradient: Tensor) -> float:
-        """Let a weight change by half the width at most."""
+        """Return the step size that moves a weight by at most half the width."""
         width = (self.high - self.low) / 2.0
         return width * _inverse(float(gradient.abs().max()))
 

@@ -1,4 +1,4 @@
-"""The search for weights, by gradients alone; each domain has its own step size."""
+"""A first-order solver for importance weights, with adaptive step sizes."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ from ..numerics.entries import working_dtype
 from ..types import Tensors
 from .domains import Domain, Simplex
 
-#: Gives the gradient of the loss at the given parameters, by the same names.
+#: Maps parameters by name to the gradients of the loss, under the same names.
 Gradient: TypeAlias = Callable[[dict[str, Tensor]], Tensors]
 
-#: Factors of a domain's step size after a trial: accepted; accepted, though this domain
-#: went too far; rejected because of it.
+#: Step size multipliers for a block after a trial: the trial was accepted; it was
+#: accepted although this block overshot; it was rejected and this block overshot.
 GROW, SHRINK, REJECT = 2.0, 0.5, 0.25
 
 
 @dataclass(frozen=True)
 class Solution:
-    """Weights in the shapes of the step, and the number of gradients that they took.
+    """The importance weights found by `solve`, and the cost of finding them.
 
     Attributes
     ----------
     weights : dict
-        Weights by name.
+        Weights by name, in the shapes of the update.
     num_gradients : int
-        Calls of the gradient function.
+        Number of calls to the gradient function.
     """
 
     weights: dict[str, Tensor]
@@ -48,36 +48,37 @@ def solve(
     num_gradients: int = 50,
     per_tensor: bool = True,
 ) -> Solution:
-    """Minimise ``f(x + w * step)`` over w in a domain, with gradients of f alone.
+    """Minimize ``f(x + w * step)`` over w in a domain, using only gradients of f.
 
     Parameters
     ----------
     x : Mapping
-        The point, by names; names that are not in ``step`` stay as they are.
+        Parameters by name. Those that are not in ``step`` are held fixed.
     step : Mapping
-        The plain step u.
+        The unweighted update u, by name.
     gradient : callable
-        Gives grad f at a dict like ``x``, for all names of ``step`` at least. All calls
-        must use the same function: one fixed batch.
+        Returns grad f at a dict like ``x``, for at least the names in ``step``. All
+        calls must evaluate the same function, so use one fixed batch.
     domain : Domain, optional
-        `Simplex` by default, whose weights add up to the number of entries.
+        Feasible set. Defaults to `Simplex`, whose weights sum to the number of entries.
     start : Mapping, optional
-        Weights to start from, such as those of an earlier step; ones by default.
+        Initial weights, such as those of an earlier update. Defaults to ones.
     num_gradients : int
-        Most calls of ``gradient``, at least 2. Good weights need about 10, the exact
-        optimum of a small problem some hundreds.
+        Maximum number of calls to ``gradient``, at least 2. About 10 give good weights;
+        the exact optimum of a small problem takes a few hundred.
     per_tensor : bool
-        Whether each tensor has its own domain (thesis), or all of them share one.
+        If True, each tensor has a separate domain, as in the thesis. Otherwise all
+        tensors share one.
 
     Returns
     -------
     Solution
-        Weights in float32, or float64 for a step in it.
+        Weights in float32, or in float64 for a float64 update.
 
     Raises
     ------
     InputError
-        If gradients are missing, of other shapes, or not finite at the start.
+        If a gradient is missing, has the wrong shape, or is not finite at the start.
     """
     if num_gradients < 2:
         msg = f"solve: expected num_gradients of at least 2, found {num_gradients}"
@@ -87,7 +88,7 @@ def solve(
 
 
 class _Solver:
-    """One problem; a block is a list of names whose weights share a domain."""
+    """One optimization problem; a block lists the tensors that share a domain."""
 
     def __init__(
         self,
@@ -104,13 +105,13 @@ class _Solver:
         self.blocks = [block for block in self.blocks if block]
 
     def run(self, start: Tensors, budget: int) -> Solution:
-        """Search until the gradients are spent or nothing moves."""
+        """Iterate until the gradient budget is spent or the weights stop changing."""
         domain = self.domain
         points = [domain.enter(block) for block in self._joined(start)]
         slopes = self._slopes(points)
         spent = 1
         if not all(bool(torch.isfinite(s).all()) for s in slopes):
-            msg = "solve: the gradient function gave NaN or infinity at the start"
+            msg = "solve: the gradient function returned NaN or infinity at the start"
             raise InputError(msg)
         etas = [domain.first_eta(s) for s in slopes]
         while spent < budget:
@@ -130,7 +131,7 @@ class _Solver:
                 float((domain.slope(z, g) * move).sum())
                 for z, g, move in zip(trial, ahead, moves, strict=True)
             ]
-            short = [value <= 0.0 for value in along]  # NaN is not
+            short = [value <= 0.0 for value in along]  # False for NaN
             if sum(along) <= 0.0:
                 points, slopes = trial, ahead
                 rates = [GROW if ok else SHRINK for ok in short]
@@ -140,7 +141,7 @@ class _Solver:
         return Solution(self._weights(points), spent)
 
     def _joined(self, weights: Tensors) -> list[Tensor]:
-        """Give flat weights of each block; ones where there are none."""
+        """Concatenate the weights of each block, using ones for missing names."""
         return [
             torch.cat(
                 [
@@ -154,7 +155,7 @@ class _Solver:
         ]
 
     def _weights(self, points: list[Tensor]) -> dict[str, Tensor]:
-        """Cut the points into weights in the shapes of the tensors."""
+        """Convert the points to weights in the shapes of the tensors."""
         out = {name: torch.ones_like(u) for name, u in self.step.items()}
         for block, point in zip(self.blocks, points, strict=True):
             sizes = [self.step[name].numel() for name in block]
@@ -164,10 +165,10 @@ class _Solver:
         return out
 
     def _slopes(self, points: list[Tensor]) -> list[Tensor]:
-        """Give grad phi for each block, with one call."""
+        """Return grad phi for each block, with one call to the gradient function."""
         weights = self._weights(points)
         moved = {n: self.x[n].to(u) + weights[n] * u for n, u in self.step.items()}
-        # Copied, since a normalisation layer would change its statistics in place.
+        # Copy the buffers, since BatchNorm updates its running statistics in place.
         rest = {n: x.clone() for n, x in self.x.items() if n not in self.step}
         found = self.gradient(rest | moved)
         for name, u in self.step.items():
@@ -175,7 +176,7 @@ class _Solver:
                 there = tuple(found[name].shape) if name in found else "nothing"
                 msg = (
                     f"solve: expected a gradient of shape {tuple(u.shape)} for "
-                    f"{name!r}, found {there}; give one for every parameter"
+                    f"{name!r}, found {there}; return a gradient for every parameter"
                 )
                 raise InputError(msg)
         return [

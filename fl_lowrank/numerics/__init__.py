@@ -1,1 +1,1 @@
-"""Numerical methods that compressors share."""
+"""Numerical routines shared by the compressors."""

@@ -1,4 +1,4 @@
-"""Works on entries of tensors: their bits, pieces, and the largest of them.
+"""Elementwise tensor utilities: bit patterns, chunking and top-k selection.
 
 Everything runs on the device of its input.
 """
@@ -19,12 +19,12 @@ from torch import Tensor
 
 from ..sampling import spread
 
-_BLOCK = 1 << 17  # entries that pass through a CPU's cache together
-_CHUNK = 1 << 16  # entries that are searched at a time for the largest
+_BLOCK = 1 << 17  # entries per chunk, sized for the CPU cache
+_CHUNK = 1 << 16  # entries scanned at a time during top-k selection
 _SAMPLE_SIZE = 1 << 14
 _PATTERNS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
-#: Exponents at which powers of two are 0 and infinite in float64, and all from there to
-#: there.
+#: Exponents at which a power of two becomes 0 and infinity in float64, followed by a
+#: table of all powers in that range.
 _LOWEST, _HIGHEST = -1075, 1024
 _POWERS = torch.tensor(
     [*(math.ldexp(1.0, n) for n in range(_LOWEST, _HIGHEST)), math.inf],
@@ -34,25 +34,25 @@ _POWERS = torch.tensor(
 
 
 def working_dtype(dtype: torch.dtype) -> torch.dtype:
-    """Give the precision in which tensors of ``dtype`` are computed."""
+    """Return the dtype used for computation: float64 for float64, else float32."""
     return torch.float64 if dtype == torch.float64 else torch.float32
 
 
 def integers_up_to(most: int) -> torch.dtype:
-    """Give the narrowest dtype of integers from ``-most`` to ``most``."""
+    """Return the narrowest integer dtype that holds ``-most`` to ``most``."""
     dtypes = (torch.int8, torch.int16, torch.int32, torch.int64)
     return next(dtype for dtype in dtypes if most <= torch.iinfo(dtype).max)
 
 
 def blocks(count: int, device: torch.device) -> Iterator[slice]:
-    """Cut ``count`` entries into pieces; other devices than a CPU get one piece."""
+    """Yield cache-sized slices over ``count`` entries; a single slice off the CPU."""
     size = _BLOCK if device.type == "cpu" else max(count, 1)
     for begin in range(0, count, size):
         yield slice(begin, min(begin + size, count))
 
 
 def sampled(values: Tensor, most: int) -> Tensor:
-    """Give entries of a vector that stand for all of them."""
+    """Return a representative sample of at most ``most`` entries of a vector."""
     if values.numel() <= most:
         return values
     return values[torch.from_numpy(spread(values.numel(), most)).to(values.device)]
@@ -61,14 +61,14 @@ def sampled(values: Tensor, most: int) -> Tensor:
 def bit_pattern(x: Tensor) -> Tensor:
     """View floating-point numbers as signed integers of the same width.
 
-    For finite numbers of at least 0 the integers have the same order.
+    For finite non-negative values, the integers have the same order as the floats.
     """
     return x.view(_PATTERNS[x.dtype.itemsize])
 
 
 @lru_cache
 def roots_of_two(parts: int) -> Tensor:
-    """Give the powers of ``2^(1 / parts)`` in [1, 2), by repeated square roots."""
+    """Return the powers of ``2^(1 / parts)`` in [1, 2), by repeated square roots."""
     root = 2.0
     for _ in range(parts.bit_length() - 1):
         root = math.sqrt(root)
@@ -77,17 +77,18 @@ def roots_of_two(parts: int) -> Tensor:
 
 
 def powers_of_two(numbers: Tensor, parts: int) -> Tensor:
-    """Give ``2^(n / parts)`` in float64, with the same bits on every machine.
+    """Return ``2^(n / parts)`` in float64, bit-identical on every machine.
 
-    They are looked up, so that nothing depends on a library's ``pow``. Those that
-    float64 cannot hold are 0 or infinite.
+    The values come from lookup tables, so they do not depend on a library's ``pow``.
+    Values outside the range of float64 become 0 or infinity.
 
     Parameters
     ----------
     numbers : Tensor
         Integers n.
     parts : int
-        A power of two. Its roots are square roots, which every processor rounds alike.
+        A power of two, so that the roots need only square roots, which every CPU rounds
+        identically.
     """
     numbers = numbers.to(torch.int64)
     whole = torch.div(numbers, parts, rounding_mode="floor")
@@ -96,15 +97,15 @@ def powers_of_two(numbers: Tensor, parts: int) -> Tensor:
 
 
 def places_of(mask: Tensor) -> Tensor:
-    """Give the positions where a vector of booleans is true, in increasing order."""
+    """Return the sorted indices at which a boolean vector is true."""
     if mask.device.type != "cpu":
         return mask.nonzero().reshape(-1)
-    # NumPy finds them five times as fast as torch on a CPU.
+    # On the CPU, NumPy is five times faster than PyTorch for this.
     return torch.from_numpy(np.flatnonzero(mask.numpy()))
 
 
 def largest_magnitude(x: Tensor) -> Tensor:
-    """Give the largest magnitude of a tensor as a scalar tensor; 0 of an empty one."""
+    """Return ``max |x|`` as a scalar tensor, or 0 for an empty tensor."""
     if not x.numel():
         return x.new_zeros(())
     low, high = torch.aminmax(x)
@@ -112,30 +113,30 @@ def largest_magnitude(x: Tensor) -> Tensor:
 
 
 def normalised(x: Tensor) -> tuple[Tensor, float]:
-    """Give ``x`` over its largest magnitude, in working precision, and that magnitude.
+    """Return ``x / max |x|`` in working precision, and ``max |x|``.
 
-    Squares of very large or very small entries then neither overflow nor vanish.
-    The zero tensor and the empty one come back with scale 0.
+    Normalizing prevents the squares of very large or very small entries from
+    overflowing or underflowing. A zero or empty tensor is returned with scale 0.
     """
     work = x.to(working_dtype(x.dtype))
     top = largest_magnitude(work)
     peak = float(top)
-    # Divided by a tensor: CUDA would multiply by the reciprocal of a Python number,
-    # which is infinite for subnormal ones.
+    # Divide by a tensor: for a Python float, CUDA multiplies by the reciprocal, which
+    # is infinite for subnormal values.
     return (work / top, peak) if peak > 0.0 else (work, 0.0)
 
 
 def largest(values: Tensor, k: int) -> Tensor:
-    """Give the positions of the ``k`` largest nonzero magnitudes, in increasing order.
+    """Return the sorted indices of the ``k`` largest nonzero magnitudes.
 
-    Ties go to the smaller position, so that every device chooses alike. NaN counts as
-    the largest.
+    Ties go to the smaller index, so the result is the same on every device. NaN counts
+    as the largest magnitude.
     """
     return largest_entries(values, k)[0]
 
 
 def largest_entries(values: Tensor, k: int) -> tuple[Tensor, Tensor]:
-    """Give the positions of `largest`, and the entries there."""
+    """Return the indices that `largest` selects, and the values at those indices."""
     if k >= values.numel():
         found = values.nonzero().reshape(-1)
         return found, values[found]
@@ -153,26 +154,27 @@ def largest_entries(values: Tensor, k: int) -> tuple[Tensor, Tensor]:
 
 
 def candidates(values: Tensor, k: int) -> tuple[Tensor, Tensor]:
-    """Give entries that include the ``k`` of largest magnitude, and their positions.
+    """Return a superset of the ``k`` entries of largest magnitude, with indices.
 
     Parameters
     ----------
     values : Tensor
-        (d,) numbers; NaN counts as the largest.
+        Shape (d,); NaN counts as the largest magnitude.
     k : int
         Less than d.
 
     Returns
     -------
     tuple of Tensor
-        Increasing positions, int64, and the entries there; for most inputs not many
-        more than ``k``. If an entry is included, so are all of the same or a larger
+        Sorted int64 indices, and the values at those indices; usually not many more
+        than ``k``. If an entry is included, so are all entries of equal or larger
         magnitude.
     """
     d = values.numel()
     if d > 2 * _SAMPLE_SIZE:
         sample = sampled(values, _SAMPLE_SIZE).abs()
-        # Of the sample; five deviations more hardly ever fail.
+        # Expected rank within the sample; a margin of five standard deviations rarely
+        # fails.
         expected = k * _SAMPLE_SIZE / d
         rank = math.ceil(expected + 5.0 * math.sqrt(expected) + 5.0)
         if rank < sample.numel() // 2:
@@ -184,25 +186,25 @@ def candidates(values: Tensor, k: int) -> tuple[Tensor, Tensor]:
 
 
 def kth_largest(magnitudes: Tensor, k: int) -> Tensor:
-    """Give the ``k``-th largest of at least ``k`` magnitudes, as a scalar tensor."""
+    """Return the ``k``-th largest of at least ``k`` magnitudes, as a scalar tensor."""
     if magnitudes.device.type != "cpu":
         return torch.topk(magnitudes, k, sorted=False).values.min()
-    # NumPy moves only bit patterns, while torch moves pairs of numbers and positions.
+    # NumPy is faster: it moves only bit patterns, while PyTorch also moves indices.
     place = magnitudes.numel() - k
     bits = np.partition(bit_pattern(magnitudes.contiguous()).numpy(), place)
     return torch.from_numpy(bits[place : place + 1]).view(magnitudes.dtype)[0]
 
 
 def reaching(values: Tensor, floor: Tensor) -> tuple[Tensor, Tensor]:
-    """Find entries of at least the magnitude ``floor``, as `candidates` gives them.
+    """Return the indices and values of the entries with magnitude >= ``floor``.
 
-    NaN is larger than all numbers. The floor is a scalar of the entries' dtype.
+    NaN counts as the largest magnitude. ``floor`` is a scalar of the entries' dtype.
     """
     if values.device.type != "cpu":
-        found = (~(values.abs() < floor)).nonzero().reshape(-1)  # NaN reaches it, too
+        found = (~(values.abs() < floor)).nonzero().reshape(-1)  # also selects NaN
         return found, values[found]
-    # NumPy finds the few true ones of a mask five times as fast as torch on a CPU.
-    # Without the sign, patterns of finite numbers have the order of their magnitudes.
+    # On the CPU, NumPy scans a sparse mask five times faster than PyTorch. With the
+    # sign bit cleared, bit patterns of finite values are ordered by magnitude.
     bits = bit_pattern(values.contiguous()).numpy()
     least = int(bit_pattern(floor))
     magnitude_bits = np.iinfo(bits.dtype).max
@@ -211,6 +213,6 @@ def reaching(values: Tensor, floor: Tensor) -> tuple[Tensor, Tensor]:
         part = bits[begin : begin + _CHUNK]
         reach = np.flatnonzero((part & magnitude_bits) >= least)
         places.append(reach + begin)
-        entries.append(part[reach])  # while they are in the cache
+        entries.append(part[reach])  # gather while the chunk is in the cache
     found = torch.from_numpy(np.concatenate(places))
     return found, torch.from_numpy(np.concatenate(entries)).view(values.dtype)

@@ -1,14 +1,16 @@
-"""A random rotation of vectors of any length by Hadamard matrices.
+"""Randomized Hadamard transform: a fast random rotation of vectors of any length.
 
-A Hadamard matrix of order n has entries +-1 and orthogonal rows. They are known for
-the powers of two (Sylvester) and, among others, for ``q + 1`` with a prime q = 3 modulo
-4 (Paley); products of orders are orders. `window_length` is the largest product of a
-power of two and one of a few of Paley's, n: more than 0.89 d from d = 64 on.
+A Hadamard matrix of order n has entries +-1 and orthogonal rows. Constructions are
+known for powers of two (Sylvester) and, among others, for ``q + 1`` with a prime q = 3
+modulo 4 (Paley); Kronecker products multiply the orders. The window length n
+(`window_length`) is a power of two times one of a few Paley orders, and exceeds 0.89 d
+for d >= 64.
 
-The rotation of d entries is ``y = H2 D2 H1 D1 x``: random signs D, a transform H1 of
-the first n entries, and H2 of the last n, without padding. Two transforms, because
-one leaves ``sum_j +-x_j``, whose distribution shows the few largest entries of x; the
-second sums a spread-out vector, and y is nearly normal whatever x was.
+The rotation of d entries is ``y = H2 D2 H1 D1 x``, where D1 and D2 are random signs, H1
+transforms the first n entries and H2 the last n, so no padding is needed. Two
+transforms are used because one gives ``sum_j +-x_j``, whose distribution still reflects
+a few dominant entries of x. The second transform sums a well-spread vector, so y is
+nearly Gaussian for any x.
 
 Bounds, over the random signs, for every x and d, with ``u = y sqrt(d) / |x|``
 (A. Khintchine, 1923; S. Szarek, "On the best constants in the Khinchin inequality",
@@ -17,16 +19,16 @@ Studia Math. 1976, for p = 1; the expansion of the square for p = 4)::
     E |y|_1^2 >= (n / 2) |x|^2        E sum_i u_i^4 <= 3 d^2 / n
 
 Proof, for |x| = 1, with a^2 the energy of the first n entries and r = d - n: every y_i
-is a sum of independent signs times numbers; of these the energy e_i is a^2 / n for the
-first r entries. For the others it is that of H1 D1 x on the last n, over n, whose mean
-is ``(1 - a^2 r / n) / n``. As ``E |y_i| >= E sqrt(e_i / 2)``, and e_i n <= 1, so that
-its root is at least itself, ``E |y|_1 sqrt(2 / n) >= a r / n + 1 - a^2 r / n >= 1``.
-For the fourth powers, ``E y_i^4 <= 3 E e_i^2 <= 3 E e_i / n``, and the e_i add up to 1
-in the mean.
+is a sum of independent signs times coefficients, whose energy we call e_i. For the
+first r entries, e_i = a^2 / n. For the others, e_i is the energy of H1 D1 x in the last
+n entries divided by n, with mean ``(1 - a^2 r / n) / n``. Since
+``E |y_i| >= E sqrt(e_i / 2)``, and ``sqrt(e_i n) >= e_i n`` because e_i n <= 1, ``E
+|y|_1 sqrt(2 / n) >= a r / n + 1 - a^2 r / n >= 1``. For the fourth powers,
+``E y_i^4 <= 3 E e_i^2 <= 3 E e_i / n``, and the e_i sum to 1 in expectation.
 
-Decoders rotate back, and must find the same bits on every machine. So numbers are
-rounded to a grid, on which float64 holds all their sums: no order of adding them, and
-no processor, gives another one.
+Decoders apply the inverse rotation, which must be bit-identical on every machine. Its
+inputs are therefore rounded to a grid on which all partial sums are exact in float64,
+so the result depends on neither the summation order nor the CPU.
 
 References
 ----------
@@ -46,30 +48,30 @@ from torch import Tensor
 from ..rng import Rng
 from .products import product_dtype
 
-# All constants below decide which rotation a seed means: they are part of the format.
+# The constants below determine the rotation for a seed, and so are part of the format.
 #: Primes q = 3 modulo 4 whose Paley order q + 1 is no smaller order times a power of
 #: two. Larger primes would cost more than the few entries that they add to the window.
 _PRIMES = (11, 19, 43, 59, 67, 71, 83, 103, 107)
 _ORDERS = (1, *(q + 1 for q in _PRIMES))
-#: A smaller order is preferred if its window leaves out at most this share of x.
+#: A smaller order is preferred if its window misses at most this fraction of x.
 _SPARE = 1 / 16
-#: Sylvester factors of up to 2^4 are the fastest on a CPU: smaller ones wait for
-#: memory, larger ones for arithmetic.
+#: Sylvester factors of up to 2^4 are the fastest on a CPU: smaller ones are memory
+#: bound, and larger ones compute bound.
 _LOG_STEP = 4
-_BLOCK = 1 << 20  # entries that a CPU transforms at once: its last cache holds them
-_DIGITS = 53  # of float64
-_WHOLE = 1 << 24  # float32 holds all whole numbers up to it
+_BLOCK = 1 << 20  # entries transformed at a time, sized for the last-level CPU cache
+_DIGITS = 53  # significand bits of float64
+_WHOLE = 1 << 24  # float32 represents all integers up to this exactly
 _CHUNK = 1 << 20  # entries whose signs are drawn at a time; a multiple of 32
 
 
 def window_length(d: int) -> int:
-    """Give the length of a transform's window: at most ``d``, more than ``d / 2``."""
+    """Return the window length of one transform, in (d / 2, d]."""
     return math.prod(_window(d))
 
 
 @lru_cache(maxsize=4096)
 def _window(d: int) -> tuple[int, int]:
-    """Give the Paley order and the power of two of the window for d >= 1 entries."""
+    """Return the Paley order and power of two of the window for d >= 1 entries."""
     fits = [(a, 1 << (d // a).bit_length() - 1) for a in _ORDERS if a <= d]
     good = (f for f in fits if math.prod(f) >= (1.0 - _SPARE) * d)
     return next(good, max(fits, key=math.prod))
@@ -77,7 +79,7 @@ def _window(d: int) -> tuple[int, int]:
 
 @lru_cache(maxsize=64)
 def hadamard_matrix(order: int) -> Tensor:
-    """Give an orthonormal Hadamard matrix in float64, entries ``+-1 / sqrt(order)``.
+    """Return an orthonormal float64 Hadamard matrix, entries ``+-1 / sqrt(order)``.
 
     Parameters
     ----------
@@ -103,22 +105,22 @@ def hadamard_matrix(order: int) -> Tensor:
 
 @lru_cache(maxsize=64)
 def _signs(order: int, device: torch.device, dtype: torch.dtype) -> Tensor:
-    """Give the signs of a Hadamard matrix; cached, since all blocks need them."""
+    """Return an unnormalized Hadamard matrix; cached, since every block needs it."""
     return hadamard_matrix(order).sign().to(device, dtype)
 
 
 def rotate(x: Tensor, rng: Rng, *, overwrite: bool = False) -> Tensor:
-    """Give ``y = H2 D2 H1 D1 x``; orthonormal, so that ``|y| = |x|``.
+    """Apply the orthonormal random rotation ``y = H2 D2 H1 D1 x``.
 
     Parameters
     ----------
     x : Tensor
-        Shape (d,), float32 or float64, on any device; its largest magnitude is best
-        near one.
+        Shape (d,), float32 or float64, on any device. The largest magnitude should be
+        close to one.
     rng : Rng
-        Random numbers for the signs. `rotate_back` needs the same.
+        Source of the random signs. `rotate_back` needs the same one.
     overwrite : bool
-        Whether the memory of x may be used.
+        Whether x may be modified in place.
     """
     d = x.numel()
     y = x if overwrite else x.clone()
@@ -132,7 +134,7 @@ def rotate(x: Tensor, rng: Rng, *, overwrite: bool = False) -> Tensor:
 
 
 def rotate_back(y: Tensor, rng: Rng, *, overwrite: bool = False) -> Tensor:
-    """Invert `rotate`, up to rounding, to the same bits on every machine."""
+    """Invert `rotate` up to rounding, with bit-identical results on every machine."""
     d = y.numel()
     x = y if overwrite else y.clone()
     if d > 0:
@@ -157,7 +159,7 @@ def _flip(x: Tensor, rng: Rng) -> None:
 
 @lru_cache(maxsize=1)
 def _byte_signs() -> Tensor:
-    """Give the eight signs of each octet, (256, 8), in float64."""
+    """Return a (256, 8) float64 table that maps each byte to eight signs."""
     bits = (torch.arange(256)[:, None] >> torch.arange(8)) & 1
     return 1.0 - 2.0 * bits.to(torch.float64)
 
@@ -165,8 +167,8 @@ def _byte_signs() -> Tensor:
 def _transform(x: Tensor, window: tuple[int, int], *, inverse: bool) -> None:
     """Multiply by the Kronecker product of the Hadamard matrices of a window, in place.
 
-    A long vector is a matrix whose columns are transformed, and then its rows, as many
-    at a time as fit a CPU's cache.
+    A long vector is viewed as a matrix. Its columns are transformed first and then its
+    rows, in batches that fit the CPU cache.
     """
     order, power = window
     log, n = power.bit_length() - 1, order * power
@@ -184,15 +186,15 @@ def _transform(x: Tensor, window: tuple[int, int], *, inverse: bool) -> None:
 
 
 def _powers_of_two(log: int) -> list[int]:
-    """Split ``2^log`` into factors that are as equal as can be."""
+    """Split ``2^log`` into factors that are as equal as possible."""
     count = -(-log // _LOG_STEP)
     return [1 << (log + i) // count for i in range(count)]
 
 
 def _transformed(x: Tensor, orders: list[int], length: int, *, inverse: bool) -> Tensor:
-    """Multiply pieces of so many entries by a Kronecker product of Hadamard matrices.
+    """Multiply segments of this length by a Kronecker product of Hadamard matrices.
 
-    Only the inverse, which decoders need, must give the same bits everywhere.
+    Only the inverse, which decoders use, must be bit-identical on every machine.
     """
     n = math.prod(orders)
     if not inverse:
@@ -201,18 +203,19 @@ def _transformed(x: Tensor, orders: list[int], length: int, *, inverse: bool) ->
     low, high = map(float, torch.aminmax(x))
     is_double = x.dtype == torch.float64
     if not is_double and low == -high and n <= _WHOLE and (x.abs() == high).all():
-        # Two levels: sums of their signs are whole numbers, which float32 holds.
+        # All entries are +-high: sums of their signs are integers, exact in float32.
         signs = x.sign().to(product_dtype(x), memory_format=torch.contiguous_format)
         out = _sums(signs, orders, length, inverse=inverse).to(torch.float64)
         return out.mul_(high).mul_(1.0 / math.sqrt(n))
     rest = x.to(torch.float64, memory_format=torch.contiguous_format)
     _, exponent = math.frexp(max(high, -low))
-    # Next to this number float64 has the digits that leave room for sums of n terms.
+    # Adding and subtracting this constant rounds to a grid on which sums of n terms are
+    # exact.
     large = math.ldexp(1.5, exponent + (n - 1).bit_length())
     if not is_double:
         rest.add_(large).sub_(large)
         out = _sums(rest, orders, length, inverse=inverse)
-    else:  # what is rounded off counts as well
+    else:  # for float64, also transform the rounding remainder
         rounded = (rest + large).sub_(large)
         rest, large = rest - rounded, math.ldexp(large, (n - 1).bit_length() - _DIGITS)
         out = _sums(rounded, orders, length, inverse=inverse)
@@ -222,14 +225,14 @@ def _transformed(x: Tensor, orders: list[int], length: int, *, inverse: bool) ->
 
 
 def _sums(x: Tensor, orders: list[int], length: int, *, inverse: bool) -> Tensor:
-    """Multiply pieces by a Kronecker product of signs; overwrites x."""
+    """Multiply segments by a Kronecker product of sign matrices; overwrites x."""
     other, after = torch.empty_like(x), length // math.prod(orders)
     is_whole = after == 1
     for order in reversed(orders):
         h = _signs(order, x.device, x.dtype)
         if is_whole:
-            # The last axis becomes the first one, so that all products are large. After
-            # the last product all axes stand as before.
+            # Move the last axis to the front, so that every matrix product is large.
+            # After the last product, the axes are back in their original order.
             source = x.view(-1, length // order, order).mT
         else:
             source = x.view(-1, order, after)

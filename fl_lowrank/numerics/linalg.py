@@ -1,7 +1,7 @@
-"""Orthonormal bases and truncated factorisations.
+"""Orthonormal bases and truncated factorizations.
 
-Everything runs on the device of its input. Tensors of 16 bits are computed in float32,
-since neither CPU nor CUDA factorises them.
+Everything runs on the device of its input. 16-bit tensors are computed in float32,
+since neither the CPU nor CUDA can factorize them.
 """
 
 from __future__ import annotations
@@ -14,24 +14,24 @@ from .products import product
 
 
 def orthonormal(a: Tensor) -> Tensor:
-    """Give an orthonormal basis, (m, r), whose span holds the columns of ``a``.
+    """Return an orthonormal basis, (m, r), whose span contains the columns of ``a``.
 
-    By Householder QR, which gives an orthonormal result for dependent or zero columns
-    too, unlike Gram-Schmidt.
+    Uses Householder QR, which, unlike Gram-Schmidt, gives an orthonormal result even
+    for dependent or zero columns.
     """
     basis: Tensor = torch.linalg.qr(a, mode="reduced").Q
     return basis
 
 
 def squared_norm(a: Tensor) -> float:
-    """Give the sum of all squares, in float64."""
+    """Return the sum of squares of all entries, computed in float64."""
     return float(a.to(torch.float64).square().sum())
 
 
 def least_rank(squares: Tensor, allowed: float) -> int:
-    """Give the smallest r of at least 1 for which ``squares[r:]`` add to ``allowed``.
+    """Return the smallest rank r >= 1 with ``sum(squares[r:]) <= allowed``.
 
-    ``squares`` are squared singular values in falling order, float64.
+    ``squares`` are float64 squared singular values in descending order.
     """
     tails = squares.flip(0).cumsum(0)
     return max(1, squares.numel() - int((tails <= allowed).sum()))
@@ -40,7 +40,7 @@ def least_rank(squares: Tensor, allowed: float) -> int:
 def truncated_svd(
     a: Tensor, rank: int, allowed: float | None = None
 ) -> tuple[Tensor, Tensor]:
-    """Give the best rank-``rank`` factors: ``left`` (m, r), ``right`` (n, r).
+    """Return the best rank-``rank`` factors ``left`` (m, r) and ``right`` (n, r).
 
     ``left @ right.T`` is the nearest matrix of that rank in Frobenius norm
     (Eckart and Young, 1936). With ``allowed``, the rank is the smallest one with at
@@ -55,7 +55,7 @@ def truncated_svd(
 
 
 def range_finder(a: Tensor, columns: int, num_iterations: int, rng: Rng) -> Tensor:
-    """Find an orthonormal basis, (m, columns), of nearly the range of ``a``.
+    """Find an orthonormal basis, (m, columns), that approximates the range of ``a``.
 
     Halko, Martinsson and Tropp, "Finding Structure with Randomness" (SIAM Review
     2011, arXiv 0909.4061), algorithm 4.4: Gaussian start, ``num_iterations`` power
@@ -69,12 +69,12 @@ def range_finder(a: Tensor, columns: int, num_iterations: int, rng: Rng) -> Tens
 
 
 def dominant_basis(a: Tensor, most: int, allowed: float) -> Tensor:
-    """Give an orthonormal basis, (m, r), of the leading left singular vectors.
+    """Return an orthonormal basis, (m, r), of the leading left singular vectors.
 
-    r is the smallest number for which the rest has a squared norm of at most
-    ``allowed``, but at most ``most``. Computed by the eigenvectors of the smaller Gram
-    matrix, which resolve parts down to 1e-8 of the norm in float64; ``a`` must have
-    that dtype.
+    r is the smallest rank whose squared error is at most ``allowed``, capped at
+    ``most``. The basis is computed from the eigenvectors of the smaller Gram matrix,
+    which in float64 resolves components down to 1e-8 of the norm; ``a`` must be
+    float64.
     """
     tall = a.shape[0] > a.shape[1]
     squares, vectors = torch.linalg.eigh(a.T @ a if tall else a @ a.T)

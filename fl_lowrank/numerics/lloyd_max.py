@@ -1,9 +1,9 @@
-"""The levels that quantise normal numbers with the least mean squared error.
+"""Lloyd-Max quantizer: the minimum-MSE levels for the standard normal distribution.
 
-Each level is the mean of the numbers that are nearest to it (S. Lloyd, "Least squares
+Each level is the centroid of the values nearest to it (S. Lloyd, "Least squares
 quantization in PCM", 1957, IEEE Trans. Inf. Theory 1982; J. Max, "Quantizing for
-minimum distortion", IRE Trans. Inf. Theory 1960). For a logarithmically concave density
-there is exactly one such set (P. Fleischer, 1964).
+minimum distortion", IRE Trans. Inf. Theory 1960). For a log-concave density, this set
+of levels is unique (P. Fleischer, 1964).
 """
 
 from __future__ import annotations
@@ -14,29 +14,29 @@ from functools import lru_cache
 import torch
 from torch import Tensor
 
-#: Newton's method is at the rounding error after five steps, for 2 to 1024 levels.
+#: Newton's method converges to machine precision in five steps, for 2 to 1024 levels.
 _STEPS = 8
-#: Levels are its multiples: their last bits would be others on another machine.
+#: Levels are rounded to multiples of this, since their last bits vary between machines.
 _GRID = 2.0**-32
 
 
 @lru_cache(maxsize=512)
 def normal_levels(count: int) -> Tensor:
-    """Give ``count`` increasing levels for the standard normal law, in float64.
+    """Return ``count`` ascending float64 levels for the standard normal distribution.
 
-    Lloyd's fixed point ``c = centroids(c)`` by Newton's method. It starts from equal
-    shares of N(0, 3), to which the density of the best levels tends (P. Panter,
-    W. Dite, 1951). The levels add up to zero pairwise, exactly.
+    Solves Lloyd's fixed point ``c = centroids(c)`` by Newton's method, starting from
+    evenly spaced quantiles of N(0, 3), the asymptotic density of the optimal levels (P.
+    Panter, W. Dite, 1951). The levels are exactly symmetric about zero.
 
     Parameters
     ----------
     count : int
-        At least 1. The cost of the first call grows with its cube: 30 ms for 256.
+        At least 1. The first call takes cubic time in ``count``: 30 ms for 256.
 
     Returns
     -------
     Tensor
-        Shape (count,), on the CPU; shared by all callers, not to be changed.
+        Shape (count,), on the CPU. The tensor is cached, so do not modify it.
     """
     shares = (torch.arange(count, dtype=torch.float64) + 0.5) / count
     levels: Tensor = math.sqrt(3.0) * torch.special.ndtri(shares)
@@ -48,14 +48,14 @@ def normal_levels(count: int) -> Tensor:
 
 
 def _miss(levels: Tensor) -> tuple[Tensor, Tensor]:
-    """Give levels minus the means of their cells, (n,), and the derivative, (n, n)."""
+    """Return each level minus its cell's centroid, (n,), and the Jacobian, (n, n)."""
     ends = torch.tensor([math.inf], dtype=levels.dtype)
     bounds = torch.cat((-ends, (levels[1:] + levels[:-1]) / 2.0, ends))  # (n + 1,)
     density = torch.exp(-bounds.square() / 2.0) / math.sqrt(2.0 * math.pi)
     mass = torch.special.ndtr(bounds).diff()
     mean = -density.diff() / mass
-    # A mean moves with a bound by (density / mass) times their distance; the outer
-    # bounds do not move.
+    # The derivative of a centroid with respect to a boundary is (density / mass) times
+    # their distance. The outer boundaries are fixed.
     inner = bounds[1:-1]
     left = density[1:-1] * (mean[1:] - inner) / mass[1:]
     right = density[1:-1] * (inner - mean[:-1]) / mass[:-1]

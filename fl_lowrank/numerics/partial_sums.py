@@ -1,9 +1,9 @@
-"""Adds payloads to a dense sum, without a dense tensor for each where possible.
+"""Accumulation of payloads into a dense sum, without densifying each where possible.
 
-A sum of many messages takes three steps, so that a bad message costs nobody else. Each
-payload becomes an `Addend`, which checks all that can be wrong with it. Addends of one
-type are merged, which can fail only for sums of sketches. Then they are added, which
-cannot fail.
+Messages are summed in three stages, so that one invalid message cannot corrupt the sum.
+First, each payload is validated and converted to an `Addend`. Second, addends of the
+same type are merged, which can fail only for sums of sketches. Third, they are added to
+the sum, which cannot fail.
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ from ..codecs.packed_symbols import PackedSymbols, add_values
 from .entries import working_dtype
 from .products import product, product_dtype
 
-#: Entries that are converted at a time.
+#: Number of entries converted to the sum's dtype at a time.
 _SLICE = 2**18
 
 Weighted: TypeAlias = "tuple[Addend, float]"
 
 
 class Addend(ABC):
-    """A payload that is ready to be added to a float tensor of its shape."""
+    """A validated payload, ready to be added to a float tensor of the same shape."""
 
-    #: True if the payload's decoded tensor is added, bit for bit.
+    #: True if the values added are bit-identical to the payload's decoded tensor.
     exact: ClassVar[bool] = True
-    #: True if `squared_norm` is known before anything is summed.
+    #: True if `squared_norm` is available before summation.
     tells_norm: ClassVar[bool] = True
 
     @property
     def num_bytes(self) -> int:
-        """Memory of its arrays, which are kept until they are added."""
+        """The size in bytes of the arrays held until the addend is accumulated."""
         return sum(array.nbytes for array in vars(self).values())
 
     @abstractmethod
@@ -46,11 +46,11 @@ class Addend(ABC):
 
     @abstractmethod
     def scaled(self, factor: float) -> Addend:
-        """Give the addend of a payload that decodes to ``factor`` times as much."""
+        """Return this addend multiplied by ``factor``."""
 
     @classmethod
     def merged(cls, parts: Sequence[tuple[Self, float]]) -> Sequence[Weighted]:
-        """Join weighted addends of this type for one tensor, if that helps."""
+        """Merge weighted addends of this type for one tensor, where that is useful."""
         return parts
 
     @classmethod
@@ -61,14 +61,14 @@ class Addend(ABC):
 
 @dataclass(frozen=True)
 class Entries(Addend):
-    """Numbers that are added to entries of the sum, each to one entry."""
+    """Base class of addends that hold explicit values, one per affected entry."""
 
     values: Tensor
 
     def squared_norm(self) -> float:
         """See `Addend`."""
         values = self.values
-        if not values.is_floating_point():  # of which torch knows no norm
+        if not values.is_floating_point():  # PyTorch has no norm for integer tensors
             values = values.to(torch.float64)
         return float(torch.linalg.vector_norm(values, dtype=torch.float64)) ** 2
 
@@ -79,7 +79,7 @@ class Entries(Addend):
 
 @dataclass(frozen=True)
 class Dense(Entries):
-    """Numbers for all entries: ``values`` have the shape of the sum."""
+    """A dense addend: ``values`` has the shape of the sum."""
 
     @classmethod
     def add_many(cls, parts: Sequence[tuple[Self, float]], out: Tensor) -> None:
@@ -88,7 +88,7 @@ class Dense(Entries):
             if part.values.numel() <= _SLICE:
                 out.add_(part.values.to(out), alpha=weight)
                 continue
-            # In slices: a copy in the dtype of the sum may be twice as large.
+            # Add in slices, since a full copy in the sum's dtype may be twice as large.
             pieces = torch.split(part.values.reshape(-1), _SLICE)
             places = torch.split(out.view(-1), _SLICE)
             for piece, place in zip(pieces, places, strict=True):
@@ -97,7 +97,7 @@ class Dense(Entries):
 
 @dataclass(frozen=True)
 class Sparse(Entries):
-    """Numbers for few entries, at different ``indices`` of the flattened sum."""
+    """A sparse addend: values at distinct ``indices`` of the flattened sum."""
 
     indices: Tensor
 
@@ -107,7 +107,7 @@ class Sparse(Entries):
         flat = out.view(-1)
         for part, weight in parts:
             values = part.values.to(out)
-            # Four times as fast as index_add_ where the sum is not in the cache.
+            # Four times faster than index_add_ if the sum does not fit in the cache.
             flat.scatter_add_(
                 0,
                 part.indices.to(out.device),
@@ -117,14 +117,14 @@ class Sparse(Entries):
 
 @dataclass(frozen=True)
 class Coded(Addend):
-    """Numbers that are given by symbols.
+    """A quantized addend: packed symbols, and the values that they represent.
 
     Attributes
     ----------
     symbols : PackedSymbols
         The symbols of all entries.
     core, others : Tensor
-        The numbers for these symbols, see `PackedSymbols.values`.
+        The values of the core symbols and of the outliers; see `PackedSymbols.values`.
     """
 
     symbols: PackedSymbols
@@ -142,7 +142,7 @@ class Coded(Addend):
     @classmethod
     def add_many(cls, parts: Sequence[tuple[Self, float]], out: Tensor) -> None:
         """See `Addend`."""
-        dtype = working_dtype(out.dtype)  # NumPy adds them, which has no bfloat16
+        dtype = working_dtype(out.dtype)  # NumPy does the addition and has no bfloat16
         values = [
             (
                 part.symbols,
@@ -156,7 +156,7 @@ class Coded(Addend):
 
 @dataclass(frozen=True)
 class Factors(Addend):
-    """Two thin factors of a matrix; many of them are added by one matrix product.
+    """A low-rank addend; many of them are accumulated by a single matrix product.
 
     Attributes
     ----------
@@ -195,14 +195,14 @@ class Factors(Addend):
 
 @dataclass(frozen=True)
 class Patched(Addend):
-    """Factors of matrices that are pieces of a vector, and few entries beside them.
+    """A low-rank plus sparse addend for a vector that concatenates several tensors.
 
     Attributes
     ----------
     matrices : tuple
-        Where each matrix begins in the flattened sum, and its factors.
+        For each matrix, its offset in the flattened sum and its factors.
     entries : Sparse
-        Entries of the whole vector that are in no matrix.
+        The sparse entries, indexed over the entire vector, that no matrix covers.
     """
 
     exact: ClassVar[bool] = False
@@ -212,7 +212,7 @@ class Patched(Addend):
 
     @staticmethod
     def joined(parts: Sequence[Patched]) -> Patched:
-        """Give the sum of several for one vector."""
+        """Return the sum of several addends for the same vector."""
         entries = [part.entries for part in parts]
         return Patched(
             tuple(matrix for part in parts for matrix in part.matrices),
@@ -252,12 +252,12 @@ class Patched(Addend):
 
 
 def merge(parts: Sequence[Weighted]) -> list[Weighted]:
-    """Join addends for one tensor, those of one type together.
+    """Merge the addends for one tensor, grouping them by type.
 
     Raises
     ------
     SketchError
-        If a sum of sketches cannot be decoded; each of them alone may be.
+        If a sum of sketches cannot be decoded, even though each sketch alone can.
     """
     alike: dict[type[Addend], list[Weighted]] = {}
     for part in parts:
@@ -266,7 +266,7 @@ def merge(parts: Sequence[Weighted]) -> list[Weighted]:
 
 
 def add_all(parts: Sequence[Weighted], out: Tensor) -> None:
-    """Add merged parts to a float tensor, in place."""
+    """Add merged, weighted addends to a float tensor, in place."""
     total = out.contiguous()  # usually ``out`` itself
     for cls, same in groupby(parts, lambda part: type(part[0])):
         cls.add_many(list(same), total)

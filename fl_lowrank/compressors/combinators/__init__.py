@@ -1,1 +1,1 @@
-"""Compressors that are made of other compressors."""
+"""Combinators: compressors that wrap or chain other compressors."""

@@ -1,4 +1,4 @@
-"""Compressors that depend only on a tensor's shape: `Flat` and `BySize`."""
+"""Combinators that flatten a tensor (`Flat`) or dispatch on its size (`BySize`)."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from ..dense import DENSE
 
 @dataclass(frozen=True)
 class Flat(Compressor):
-    """Give the inner compressor all entries as one vector, whatever the shape.
+    """Flatten the tensor to a vector before compressing it with ``inner``.
 
-    Under a rule of a whole model it joins all tensors of the rule (of one dtype) to one
-    vector: ``flat(inner=topk(fraction=0.01))`` keeps the largest 1% of all layers
-    together instead of 1% of each.
+    In a per-model rule, all matching tensors of the same dtype are concatenated into
+    one vector. For example, ``flat(inner=topk(fraction=0.01))`` keeps the largest 1%
+    across all layers instead of 1% of each layer.
 
-    Guarantee and wire cost: those of ``inner`` for the vector; about 10 bytes more
-    for a single tensor that is no vector.
+    Guarantee and wire cost: those of ``inner`` for the vector, plus about 10 bytes for
+    a single tensor that is not one-dimensional.
 
     Examples
     --------
@@ -49,11 +49,11 @@ class Flat(Compressor):
     inner: Compressor
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Give the guarantee of the inner compressor for a vector."""
+        """Return the inner compressor's guarantee for the flattened shape."""
         return self.inner.guarantee((math.prod(shape),))
 
     def init(self, shape: Shape) -> State:
-        """Give the inner compressor's state for the vector."""
+        """Return the inner compressor's initial state for the flattened shape."""
         return self.inner.init((math.prod(shape),))
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
@@ -69,7 +69,7 @@ class Flat(Compressor):
 class BySize(Compressor):
     """Use one compressor for small tensors, and another for large ones.
 
-    If a whole model is compressed, tensors with the same compressor may travel
+    When a model is compressed, tensors that use the same compressor may be encoded
     together.
 
     Guarantee and wire cost: those of the chosen compressor.
@@ -77,9 +77,9 @@ class BySize(Compressor):
     Parameters
     ----------
     threshold : int
-        Tensors with at least this many entries are large.
+        Minimum number of entries of a large tensor.
     small, large : Compressor
-        The two compressors.
+        Compressors for tensors below the threshold, and at or above it.
 
     Examples
     --------
@@ -102,22 +102,22 @@ class BySize(Compressor):
             raise SettingError(msg)
 
     def choose(self, shape: Shape) -> Compressor:
-        """Give the compressor for tensors of this shape."""
+        """Return the compressor for tensors of this shape."""
         found = self.large if math.prod(shape) >= self.threshold else self.small
         return found.choose(shape) if isinstance(found, BySize) else found
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Give the guarantee of the chosen compressor."""
+        """Return the guarantee of the selected compressor."""
         return self.choose(shape).guarantee(shape)
 
     def init(self, shape: Shape) -> State:
-        """Give the state of the chosen compressor."""
+        """Return the initial state of the selected compressor."""
         return self.choose(shape).init(shape)
 
     def importance(self, shape: Shape) -> Importance | None:
-        """Give the importance weights of the chosen compressor."""
+        """Describe the importance weights of the selected compressor."""
         return self.choose(shape).importance(shape)
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Encode with the chosen compressor."""
+        """Encode with the selected compressor."""
         return self.choose(tuple(x.shape)).encode(x, state, rng)

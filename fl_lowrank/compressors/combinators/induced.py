@@ -36,16 +36,17 @@ INDUCED = Kind(
 
 @dataclass(frozen=True)
 class Induced(Compressor):
-    """A biased compressor made unbiased: ``C(x) + Q(x - C(x))``.
+    """The induced compressor ``C(x) + Q(x - C(x))``, which makes C unbiased.
 
-    Q compresses the error that C leaves. S. Horvath, P. Richtarik, "A Better
-    Alternative to Error Feedback for Communication-Efficient Distributed Learning",
-    ICLR 2021, arXiv 2006.11077, theorem 3.
+    The unbiased compressor Q encodes the residual of the biased compressor C. See S.
+    Horvath, P. Richtarik, "A Better Alternative to Error Feedback for
+    Communication-Efficient Distributed Learning", ICLR 2021, arXiv 2006.11077, theorem
+    3.
 
-    Guarantee: ``Unbiased(1 + omega (1 - delta))`` for ``biased`` in
-    ``Contractive(delta)`` and ``unbiased`` with variance omega. It is unbiased
-    whatever ``biased`` does.
-    Wire cost: that of both compressors, and some 20 bytes.
+    Guarantee: ``Unbiased(1 + omega (1 - delta))`` if ``biased`` is
+    ``Contractive(delta)`` and ``unbiased`` has relative variance omega. The result is
+    unbiased for any choice of ``biased``. Wire cost: that of both compressors, plus
+    about 20 bytes.
 
     Parameters
     ----------
@@ -57,8 +58,8 @@ class Induced(Compressor):
     Raises
     ------
     SettingError
-        If a part holds another ``induced``; while encoding, if ``unbiased`` is not
-        unbiased.
+        If either compressor contains another ``induced``, or, during encoding, if
+        ``unbiased`` is not an unbiased compressor.
 
     Examples
     --------
@@ -81,13 +82,13 @@ class Induced(Compressor):
             isinstance(c, Induced) for c in (*parts(self.biased), *parts(self.unbiased))
         ):
             msg = (
-                f"induced: expected parts without another induced, found {self}; put "
-                "the unbiased compressor of the inner one outside"
+                "induced: expected arguments that contain no other induced, found "
+                f"{self}; move the inner unbiased compressor to the outer induced"
             )
             raise SettingError(msg)
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Horvath and Richtarik (2021), theorem 3."""
+        """Return the bound of Horvath and Richtarik (2021), theorem 3."""
         omega = self._omega(shape)
         first = self.biased.guarantee(shape)
         error = relative_error(first)
@@ -96,7 +97,7 @@ class Induced(Compressor):
         if math.isinf(error) and omega > 0.0:
             wild = isinstance(first, NoGuarantee) and first.expands
             expands = wild or Unbiased(1.0 + omega).expands
-            return NoGuarantee(f"nothing bounds the error of {self.biased}", expands)
+            return NoGuarantee(f"no error bound is known for {self.biased}", expands)
         return Unbiased(1.0 + (omega * error if omega > 0.0 else 0.0))
 
     def _omega(self, shape: Shape) -> float:
@@ -106,20 +107,20 @@ class Induced(Compressor):
             case Unbiased() as found:
                 return found.omega
         msg = (
-            f"induced: expected an unbiased compressor for the rest, found "
+            "induced: expected an unbiased compressor for the residual, found "
             f"{self.unbiased}; use for example randk(fraction=0.01)"
         )
         raise SettingError(msg)
 
     def init(self, shape: Shape) -> State:
-        """Give the states of both compressors."""
+        """Return the initial states of both compressors."""
         first, second = self.biased.init(shape), self.unbiased.init(shape)
         return {f"first.{k}": v for k, v in first.items()} | {
             f"second.{k}": v for k, v in second.items()
         }
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Compress the tensor with C, and its error with Q."""
+        """Compress the tensor with C, and the residual with Q."""
         self._omega(tuple(x.shape))
         first, after = self.biased.encode(
             x, sub_state(state, "first."), rng.child("first")
@@ -152,7 +153,7 @@ class Induced(Compressor):
 
     @classmethod
     def addend(cls, payload: Payload) -> Addend:
-        """Add factors of matrices, and entries beside them, without a dense tensor."""
+        """Combine low-rank and sparse parts into one term, without densifying them."""
         found = list[Patched]()
         for part in (field.value for field in payload.fields.values()):
             if isinstance(part, Payload) and (

@@ -1,9 +1,9 @@
-"""`Root`, for tensors that must stay positive, such as the second moments of Adam.
+"""`Root`, for tensors that must stay positive, such as Adam's second moments.
 
-A number by which something is divided must not become zero: steps would explode if a
-compressor dropped small entries or rounded them away. Its root has half the range of
-exponents. Roots of second moments are nearly of rank 1, as are the means of their rows
-and columns.
+The optimizer divides by these values, so its steps would explode if a compressor
+dropped small entries or rounded them to zero. Taking square roots halves the range of
+exponents. The square roots of second moments are also close to rank 1: they are well
+approximated by the outer product of their row and column means.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ from .then import Then
 
 ROOT = Kind(23, "root", ("floor", "inner"), (Coding.RAW, Coding.NESTED))
 
-#: Fewer bits round a large part of the entries to zero.
+#: With fewer bits, uniform quantization rounds many entries to zero.
 _FEWEST_BITS = 4
-#: Compressors of low rank: zeros in factors are no zeros in their product.
+#: Low-rank compressors: zeros in the factors do not cause zeros in the product.
 _LOW_RANK = (Svd, Rsvd, PowerSgd, Tucker, TensorTrain)
-#: Relative error that roots and squares in float32 may add, generously.
+#: Generous bound on the relative error of square roots and squares in float32.
 _ROUNDING = 2.0**-20
 
 
@@ -58,29 +58,29 @@ _ROUNDING = 2.0**-20
 class Root(Compressor):
     """Compress the square roots of a tensor that must stay positive.
 
-    In a tensor without negative entries none becomes smaller than the square of
-    ``floor`` times the mean root, so nothing that is divided by them explodes. Other
-    tensors keep their signs, and have no floor.
+    If the tensor has no negative entries, each decoded root is at least ``floor`` times
+    the mean root, so the result is safe to divide by. Tensors with negative entries
+    keep their signs and have no floor.
 
-    Guarantee: ``Contractive`` for `Identity` and `F16`, with the relative error
-    ``floor^2`` and that of rounding: entries that are raised lie below the mean. None
-    for other compressors, since the error of a root counts more where the root is
-    large.
-    Wire cost: that of ``inner``, and some 20 bytes.
+    Guarantee: ``Contractive`` for `Identity` and `F16`, with a relative error of
+    ``floor^2`` plus rounding, since only entries below the mean are raised. There is no
+    guarantee for other compressors, because squaring amplifies the error of large
+    roots. Wire cost: that of ``inner``, plus about 20 bytes.
 
     Parameters
     ----------
     inner : Compressor
-        Compressor of the roots: one of low rank, with a compressor for its factors, or
-        a quantiser that leaves nearly no entry at zero.
+        Compressor for the square roots: a low-rank method, optionally chained with a
+        compressor for its factors, or a quantizer that rounds almost no entry to zero.
     floor : float
-        In [0, 1). 0 is allowed only if the inner compressor rounds each entry alone;
-        small tensors may then travel together.
+        Lower bound on the decoded roots relative to their mean, in [0, 1). 0 is allowed
+        only if ``inner`` is elementwise; small tensors may then be encoded together.
 
     Raises
     ------
     SettingError
-        If ``inner`` would make zeros of many entries, or needs a floor and has none.
+        If ``inner`` would set many entries to zero, or requires a floor and ``floor``
+        is 0.
 
     Examples
     --------
@@ -105,48 +105,49 @@ class Root(Compressor):
         wrong = _makes_zeros(self.inner)
         if wrong is not None:
             msg = (
-                f"root: {wrong} makes zeros of many entries, and what is divided by "
-                "them explodes; use low rank, as svd(rank=4) >> uniform(bits=8), or "
-                f"uniform of at least {_FEWEST_BITS} bits, natural or f16"
+                f"root: {wrong} sets many entries to zero, which makes dividing by "
+                "them unstable; use a low-rank method such as svd(rank=4) >> "
+                f"uniform(bits=8), uniform with at least {_FEWEST_BITS} bits, natural "
+                "or f16"
             )
             raise SettingError(msg)
         if self.floor == 0.0 and not self.inner.elementwise:
             msg = (
-                f"root: {self.inner} may bring entries near to zero, and what is "
-                "divided by them explodes; set a floor, as 0.1"
+                f"root: {self.inner} may bring entries close to zero, which makes "
+                "dividing by them unstable; set a floor, for example floor=0.1"
             )
             raise SettingError(msg)
 
     @property
     def elementwise(self) -> bool:
-        """Whether entries are coded singly, as without a floor."""
+        """Whether entries are encoded independently, which requires ``floor=0``."""
         return self.floor == 0.0
 
     @property
     def is_low_rank(self) -> bool:
-        """Whether the roots are compressed to low rank."""
+        """Whether the roots are compressed by a low-rank method."""
         first = self.inner
         while isinstance(first, Then):
             first = first.outer
         return isinstance(first, _LOW_RANK)
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Bound the error of raised entries by the mean of squares; see the class."""
+        """Return the bound on the error from rounding and from the floor."""
         match self.inner.guarantee(shape):
             case Exact():
                 error = 0.0
             case Contractive(delta) if isinstance(self.inner, F16):
                 error = 2.0 * (1.0 - delta) ** 0.5
             case _:
-                return NoGuarantee("errors of a root count more where it is large")
+                return NoGuarantee("squaring amplifies the error of large roots")
         return Contractive(1.0 - (error + self.floor**2 + _ROUNDING) ** 2)
 
     def init(self, shape: Shape) -> State:
-        """State of the inner compressor."""
+        """Return the initial state of the inner compressor."""
         return self.inner.init(shape)
 
     def importance(self, shape: Shape) -> Importance | None:
-        """Give the importance weights of the inner compressor, which has none."""
+        """Describe the inner compressor's importance weights (it never has any)."""
         return self.inner.importance(shape)
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
@@ -163,7 +164,7 @@ class Root(Compressor):
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:
-        """Raise roots below the floor, and square all."""
+        """Clamp the roots to the floor and square them."""
         root, floor = payload.tensor("inner"), payload.tensor("floor")
         need(
             root.numel() == payload.numel
@@ -181,7 +182,7 @@ class Root(Compressor):
 
 
 def _makes_zeros(compressor: Compressor) -> Compressor | None:
-    """Give the part of a compressor that makes zeros of many entries, if any."""
+    """Return the component of a compressor that sets many entries to zero, if any."""
     if isinstance(compressor, _LOW_RANK):
         return None
     match compressor:

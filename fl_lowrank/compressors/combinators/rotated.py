@@ -1,8 +1,8 @@
-"""`Rotated`, which rotates at random before any other compressor.
+"""`Rotated`, which applies a random rotation before another compressor.
 
-``C(x) = R^T inner(R x)`` with the rotation of `hadamard`. It spreads large entries over
-all, which suits quantisers with one step for many entries, and spoils sparse
-compressors.
+``C(x) = R^T inner(R x)``, where R is the randomized Hadamard transform of
+`fl_lowrank.numerics.hadamard`. The rotation spreads outliers over all entries. This
+helps quantizers that share one step among many entries, but harms sparsifiers.
 
 References
 ----------
@@ -10,7 +10,8 @@ A. Suresh, F. Yu, S. Kumar, H. McMahan, "Distributed Mean Estimation with Limite
 Communication", ICML 2017, arXiv 1611.00429: stochastic k-level quantisation after a
 random Hadamard rotation.
 
-Differences: two transforms over overlapping windows, so that no length is padded.
+Differences: two transforms over overlapping windows are used instead of padding to a
+power of two.
 """
 
 from __future__ import annotations
@@ -43,21 +44,22 @@ from ..common import draw_seed, finish, need, read_seed
 
 ROTATED = Kind(13, "rotated", ("seed", "inner"), (Coding.VARINTS, Coding.NESTED))
 
-#: Relative squared error that rounding in float32 may add, generously.
+#: Generous bound on the relative squared error from rounding in float32.
 ROUNDING_ERROR = 2.0**-40
 
 
 @dataclass(frozen=True)
 class Rotated(Compressor):
-    """Rotate at random, compress with ``inner``, rotate back.
+    """Apply a random rotation, compress with ``inner``, and rotate back.
 
-    The inner compressor gets a vector of all entries, in float32, or in float64 for
-    such input. Its state is kept, but a warm start means little, since every message
-    has a rotation of its own.
-    Guarantee: that of ``inner`` for the vector, because rotations keep inner products
-    and are drawn independently of the inner compressor. An exact one becomes
-    ``Contractive(1 - 2^-40)``, because rotating there and back rounds.
-    Wire cost: that of ``inner``, and some 25 bytes.
+    The inner compressor receives the flattened tensor in float32 (float64 for float64
+    input). Its state is kept, but a warm start is of little use, since each message
+    uses a different rotation.
+
+    Guarantee: that of ``inner`` for the vector, because rotations preserve inner
+    products and are drawn independently of the inner compressor. A lossless compressor
+    becomes ``Contractive(1 - 2^-40)`` because of floating-point rounding.
+    Wire cost: that of ``inner``, plus about 25 bytes.
 
     Parameters
     ----------
@@ -78,28 +80,28 @@ class Rotated(Compressor):
     inner: Compressor
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Keep the inner guarantee, as orthogonal maps do, but for rounding."""
+        """Return the inner guarantee, allowing for rounding in the rotation."""
         found = self.inner.guarantee((math.prod(shape),))
         if isinstance(found, Exact):
             return Contractive(1.0 - ROUNDING_ERROR)
         return found
 
     def init(self, shape: Shape) -> State:
-        """State of the inner compressor."""
+        """Return the initial state of the inner compressor."""
         return self.inner.init((math.prod(shape),))
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
         """Rotate the tensor, and compress it with ``inner``."""
         work, peak = normalised(check_input(self.name, x).reshape(-1))
         norm = math.sqrt(float(work.square().sum(dtype=torch.float64)))
-        if norm * peak * (1.0 + 1e-4) > torch.finfo(work.dtype).max:  # it rounds
+        if norm * peak * (1.0 + 1e-4) > torch.finfo(work.dtype).max:  # rounding
             msg = (
                 f"{self.name}: entries up to {peak:.3g} may exceed {work.dtype} when "
                 "rotated; scale the tensor down"
             )
             raise InputError(msg)
         seed = draw_seed(rng, "rotation")
-        # The zero tensor has peak 0 and stays as it is.
+        # An all-zero tensor has peak 0 and is unchanged.
         vector = rotate(work, Rng(seed)) * peak
         inner, state = self.inner.encode(vector, state, rng.child("rotated"))
         fields = {
@@ -110,7 +112,7 @@ class Rotated(Compressor):
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:
-        """Rotate back."""
+        """Apply the inverse rotation to the decoded vector."""
         seed, vector = read_seed(payload), payload.tensor("inner")
         need(
             vector.numel() == payload.numel and vector.is_floating_point(),

@@ -37,19 +37,20 @@ SHRUNK = Kind(7, "shrunk", ("factor", "inner"), (Coding.RAW, Coding.NESTED))
 
 @dataclass(frozen=True)
 class Then(Compressor):
-    """``outer >> inner``: the numbers that ``outer`` would send are compressed again.
+    """Chain two compressors: ``outer >> inner`` compresses the values of ``outer``.
 
-    Guarantee, with ``outer`` keeping part of x exactly (``topk``) and error
-    ``1 - delta``: ``Contractive(delta (1 - e))``, e the inner error or variance, since
-    both errors are orthogonal. Two unbiased compressors give ``Unbiased(zeta1 zeta2)``,
-    if one part is handed on. For pairs of factors see ``chained`` of the outer
-    compressor; other pairs have no known guarantee.
-    Wire cost: that of the outer positions or seeds, and of the inner values.
+    Guarantee: if ``outer`` keeps part of x exactly (like ``topk``) with error ``1 -
+    delta``, the chain is ``Contractive(delta (1 - e))``, where e is the inner error or
+    variance, since the two errors are orthogonal. Two unbiased compressors give
+    ``Unbiased(zeta1 zeta2)`` if ``outer`` outputs a single tensor of values. For
+    low-rank factors, see the ``chained`` method of the outer compressor. Other chains
+    have no known guarantee. Wire cost: the indices or seeds of ``outer``, plus the
+    output of ``inner``.
 
     Raises
     ------
     SettingError
-        If ``outer`` has no real numbers to hand on.
+        If ``outer`` outputs no floating-point values for ``inner`` to compress.
 
     Examples
     --------
@@ -67,8 +68,8 @@ class Then(Compressor):
     def __post_init__(self) -> None:
         if not self.outer.composable:
             msg = (
-                f">>: {self.outer} has no real numbers to hand on to {self.inner}; "
-                "put topk, randk or a low-rank method on the left"
+                f">>: {self.outer} outputs no floating-point values for {self.inner} "
+                "to compress; put topk, randk or a low-rank method on the left"
             )
             raise SettingError(msg)
 
@@ -77,7 +78,7 @@ class Then(Compressor):
 
     @property
     def joins_small(self) -> bool:
-        """Whether the outer compressor joins small tensors."""
+        """Whether the outer compressor concatenates small tensors."""
         return self.outer.joins_small
 
     def guarantee(self, shape: Shape) -> Guarantee:
@@ -87,11 +88,11 @@ class Then(Compressor):
         if all(isinstance(part, Exact) for part in parts):
             return first
         if isinstance(first, Exact) and len(parts) == 1:
-            return parts[0]  # all of x is handed on
+            return parts[0]  # the inner compressor receives all of x
         if isinstance(self.outer, Threshold) and not self.inner.elementwise:
             reason = (
-                f"how many numbers {self.outer} hands on to {self.inner} depends on "
-                "the tensor"
+                f"the number of values that {self.outer} passes to {self.inner} "
+                "depends on the tensor"
             )
         else:
             error = max(relative_error(part) for part in parts)
@@ -105,12 +106,13 @@ class Then(Compressor):
             if own is not None:
                 return own
             reason = (
-                f"no bound is known for {self.inner} on the numbers of {self.outer}"
+                f"no bound is known for {self.inner} applied to the output of "
+                f"{self.outer}"
             )
         return NoGuarantee(reason, _expand(first) or _expand(*parts))
 
     def init(self, shape: Shape) -> State:
-        """Give the outer state, and one inner state for each part that is handed on."""
+        """Return the outer state, plus one inner state for each output of ``outer``."""
         state = {f"outer.{k}": v for k, v in self.outer.init(shape).items()}
         for i, part in enumerate(self.outer.inner_shapes(shape)):
             for key, value in self.inner.init(part).items():
@@ -118,12 +120,15 @@ class Then(Compressor):
         return state
 
     def importance(self, shape: Shape) -> Importance | None:
-        """Give the outer weights; the inner compressor's entries differ each time."""
+        """Describe the importance weights of ``outer``.
+
+        ``inner`` cannot use weights, since it sees different entries in each message.
+        """
         found = self.outer.importance(shape)
         return None if found is None else found.inside("outer.")
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Encode with ``outer``, then replace its real numbers by payloads."""
+        """Encode with ``outer``, then compress its value fields with ``inner``."""
         payload, outer = self.outer.encode(x, sub_state(state, "outer."), rng)
         fields = dict(payload.fields)
         result = {f"outer.{k}": v for k, v in outer.items()}
@@ -139,7 +144,7 @@ class Then(Compressor):
 
 
 def parts(compressor: Compressor) -> Iterator[Compressor]:
-    """Yield a compressor and all compressors that it is made of."""
+    """Yield a compressor and, recursively, all compressors nested in it."""
     yield compressor
     for value in vars(compressor).values():
         if isinstance(value, Compressor):
@@ -147,12 +152,12 @@ def parts(compressor: Compressor) -> Iterator[Compressor]:
 
 
 def sub_state(state: State, prefix: str) -> State:
-    """Give the entries of a state whose names have a prefix, without the prefix."""
+    """Return the state entries whose keys start with ``prefix``, with it removed."""
     return {k[len(prefix) :]: v for k, v in state.items() if k.startswith(prefix)}
 
 
 def _expand(*factors: Guarantee) -> bool:
-    """Whether errors of factors can be larger than their product."""
+    """Return whether the combined error of these parts can exceed the input's norm."""
     if any(isinstance(found, NoGuarantee) and found.expands for found in factors):
         return True
     zetas = [found.zeta for found in factors if isinstance(found, Unbiased)]
@@ -160,7 +165,7 @@ def _expand(*factors: Guarantee) -> bool:
 
 
 def relative_error(part: Guarantee) -> float:
-    """Give the bound of the relative squared error; infinite if none is known."""
+    """Return the bound on the relative squared error, or infinity if there is none."""
     match part:
         case Exact():
             return 0.0
@@ -173,12 +178,12 @@ def relative_error(part: Guarantee) -> float:
 
 @dataclass(frozen=True)
 class Shrunk(Compressor):
-    """Multiply an unbiased compressor by ``1 / zeta``, so that it contracts.
+    """Scale an unbiased compressor by ``1 / zeta`` to make it contractive.
 
-    Guarantee: ``Contractive(1 / zeta)`` for ``inner`` in ``Unbiased(zeta)``. This is
-    how an unbiased compressor enters error feedback (Richtarik, Sokolov, Fatkhullin,
-    "EF21", NeurIPS 2021, arXiv 2106.05203, lemma 8).
-    Wire cost: that of ``inner`` and some 15 bytes.
+    Guarantee: ``Contractive(1 / zeta)`` if ``inner`` is ``Unbiased(zeta)``. This is the
+    standard way to use an unbiased compressor with error feedback (Richtarik, Sokolov,
+    Fatkhullin, "EF21", NeurIPS 2021, arXiv 2106.05203, lemma 8). Wire cost: that of
+    ``inner``, plus about 15 bytes.
 
     Raises
     ------
@@ -200,7 +205,7 @@ class Shrunk(Compressor):
     inner: Compressor
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Contract by ``1 / zeta``: no other factor has a better bound."""
+        """Return ``Contractive(1 / zeta)``, the best bound for any scaling factor."""
         inner = self.inner.guarantee(shape)
         if isinstance(inner, Exact):
             return inner
@@ -213,17 +218,17 @@ class Shrunk(Compressor):
         if not isinstance(inner, Unbiased):
             msg = (
                 f"shrunk: expected an unbiased compressor, found {self.inner} with "
-                f"{inner}; it needs no shrinking, use it as it is"
+                f"{inner}; it needs no shrinking, so use it without shrunk"
             )
             raise SettingError(msg)
         return inner.zeta
 
     def init(self, shape: Shape) -> State:
-        """Give the state of the inner compressor."""
+        """Return the initial state of the inner compressor."""
         return self.inner.init(shape)
 
     def importance(self, shape: Shape) -> Importance | None:
-        """Give the importance weights of the inner compressor."""
+        """Describe the importance weights of the inner compressor."""
         return self.inner.importance(shape)
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
@@ -258,7 +263,7 @@ class Shrunk(Compressor):
 
 
 def _factor(payload: Payload) -> float:
-    """Give the factor of a SHRUNK payload, in (0, 1]."""
+    """Read and validate the factor of a SHRUNK payload, which is in (0, 1]."""
     factor = payload.tensor("factor")
     ok = factor.numel() == 1 and 0.0 < float(factor) <= 1.0
     need(ok, payload, "no factor in (0, 1]")

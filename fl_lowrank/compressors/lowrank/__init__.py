@@ -1,1 +1,1 @@
-"""Compressors that factorise: matrices, and tensors of more dimensions."""
+"""Low-rank compressors: matrix factorizations and tensor decompositions."""

@@ -1,4 +1,4 @@
-"""Some singular triples at random, so that the mean is the matrix: `Atomo`.
+"""`Atomo`: unbiased low-rank compression by sampling singular triples.
 
 References
 ----------
@@ -6,9 +6,9 @@ H. Wang, S. Sievert, S. Liu, Z. Charles, D. Papailiopoulos, S. Wright, "ATOMO:
 Communication-efficient Learning via Atomic Sparsification", NeurIPS 2018, arXiv
 1806.04090: algorithm 1 for the spectral decomposition.
 
-Differences: one draw of systematic sampling (W. G. Madow, "On the theory of systematic
-sampling, II", Annals of Mathematical Statistics 1949) with the same probabilities,
-instead of independent ones, so that never more than r triples are sent.
+Differences: the triples are drawn by systematic sampling (W. G. Madow, "On the theory
+of systematic sampling, II", Annals of Mathematical Statistics 1949) instead of
+independently. The probabilities are the same, but at most r triples are sent.
 """
 
 from __future__ import annotations
@@ -27,14 +27,16 @@ from .svd import LowRank
 
 
 def probabilities(values: Tensor, count: int) -> Tensor:
-    """Give ``min(1, c v)`` with sum ``count``, for ``v >= 0`` in falling order.
+    """Return probabilities ``min(1, c v)`` that sum to ``count``.
 
-    Where fewer than ``count`` are positive, these get 1 and the others 0.
+    ``values`` are non-negative and in descending order. If fewer than ``count`` are
+    positive, the positive values get probability 1 and the others 0.
     """
     count = min(count, values.numel())
     tails = values.flip(0).cumsum(0).flip(0)[:count]
     left = count - torch.arange(count, device=values.device)
-    # With the k largest at 1, c = (count - k) / tails[k]; the first k that fits.
+    # With the k largest capped at 1, c = (count - k) / tails[k]. Find the first k for
+    # which no other probability exceeds 1.
     certain = int((values[:count] * left <= tails).to(torch.int8).argmax())
     chances = torch.ones_like(values)
     tail = float(tails[certain])
@@ -44,32 +46,35 @@ def probabilities(values: Tensor, count: int) -> Tensor:
 
 
 def systematic_sample(chances: Tensor, start: float) -> Tensor:
-    """Give the positions over whose stretch a point ``start + j`` lies, j = 0, 1, ...
+    """Return the indices drawn by systematic sampling with offset ``start``.
 
-    The stretches are as long as the chances, which add to an integer or less.
+    The probabilities ``chances``, whose sum is at most an integer, are laid end to end
+    as intervals. An index is drawn if its interval contains a point ``start + j``, j =
+    0, 1, ...
     """
     ends = chances.cumsum(0).clamp(max=round(float(chances.sum())))
-    points = torch.ceil(ends - start)  # up to each end, without it
+    points = torch.ceil(ends - start)  # number of points strictly below each end
     before = torch.cat((points.new_tensor([math.ceil(-start)]), points[:-1]))
     return (points > before).nonzero().reshape(-1)
 
 
 @dataclass(frozen=True)
 class Atomo(LowRank):
-    """Keep r singular triples at random, each over its probability.
+    """ATOMO: sample r singular triples, each scaled by its inverse probability.
 
-    Triple i is kept with probability ``p_i = min(1, c s_i)``, with c such that these
-    add to r, and then counts ``s_i / p_i``.
+    Triple i is kept with probability ``p_i = min(1, c s_i)``, where c makes the
+    probabilities sum to r. Its singular value is then replaced by ``s_i / p_i``.
 
-    Guarantee: ``Unbiased(min(m, n) / r)``, attained for a flat spectrum; for a message
-    ``zeta = sum s_i^2 / p_i / sum s_i^2``, no more than that of equal probabilities,
-    and ``(sum s_i)^2 / (r sum s_i^2)`` where no p_i is 1. With an unbiased compressor
-    of the factors see `chained`. Wire cost: r (m + n) numbers. Time: O(m n min(m, n)).
+    Guarantee: ``Unbiased(min(m, n) / r)``, attained for a flat spectrum. For a given
+    input, ``zeta = sum s_i^2 / p_i / sum s_i^2``, which is at most the value for equal
+    probabilities and equals ``(sum s_i)^2 / (r sum s_i^2)`` if no p_i is 1. See
+    `chained` for the bound when the factors are compressed by an unbiased compressor.
+    Wire cost: r (m + n) values. Time: O(m n min(m, n)).
 
     Parameters
     ----------
     rank, ratio, floats
-        Triples that are sent, see `Ranked`.
+        Number of singular triples to send; see `Ranked`.
 
     Examples
     --------
@@ -84,18 +89,18 @@ class Atomo(LowRank):
     name: ClassVar[str] = "atomo"
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Wang et al. (2018), with the probabilities of least variance."""
+        """Return the bound of Wang et al. (2018) for minimum-variance sampling."""
         rank = self.columns(shape)
         if not self.pays(shape, rank):
             return Exact()
         return Unbiased(min(matrix_shape(shape)) / rank)
 
     def chained(self, shape: Shape, error: float, unbiased: bool) -> Guarantee | None:
-        """Multiply by the growth of products of factors with independent errors.
+        """Return the guarantee when an unbiased compressor encodes both factors.
 
-        The errors A and B of the factors have mean zero, so with w their relative
-        variance the second moment grows by ``E|A R^T|^2 + E|L B^T|^2 + E|A B^T|^2``,
-        which is at most ``w (1 + sqrt r) + w^2 r``: see `Svd.chained`.
+        The errors A and B of the factors are independent and have mean zero. With
+        relative variance w, the second moment grows by ``E|A R^T|^2 + E|L B^T|^2 + E|A
+        B^T|^2``, which is at most ``w (1 + sqrt r) + w^2 r``; see `Svd.chained`.
         """
         first = self.guarantee(shape)
         if not unbiased or not isinstance(first, Unbiased):
@@ -107,7 +112,7 @@ class Atomo(LowRank):
     def factorise(
         self, matrix: Tensor, rank: int, state: State, rng: Rng
     ) -> tuple[Tensor, Tensor, State]:
-        """Draw triples, and split each scale evenly."""
+        """Sample triples, and split each singular value evenly between the factors."""
         u, s, vh = torch.linalg.svd(matrix, full_matrices=False)
         chances = probabilities(s.to(torch.float64), rank)
         start = float(rng.child("atomo").uniform(1)[0])

@@ -1,15 +1,15 @@
-"""Positive tensors by the means of their rows and columns: `Marginals`.
+"""`Marginals`: Adafactor-style rank-1 approximation of non-negative tensors.
 
-The second moments of Adam are nearly products of one number for each row and one for
-each column, as these say how large gradients are there.
+Adam's second moments are close to the outer product of one value per row and one per
+column, which reflect the typical gradient magnitude in that row and column.
 
 References
 ----------
 N. Shazeer, M. Stern, "Adafactor: Adaptive Learning Rates with Sublinear Memory Cost",
 ICML 2018, arXiv 1804.04235.
 
-Differences: the means are those of roots, by which Adam divides, and only their
-logarithms travel, rounded and entropy coded.
+Differences: the means are taken over the square roots, which Adam divides by, and only
+their logarithms are sent, quantized and entropy coded.
 """
 
 from __future__ import annotations
@@ -46,27 +46,27 @@ MARGINALS = Kind(
     hasty=True,
 )
 
-#: Levels of an octave, for numbers over their mean: they are off by at most 4.5%.
+#: Quantization levels per octave for values relative to their mean (error <= 4.5%).
 _FINENESS = 8
-#: Of the means themselves.
+#: Quantization levels per octave for the mean of each tensor.
 _MEAN_FINENESS = 64
-#: Numbers below 2^-60 of their mean count as so much; zeros have a level of their own.
+#: Values below 2^-60 of their mean are raised to that; zero has a separate level.
 _LEAST = -60 * _FINENESS
 _ZERO = _LEAST - 1
-_MOST_OCTAVES = 1000  # of finite numbers in float64
-_NUMBERS = 3  # of a piece: rows, or 0 for a vector; columns; level of the mean
+_MOST_OCTAVES = 1000  # range of finite float64 values
+_NUMBERS = 3  # per tensor: rows (0 for a vector), columns, level of the mean
 
 
 @dataclass(frozen=True)
 class Marginals(Compressor):
     """Send the means of the rows and columns of a tensor that must stay positive.
 
-    An entry becomes the product of both over the mean of all, for the square roots of
-    the entries. No entry becomes zero that is not in a row or column of zeros, so that
-    nothing that is divided by it explodes. Entries of vectors are sent one by one,
-    with an error of at most 10%. Negative entries count as zeros.
+    The square root of an entry is approximated by its row mean times its column mean,
+    divided by the overall mean. An entry decodes to zero only if its entire row or
+    column is zero, so the result is safe to divide by. Vectors are sent entry by entry,
+    with a relative error of at most 10%. Negative entries are treated as zero.
 
-    Under a rule of a whole model all its tensors share one message.
+    In a per-model rule, all matching tensors share one payload.
 
     Guarantee: none. Wire cost: half a byte for each row and each column.
 
@@ -85,18 +85,20 @@ class Marginals(Compressor):
     joins: ClassVar[bool] = True
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Nothing holds for every input."""
+        """Return no guarantee: the error is unbounded for general inputs."""
         del shape
-        return NoGuarantee("entries may be unlike others of their row and column")
+        return NoGuarantee(
+            "entries may differ arbitrarily from their row and column means"
+        )
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Send one tensor."""
+        """Encode a single tensor."""
         return self.encode_all([x], state, rng)
 
     def encode_all(
         self, tensors: Sequence[Tensor], state: State, rng: Rng
     ) -> tuple[Payload, State]:
-        """Send all tensors, each with its own mean."""
+        """Encode several tensors in one payload, each with its own mean."""
         del rng
         first = tensors[0]
         flat = check_input(self.name, torch.cat([x.reshape(-1) for x in tensors]))
@@ -123,7 +125,7 @@ class Marginals(Compressor):
             numbers = torch.cat(parts)
             levels = (numbers.log2() * _FINENESS).round().clamp(min=_LEAST)
             levels = torch.where(numbers > 0.0, levels, _ZERO).to(torch.int16)
-            # A mean of zero is as good as any: all of its numbers are zeros.
+            # If a mean is zero, all its values are zero, so any level will do.
             own = torch.stack(means).log2().clamp(min=-_MOST_OCTAVES)
             own = (own * _MEAN_FINENESS).round().to("cpu", torch.int64)
             sides_sent = torch.cat([torch.tensor(shapes), own[:, None]], 1).reshape(-1)
@@ -136,7 +138,7 @@ class Marginals(Compressor):
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:
-        """Multiply the numbers of rows and columns, and take squares."""
+        """Form the outer product of the squared row and column values."""
         sides, levels = payload.tensor("sides"), payload.tensor("levels")
         need(sides.numel() % _NUMBERS == 0, payload, f"{sides.numel()} sides")
         pieces = sides.view(-1, _NUMBERS).tolist()
@@ -150,13 +152,13 @@ class Marginals(Compressor):
         work = working_dtype(payload.dtype)
         most = int(levels.max()) if levels.numel() else 0
         need(most <= _MOST_OCTAVES * _FINENESS, payload, f"a level of {most}")
-        # Squares of the numbers: 0 where they are.
+        # Square the values, and restore exact zeros.
         largest = torch.finfo(work).max
         squares = powers_of_two(levels, _FINENESS // 2)
         squares.clamp_(max=largest)[levels <= _ZERO] = 0.0
-        # Those of columns are multiplied by the mean's.
+        # Fold the squared overall mean into the column values.
         means = powers_of_two(sides.view(-1, _NUMBERS)[:, 2], _MEAN_FINENESS // 2)
-        means.clamp_(max=2.0**1023)  # more saturates
+        means.clamp_(max=2.0**1023)  # saturate instead of overflowing
         units = torch.stack([torch.ones_like(means), means], dim=1).view(-1)
         sizes = sides.view(-1, _NUMBERS)[:, :2].reshape(-1)
         units = units.repeat_interleave(sizes).to(squares.device)

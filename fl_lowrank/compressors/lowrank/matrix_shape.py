@@ -1,4 +1,4 @@
-"""Tensors as matrices, and as tensors of more dimensions."""
+"""The shapes in which tensors are viewed for matrix and tensor factorizations."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from ...types import Shape
 
 
 def matrix_shape(shape: Shape) -> tuple[int, int]:
-    """Give the m x n view in which a tensor of this shape is factorised.
+    """Return the shape (m, n) of the matrix view in which a tensor is factorized.
 
-    Two or more dimensions: rows are the first one and columns all others, so a
-    convolution (out, in, kh, kw) becomes out x (in kh kw), as in Vogels et al.,
-    "PowerSGD" (NeurIPS 2019, arXiv 1905.13727). One dimension: the divisors
-    closest to a square; a prime length stays a single row.
+    With two or more dimensions, the first gives the rows and all others the columns, so
+    a convolution kernel (out, in, kh, kw) becomes out x (in kh kw), as in Vogels et
+    al., "PowerSGD" (NeurIPS 2019, arXiv 1905.13727). A vector is reshaped to be as
+    close to square as possible; a vector of prime length stays a single row.
     """
     count = math.prod(shape)
     if count == 0:
@@ -27,17 +27,17 @@ def matrix_shape(shape: Shape) -> tuple[int, int]:
 
 
 def as_matrix(x: Tensor) -> Tensor:
-    """View ``x`` as its matrix (`matrix_shape`)."""
+    """Reshape ``x`` to its `matrix_shape`."""
     return x.reshape(matrix_shape(tuple(x.shape)))
 
 
 def tensor_shape(shape: Shape, order: int) -> Shape:
-    """Give the view of at least ``order`` dimensions in which a tensor is factorised.
+    """Return a view with at least ``order`` dimensions for a tensor decomposition.
 
-    Dimensions of one are left out. While there are too few, the largest one that is
-    no prime (of equal ones the last) becomes two, as nearly equal as can be:
-    1024 x 768 becomes 32 x 32 x 24 x 32 for order 4, and a convolution kernel
-    (64, 32, 3, 3) stays as it is. Fewer dimensions come back where all are primes.
+    Dimensions of size 1 are dropped. While there are too few dimensions, the largest
+    composite one (the last, if tied) is split into two that are as equal as possible.
+    For order 4, 1024 x 768 becomes 32 x 32 x 24 x 32, and a convolution kernel (64, 32,
+    3, 3) is unchanged. The result has fewer than ``order`` dimensions if all are prime.
     """
     dims = [n for n in shape if n != 1]
     while 0 < len(dims) < order:
@@ -50,5 +50,5 @@ def tensor_shape(shape: Shape, order: int) -> Shape:
 
 
 def _divisor(n: int) -> int:
-    """Give the largest divisor up to the square root."""
+    """Return the largest divisor of ``n`` that does not exceed its square root."""
     return next((m for m in range(math.isqrt(n), 0, -1) if n % m == 0), 1)

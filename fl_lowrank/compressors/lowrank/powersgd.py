@@ -5,12 +5,12 @@ References
 T. Vogels, S. P. Karimireddy, M. Jaggi, "PowerSGD: Practical Low-Rank Gradient
 Compression for Distributed Optimization", NeurIPS 2019, arXiv 1905.13727.
 
-Differences: PowerSGD averages its factors over the workers in two all-reduces; a
-client of a federation sends its own two factors in one message, and the server sums
-the products. Within their product the factors are turned so that the columns of each
-are orthogonal, and of equal lengths in both, which costs O(n r^2) and serves those
-who code them further. A warm start that has lost touch with the input is replaced by
-a Gaussian one, so that the guarantee of a cold start holds for every message.
+Differences: PowerSGD averages its factors over the workers in two all-reduce
+operations. Here each client sends both of its factors in one message, and the server
+sums the products. The factors are rotated, without changing their product, so that each
+has orthogonal columns and matching columns have equal norms. This costs O(n r^2) and
+helps a chained quantizer. A warm start that no longer captures the input is replaced by
+a Gaussian one, so the guarantee of a cold start holds for every message.
 """
 
 from __future__ import annotations
@@ -33,22 +33,23 @@ from .svd import LowRank
 
 @dataclass(frozen=True)
 class PowerSgd(LowRank):
-    """Subspace iteration that starts from the last message's right factor.
+    """PowerSGD: subspace iteration warm-started from the previous right factor.
 
-    Vogels et al. (2019), algorithm 1, with the differences named in the module.
-    The right factor, (n, r), is kept as state; over rounds the subspace follows
-    that of the updates, and one iteration comes close to the truncated SVD.
+    This is algorithm 1 of Vogels et al. (2019), with the differences listed in the
+    module docstring. The right factor, of shape (n, r), is kept as state. Over several
+    rounds it tracks the dominant subspace of the updates, so a single iteration comes
+    close to the truncated SVD.
 
-    Guarantee: ``Contractive(r / min(m, n))`` in expectation: a start that captures
-    less than this share is replaced by a Gaussian one. Wire cost: r (m + n) numbers.
-    Time: O(m n r num_iterations).
+    Guarantee: ``Contractive(r / min(m, n))`` in expectation. A warm start that captures
+    less than this fraction of the squared norm is replaced by a Gaussian one. Wire
+    cost: r (m + n) values. Time: O(m n r num_iterations).
 
     Parameters
     ----------
     rank, ratio, floats
-        Columns of each factor, see `Ranked`.
+        Rank of the approximation; see `Ranked`.
     num_iterations : int
-        Power steps for each message, at least 1.
+        Power iterations per message, at least 1.
 
     Examples
     --------
@@ -75,7 +76,7 @@ class PowerSgd(LowRank):
             raise SettingError(msg)
 
     def init(self, shape: Shape) -> State:
-        """Zeros, (n, r): no start is known yet."""
+        """Return an (n, r) matrix of zeros, meaning that there is no warm start yet."""
         rank = self.columns(shape)
         if not self.pays(shape, rank):
             return {}
@@ -106,12 +107,12 @@ class PowerSgd(LowRank):
 
 
 def _balanced(left: Tensor, right: Tensor) -> tuple[Tensor, Tensor]:
-    """Turn factors of which ``left`` is orthonormal; their product stays."""
+    """Rebalance two factors, ``left`` orthonormal, without changing their product."""
     turn, right = truncated_svd(right.T, left.shape[1])
     return product(left, turn), right
 
 
 def _unit(right: Tensor) -> Tensor:
-    """Scale to norm 1, as float32: a start needs a direction only."""
+    """Normalize to unit norm in float32; a warm start needs only the direction."""
     norm = float(right.norm())
     return (right / norm if norm > 0.0 else right).to(torch.float32)

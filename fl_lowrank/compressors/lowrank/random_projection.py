@@ -1,6 +1,6 @@
-"""A few random combinations of all columns: `LowRankUnbiased`.
+"""`LowRankUnbiased`: unbiased low-rank compression by random projection.
 
-The longer side of the m x n matrix G (`shapes.matrix_shape`), here n, is sketched::
+The longer side of the m x n matrix G (see `matrix_shape`), here n, is sketched::
 
     C(G) = (G Om) Om^T,   Om = sqrt(n / r) D H[:, S],   (n, r)
 
@@ -17,10 +17,10 @@ F. Woolfe, E. Liberty, V. Rokhlin, M. Tygert, "A fast randomized algorithm for t
 approximation of matrices", Applied and Computational Harmonic Analysis 2008: signs,
 Fourier transform, subset. R. N. Bracewell, "Discrete Hartley transform", JOSA 1983.
 
-Differences: real numbers throughout. Against an orthonormal basis from a QR
-factorisation of Gaussian numbers, the first and second moments are the same; but signs
-and positions come from integers, so that both ends have the same Om up to rounding on
-any device, and it is applied in O(m n log n) without being formed.
+Differences: only real arithmetic is used. The first and second moments equal those of
+an orthonormal basis from the QR factorization of a Gaussian matrix. However, the signs
+and indices are generated from integers, so the encoder and decoder have the same Om up
+to rounding on any device, and Om is applied in O(m n log n) without being formed.
 """
 
 from __future__ import annotations
@@ -59,23 +59,23 @@ PROJECTED = Kind(
 
 
 def hartley(x: Tensor) -> Tensor:
-    """Transform the rows by the orthonormal Hartley matrix, its own inverse."""
+    """Apply the orthonormal Hartley transform, its own inverse, to each row."""
     spectrum: Tensor = torch.fft.fft(x, norm="ortho")
     return spectrum.real - spectrum.imag
 
 
 def decoded_hartley(x: Tensor) -> Tensor:
-    """Like `hartley`, with the same bits on every machine.
+    """Apply `hartley` with bit-identical results on every machine.
 
-    torch leaves the transform to a library that adds in another order on each
-    processor. NumPy's has one order; it is computed in float64, on the CPU.
+    PyTorch's FFT backend sums in a different order on each type of CPU. NumPy's uses a
+    fixed order, so this function uses NumPy, in float64 on the CPU.
     """
     spectrum = np.fft.fft(x.to("cpu", torch.float64).numpy(), norm="ortho")
     return torch.from_numpy(spectrum.real - spectrum.imag).to(x)
 
 
 def _draws(seed: int, r: int, n: int, like: Tensor) -> tuple[Tensor, Tensor]:
-    """Give n signs and r of n positions."""
+    """Generate n random signs and r of n indices from the seed."""
     rng = Rng(seed)
     bits = rng.child("signs").bits32(n, like.device) & 1
     positions = rng.child("positions").subset(r, n, like.device)
@@ -84,13 +84,14 @@ def _draws(seed: int, r: int, n: int, like: Tensor) -> tuple[Tensor, Tensor]:
 
 @dataclass(frozen=True)
 class LowRankUnbiased(Ranked):
-    """Project the rows on a random subspace of dimension r, scaled to keep the mean.
+    """Project the rows onto a random r-dimensional subspace, scaled to be unbiased.
 
     Guarantee: ``Unbiased(zeta)`` with ``zeta = max(m, n) / r`` exactly, for every
-    input: that of `RandK` with as many numbers, but no single entry can be missed.
-    Inside error feedback use ``shrunk(lowrank_unbiased(...))``. Wire cost:
-    ``r min(m, n)`` numbers in the input's dtype and 8 bytes for the seed; where that
-    is no less than ``m n`` the tensor itself is sent. Time: O(m n log max(m, n)).
+    input. This equals the bound of `RandK` with the same number of values, but every
+    entry contributes to the result. With error feedback, use
+    ``shrunk(lowrank_unbiased(...))``. Wire cost: ``r min(m, n)`` values in the input's
+    dtype, plus 8 bytes for the seed; if that is at least ``m n`` values, the tensor is
+    sent uncompressed. Time: O(m n log max(m, n)).
 
     Parameters
     ----------
@@ -111,24 +112,24 @@ class LowRankUnbiased(Ranked):
 
     @staticmethod
     def column_cost(shape: Shape) -> int:
-        """One column of the sketch."""
+        """Return the number of values in one column of the sketch."""
         return min(matrix_shape(shape))
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Second moment of a random projection scaled by n / r: see the module."""
+        """Return the second moment n / r derived in the module docstring."""
         rank = self.columns(shape)
         if not self.pays(shape, rank):
             return Exact()
         return Unbiased(max(matrix_shape(shape)) / rank)
 
     def inner_shapes(self, shape: Shape) -> tuple[Shape, ...]:
-        """Give the sketch, or the tensor where it does not pay."""
+        """Return the shape of the flat sketch, or of the tensor if that is smaller."""
         rank = self.columns(shape)
         count = rank * self.column_cost(shape)
         return ((count,),) if self.pays(shape, rank) else ((math.prod(shape),),)
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Turn, pick columns, scale."""
+        """Apply the randomized Hartley transform, subsample the columns and rescale."""
         check_input(self.name, x)
         shape = tuple(x.shape)
         rank = self.columns(shape)
@@ -148,27 +149,28 @@ class LowRankUnbiased(Ranked):
         return Payload(PROJECTED, shape, x.dtype, fields), state
 
     def _check_reach(self, x: Tensor, sketch: Tensor, peak: float) -> None:
-        """Refuse what would decode beyond the dtype: that would bias the mean.
+        """Raise `InputError` if decoding could overflow, as clipping would add bias.
 
-        A row of Om has norm sqrt 2 at most; a compressor of the sketch may double it.
+        A row of Om has norm at most sqrt 2, and a chained compressor may double the
+        sketch.
         """
         reach = 2.0 * math.sqrt(2.0) * float(sketch.norm(dim=1).max()) * peak
         if reach > torch.finfo(x.dtype).max:
             msg = (
-                f"{self.name}: entries up to {peak:.3g} decode to as much as "
-                f"{reach:.3g}, which does not fit {x.dtype}; scale the tensor down or "
-                "use a wider dtype"
+                f"{self.name}: entries up to {peak:.3g} may decode to {reach:.3g}, "
+                f"which would overflow {x.dtype}; scale the tensor down or use a "
+                "wider dtype"
             )
             raise InputError(msg)
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:
-        """Put the columns into zeros and turn back."""
+        """Scatter the columns into zeros and apply the inverse transform."""
         seed, values = read_seed(payload), payload.tensor("sketch")
         m, n = sorted(matrix_shape(payload.shape))
         rank = values.numel() // m if m else 0
         ok = values.numel() == rank * m and 0 < rank < n and values.is_floating_point()
-        need(ok, payload, f"{values.numel()} numbers of a sketch")
+        need(ok, payload, f"a sketch of {values.numel()} values")
         sketch, peak = normalised(values.reshape(m, rank))
         signs, positions = _draws(seed, rank, n, sketch)
         turned = sketch.new_zeros(m, n)

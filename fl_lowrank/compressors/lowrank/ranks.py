@@ -1,4 +1,4 @@
-"""How many columns a factorisation has: by number, or by a budget of numbers."""
+"""Rank selection for low-rank compressors: a fixed rank, or a budget of values."""
 
 from __future__ import annotations
 
@@ -11,23 +11,25 @@ from ...errors import SettingError
 from ...types import Compressor, Shape
 
 DEFAULT_RANK = 4
-#: Texts come from the network: none may keep a client busy for ever.
+#: Spec strings arrive over the network; this limit bounds the work they can request.
 MAX_ITERATIONS = 100
 
 
 @dataclass(frozen=True)
 class Ranked(Compressor):
-    """What all methods with columns share: one of these settings.
+    """Base class of compressors with a rank, set by at most one of these parameters.
 
     Parameters
     ----------
     rank : int, optional
-        Columns, at least 1; 4 if nothing is given.
+        Rank of the approximation, at least 1. Defaults to 4 if no parameter is given.
     ratio : float, optional
-        Numbers that are sent, over entries of the tensor, in (0, 1]: as many columns
-        as fit, at least one.
+        Number of values sent divided by the number of entries (the inverse of the
+        compression ratio), in (0, 1]. Selects the largest rank within this budget, at
+        least 1.
     floats : int, optional
-        Numbers that are sent for each tensor: as many columns as fit, at least one.
+        Number of values sent per tensor. Selects the largest rank within this budget,
+        at least 1.
     """
 
     composable: ClassVar[bool] = True
@@ -54,16 +56,16 @@ class Ranked(Compressor):
             raise SettingError(msg)
 
     def ways(self) -> dict[str, float | None]:
-        """Give the settings of which one may be chosen."""
+        """Return the mutually exclusive parameters that determine the rank."""
         return {"rank": self.rank, "ratio": self.ratio, "floats": self.floats}
 
     @staticmethod
     @abstractmethod
     def column_cost(shape: Shape) -> int:
-        """Numbers that each column costs."""
+        """Return the number of values sent per unit of rank."""
 
     def columns(self, shape: Shape) -> int:
-        """Columns for a tensor of this shape, whether or not so many pay."""
+        """Return the rank for this shape, even if it would not reduce the size."""
         budget = self.floats
         if self.ratio is not None:
             budget = math.floor(self.ratio * math.prod(shape))
@@ -72,5 +74,5 @@ class Ranked(Compressor):
         return DEFAULT_RANK if self.rank is None else self.rank
 
     def pays(self, shape: Shape, columns: int) -> bool:
-        """Whether so many columns have fewer numbers than the tensor."""
+        """Return whether this rank needs fewer values than the uncompressed tensor."""
         return columns * self.column_cost(shape) < math.prod(shape)

@@ -1,12 +1,13 @@
-"""A truncated singular value decomposition inside a random subspace: `Rsvd`.
+"""`Rsvd`: randomized truncated singular value decomposition.
 
 References
 ----------
 N. Halko, P.-G. Martinsson, J. Tropp, "Finding Structure with Randomness", SIAM Review
 2011, arXiv 0909.4061: algorithms 4.4 and 5.1.
 
-Differences: by energy, the subspace is drawn anew with twice the columns until it
-holds enough (their algorithm 4.2 adds columns one by one, to a probable bound).
+Differences: with ``energy``, the subspace is redrawn with twice as many columns until
+it captures enough energy. Their algorithm 4.2 adds columns one at a time until a
+probabilistic bound is met.
 """
 
 from __future__ import annotations
@@ -24,27 +25,27 @@ from ...types import State
 from .ranks import MAX_ITERATIONS
 from .svd import ByEnergy
 
-#: Columns that are tried first when the rank is not known.
+#: Initial rank to try when the rank is selected by ``energy``.
 FIRST_COLUMNS = 8
 
 
 @dataclass(frozen=True)
 class Rsvd(ByEnergy):
-    """Randomised singular value decomposition, truncated to its rank.
+    """Low-rank approximation by randomized singular value decomposition.
 
-    Guarantee: ``Contractive(r / min(m, n))`` in expectation over the Gaussian start;
-    close to the best approximation in practice. By energy, ``Contractive(energy)``
-    for every message. Wire cost: r (m + n) numbers. Time: O(m n (r + oversampling)
-    (num_iterations + 1)).
+    Guarantee: ``Contractive(r / min(m, n))`` in expectation over the Gaussian test
+    matrix, and close to the best approximation in practice. With ``energy``,
+    ``Contractive(energy)`` for every message. Wire cost: r (m + n) values. Time: O(m n
+    (r + oversampling) (num_iterations + 1)).
 
     Parameters
     ----------
     rank, ratio, floats, energy
-        Columns of each factor, see `Ranked` and `ByEnergy`.
+        Rank of the approximation; see `Ranked` and `ByEnergy`.
     oversampling : int
-        Extra columns while searching; they are not sent.
+        Extra columns used by the range finder; they are not sent.
     num_iterations : int
-        Power steps; one suffices unless the spectrum decays slowly.
+        Power iterations; one suffices unless the spectrum decays slowly.
 
     Examples
     --------
@@ -76,7 +77,7 @@ class Rsvd(ByEnergy):
     def factorise(
         self, matrix: Tensor, rank: int, state: State, rng: Rng
     ) -> tuple[Tensor, Tensor, State]:
-        """Find the range, then truncate inside it."""
+        """Find an approximate range, then compute a truncated SVD within it."""
         allowed = self.allowed(matrix)
         most = min(matrix.shape)
         wanted = rank if allowed is None else FIRST_COLUMNS

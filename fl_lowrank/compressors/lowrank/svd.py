@@ -1,12 +1,12 @@
-"""Two thin factors instead of a matrix: what all have in common, and `Svd`.
+"""The base classes of low-rank matrix compressors, and `Svd`.
 
-A tensor is viewed as an m x n matrix (`shapes.matrix_shape`) and sent as
-``left`` (m, r) and ``right`` (n, r), with ``C(x) = left right^T``. The columns of
-each factor are orthogonal, and a column has the same length in both; so they can be
-coded further by ``>>`` with one step for all.
+A tensor is viewed as an m x n matrix (see `matrix_shape`) and sent as the factors
+``left`` (m, r) and ``right`` (n, r), with ``C(x) = left right^T``. Each factor has
+orthogonal columns, and matching columns have equal norms, so a quantizer chained with
+``>>`` can use a single step for all values.
 
-Wire cost: ``r (m + n)`` numbers in the input's dtype. Where that is no less than
-``m n`` the tensor itself is sent, exactly.
+Wire cost: ``r (m + n)`` values in the input's dtype. If that is at least ``m n``, the
+tensor is sent uncompressed.
 
 References
 ----------
@@ -61,7 +61,7 @@ def _factors(payload: Payload) -> tuple[Tensor, Tensor]:
         and right.numel() == rank * n
         and rank * (m + n) < m * n,
         payload,
-        f"factors of {left.numel()} and {right.numel()} numbers",
+        f"factors of {left.numel()} and {right.numel()} values",
     )
     work = working_dtype(payload.dtype)
     return left.to(work).reshape(m, rank), right.to(work).reshape(n, rank)
@@ -69,45 +69,45 @@ def _factors(payload: Payload) -> tuple[Tensor, Tensor]:
 
 @dataclass(frozen=True)
 class LowRank(Ranked):
-    """What all factorisations share: wire form, decoding, guarantee.
+    """Base class of matrix factorizations: payload format, decoding and guarantee.
 
-    The columns are chosen as `Ranked` says.
+    See `Ranked` for how the rank is selected.
     """
 
     @staticmethod
     def column_cost(shape: Shape) -> int:
-        """One column of each factor."""
+        """Return m + n, the number of values in one column of each factor."""
         return sum(matrix_shape(shape))
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Rank r keeps at least the share r / min(m, n) of the squared norm."""
+        """Return the fraction r / min(m, n) of the squared norm that rank r keeps."""
         rank = self.columns(shape)
         if not self.pays(shape, rank):
             return Exact()
         return Contractive(rank / min(matrix_shape(shape)))
 
     def inner_shapes(self, shape: Shape) -> tuple[Shape, ...]:
-        """Both factors, or the tensor where factors do not pay."""
+        """Return the shapes of both flat factors, or of the tensor if it is smaller."""
         m, n = matrix_shape(shape)
         rank = self.columns(shape)
         return ((m * rank,), (n * rank,)) if self.pays(shape, rank) else ((m * n,),)
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Factorise the matrix, scaled so that nothing overflows."""
+        """Factorize the matrix, after scaling it to avoid overflow."""
         check_input(self.name, x)
         shape = tuple(x.shape)
         rank = self.columns(shape)
         if not self.pays(shape, rank):
             return dense_payload(x.detach()), state
         # The product of the factors' norms is at most the sum of the singular values,
-        # and a compressor of them may double each.
+        # and a chained compressor may double each factor.
         room = 4.0 * math.sqrt(x.numel() * min(matrix_shape(shape)))
         check_range(self.name, x.to(working_dtype(x.dtype)), room)
         matrix, peak = normalised(as_matrix(x.detach()))
         left, right, state = self.factorise(matrix, rank, state, rng)
         if not self.pays(shape, left.shape[1]):
             return dense_payload(x.detach()), state
-        # The scale is split, so that neither factor leaves the range of its dtype.
+        # Split the scale between the factors, so that neither overflows its dtype.
         root = peak**0.5
         fields = {
             name: Field(Coding.RAW, narrowed(factor * root, x.dtype).reshape(-1))
@@ -119,7 +119,7 @@ class LowRank(Ranked):
     def factorise(
         self, matrix: Tensor, rank: int, state: State, rng: Rng
     ) -> tuple[Tensor, Tensor, State]:
-        """Give ``left`` (m, r), ``right`` (n, r) and the next state."""
+        """Return the factors ``left`` (m, r) and ``right`` (n, r), and the state."""
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:
@@ -129,7 +129,7 @@ class LowRank(Ranked):
 
     @classmethod
     def addend(cls, payload: Payload) -> Addend:
-        """Leave the product to the sum, unless it must saturate."""
+        """Return the factors unmultiplied, unless their product may need clipping."""
         left, right = _factors(payload)
         peaks = [float(largest_magnitude(f)) for f in (left, right)]
         if left.shape[1] * math.prod(peaks) <= torch.finfo(payload.dtype).max:
@@ -139,14 +139,14 @@ class LowRank(Ranked):
 
 @dataclass(frozen=True)
 class ByEnergy(LowRank):
-    """A factorisation that may choose its rank by what it keeps.
+    """Base class of factorizations that can select their rank by retained energy.
 
     Parameters
     ----------
     energy : float, optional
-        Instead of the settings of `Ranked`: the share of the squared norm that every
-        message keeps, in (0, 1). The rank is the smallest one that does; where it
-        does not pay, the tensor itself is sent.
+        Fraction of the squared norm that every message retains, in (0, 1), as an
+        alternative to the parameters of `Ranked`. The smallest sufficient rank is used.
+        If that rank would not reduce the size, the tensor is sent uncompressed.
     """
 
     energy: float | None = field(default=None, kw_only=True)
@@ -158,27 +158,27 @@ class ByEnergy(LowRank):
             raise SettingError(msg)
 
     def ways(self) -> dict[str, float | None]:
-        """Give the settings of which one may be chosen."""
+        """Return the mutually exclusive parameters that determine the rank."""
         return {**super().ways(), "energy": self.energy}
 
     def columns(self, shape: Shape) -> int:
-        """By energy, one: whether any pays."""
+        """Return the rank; with ``energy`` it depends on the data, so return 1."""
         return 1 if self.energy is not None else super().columns(shape)
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """By energy, the kept share itself."""
+        """Return the guarantee, which is ``Contractive(energy)`` if that is set."""
         if self.energy is None or not self.pays(shape, 1):
             return super().guarantee(shape)
         return Contractive(self.energy)
 
     def inner_shapes(self, shape: Shape) -> tuple[Shape, ...]:
-        """By energy, no more numbers than the tensor has."""
+        """Return the factor shapes; with ``energy``, the tensor's size as a bound."""
         if self.energy is None:
             return super().inner_shapes(shape)
         return ((math.prod(shape),),)
 
     def allowed(self, matrix: Tensor) -> float | None:
-        """Squared error that may be made; none if the rank is fixed."""
+        """Return the squared error that ``energy`` allows, or None for a fixed rank."""
         if self.energy is None:
             return None
         return (1.0 - self.energy) * squared_norm(matrix)
@@ -188,10 +188,10 @@ class ByEnergy(LowRank):
 class Svd(ByEnergy):
     """Truncated singular value decomposition: the best approximation of its rank.
 
-    Guarantee: ``Contractive(r / min(m, n))``, attained for a flat spectrum (Eckart
-    and Young, 1936); by energy ``Contractive(energy)``, both for every message.
-    ``svd(...) >> c`` contracts where the error of ``c`` is small: see `chained`.
-    Wire cost: r (m + n) numbers. Time: O(m n min(m, n)).
+    Guarantee: ``Contractive(r / min(m, n))``, attained for a flat spectrum (Eckart and
+    Young, 1936), or ``Contractive(energy)`` if ``energy`` is set. Both hold for every
+    message. ``svd(...) >> c`` is contractive if the error of ``c`` is small; see
+    `chained`. Wire cost: r (m + n) values. Time: O(m n min(m, n)).
 
     Examples
     --------
@@ -208,7 +208,7 @@ class Svd(ByEnergy):
     norm_nonincreasing: ClassVar[bool] = True
 
     def chained(self, shape: Shape, error: float, unbiased: bool) -> Guarantee | None:
-        """Bound the error of coded factors ``L + A`` and ``R + B``.
+        """Return the guarantee for compressed factors ``L + A`` and ``R + B``.
 
         Let q >= r / min(m, n) be the kept share of ``|x|^2``. The columns of L and of
         R are orthogonal, of lengths s_i^(1/2) in both. So ``|A R^T|^2``, and likewise
@@ -230,6 +230,6 @@ class Svd(ByEnergy):
     def factorise(
         self, matrix: Tensor, rank: int, state: State, rng: Rng
     ) -> tuple[Tensor, Tensor, State]:
-        """Truncate."""
+        """Compute the truncated SVD."""
         del rng
         return *truncated_svd(matrix, rank, self.allowed(matrix)), state

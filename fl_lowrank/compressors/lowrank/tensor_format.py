@@ -1,14 +1,14 @@
-"""What the tensor formats, `Tucker` and `TensorTrain`, have in common.
+"""The base class of the tensor decompositions `Tucker` and `TensorTrain`.
 
-A tensor is viewed with at least ``order`` dimensions (`shapes.tensor_shape`): a
-convolution kernel as it is, a matrix or vector with its dimensions split. One
-dimension after the other is projected on the leading singular vectors of what is left
-of the tensor, so the errors of all steps are orthogonal and their squares add up.
+A tensor is viewed with at least ``order`` dimensions (see `tensor_shape`): a
+convolution kernel keeps its shape, while the dimensions of a matrix or vector are
+split. Each dimension in turn is projected onto the leading singular vectors of the
+remaining tensor, so the errors of the steps are orthogonal and their squares add up.
 
-Basis vectors have norm 1, which a message need not repeat: each is sent at the length
-that its part has in the tensor, and the decoder normalises it. An error of a given
-size in any of these numbers then costs the same, as in reverse water-filling: ``>>``
-may code all with one step.
+Each basis vector is sent scaled to the norm of its component in the tensor, and the
+decoder normalizes it again. A given error in any sent value then has the same effect on
+the result, as in reverse water-filling, so a quantizer chained with ``>>`` can use a
+single step for all values.
 """
 
 from __future__ import annotations
@@ -44,21 +44,22 @@ from ..common import check_range, narrowed, need
 from ..dense import dense_payload
 from .matrix_shape import tensor_shape
 
-#: Finer errors would drown in the rounding of Gram matrices.
+#: Smaller errors would be lost in the rounding of the Gram matrices.
 LEAST_ACCURACY = 1e-6
 
 
 def unit_columns(a: Tensor, dtype: torch.dtype) -> Tensor:
-    """Give the columns norm 1, in ``dtype``; those of zeros stay zero."""
+    """Normalize the columns to unit norm in ``dtype``; zero columns stay zero."""
     wide, _ = normalised(a.to(torch.float64))
     norms = ordered_sum(wide.square()).sqrt_()
     return (wide / torch.where(norms > 0.0, norms, 1.0)).to(dtype)
 
 
 def read_layout(payload: Payload, bonds: int) -> tuple[list[int], list[int]]:
-    """Give the N dimensions of the view and the N - ``bonds`` ranks.
+    """Read the N dimensions of the view and the N - ``bonds`` ranks from a payload.
 
-    All are positive, and the dimensions have the payload's entries.
+    Raises `WireError` unless all are positive and the dimensions match the payload's
+    size.
     """
     numbers = [int(v) for v in payload.tensor("layout").tolist()]
     order = (len(numbers) + bonds) // 2
@@ -76,22 +77,23 @@ def read_layout(payload: Payload, bonds: int) -> tuple[list[int], list[int]]:
 
 @dataclass(frozen=True)
 class TensorFormat(Compressor):
-    """Settings, guarantee and dense fallback.
+    """Base class of tensor decompositions: parameters, guarantee and dense fallback.
 
     Parameters
     ----------
     rank : int, optional
-        Largest rank in each dimension, or between neighbours; at least 1.
+        Maximum rank per dimension (Tucker) or between adjacent cores (tensor train), at
+        least 1.
     accuracy : float, optional
-        Instead of ``rank``: bound of ``|C(x) - x| / |x|``, in [1e-6, 1), with the
-        smallest ranks that keep it.
+        Bound on the relative error ``|C(x) - x| / |x|``, in [1e-6, 1), instead of
+        ``rank``. The smallest ranks that meet the bound are used.
     order : int
-        Least number of dimensions of the view, at least 2.
+        Minimum number of dimensions of the view, at least 2.
     """
 
     composable: ClassVar[bool] = True
     norm_nonincreasing: ClassVar[bool] = True
-    #: Form of the messages.
+    #: The payload kind that this decomposition produces.
     kind: ClassVar[Kind]
 
     rank: int | None = None
@@ -122,40 +124,41 @@ class TensorFormat(Compressor):
     @staticmethod
     @abstractmethod
     def steps(dims: Shape, most: int) -> list[tuple[int, int]]:
-        """Give for each step its rank, at most ``most``, and that without a limit."""
+        """Return, for each step, its rank capped at ``most`` and its full rank."""
 
     @staticmethod
     @abstractmethod
     def sizes(dims: Sequence[int], ranks: Sequence[int]) -> tuple[int, ...]:
-        """Give the count of numbers in each field that is handed on."""
+        """Return the number of values in each field that can be compressed further."""
 
     @staticmethod
     @abstractmethod
     def factorise(
         x: Tensor, most: int, allowed: float
     ) -> tuple[list[int], tuple[Tensor, ...]]:
-        """Give the ranks, at most ``most``, and the flat fields.
+        """Return the ranks, each at most ``most``, and the flattened value fields.
 
-        The ranks are the least ones with a squared error of ``allowed``. ``x`` is of
-        float64 and has the view's shape.
+        The ranks are the smallest whose squared error is at most ``allowed``. ``x`` is
+        a float64 tensor in the shape of the view.
         """
 
     def _plan(self, shape: Shape) -> tuple[Shape, list[tuple[int, int]]] | None:
-        """Give the view and the steps for it; none where the tensor itself is sent."""
+        """Return the view and its steps, or None if the tensor is sent uncompressed."""
         dims = tensor_shape(shape, self.order)
         count = math.prod(dims)
         if len(dims) < 2 or count == 0:
             return None
-        # By accuracy the ranks depend on the tensor; whether any pay, on the shape.
+        # With ``accuracy`` the ranks depend on the data; check that at least rank 1
+        # would reduce the size.
         steps = self.steps(dims, self.rank or 1)
         if sum(self.sizes(dims, [rank for rank, _ in steps])) >= count:
             return None
         return dims, steps
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Each step keeps at least its share of the squared norm that is left.
+        """Return the fraction of the squared norm that all steps together retain.
 
-        A step by rank keeps r of at most b singular values, the largest ones; so
+        With ``rank``, each step keeps the r largest of at most b singular values, so
         ``delta`` is the product of all r / b.
         """
         plan = self._plan(shape)
@@ -166,7 +169,7 @@ class TensorFormat(Compressor):
         return Contractive(math.prod(rank / bound for rank, bound in plan[1]))
 
     def inner_shapes(self, shape: Shape) -> tuple[Shape, ...]:
-        """All fields of numbers; by accuracy, no more numbers than the tensor has."""
+        """Return the field shapes; with ``accuracy``, the tensor's size as a bound."""
         plan = self._plan(shape)
         if plan is None or self.accuracy is not None:
             return ((math.prod(shape),),)
@@ -174,7 +177,7 @@ class TensorFormat(Compressor):
         return tuple((n,) for n in self.sizes(dims, [rank for rank, _ in steps]))
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Factorise in float64, scaled so that nothing overflows."""
+        """Decompose the tensor in float64, after scaling it to avoid overflow."""
         del rng
         check_input(self.name, x)
         shape = tuple(x.shape)
@@ -183,7 +186,7 @@ class TensorFormat(Compressor):
             return dense_payload(x.detach()), state
         dims, _ = plan
         work = working_dtype(x.dtype)
-        # A part is as long as the tensor at most; a compressor of it may double it.
+        # No component exceeds the tensor's norm; a chained compressor may double it.
         check_range(self.name, x.to(work), 4.0 * math.sqrt(x.numel()))
         scaled, peak = normalised(x.detach().to(torch.float64))
         allowed = (self.accuracy or 0.0) ** 2 * squared_norm(scaled)

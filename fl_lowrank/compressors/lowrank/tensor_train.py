@@ -1,4 +1,4 @@
-"""A chain of small tensors: `TensorTrain`.
+"""`TensorTrain`: compression by the tensor-train decomposition.
 
 ``C(x)[i_1, ..., i_N] = G_1[i_1] G_2[i_2] ... G_N[i_N]``, a product of matrices, with
 cores G_k of shape (r_(k-1), n_k, r_k) and r_0 = r_N = 1.
@@ -10,9 +10,10 @@ algorithm 1 (TT-SVD) and theorem 2.2. A. Novikov, D. Podoprikhin, A. Osokin, D. 
 "Tensorizing Neural Networks", NIPS 2015, arXiv 1509.06569: matrices with their
 dimensions split.
 
-Differences: by accuracy, what a step leaves of its share of the error is used by those
-after it. All cores but the last are sent with their columns at the lengths of their
-parts (see `tensors`). Row and column dimensions of a matrix are not paired.
+Differences: with ``accuracy``, the error budget that one step does not use passes to
+the later steps. The columns of all cores but the last are scaled to the norms of their
+components (see `tensor_format`). The row and column dimensions of a matrix are not
+paired.
 """
 
 from __future__ import annotations
@@ -40,14 +41,14 @@ TRAIN = Kind(
 
 @dataclass(frozen=True)
 class TensorTrain(TensorFormat):
-    """Singular value decompositions of one unfolding after the other.
+    """Tensor-train decomposition by successive SVDs of the unfoldings (TT-SVD).
 
-    Guarantee: by accuracy ``Contractive(1 - accuracy^2)``; by rank
-    ``Contractive(delta)`` with delta the product over k < N of r_k over
-    ``min(r_(k-1) n_k, n_(k+1) ... n_N)``; both for every message. The squared error is
-    at most N - 1 times that of the best approximation of these ranks (Oseledets, 2011).
-    Wire cost: ``sum r_(k-1) n_k r_k`` numbers; where that is no less than the tensor
-    has, the tensor itself. Time: O(d r n_k) for each step.
+    Guarantee: ``Contractive(1 - accuracy^2)`` with ``accuracy``. With ``rank``,
+    ``Contractive(delta)``, where delta is the product over k < N of ``r_k / min(r_(k-1)
+    n_k, n_(k+1) ... n_N)``. Both hold for every message. The squared error is at most N
+    - 1 times that of the best approximation of these ranks (Oseledets, 2011). Wire
+    cost: ``sum r_(k-1) n_k r_k`` values; if that does not reduce the size, the tensor
+    is sent uncompressed. Time: O(d r n_k) per step.
 
     Parameters
     ----------
@@ -70,7 +71,7 @@ class TensorTrain(TensorFormat):
 
     @staticmethod
     def steps(dims: Shape, most: int) -> list[tuple[int, int]]:
-        """One between two neighbours each."""
+        """Return the capped and the full rank between each pair of adjacent cores."""
         result, before, after = [], 1, math.prod(dims)
         for n in dims[:-1]:
             after //= n
@@ -81,7 +82,7 @@ class TensorTrain(TensorFormat):
 
     @staticmethod
     def sizes(dims: Sequence[int], ranks: Sequence[int]) -> tuple[int, ...]:
-        """All cores in one field."""
+        """Return the total size of the cores, which share one field."""
         chain = zip((1, *ranks), dims, (*ranks, 1), strict=True)
         return (sum(a * n * b for a, n, b in chain),)
 
@@ -89,7 +90,7 @@ class TensorTrain(TensorFormat):
     def factorise(
         x: Tensor, most: int, allowed: float
     ) -> tuple[list[int], tuple[Tensor, ...]]:
-        """Split off one dimension after the other."""
+        """Split off one core at a time by a truncated SVD."""
         cores, ranks = [], [1]
         start, rest = squared_norm(x), x.reshape(1, -1)
         for k, n in enumerate(x.shape[:-1]):
@@ -103,9 +104,9 @@ class TensorTrain(TensorFormat):
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:
-        """Multiply from both ends, the shorter one first, until they meet.
+        """Contract the cores from both ends, always extending the smaller product.
 
-        No product on the way has more entries than the tensor.
+        No intermediate product has more entries than the tensor.
         """
         dims, ranks = read_layout(payload, bonds=1)
         (size,) = TensorTrain.sizes(dims, ranks)
@@ -117,7 +118,7 @@ class TensorTrain(TensorFormat):
         need(
             cores.numel() == size < payload.numel,
             payload,
-            f"{cores.numel()} numbers for {dims} and {ranks}",
+            f"{cores.numel()} values for dimensions {dims} and ranks {ranks}",
         )
         work = working_dtype(payload.dtype)
         shapes = list(zip((1, *ranks), dims, (*ranks, 1), strict=True))

@@ -1,7 +1,7 @@
-"""A small core and a basis for each dimension: `Tucker`.
+"""`Tucker`: compression to a small core tensor and one basis per dimension.
 
-``C(x) = core x_1 U_1 x_2 ... x_N U_N`` with U_k of shape (n_k, r_k); a dimension that
-keeps all its n_k has no basis, and its coordinates stay as they are.
+``C(x) = core x_1 U_1 x_2 ... x_N U_N`` with U_k of shape (n_k, r_k). A dimension with
+full rank n_k has no basis and keeps its original coordinates.
 
 References
 ----------
@@ -10,8 +10,9 @@ Decomposition", SIAM J. Matrix Analysis 2000. N. Vannieuwenhoven, R. Vandebril,
 K. Meerbergen, "A New Truncation Strategy for the Higher-Order Singular Value
 Decomposition", SIAM J. Scientific Computing 2012: algorithm 3.1 (ST-HOSVD).
 
-Differences: by accuracy, what a dimension leaves of its share of the error is used by
-those after it. The bases are sent at the lengths of their parts (see `tensors`).
+Differences: with ``accuracy``, the error budget that one dimension does not use passes
+to the later dimensions. The basis vectors are scaled to the norms of their components
+(see `tensor_format`).
 """
 
 from __future__ import annotations
@@ -44,13 +45,13 @@ TUCKER = Kind(
 class Tucker(TensorFormat):
     """Sequentially truncated higher-order singular value decomposition.
 
-    Guarantee: by accuracy ``Contractive(1 - accuracy^2)``; by rank
-    ``Contractive(delta)`` with delta the product over the dimensions of r_k over
-    ``min(n_k, r_1 ... r_(k-1) n_(k+1) ... n_N)``; both for every message. The squared
-    error is at most N times that of the best approximation of these ranks
-    (Vannieuwenhoven et al., 2012). Wire cost: ``prod r_k + sum n_k r_k`` numbers, the
-    sum over dimensions with r_k < n_k; where that is no less than the tensor has, the
-    tensor itself. Time: O(d n_k) for each dimension.
+    Guarantee: ``Contractive(1 - accuracy^2)`` with ``accuracy``. With ``rank``,
+    ``Contractive(delta)``, where delta is the product over the dimensions of ``r_k /
+    min(n_k, r_1 ... r_(k-1) n_(k+1) ... n_N)``. Both hold for every message. The
+    squared error is at most N times that of the best approximation of these ranks
+    (Vannieuwenhoven et al., 2012). Wire cost: ``prod r_k + sum n_k r_k`` values,
+    summing over dimensions with r_k < n_k; if that does not reduce the size, the tensor
+    is sent uncompressed. Time: O(d n_k) per dimension.
 
     Parameters
     ----------
@@ -72,7 +73,7 @@ class Tucker(TensorFormat):
 
     @staticmethod
     def steps(dims: Shape, most: int) -> list[tuple[int, int]]:
-        """One for each dimension."""
+        """Return the capped and the full rank of each dimension."""
         result, count = [], math.prod(dims)
         for n in dims:
             others = count // n
@@ -83,7 +84,7 @@ class Tucker(TensorFormat):
 
     @staticmethod
     def sizes(dims: Sequence[int], ranks: Sequence[int]) -> tuple[int, ...]:
-        """Core and bases."""
+        """Return the number of values in the core and in all bases."""
         pairs = zip(dims, ranks, strict=True)
         return math.prod(ranks), sum(n * r for n, r in pairs if r < n)
 
@@ -91,7 +92,7 @@ class Tucker(TensorFormat):
     def factorise(
         x: Tensor, most: int, allowed: float
     ) -> tuple[list[int], tuple[Tensor, ...]]:
-        """Project one dimension after the other; the first one becomes the last."""
+        """Project each dimension in turn, moving it from the front to the back."""
         bases, ranks = [x.new_empty(0)], []
         start, core = squared_norm(x), x.reshape(-1)
         for k, n in enumerate(x.shape):
@@ -107,7 +108,7 @@ class Tucker(TensorFormat):
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:
-        """Multiply one dimension after the other by its basis."""
+        """Multiply the core by the basis of each dimension."""
         dims, ranks = read_layout(payload, bonds=0)
         sizes = Tucker.sizes(dims, ranks)
         core, bases = payload.tensor("core"), payload.tensor("bases")
@@ -116,7 +117,8 @@ class Tucker(TensorFormat):
             and (core.numel(), bases.numel()) == sizes
             and sum(sizes) < payload.numel,
             payload,
-            f"{core.numel()} and {bases.numel()} numbers for {dims} and {ranks}",
+            f"{core.numel()} and {bases.numel()} values for dimensions {dims} and "
+            f"ranks {ranks}",
         )
         work = working_dtype(payload.dtype)
         out, at = core.to(work), 0

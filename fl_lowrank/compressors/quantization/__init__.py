@@ -1,1 +1,1 @@
-"""Compressors that round entries, so that each needs fewer bits."""
+"""Quantization: compressors that round entries so that each needs fewer bits."""

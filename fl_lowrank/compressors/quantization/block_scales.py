@@ -1,12 +1,13 @@
-"""Blocks of entries with a common scale, and payloads of levels in blocks.
+"""Blockwise quantization: per-block scales and the payload format that holds them.
 
-A flattened tensor is divided into blocks of equal length, the last one shorter. Each
-block has a scale. An entry is sent as an integer level, and decodes to level times
-scale.
+The flattened tensor is split into blocks of equal length; the last block may be
+shorter. Each block has a scale. An entry is sent as an integer level, and decodes to
+the level times the scale.
 
-Scales are sent relative to one power of two, so that tensors of any magnitude work.
-They are float16, or float32 if there is a single block or if the blocks differ by more
-than 2^27. Blocks more than 2^95 times smaller than the largest are sent as zero.
+Scales are sent relative to a shared power of two, so tensors of any magnitude are
+supported. They are float16, or float32 if there is a single block or if the scales
+differ by more than a factor of 2^27. Blocks more than 2^95 times smaller than the
+largest are sent as zero.
 """
 
 from __future__ import annotations
@@ -40,8 +41,8 @@ BLOCKS = Kind(
     (Coding.VARINTS, Coding.RAW, Coding.SYMBOLS),
 )
 
-_TOP = 15  # scales lie below 2^15, so that float16 holds one and a half times as much
-_LEAST_HALF = 2.0**-13  # half of this still has all digits of float16
+_TOP = 15  # scales are below 2^15, so 1.5 times a scale still fits in float16
+_LEAST_HALF = 2.0**-13  # half of this is still a normal float16
 _LEAST = 2.0**-80
 
 
@@ -52,47 +53,47 @@ class Scales(NamedTuple):
     exponent: int
 
     def expanded(self, dtype: torch.dtype) -> Tensor:
-        """Give the scales as plain numbers."""
+        """Return ``values * 2^exponent`` in ``dtype``."""
         return shift(self.values.to(torch.float64), self.exponent).to(dtype)
 
 
 def check_block(who: str, block: int | None) -> None:
-    """Refuse blocks of no entries."""
+    """Raise `SettingError` if the block size is less than 1."""
     if block is not None and block < 1:
         msg = f"{who}: expected a block of at least 1 entry, found {block}; try 256"
         raise SettingError(msg)
 
 
 def block_length(block: int | None, numel: int) -> int:
-    """Give the length of the longest block; None stands for a single block."""
+    """Return the effective block length; ``block=None`` means a single block."""
     return max(1, numel if block is None else min(block, numel))
 
 
 def scale_slack(block: int | None, numel: int) -> float:
-    """Bound the relative rounding of a scale, up or down: one unit in 11 or 24 bits."""
+    """Return the relative rounding error of a scale: one ulp of float16 or float32."""
     return 2.0**-23 if block_length(block, numel) >= numel else 2.0**-10
 
 
 def split(flat: Tensor, block: int) -> list[Tensor]:
-    """Give views of shape (blocks, length): of whole blocks, and of a shorter last."""
+    """Return (blocks, length) views of the full blocks and of the shorter last one."""
     whole = flat.numel() // block * block
     parts = [flat[:whole].view(-1, block), flat[whole:].view(1, -1)]
     return [part for part in parts if part.numel()]
 
 
 class Piece(NamedTuple):
-    """Some whole blocks of a vector, or part of one, small enough for a CPU's cache."""
+    """A cache-sized chunk of a vector: several complete blocks, or part of one."""
 
     entries: slice
     blocks: slice
 
     def rows_of(self, flat: Tensor) -> Tensor:
-        """Give a view with one row for each block."""
+        """Return this chunk of ``flat`` as a view with one row per block."""
         return flat[self.entries].view(self.blocks.stop - self.blocks.start, -1)
 
 
 def pieces(flat: Tensor, block: int) -> Iterator[Piece]:
-    """Divide a vector of blocks into pieces."""
+    """Split a vector of blocks into cache-sized chunks."""
     numel, begin = flat.numel(), 0
     room = next(blocks(numel, flat.device), slice(0, 0)).stop
     whole = numel // block * block
@@ -107,7 +108,7 @@ def pieces(flat: Tensor, block: int) -> Iterator[Piece]:
 
 
 def per_block(flat: Tensor, block: int, reduce: Callable[[Tensor], Tensor]) -> Tensor:
-    """Reduce each block to a number, (blocks, length) to (blocks,), in float64."""
+    """Apply ``reduce``, from (blocks, length) to (blocks,), and return float64."""
     sizes = [reduce(part).to(torch.float64) for part in split(flat, block)]
     return torch.cat(sizes) if sizes else flat.new_zeros(0, dtype=torch.float64)
 
@@ -123,10 +124,10 @@ def with_scales(
 
 
 def binary_unit(x: Tensor) -> tuple[Tensor, int]:
-    """Give ``x 2^-e`` flat, in working precision and new memory, and the exponent e.
+    """Return a flat copy of ``x 2^-e`` in working precision, and the exponent e.
 
-    The largest magnitude is then in [1/2, 1), so that squares neither overflow nor
-    vanish, and subnormal numbers have all their digits.
+    The largest magnitude is then in [1/2, 1), so squares neither overflow nor
+    underflow, and subnormal values regain full precision.
     """
     work = x.reshape(-1).to(working_dtype(x.dtype))
     exponent = math.frexp(float(largest_magnitude(work)))[1]
@@ -134,7 +135,7 @@ def binary_unit(x: Tensor) -> tuple[Tensor, int]:
 
 
 def choose_scales(sizes: Tensor, *, up: bool) -> Scales:
-    """Round scales (float64, at least 0) up or down to numbers that can be sent."""
+    """Round non-negative float64 scales up or down to their wire precision."""
     exact = sizes.cpu().numpy()
     exponent = math.frexp(float(exact.max(initial=0.0)))[1] - _TOP
     exact = np.ldexp(exact, -exponent)
@@ -148,21 +149,21 @@ def choose_scales(sizes: Tensor, *, up: bool) -> Scales:
 
 @dataclass(frozen=True)
 class Blocked:
-    """A vector in blocks, in units of a power of two and in working precision.
+    """A vector split into blocks and normalized by a power of two.
 
-    Its largest magnitude is in [1/2, 1), so that squares neither overflow nor vanish,
-    and subnormal numbers have all their digits.
+    The largest normalized magnitude is in [1/2, 1), so in working precision squares
+    neither overflow nor underflow, and subnormal values regain full precision.
 
     Attributes
     ----------
     flat : Tensor
-        (d,) the vector itself.
+        (d,) the original, unnormalized vector.
     block : int
         Length of the blocks; the last one may be shorter.
     exponent : int
-        Exponent of the unit.
+        The vector is normalized by dividing it by ``2^exponent``.
     tops : Tensor
-        (blocks,) the largest magnitude of each block in that unit, in float64.
+        (blocks,) the largest normalized magnitude of each block, in float64.
     """
 
     flat: Tensor
@@ -172,7 +173,7 @@ class Blocked:
 
     @staticmethod
     def of(who: str, x: Tensor, block: int | None) -> Blocked:
-        """Measure a tensor; `InputError` unless all its numbers are finite."""
+        """Compute the block maxima; raise `InputError` if ``x`` is not finite."""
         flat = check_dtype(who, x).reshape(-1)
         length = block_length(block, flat.numel())
         tops = flat.new_zeros(-(-flat.numel() // length), dtype=torch.float64)
@@ -181,17 +182,17 @@ class Blocked:
             tops[piece.blocks] = torch.maximum(tops[piece.blocks], part)
         peak = float(tops.max()) if flat.numel() else 0.0
         if not math.isfinite(peak):
-            check_input(who, x)  # says what is wrong
+            check_input(who, x)  # raises a descriptive error
         exponent = math.frexp(peak)[1]
         return Blocked(flat, length, exponent, shift(tops, -exponent))
 
     def unit(self, piece: Piece) -> Tensor:
-        """Give the rows of a piece in these units, in new memory."""
+        """Return a normalized copy of a chunk, with one row per block."""
         rows = piece.rows_of(self.flat)
         return shift(rows.to(working_dtype(rows.dtype)), -self.exponent)
 
     def summed(self, squares: Callable[[Tensor], Tensor]) -> Tensor:
-        """Sum over each block the results of a function of rows; in float64."""
+        """Apply ``squares`` to each chunk and sum the results per block, in float64."""
         sums = torch.zeros_like(self.tops)
         for piece in pieces(self.flat, self.block):
             sums[piece.blocks] += squares(self.unit(piece))
@@ -203,16 +204,16 @@ class Blocked:
         dtype: torch.dtype,
         rounding: Callable[[Tensor, Piece], Tensor],
     ) -> Tensor:
-        """Divide each block by its step, and round.
+        """Quantize: divide each block by its quantization step, and round.
 
         Parameters
         ----------
         steps : Scales
-            Steps in these units; blocks without a step become zero.
+            Quantization steps in normalized units; blocks with step 0 become zero.
         dtype : torch.dtype
             Dtype of the result.
         rounding : function
-            Rounds a piece that is given in steps, and may overwrite it.
+            Rounds a chunk that is already divided by its steps; may work in place.
         """
         divisors = steps.expanded(working_dtype(self.flat.dtype))
         divisors = torch.where(divisors > 0.0, divisors, math.inf)[:, None]
@@ -224,7 +225,7 @@ class Blocked:
 
 
 def check_reach(who: str, x: Blocked, steps: Scales) -> None:
-    """Refuse ``x`` if an entry, rounded up to whole steps, overflows its dtype."""
+    """Raise `InputError` if rounding up to the next level could overflow the dtype."""
     peak = float(x.tops.max()) if x.tops.numel() else 0.0
     if peak > 0.0:
         wide = steps.expanded(torch.float64)
@@ -234,7 +235,7 @@ def check_reach(who: str, x: Blocked, steps: Scales) -> None:
 
 
 def layout_fields(block: int, scales: Scales, exponent: int) -> dict[str, Field]:
-    """Make the fields of the scales, which are in units of ``2^exponent``."""
+    """Build the payload fields for scales that are in units of ``2^exponent``."""
     layout = torch.tensor([block, scales.exponent + exponent])
     return {
         "layout": Field(Coding.VARINTS, layout),
@@ -243,31 +244,33 @@ def layout_fields(block: int, scales: Scales, exponent: int) -> dict[str, Field]
 
 
 def level_payload(x: Blocked, shape: Shape, scales: Scales, levels: Tensor) -> Payload:
-    """Make a payload of the integers ``levels``, flat."""
+    """Build a payload from flat integer levels and per-block scales."""
     fields = layout_fields(x.block, scales, x.exponent)
     fields["levels"] = Field(Coding.SYMBOLS, levels)
     return Payload(BLOCKS, shape, x.flat.dtype, fields)
 
 
 def read_scales(payload: Payload, like: Tensor) -> tuple[int, Tensor, int]:
-    """Check the scales of a payload.
+    """Read and validate the scales of a payload.
 
     Returns
     -------
     tuple[int, Tensor, int]
-        Length of the blocks; their factors, with the dtype and device of ``like``; and
-        the exponent of a power of two by which the factors must still be multiplied.
+        The block length; the per-block factors, with the dtype and device of ``like``;
+        and the exponent of a power of two by which the factors must still be
+        multiplied.
     """
     layout, scales = payload.tensor("layout"), payload.tensor("scales")
-    need(layout.numel() == 2, payload, f"{layout.numel()} numbers in the layout")
+    need(layout.numel() == 2, payload, f"{layout.numel()} values in the layout")
     block, exponent = (int(v) for v in layout)
-    need(1 <= block <= max(payload.numel, 1), payload, f"blocks of {block}")
+    need(1 <= block <= max(payload.numel, 1), payload, f"block length {block}")
     need(-1200 < exponent < 1100, payload, f"exponent {exponent}")
     need(scales.is_floating_point(), payload, f"scales of {scales.dtype}")
     count = -(-payload.numel // block)
     need(scales.numel() == count, payload, f"{scales.numel()} scales")
     need(not bool((scales < 0).any()), payload, "a negative scale")
-    far = 0 if abs(exponent) < 100 else exponent  # one pass less over the entries
+    # Usually saves a pass over the entries.
+    far = 0 if abs(exponent) < 100 else exponent
     factors = Scales(scales.to(like.device), exponent - far).expanded(like.dtype)
     return block, factors, far
 

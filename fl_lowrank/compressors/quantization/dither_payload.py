@@ -1,13 +1,14 @@
-"""Payloads of subtractive dither: levels with noise that both ends draw.
+"""The payload format of subtractive dither: levels and the seed of the noise.
 
-The noise u of an entry is 32 bits of a counter hash, as a number in [-1/2, 1/2]. The
-level is ``k = round(q + u)``, and the reader computes ``k - u`` times the scale. The
-sender decides two things, and says so in the head of the message (seed, fold, lowest
-level, levels of a pair):
+The noise u of an entry is a 32-bit counter-based hash, mapped to [-1/2, 1/2]. The level
+is ``k = round(q + u)``, and the decoder computes ``k - u`` times the scale. The encoder
+makes two choices and records them in the header (seed, fold flag, lowest level, number
+of levels for pairing):
 
-- whether levels are folded, ``sign(u) k``: if few levels are certain, those with the
-  sign of u are more frequent, so folding uses one bit that the reader knows;
-- whether two levels make one symbol.
+- Whether the levels are folded, that is, sent as ``sign(u) k``. With a coarse step,
+  levels tend to have the sign of u, so folding exploits one bit that the decoder
+  already knows.
+- Whether two levels are coded as one symbol.
 """
 
 from __future__ import annotations
@@ -29,21 +30,21 @@ DITHERED = Kind(
     (Coding.VARINTS, Coding.RAW, Coding.SYMBOLS),
 )
 
-_SAMPLE_SIZE = 1 << 14  # levels on which the sender checks whether folding pays
-#: With this many levels for each possible pair, each pair is coded as one symbol: that
-#: halves the steps of the entropy coder, and the larger table does not count.
+_SAMPLE_SIZE = 1 << 14  # entries sampled to decide whether folding saves bits
+#: Levels are coded in pairs if there are this many entries per possible pair. That
+#: halves the work of the entropy coder, and the larger table is then negligible.
 _PER_PAIR = 1024
-#: Turns patterns of 32 bits into numbers in [-1/2, 1/2], the same on every device.
+#: Maps 32-bit integers to [-1/2, 1/2], identically on every device.
 _UNIT = 2.0**-32
 
 
 def _fold(levels: Tensor, bits: Tensor) -> Tensor:
-    """Multiply levels by the sign of the noise, in place; twice gives them back."""
+    """Multiply levels by the sign of the noise, in place. This is its own inverse."""
     return levels.mul_((bits >> 31).bitwise_or_(1))
 
 
 def _folding_pays(sample: Scaled, step: float, noise: Rng) -> bool:
-    """Whether levels have less entropy when folded, judged by a sample."""
+    """Estimate from a sample whether folding lowers the entropy of the levels."""
     if not sample.peak > 0.0:
         return False
     q = sample.part(slice(None)).div_(step)
@@ -54,7 +55,7 @@ def _folding_pays(sample: Scaled, step: float, noise: Rng) -> bool:
 
 
 def _nats(levels: Tensor) -> float:
-    """Give the entropy of levels from -32 to 32, in nats."""
+    """Return the empirical entropy, in nats, of levels between -32 and 32."""
     counts = torch.bincount(levels.to(torch.int64) + 32).to(torch.float64)
     return float(torch.special.entr(counts / counts.sum()).sum())
 
@@ -62,20 +63,20 @@ def _nats(levels: Tensor) -> float:
 def encode_dithered(
     x: Scaled, like: Tensor, step: float, factor: float, rng: Rng
 ) -> Payload:
-    """Round a tensor with noise, and make its payload.
+    """Quantize a tensor with dither noise, and build its payload.
 
     Parameters
     ----------
     x : Scaled
-        The tensor.
+        The normalized tensor.
     like : Tensor
         A tensor with the payload's shape and dtype.
     step : float
-        Distance of levels over the root mean square.
+        Quantization step, relative to the root mean square.
     factor : float
-        Factor of the decoded numbers, beside the step.
+        Extra factor applied to the decoded values.
     rng : Rng
-        Gives the seed of the noise.
+        Source of the noise seed.
 
     Returns
     -------
@@ -101,7 +102,10 @@ def encode_dithered(
 
 
 def _paired(levels: Tensor) -> tuple[Tensor, int, int]:
-    """Give symbols, lowest level and number of levels; zeros if there are no pairs."""
+    """Pair adjacent levels; return the symbols, lowest level and number of levels.
+
+    If pairing is not worthwhile, return ``(levels, 0, 0)``.
+    """
     low, high = map(int, levels.aminmax()) if levels.numel() else (0, 0)
     base = high - low + 1
     if base < 2 or base**2 * _PER_PAIR > levels.numel():
@@ -113,7 +117,7 @@ def _paired(levels: Tensor) -> tuple[Tensor, int, int]:
 
 
 def _unpaired(payload: Payload, symbols: Tensor, low: int, base: int) -> Tensor:
-    """Turn pairs back into levels, in float32, which holds them."""
+    """Split paired symbols into levels, as float32, which represents them exactly."""
     numel = payload.numel
     ok = base >= 2 and base**2 * _PER_PAIR <= numel and abs(low) < 1 << 24
     need(ok, payload, f"pairs of {base} levels from {low}")
@@ -126,7 +130,7 @@ def _unpaired(payload: Payload, symbols: Tensor, low: int, base: int) -> Tensor:
 
 
 def decode_dithered(payload: Payload) -> Tensor:
-    """Draw the noise again, subtract it, scale.
+    """Regenerate the noise, subtract it from the levels, and apply the scale.
 
     Raises
     ------
@@ -134,7 +138,9 @@ def decode_dithered(payload: Payload) -> Tensor:
         If the fields contradict each other.
     """
     head, scale = payload.tensor("head").tolist(), payload.tensor("scale")
-    need(len(head) == 4 and head[0] >= 0 and head[1] in (0, 1), payload, "no head")
+    need(
+        len(head) == 4 and head[0] >= 0 and head[1] in (0, 1), payload, "invalid header"
+    )
     need(scale.numel() == 1 and scale.is_floating_point(), payload, "no scale")
     seed, folded, low, base = head
     levels = payload.tensor("levels")

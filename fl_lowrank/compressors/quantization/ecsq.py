@@ -1,13 +1,13 @@
-"""Scalar quantisation near the rate-distortion bound: rounding, then entropy coding.
+"""Entropy-coded scalar quantization (ECSQ), close to the rate-distortion bound.
 
-With the step ``s rms(x)``, ``rms(x) = |x| / sqrt d``, the levels are
-``k_i = round(x_i / (s rms(x)))``, coded jointly at their entropy. One more number is
-sent: the projection of x on the levels' direction, ``<x, k> / |k|^2``. No other factor
-of these levels comes nearer to x.
+With the quantization step ``s rms(x)``, where ``rms(x) = |x| / sqrt d``, the levels are
+``k_i = round(x_i / (s rms(x)))``. They are entropy coded together. One scale is also
+sent, the least-squares coefficient ``<x, k> / |k|^2``, which minimizes the error for
+these levels.
 
-Wire cost, bits an entry over the bound ``log2(1 / nmse) / 2`` that no code for
-Gaussian numbers goes below: 1.09 times at nmse = 0.02, 1.12 at 0.05, 1.15 at 0.1,
-1.22 at 0.2, 1.35 at 0.4; data with heavier tails or many zeros cost less.
+Wire cost, relative to the Gaussian rate-distortion bound of ``log2(1 / nmse) / 2`` bits
+per entry: 1.09 times at nmse = 0.02, 1.12 at 0.05, 1.15 at 0.1, 1.22 at 0.2 and 1.35 at
+0.4. Data with heavier tails or many zeros cost less.
 
 References
 ----------
@@ -17,8 +17,8 @@ quarter bit an entry) of the bound at high rates. N. Farvardin, J. W. Modestino,
 "Optimum quantizer performance for a class of non-Gaussian memoryless sources", IEEE
 Transactions on Information Theory, 1984: nearly so at all rates.
 
-Difference: one scale for all levels instead of a centroid for each, so that the data
-may have any distribution.
+Difference: all levels share one scale instead of having a centroid each, so the method
+works for any distribution.
 """
 
 from __future__ import annotations
@@ -47,16 +47,15 @@ from ...types import (
 from .rounding import Rounded, Scaled, nearest_levels
 from .sparse_dithering import LEAST_ERROR, SparseDithering, levels_payload
 
-#: Finer steps would be lost in the rounding of the working precision; coarser ones are
-#: of no use.
+#: Finer steps would be lost to floating-point rounding; coarser steps are useless.
 LEAST_STEP, LARGEST_STEP = 2.0 * math.sqrt(LEAST_ERROR), 1000.0
-_NEAR = 0.99  # part of the wanted error, or of a step, at which the search ends
-_SAMPLE_SIZE = 1 << 15  # entries on which the search for a step begins
+_NEAR = 0.99  # the search stops within this fraction of the target error or step
+_SAMPLE_SIZE = 1 << 15  # entries sampled for the first phase of the step search
 _MOST_TRIALS = 40
 
 
 def check_step(who: str, step: float | None, nmse: float | None, below: float) -> None:
-    """Raise `SettingError` unless one of ``step`` and ``nmse`` is given, in range."""
+    """Raise `SettingError` unless either ``step`` or ``nmse`` is set and valid."""
     if (step is None) == (nmse is None):
         msg = (
             f"{who}: expected either step or nmse, found step={step} and nmse={nmse}; "
@@ -79,26 +78,28 @@ def check_step(who: str, step: float | None, nmse: float | None, below: float) -
 
 @dataclass(frozen=True)
 class Ecsq(Compressor):
-    """Round to the nearest multiple of a step; entropy-code; rescale by projection.
+    """Entropy-coded scalar quantization: round to the nearest multiple of a step.
 
-    The best scalar method at all rates. Guarantee, in every message:
-    ``Contractive(1 - nmse)``, or ``Contractive(1 - step^2 / 4)`` for step < 2, since no
-    entry is off by more than half a step. Both bounds are attained in the limit. Wire
-    cost: see the module.
+    This is the best scalar quantizer in this package at all rates.
 
-    With ``nmse`` the step is the largest whose error is at most that. The search ends
-    when the error is within 1% of ``nmse``, or the step within 1% of one with a larger
-    error: for some tensors, such as those of few distinct magnitudes, the error jumps.
-    A step of ``2 sqrt nmse`` is small enough for every tensor.
+    Guarantee, for every message: ``Contractive(1 - nmse)``, or
+    ``Contractive(1 - step^2 / 4)`` for step < 2, since no entry has an error above half
+    a step. Both bounds are attained in the limit. Wire cost: see the module docstring.
+
+    With ``nmse``, the encoder searches for the largest step whose error is at most
+    ``nmse``. The search stops when the error is within 1% of the target, or when the
+    step is within 1% of a step that exceeds the target. The second condition is needed
+    because the error can be discontinuous, for example if the tensor has few distinct
+    magnitudes. A step of ``2 sqrt nmse`` meets the target for every tensor.
 
     Parameters
     ----------
     step : float, optional
-        Distance of levels over the root mean square of the tensor, in [0.002, 1000].
-        For Gaussian numbers the error is near ``step^2 / 12`` for step up to 1; it is
-        0.4 at 2.63.
+        Quantization step relative to the root mean square of the tensor, in [0.002,
+        1000]. For Gaussian data, the NMSE is about ``step^2 / 12`` for steps up to 1,
+        and 0.4 at step 2.63.
     nmse : float, optional
-        Relative squared error, in [1e-6, 1), instead of ``step``.
+        Target normalized squared error (NMSE), in [1e-6, 1), instead of ``step``.
 
     Examples
     --------
@@ -125,11 +126,12 @@ class Ecsq(Compressor):
         if self.step < 2.0:
             return Contractive(1.0 - self.step**2 / 4.0)
         return NoGuarantee(
-            f"entries below half a step of {self.step} are lost, which may be all"
+            f"entries below half of step={self.step} are rounded to zero, which may "
+            "be all entries"
         )
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Round, then project x on the direction of the levels."""
+        """Round to levels, then compute the least-squares scale."""
         del rng
         scaled = Scaled.of(check_input(self.name, x))
         if self.step is not None:
@@ -138,7 +140,8 @@ class Ecsq(Compressor):
         else:
             assert self.nmse is not None
             step, rounded = _round_within(scaled, self.nmse)
-        # A mean of x_i / k_i over nonzero k_i: only rounding takes it beyond the peak.
+        # The scale is a weighted mean of x_i / k_i over nonzero k_i, so it can exceed
+        # the peak only through rounding.
         scale = min(step * rounded.gain, 1.0) * scaled.peak
         return levels_payload(x, scale, rounded.levels), state
 
@@ -149,11 +152,10 @@ class Ecsq(Compressor):
 
 
 def _round_within(x: Scaled, nmse: float) -> tuple[float, Rounded]:
-    """Find the largest step whose error is at most ``nmse``; also give the levels."""
+    """Return the largest step whose error is at most ``nmse``, and its levels."""
     if not x.peak > 0.0:
         return 0.0, nearest_levels(x, 0.0)
-    # With the first step no entry is off by more than allowed; with the second all
-    # levels are 0.
+    # At ``low`` every entry meets the error target; at ``high`` all levels are 0.
     low, high = 2.0 * math.sqrt(nmse) * x.rms, 2.001
     gaussian, slope = _gaussian_step(nmse)
     start = gaussian * x.rms
@@ -167,7 +169,7 @@ def _round_within(x: Scaled, nmse: float) -> tuple[float, Rounded]:
             start,
             slope,
         )
-    best: Rounded | None = None  # the last one has the largest step
+    best: Rounded | None = None  # the last accepted trial has the largest step
 
     def error(step: float) -> float:
         nonlocal best
@@ -182,9 +184,10 @@ def _round_within(x: Scaled, nmse: float) -> tuple[float, Rounded]:
 
 @lru_cache(maxsize=64)
 def _gaussian_step(nmse: float) -> tuple[float, float]:
-    """Give the step for Gaussian numbers, over their rms, and the slope of its error.
+    """Return the relative step for Gaussian data, and the log-log slope of the error.
 
-    Updates are so similar to them that the search ends at its first or second step.
+    Model updates are usually so close to Gaussian that a search from this starting
+    point ends after one or two trials.
     """
     places = (torch.arange(4096, dtype=torch.float64) + 0.5) / 4096
     x = Scaled.of(torch.special.ndtri(places))
@@ -206,11 +209,11 @@ def largest_step(
     start: float,
     slope: float,
 ) -> float:
-    """Give a step between two bounds whose error is near ``most`` and not above.
+    """Search for a step whose error is close to, but not above, ``most``.
 
-    ``low`` must be small enough, and ``high`` too large. The search follows secants in
-    the logarithms of step and error, the first of the given ``slope``; it bisects if a
-    secant leads out of the bounds.
+    ``low`` must meet the target and ``high`` must exceed it. The search uses the secant
+    method on the logarithms of step and error, starting with the given ``slope``, and
+    falls back to bisection if a secant leaves the bracket.
     """
     aim = math.log(most * (1.0 + _NEAR) / 2.0)
     step, last = min(max(start, low), high), None

@@ -1,24 +1,26 @@
-"""EDEN: a random rotation makes any input look normal; a normal quantiser codes it.
+"""EDEN: a random rotation makes the input near-Gaussian, for a Gaussian quantizer.
 
 With ``y = R x`` (`hadamard.rotate`) and ``u = y sqrt(d) / |x|``, each u_i is replaced
-by the nearest of M levels that are best for the normal law (`lloyd_max`), q_i; the
-decoder gives ``s R^T q``. With ``u`` normal, q has the error D(M) = 0.363, 0.117,
-0.0345, 0.0095 at 1, 2, 3, 4 bits. Two scales s, in units of ``|x| / sqrt(d)``:
+by q_i, the nearest of the M levels that are optimal for the normal distribution
+(`lloyd_max`). The decoder returns ``s R^T q``. For normal ``u``, q has the error D(M) =
+0.363, 0.117, 0.0345, 0.0095 at 1, 2, 3, 4 bits. The two variants differ in the scale s,
+given here in units of ``|x| / sqrt(d)``:
 
 - `Eden`: ``s = |u|^2 / <u, q>``, so that ``<C(x), x> = |x|^2`` in every message; error
   D / (1 - D);
-- `EdenContractive`: ``s = <u, q> / |q|^2``, the projection on q, the least error, D.
+- `EdenContractive`: ``s = <u, q> / |q|^2``, the least-squares scale; error D.
 
-Other rates: with ``M = floor(2^bits)``, a random part of the entries has M + 1 levels,
-and the others M. The part is so large that a code of fixed length would take ``bits``
-for each entry. Below one bit M is 1, whose only level is 0: a random part of the
-entries is sent as signs, and `Eden` multiplies by d / k. The seed of the rotation
-decides which entries are in the part.
+Fractional rates: with ``M = floor(2^bits)``, a random subset of the entries has M + 1
+levels, and the others have M. The subset is sized so that a fixed-length code would
+take ``bits`` per entry. Below one bit, M is 1 and its only level is 0, so a random
+subset of k entries is sent as signs, and `Eden` multiplies by d / k. The subset is
+derived from the seed of the rotation.
 
-Measured means over seeds, of Gaussian, Student-t3 and Zipf-1 inputs, d = 10^5 to 2^17:
+Measured means over seeds, for Gaussian, Student-t3 and Zipf-1 inputs with d = 10^5 to
+2^17:
 
 =====  ====================  ================  =======================
-bits   NMSE of `Eden`        `EdenContractive`  bits an entry on the wire
+bits   NMSE of `Eden`        `EdenContractive`  wire bits per entry
 =====  ====================  ================  =======================
 0.5    2.14                  0.682             0.50
 1      0.571                 0.363             1.00
@@ -28,8 +30,9 @@ bits   NMSE of `Eden`        `EdenContractive`  bits an entry on the wire
 4      0.0096                0.0095            3.77
 =====  ====================  ================  =======================
 
-Wire cost: signs in one bit each, symbols of three or more levels entropy coded, a seed
-and a scale of 32 bits for each part (64 for float64): at most ``bits`` for an entry.
+Wire cost: at most ``bits`` per entry. Signs take one bit each, and symbols with three
+or more levels are entropy coded. A seed is also sent, and a 32-bit scale for each
+subset (64-bit for float64).
 
 References
 ----------
@@ -85,7 +88,7 @@ from .eden_payload import (
 
 
 class Sums(NamedTuple):
-    """Number, ``|u|^2``, ``<u, q>`` and ``|q|^2`` of entries with the same levels."""
+    """Count, ``|u|^2``, ``<u, q>`` and ``|q|^2`` of entries that share a codebook."""
 
     entries: int
     energy: float
@@ -115,7 +118,7 @@ class RotatedQuantizer(Compressor):
     Parameters
     ----------
     bits : float
-        Bits for each entry, in (0, 8]; fractions too, even below one.
+        Bits per entry, in (0, 8]. May be fractional, even below one.
     """
 
     bits: float = 1.0
@@ -127,18 +130,18 @@ class RotatedQuantizer(Compressor):
                 "try bits=1"
             )
             raise SettingError(msg)
-        object.__setattr__(self, "bits", float(self.bits))  # one text for 2 and 2.0
+        object.__setattr__(self, "bits", float(self.bits))  # same spec for 2 and 2.0
 
     @abstractmethod
     def scales(self, sums: Sequence[Sums], d: int) -> list[float]:
-        """Give a factor for each part, in units of ``|x| / sqrt(d)``."""
+        """Return the scale of each subset, in units of ``|x| / sqrt(d)``."""
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Rotate, round and scale."""
+        """Rotate, quantize and compute the scales."""
         work, peak = normalised(check_input(self.name, x).reshape(-1))
         d = work.numel()
         shared = Rng(draw_seed(rng, "rotation"))
-        u = rotate(work, shared, overwrite=peak > 0.0)  # else it may be x itself
+        u = rotate(work, shared, overwrite=peak > 0.0)  # at peak 0, work may alias x
         rms = float(torch.linalg.vector_norm(u)) / math.sqrt(max(d, 1))
         levels, fine = split_rate(self.bits, d)
         symbols, sums = {}, []
@@ -148,8 +151,8 @@ class RotatedQuantizer(Compressor):
         scales = [s * rms * peak for s in self.scales(sums, d)]
         if not all(map(math.isfinite, scales)):
             msg = (
-                f"{self.name}: entries up to {peak:.3g} need a scale beyond float64; "
-                "scale the tensor down"
+                f"{self.name}: entries up to {peak:.3g} need a scale that overflows "
+                "float64; scale the tensor down"
             )
             raise InputError(msg)
         return make_payload(x, shared.key, levels, symbols, scales), state
@@ -166,7 +169,8 @@ class RotatedQuantizer(Compressor):
         if not any(isinstance(place, slice) for place in places.values()):
             q = q.new_zeros(d)
         for (count, place), scale in zip(places.items(), scales, strict=True):
-            # Only the ratio here: before the last step the product may exceed float32.
+            # Apply only the relative scale here: the full product could overflow
+            # float32 before the inverse rotation.
             ratio = scale / (largest or 1.0)
 
             def scaled(
@@ -187,17 +191,17 @@ class RotatedQuantizer(Compressor):
 class Eden(RotatedQuantizer):
     """EDEN with the scale that makes it unbiased for a uniformly random rotation.
 
-    Guarantee: none for every input, since the rotation here is not uniform over all.
-    Vectors of few entries are biased: (2, 1) always becomes (5/3, 5/3), a squared bias
-    of ``|x|^2 / 9``. From 256 entries on none was found, also for vectors of one or two
-    nonzero entries (300 pairs of messages, standard error ``0.002 |x|^2`` at one bit).
-    In every message, from one bit on, ``<C(x), x> = |x|^2``. Wire cost and errors: see
-    the module.
+    Guarantee: none, since the Hadamard rotation is not uniformly distributed over all
+    rotations. Short vectors are biased: (2, 1) always becomes (5/3, 5/3), a squared
+    bias of ``|x|^2 / 9``. No bias was detected with 256 or more entries, even with only
+    one or two nonzero entries (300 pairs of messages, standard error ``0.002 |x|^2`` at
+    one bit). With at least one bit, ``<C(x), x> = |x|^2`` in every message. Wire cost
+    and errors: see the module docstring.
 
     Parameters
     ----------
     bits : float
-        Bits for each entry, in (0, 8]; fractions too, even below one.
+        Bits per entry, in (0, 8]. May be fractional, even below one.
 
     Examples
     --------
@@ -211,15 +215,15 @@ class Eden(RotatedQuantizer):
     kind: ClassVar[Kind] = EDEN
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Give none: the proof of Vargaftik et al. (2022) needs a uniform rotation."""
+        """Return no guarantee: the proof of unbiasedness needs a uniform rotation."""
         del shape
         return NoGuarantee(
-            "a random Hadamard rotation is not uniform over all rotations: unbiased "
-            "only in the limit of many entries"
+            "a random Hadamard rotation is not uniform over all rotations, so the "
+            "result is unbiased only in the limit of many entries"
         )
 
     def scales(self, sums: Sequence[Sums], d: int) -> list[float]:
-        """Choose the scale with which ``<C(x), x>`` is the energy sent, times d / k."""
+        """Return the scale that makes ``<C(x), x>`` d / k times the energy sent."""
         along = sum(s.along for s in sums)
         energy = sum(s.energy for s in sums)
         entries = sum(s.entries for s in sums)
@@ -229,25 +233,26 @@ class Eden(RotatedQuantizer):
 
 @dataclass(frozen=True)
 class EdenContractive(RotatedQuantizer):
-    """EDEN with the scale of least error, for error feedback.
+    """EDEN with the least-squares scale, for use with error feedback.
 
-    Guarantee: ``Contractive``, proven for every input and length, far below what is
-    measured. Entries of M = 2 levels keep the share ``max(n / 2d, 1 / k)`` of their
-    energy, with n the window of the rotation (1/2 if d is a power of two, which is
-    attained for d = 2) and k their number; entries of more levels
-    ``1 - h^2 - 3 d / (16 c^2 n)``, with h the largest half gap and c the outermost
-    level: 0.50, 0.64, 0.80, 0.86 for M = 3, 4, 8, 16. Wire cost: see the module.
+    Guarantee: ``Contractive`` for every input and length; the measured errors are far
+    smaller than the proven bound. The k entries with M = 2 levels keep a fraction
+    ``max(n / 2d, 1 / k)`` of their energy, where n is the window of the rotation (1/2
+    if d is a power of two, attained for d = 2). Entries with more levels keep
+    ``1 - h^2 - 3 d / (16 c^2 n)``, where h is half the largest gap between levels and c
+    is the outermost level: 0.50, 0.64, 0.80, 0.86 for M = 3, 4, 8, 16. Wire cost: see
+    the module docstring.
 
-    Proof, with the bounds of `hadamard`: the projection on signs leaves
-    ``|y|_1^2 / d``, and with k of d random entries, by Jensen's inequality, k/d of it;
-    it is also at least the energy over k. For more levels the projection is no worse
-    than s = 1, whose error of u is at most h inside the levels, and outside
-    ``(|u| - c)^2 <= u^4 / (16 c^2)``.
+    Proof, using the bounds in `hadamard`: the projection onto the signs retains
+    ``|y|_1^2 / d``. With k of d random entries it retains k/d of that, by Jensen's
+    inequality, and always at least the energy divided by k. With more levels, the
+    projection is no worse than s = 1, for which the error of u is at most h between the
+    outermost levels, and ``(|u| - c)^2 <= u^4 / (16 c^2)`` beyond them.
 
     Parameters
     ----------
     bits : float
-        Bits for each entry, in (0, 8]; fractions too, even below one.
+        Bits per entry, in (0, 8]. May be fractional, even below one.
 
     Examples
     --------
@@ -261,7 +266,7 @@ class EdenContractive(RotatedQuantizer):
     norm_nonincreasing: ClassVar[bool] = True
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Combine the bounds of the class for parts with different levels."""
+        """Combine the bounds for the subsets with M and with M + 1 levels."""
         d = math.prod(shape)
         if d == 0:
             return Contractive(1.0)
@@ -270,13 +275,13 @@ class EdenContractive(RotatedQuantizer):
         return Contractive((coarse_kept + _kept(levels + 1, fine, d) * fine) / d)
 
     def scales(self, sums: Sequence[Sums], d: int) -> list[float]:
-        """Project each part on its levels."""
+        """Return the least-squares scale of each subset."""
         del d
         return [s.along / s.square if s.square > 0.0 else 0.0 for s in sums]
 
 
 def _kept(levels: int, count: int, d: int) -> float:
-    """Bound the share of their energy that ``count`` entries keep with these levels."""
+    """Bound the fraction of energy that ``count`` entries retain with these levels."""
     if levels == 1 or count == 0:
         return 0.0
     n = window_length(d)

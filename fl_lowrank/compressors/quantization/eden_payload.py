@@ -1,8 +1,8 @@
-"""Symbols and payloads of rotated entries, for the EDEN compressors.
+"""The symbols and payload format of the EDEN compressors.
 
-Most of d entries have M levels; others, which a seed draws, have M + 1. Entries with
-two levels are sent as signs, one bit each. Those with one level, which is 0, are not
-sent.
+Of the d rotated entries, a subset drawn from the seed has M + 1 levels ("fine"), and
+the rest have M ("coarse"). Entries with two levels are sent as one sign bit each.
+Entries with a single level, which is 0, are not sent.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ EDEN = Kind(
     (Coding.VARINTS, Coding.RAW, Coding.BITS, Coding.SYMBOLS, Coding.SYMBOLS),
 )
 
-#: The sender names the number of levels, and computing them takes a time that grows
-#: with the cube of this number.
+#: Limits the work that a sender can cause: the time to compute a codebook is cubic in
+#: its number of levels.
 MAX_BITS = 8
 
 
-#: With at most this many levels, comparing with every bound is faster than a search.
+#: Up to this many levels, comparing with every boundary is faster than a binary search.
 _FEW_LEVELS = 64
 
 
 def split_rate(bits: float, d: int) -> tuple[int, int]:
-    """Give M and the number of the d entries that have M + 1 levels."""
+    """Return M, and how many of the d entries have M + 1 levels."""
     levels = math.floor(2.0**bits)
     low, high = math.log2(levels), math.log2(levels + 1)
     fine = math.floor((bits - low) / (high - low) * d)
@@ -48,7 +48,7 @@ def split_rate(bits: float, d: int) -> tuple[int, int]:
 def places_of(
     shared: Rng, levels: int, fine: int, d: int, device: torch.device
 ) -> dict[int, Tensor | slice]:
-    """Say which of the d entries have how many levels, for each number above one."""
+    """Map each number of levels above one to the entries that use it."""
     if fine in (0, d):
         return {levels + (fine > 0): slice(None)} if d else {}
     mask = torch.zeros(d, dtype=torch.bool, device=device)
@@ -57,7 +57,7 @@ def places_of(
 
 
 def nearest_levels(u: Tensor, levels: int) -> Tensor:
-    """Give the numbers of the nearest levels; booleans for two levels."""
+    """Return the indices of the nearest levels; booleans if there are two levels."""
     if levels == 2:
         return u >= 0.0
     table = normal_levels(levels).to(u.dtype)
@@ -82,7 +82,7 @@ def level_values(symbols: Tensor, levels: int, dtype: torch.dtype) -> Tensor:
 
 
 def field_of(count: int, levels: int) -> str:
-    """Give the field that holds the symbols of entries with ``count`` levels."""
+    """Return the name of the field for the symbols of entries with ``count`` levels."""
     if count == 2:
         return "signs"
     return "coarse" if count == levels else "fine"
@@ -95,11 +95,11 @@ def make_payload(
     symbols: Mapping[int, Tensor],
     scales: Sequence[float],
 ) -> Payload:
-    """Make a payload of symbols and scales, given by the number of levels."""
+    """Build a payload from the scales and the symbols, keyed by number of levels."""
     dtype = working_dtype(x.dtype)
     info = torch.finfo(dtype)
     if any(0.0 < s < info.tiny or s > info.max for s in scales):
-        dtype = torch.float64  # float32 would lose digits or overflow
+        dtype = torch.float64  # float32 would lose precision or overflow
     empty = torch.zeros(0, dtype=torch.int64, device=x.device)
     sent = {"signs": empty.to(torch.bool), "coarse": empty, "fine": empty}
     sent |= {field_of(count, levels): found for count, found in symbols.items()}
@@ -114,7 +114,7 @@ def make_payload(
 
 
 class Setup(NamedTuple):
-    """All of a payload but its symbols; ``fine`` entries have one level more."""
+    """The header of an EDEN payload; ``fine`` entries have one extra level."""
 
     seed: int
     levels: int
@@ -123,7 +123,7 @@ class Setup(NamedTuple):
 
 
 def read_setup(payload: Payload) -> Setup:
-    """Read the fields, and check that they fit each other.
+    """Read the header of an EDEN payload, and check it against the other fields.
 
     Raises
     ------
@@ -145,5 +145,5 @@ def read_setup(payload: Payload) -> Setup:
         need(0 <= low <= high < count, payload, f"symbols beyond {count} levels")
     parts = (coarse > 0) + (fine > 0)
     fits = scales.numel() == parts and scales.is_floating_point()
-    need(fits and bool((scales >= 0.0).all()), payload, f"not {parts} scales >= 0")
+    need(fits and bool((scales >= 0.0).all()), payload, f"expected {parts} scales >= 0")
     return Setup(seed, levels, fine, scales.tolist())

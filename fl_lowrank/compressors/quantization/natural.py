@@ -1,12 +1,12 @@
-"""Powers of two: a sign and an exponent for each entry.
+"""Natural compression: round each entry to a signed power of two.
 
 For ``2^a <= |t| < 2^(a+1)`` the value t becomes ``sign(t) 2^a`` or
 ``sign(t) 2^(a+1)``: the nearer one (`Natural`), or the upper one with probability
 ``(|t| - 2^a) / 2^a`` (`NaturalStochastic`).
 
-Wire cost: a sign bit for each nonzero entry and the entropy of the exponents: 3.54
-bits an entry for Gaussian data, about 2 for the survivors of ``topk`` (the paper
-counts 9).
+Wire cost: one sign bit per nonzero entry, plus the entropy of the exponents. This is
+3.54 bits per entry for Gaussian data, and about 2 for the entries that ``topk`` keeps
+(the paper counts 9).
 
 References
 ----------
@@ -55,22 +55,21 @@ POWERS = Kind(
 )
 
 _MAX_EXPONENTS = 2200  # more than float64 has, with subnormal numbers
-#: Number of bits of a mantissa; the exponent is above them.
+#: Width of the mantissa in bits; the exponent is stored above it.
 _MANTISSA_BITS = {torch.float32: 23, torch.float64: 52}
-#: Biased exponent of zero; a factor of 2^64 makes every subnormal number normal.
+#: Biased exponent that represents zero. Multiplying by 2^64 normalizes all subnormals.
 _ZERO = -64
 _NO_NUMBER = 1 << 14  # larger than all biased exponents
 
-#: Gives the integers that are added to the mantissas of some entries; a carry into the
-#: exponent rounds up. Its arguments are the entries, and the position of the first.
+#: Returns the integers to add to the mantissas of a chunk of entries; a carry into the
+#: exponent rounds up. The arguments are the chunk and the index of its first entry.
 Carry: TypeAlias = Callable[[Tensor, int], Tensor | int]
 
 
 def _powers(who: str, x: Tensor, carry: Carry | None = None) -> Payload:
-    """Round magnitudes to powers of two, by the bits of the numbers.
+    """Round magnitudes to powers of two by manipulating their bit patterns.
 
-    Without ``carry`` each is rounded to the nearest power: up from 1.5 times a power
-    on.
+    Without ``carry``, round to the nearest power; 1.5 times a power rounds up.
     """
     flat = check_dtype(who, x).reshape(-1)
     work = working_dtype(x.dtype)
@@ -108,14 +107,14 @@ def _powers(who: str, x: Tensor, carry: Carry | None = None) -> Payload:
 
 
 def _rounded(x: Tensor, carry: Tensor | int) -> tuple[Tensor, Tensor | None]:
-    """Give biased exponents, and where x is not zero; None if it is nowhere zero."""
+    """Return the rounded biased exponents, and a nonzero mask (None if no zeros)."""
     digits = _MANTISSA_BITS[x.dtype]
     bits = bit_pattern(x.abs())
     exponents = (bits + carry) >> digits
     if int(exponents.min()) > 1:
         return exponents, None
     exponents[exponents < 0] = _NO_NUMBER  # NaN: its carry reached the sign
-    # Patterns of subnormal numbers have no exponent.
+    # Subnormal values have no exponent bits, so normalize them first.
     small = bits < 1 << digits
     scaled = bit_pattern(x[small].abs() * 2.0**-_ZERO)
     added = carry[small] if isinstance(carry, Tensor) else carry
@@ -125,16 +124,16 @@ def _rounded(x: Tensor, carry: Tensor | int) -> tuple[Tensor, Tensor | None]:
 
 @dataclass(frozen=True)
 class Natural(Compressor):
-    """Round every entry to the nearest power of two.
+    """Deterministic natural compression: round to the nearest power of two.
 
-    Guarantee: ``Contractive(8/9)``: the ratio lies in [2/3, 4/3], so the squared
-    error is at most 1/9, attained at 1.5 times a power of two.
-    Wire cost: see the module.
+    Guarantee: ``Contractive(8/9)``. The ratio of output to input lies in [2/3, 4/3], so
+    the relative squared error is at most 1/9, attained at 1.5 times a power of two.
+    Wire cost: see the module docstring.
 
     Raises
     ------
     InputError
-        On entries within a factor of two of the dtype's largest number.
+        If an entry is within a factor of two of the dtype's largest value.
 
     Examples
     --------
@@ -149,18 +148,18 @@ class Natural(Compressor):
     elementwise: ClassVar[bool] = True
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Beznosikov et al. (2023), deterministic exponential dithering, base 2."""
+        """Return the bound for base-2 rounding (Beznosikov et al., 2023)."""
         del shape
         return Contractive(8.0 / 9.0)
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Round up from 1.5 times the lower power on."""
+        """Round each magnitude to the nearest power of two."""
         del rng
         return _powers(self.name, x), state
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:
-        """Look up the powers in a table that is exact for all of them."""
+        """Look up the powers of two in an exact table, and apply the signs."""
         top, signs = payload.tensor("top"), payload.tensor("signs")
         ok = top.numel() == 1 and -1100 < int(top) < 1024
         need(ok, payload, "no usable exponent")
@@ -181,7 +180,7 @@ class Natural(Compressor):
             need(used <= signs.numel(), payload, f"{signs.numel()} signs")
             if not plain:
                 negative = torch.zeros_like(nonzero).masked_scatter_(nonzero, negative)
-            patterns = bit_pattern(part)  # whose highest bit is the sign
+            patterns = bit_pattern(part)  # the highest bit is the sign
             patterns |= negative.to(patterns.dtype) << 8 * out.dtype.itemsize - 1
         need(used == signs.numel(), payload, f"{signs.numel()} signs")
         return finish(payload, out)
@@ -189,15 +188,15 @@ class Natural(Compressor):
 
 @dataclass(frozen=True)
 class NaturalStochastic(Compressor):
-    """Round every entry to one of its two neighbouring powers of two, unbiased.
+    """Natural compression: round stochastically to an adjacent power of two.
 
-    Guarantee: ``Unbiased(9/8)``, attained at 4/3 times a power of two (Horvath et
-    al., 2019, theorem 3). Wire cost: see the module.
+    Guarantee: ``Unbiased(9/8)``, attained at 4/3 times a power of two (Horvath et al.,
+    2019, theorem 3). Wire cost: see the module docstring.
 
     Raises
     ------
     InputError
-        On entries within a factor of two of the dtype's largest number.
+        If an entry is within a factor of two of the dtype's largest value.
 
     Examples
     --------
@@ -210,12 +209,12 @@ class NaturalStochastic(Compressor):
     elementwise: ClassVar[bool] = True
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Horvath et al. (2019), theorem 3."""
+        """Return the bound of Horvath et al. (2019), theorem 3."""
         del shape
         return Unbiased(9.0 / 8.0)
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Round up with the probability that keeps the mean."""
+        """Round each entry stochastically, without bias."""
 
         def at_random(part: Tensor, start: int) -> Tensor:
             digits = _MANTISSA_BITS[part.dtype]
@@ -228,5 +227,5 @@ class NaturalStochastic(Compressor):
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:
-        """Look up the powers."""
+        """Decode in the same way as `Natural`."""
         return Natural.decode(payload)

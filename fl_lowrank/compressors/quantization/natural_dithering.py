@@ -1,4 +1,4 @@
-"""Random rounding to a norm times powers of two, with zero below the last of them.
+"""Natural dithering: stochastic rounding to zero or to the norm times a power of two.
 
 References
 ----------
@@ -6,8 +6,8 @@ S. Horvath, C.-Y. Ho, L. Horvath, A. N. Sahu, M. Canini, P. Richtarik, "Natural
 Compression for Distributed Deep Learning", 2019, arXiv 1905.10988: natural dithering
 with the 2-norm, and its variance.
 
-Differences: levels are entropy coded with their signs; the constant is
-smaller than the published and attained, see `NaturalDithering`.
+Differences: the levels are entropy coded together with their signs. The variance bound
+is tight, and smaller than the published one; see `NaturalDithering`.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ MAX_LEVELS = 64
 
 @dataclass(frozen=True)
 class NaturalDithering(Compressor):
-    """Round at random to a neighbouring one of ``0, 2^(1-s) |x|, ..., |x| / 2, |x|``.
+    """Round stochastically to the levels ``0, 2^(1-s) |x|, ..., |x| / 2, |x|``.
 
     Guarantee: ``Unbiased(1 + omega)``. With ``l = 2^(1-s)``, omega is
     ``1/8 + (2/9) d l^2`` while ``l sqrt d <= 9/4``, and ``l sqrt d - 1`` beyond,
@@ -62,13 +62,14 @@ class NaturalDithering(Compressor):
     Parameters
     ----------
     levels : int
-        Powers of two on each side of zero, s, 1 to 64. ``1 + log2(d) / 2`` or more.
+        Number s of nonzero levels on each side of zero, 1 to 64. Use at least
+        ``1 + log2(d) / 2``.
 
     Raises
     ------
     InputError
-        On entries within a factor of two of the dtype's largest number, or if the
-        least level does not fit the dtype.
+        If an entry is within a factor of two of the dtype's largest value, or if the
+        smallest level overflows the dtype.
 
     Examples
     --------
@@ -92,7 +93,7 @@ class NaturalDithering(Compressor):
             raise SettingError(msg)
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Bound the variance of an entry over its square, by the concave envelope.
+        """Bound the variance by its concave envelope as a function of ``u^2``.
 
         An entry that is u times the norm has a variance of ``u (l - u)`` below l, and
         of at most ``u^2 / 8`` above. The common tangent touches at ``u = 4 l / 9``.
@@ -105,7 +106,7 @@ class NaturalDithering(Compressor):
         return Unbiased(1.125 + 2.0 / 9.0 * reach**2)
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Round up with the probability that keeps the mean."""
+        """Round each entry stochastically, without bias."""
         unit, exponent = binary_unit(check_input(self.name, x))
         norm = torch.linalg.vector_norm(unit, dtype=torch.float64)
         scale = choose_scales(norm.reshape(1), up=True)
@@ -123,7 +124,7 @@ class NaturalDithering(Compressor):
         # s.
         mantissa, binade = torch.frexp(size)
         below = torch.where(size > 0.0, binade - 1 + self.levels, 0)
-        share = size * 2.0 ** (self.levels - 1)  # of the least level
+        share = size * 2.0 ** (self.levels - 1)  # relative to the smallest level
         up = torch.where(below >= 1, 2.0 * mantissa - 1.0, share)
         draws = rng.uniform(unit.numel(), unit.device)
         levels = below.clamp_(min=0).add_(draws < up).to(torch.int64)
@@ -136,14 +137,18 @@ class NaturalDithering(Compressor):
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:
-        """Look up the levels in a table that is exact for all of them."""
+        """Look up the levels in an exact table, and apply the scale."""
         exponent, scale = payload.tensor("exponent"), payload.tensor("scale")
         levels = payload.tensor("levels")
         need(levels.numel() == payload.numel, payload, f"{levels.numel()} levels")
         need(scale.numel() == 1 and scale.is_floating_point(), payload, "no scale")
         need(exponent.numel() == 1, payload, f"{exponent.numel()} exponents")
         low, high = (int(v) for v in levels.aminmax()) if levels.numel() else (0, 0)
-        need(low >= -MAX_LEVELS and high <= MAX_LEVELS, payload, f"{low} to {high}")
+        need(
+            low >= -MAX_LEVELS and high <= MAX_LEVELS,
+            payload,
+            f"levels {low} to {high}",
+        )
         first = int(exponent)
         need(-1200 < first < 1024, payload, f"exponent {first}")
         table = [

@@ -1,4 +1,4 @@
-"""Random rounding to levels at fractions of a norm: `Qsgd`, `TernGrad`.
+"""Stochastic quantization to uniform fractions of a norm: `Qsgd` and `TernGrad`.
 
 References
 ----------
@@ -7,10 +7,10 @@ SGD via Gradient Quantization and Encoding", NeurIPS 2017, arXiv 1610.02132, sec
 W. Wen, C. Xu, F. Yan, C. Wu, Y. Wang, Y. Chen, H. Li, "TernGrad: Ternary Gradients to
 Reduce Communication in Distributed Deep Learning", NeurIPS 2017, arXiv 1705.07878.
 
-Differences: levels are entropy coded jointly instead of by Elias codes (QSGD), or two
-bits each (TernGrad). The constants are smaller than the published, and attained.
-TernGrad's clipping of gradients at 2.5 standard deviations is biased
-and left out, and each tensor keeps a scale of its own.
+Differences: the levels are entropy coded together, instead of with Elias codes (QSGD)
+or two bits each (TernGrad). The variance bounds are tight, and smaller than the
+published ones. TernGrad's gradient clipping at 2.5 standard deviations is omitted
+because it is biased, and each tensor has a separate scale.
 """
 
 from __future__ import annotations
@@ -42,28 +42,30 @@ MAX_LEVELS = 1 << 16
 
 @dataclass(frozen=True)
 class Qsgd(Compressor):
-    """Round at random to a neighbouring level of step ``|x| / levels``.
+    """QSGD: round stochastically to multiples of ``|x| / levels``.
 
-    Guarantee: ``Unbiased(1 + omega)`` with ``omega = d / (4 s^2)`` from
-    ``s = sqrt(d) / 2`` levels on, below that ``sqrt(d) / s - 1``, attained by equal
-    magnitudes; with blocks of m the same with m for d. (The paper states
-    ``min(d / s^2, sqrt(d) / s)``.) The step is rounded up to float32, 2^-23, or
-    float16, 2^-10, which is included. With ``s = sqrt(d / omega) / 2`` it is
+    Guarantee: ``Unbiased(1 + omega)``, with ``omega = d / (4 s^2)`` for
+    ``s >= sqrt(d) / 2`` and ``sqrt(d) / s - 1`` otherwise, attained by equal
+    magnitudes. With blocks of m entries, m replaces d. (The paper states
+    ``min(d / s^2, sqrt(d) / s)``.) The bound accounts for rounding the step up to
+    float32 (2^-23) or float16 (2^-10). With ``s = sqrt(d / omega) / 2``, this is
     ``sparse_dithering_unbiased(omega=...)``.
-    Wire cost: the entropy of the signed levels and a scale of 32 bits (16 a block):
-    for Gaussian data 2.16 d bits at ``s = sqrt(d)``, 1.41 d at ``s = sqrt(d) / 2``.
+
+    Wire cost: the entropy of the signed levels, plus a 32-bit scale (or 16 bits per
+    block). For Gaussian data, this is 2.16 d bits at ``s = sqrt(d)`` and 1.41 d bits at
+    ``s = sqrt(d) / 2``.
 
     Parameters
     ----------
     levels : int
-        Levels on each side of zero, s, at most 65,536.
+        Number s of levels on each side of zero, at most 65,536.
     block : int, optional
-        Entries that share a norm; all of them by default.
+        Number of entries that share a norm. Defaults to the entire tensor.
 
     Raises
     ------
     InputError
-        If an entry, rounded up to whole steps, does not fit the dtype.
+        If rounding an entry up to the next level would overflow the dtype.
 
     Examples
     --------
@@ -82,16 +84,16 @@ class Qsgd(Compressor):
         if not 1 <= self.levels <= MAX_LEVELS:
             msg = (
                 f"{self.name}: expected 1 to {MAX_LEVELS} levels, found "
-                f"{self.levels}; try the root of the block's length"
+                f"{self.levels}; try the square root of the block length"
             )
             raise SettingError(msg)
         check_block(self.name, self.block)
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Bound an entry's variance ``f (1 - f)`` over its square, by its envelope.
+        """Bound the rounding variance ``f (1 - f)`` by its concave envelope.
 
-        The variance is ``u - u^2`` for entries of u steps up to 1/2, and at most 1/4
-        from there on; the squares of all entries add up to s^2.
+        For an entry of u steps, the variance is ``u - u^2`` up to u = 1/2, and at most
+        1/4 beyond. The squares of all entries sum to s^2.
         """
         d = math.prod(shape)
         length = block_length(self.block, d)
@@ -101,7 +103,7 @@ class Qsgd(Compressor):
         return Unbiased(1.0 + length / (4.0 * s**2))
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Round up with the probability that keeps the mean."""
+        """Round each entry stochastically, without bias."""
         blocked = Blocked.of(self.name, x, self.block)
         norms = blocked.summed(_squares).sqrt_()
         steps = choose_scales(norms / self.levels, up=True)
@@ -122,27 +124,28 @@ def _squares(rows: Tensor) -> Tensor:
 
 @dataclass(frozen=True)
 class TernGrad(Compressor):
-    """Send minus, zero or plus the largest magnitude, unbiased.
+    """TernGrad: unbiased ternary quantization to -1, 0 or 1 times ``max |x|``.
 
     An entry is kept with the probability ``|x_i| / max |x|``.
 
-    Guarantee: ``Unbiased((1 + sqrt d) / 2)``: ``E|C(x)|^2 = |x|_inf |x|_1``, at most
-    this factor times ``|x|^2``, attained by one entry of ``1 + sqrt d`` among ones. In
-    blocks of m entries, m replaces d, and 2^-10 is added for scales in float16.
-    Wire cost: the entropy of the signs and zeros, at most 1.585 bits an entry and for
-    Gaussian data 0.79 (d = 2^20; 1.16 in blocks of 256), and a scale of 32 bits (16 a
-    block).
+    Guarantee: ``Unbiased((1 + sqrt d) / 2)``. ``E|C(x)|^2 = |x|_inf |x|_1`` is at most
+    this factor times ``|x|^2``, attained by one entry of ``1 + sqrt d`` among ones.
+    With blocks of m entries, m replaces d, and 2^-10 is added for float16 scales.
+
+    Wire cost: the entropy of the ternary levels, plus a 32-bit scale (or 16 bits per
+    block). The entropy is at most 1.585 bits per entry; for Gaussian data it is 0.79 at
+    d = 2^20, and 1.16 with blocks of 256.
 
     Parameters
     ----------
     block : int, optional
-        Entries that share a scale; all of them by default.
+        Number of entries that share a scale. Defaults to the entire tensor.
 
     Raises
     ------
     InputError
-        With blocks, on entries within 0.1% of the dtype's largest number, whose
-        scales may be rounded up beyond it.
+        With blocks, if an entry is within 0.1% of the dtype's largest value, because
+        rounding its scale up could overflow.
 
     Examples
     --------
@@ -160,11 +163,11 @@ class TernGrad(Compressor):
         check_block(self.name, self.block)
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Uniform levels with s = 1, see `absmax_zeta`."""
+        """Return the bound for uniform levels with s = 1; see `absmax_zeta`."""
         return Unbiased(absmax_zeta(self.block, 1, shape))
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Keep entries with a probability proportional to their size."""
+        """Keep each entry with a probability proportional to its magnitude."""
         return random_absmax(self.name, x, self.block, 1, rng), state
 
     @staticmethod

@@ -1,4 +1,4 @@
-"""Rounds vectors to integer levels of a common step, in pieces that fit a cache."""
+"""Rounding of vectors to integer multiples of one step, in cache-sized chunks."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ from ...numerics.entries import (
 
 @dataclass(frozen=True)
 class Scaled:
-    """A vector in units of its largest magnitude, in working precision.
+    """A vector normalized by its largest magnitude (its peak), in working precision.
 
-    Squares of very large or very small entries then neither overflow nor vanish.
+    Normalizing prevents the squares of very large or very small entries from
+    overflowing or underflowing.
 
     Attributes
     ----------
     flat : Tensor
-        (d,) the vector itself.
+        (d,) the original, unnormalized vector.
     top : Tensor
-        () its largest magnitude, in working precision; 1 for the zero vector and the
-        empty one.
+        The peak as a scalar tensor in working precision; 1 for a zero or empty vector.
     peak : float
-        The same as a number, but 0 for the zero vector and the empty one.
+        The peak as a float; 0 for a zero or empty vector.
     rms : float
-        Root mean square of the entries over the peak; 0 for these vectors.
+        Root mean square of the normalized entries; 0 for a zero or empty vector.
     """
 
     flat: Tensor
@@ -44,7 +44,7 @@ class Scaled:
 
     @staticmethod
     def of(x: Tensor) -> Scaled:
-        """Measure a tensor of finite numbers."""
+        """Compute the peak and root mean square of a finite tensor."""
         flat = x.reshape(-1)
         work = working_dtype(x.dtype)
         top = largest_magnitude(flat).to(work)
@@ -53,24 +53,24 @@ class Scaled:
         for block in plain.blocks():
             part = plain.part(block).to(torch.float64)
             square += torch.dot(part, part)
-        # One transfer for both: a GPU would wait for each.
+        # Transfer both values together, since each transfer synchronizes a GPU.
         peak, total = torch.stack((top.to(torch.float64), square)).tolist()
         return replace(plain, peak=peak, rms=math.sqrt(total / (flat.numel() or 1)))
 
     def blocks(self) -> Iterator[slice]:
-        """Divide the vector into pieces."""
+        """Return slices that split the vector into cache-sized chunks."""
         return blocks(self.flat.numel(), self.flat.device)
 
     def part(self, block: slice) -> Tensor:
-        """Give a piece over the peak, in memory that may be overwritten."""
-        # Divided by a tensor: CUDA would multiply by the reciprocal of a Python number,
-        # which is infinite for subnormal ones.
+        """Return a normalized copy of one chunk."""
+        # Divide by a tensor: for a Python float, CUDA multiplies by the reciprocal,
+        # which is infinite for subnormal values.
         return self.flat[block].to(self.top.dtype) / self.top
 
     def sample(self, count: int) -> Scaled:
-        """Give at most ``count`` entries that stand for all, in the same units.
+        """Return a sample of at most ``count`` entries, with the same normalization.
 
-        They are in CPU memory, so that a search on them does not wait for a GPU.
+        The sample is on the CPU, so searching on it needs no GPU synchronization.
         """
         flat = sampled(self.flat, count).cpu()
         return replace(self, flat=flat, top=self.top.cpu())
@@ -78,7 +78,7 @@ class Scaled:
 
 @dataclass(frozen=True)
 class Rounded:
-    """Levels k of a vector, and their distance from q = x / step.
+    """The quantization levels k of a vector, and their error from ``q = x / step``.
 
     Attributes
     ----------
@@ -99,12 +99,12 @@ class Rounded:
 
     @property
     def gain(self) -> float:
-        """The factor of k that is nearest to q, ``<q, k> / |k|^2``; 0 if k is 0."""
+        """The least-squares factor ``<q, k> / |k|^2`` of the levels; 0 if k is 0."""
         return 1.0 + self.cross / self.energy if self.energy > 0.0 else 0.0
 
     @property
     def nmse(self) -> float:
-        """``|q - gain k|^2 / |q|^2``."""
+        """The normalized squared error ``|q - gain k|^2 / |q|^2``."""
         total = self.error + 2.0 * self.cross + self.energy
         if not self.energy > 0.0:
             return 1.0 if total > 0.0 else 0.0
@@ -112,13 +112,13 @@ class Rounded:
 
 
 def nearest_levels(x: Scaled, step: float) -> Rounded:
-    """Round to the nearest multiples of ``step``, which is given over the peak."""
+    """Round to the nearest multiples of ``step``, which is relative to the peak."""
     sums = torch.zeros(3, dtype=torch.float64, device=x.flat.device)
 
     def nearest(q: Tensor, block: slice) -> Tensor:
         del block
         k = q.round()
-        off = q.sub_(k).to(torch.float64)  # exact: the two are near each other
+        off = q.sub_(k).to(torch.float64)  # exact, since q and k are close
         wide = k.to(torch.float64)
         sums.add_(torch.stack((wide.dot(wide), off.dot(wide), off.dot(off))))
         return k
@@ -130,16 +130,16 @@ def nearest_levels(x: Scaled, step: float) -> Rounded:
 def to_levels(
     x: Scaled, step: float, rounding: Callable[[Tensor, slice], Tensor]
 ) -> Tensor:
-    """Round the entries in units of ``step``, which is given over the peak.
+    """Quantize with a given rounding function and a step relative to the peak.
 
     Parameters
     ----------
     x : Scaled
-        The vector. Its entries must be below 2^31 steps.
+        The vector. Its magnitudes must be below 2^31 steps.
     step : float
         Positive, unless x is zero.
     rounding : function
-        Rounds a piece of x that is given in steps, and may overwrite it.
+        Rounds a chunk of x that is already divided by the step; may work in place.
 
     Returns
     -------

@@ -1,4 +1,4 @@
-"""One bit for each entry: its sign, with the mean magnitude of its block.
+"""Scaled sign compression: one bit per entry, and the mean magnitude of each block.
 
 References
 ----------
@@ -7,9 +7,9 @@ other Gradient Compression Schemes", ICML 2019, arXiv 1901.09847 (the scaled sig
 A. T. Suresh, F. X. Yu, S. Kumar, H. B. McMahan, "Distributed Mean Estimation with
 Limited Communication", ICML 2017, arXiv 1611.00429 (one random bit an entry).
 
-Differences: the sign of an entry is its sign bit, also for zero, so that one bit is
-enough; the bound allows for that. Blocks may have scales of their own. Scales are
-rounded down, so that no message is longer than its input.
+Differences: the sign of an entry is its sign bit, even for zero, so one bit is enough;
+the bound accounts for this. Blocks may have separate scales. Scales are rounded down,
+so the norm of the output never exceeds that of the input.
 """
 
 from __future__ import annotations
@@ -64,12 +64,12 @@ SIGNS = Kind(
 )
 
 _BYTES = np.arange(256, dtype=np.uint8)[:, None]
-#: For each byte the factors of its bits, lowest first: -1 where the bit is set.
+#: Maps each byte to eight signs, least significant bit first: -1 where the bit is set.
 _TABLE = 1.0 - 2.0 * torch.from_numpy(
     np.unpackbits(_BYTES, axis=1, bitorder="little")
 ).to(torch.float32)
 
-_CHUNK = 1 << 18  # entries at a time, so that scratch memory stays in the cache
+_CHUNK = 1 << 18  # entries per chunk, so that scratch memory stays in the cache
 
 
 def _payload(
@@ -82,7 +82,7 @@ def _payload(
 
 
 def mean_signs(who: str, x: Tensor, block: int | None) -> Payload:
-    """Make a payload of signs, with the mean magnitude of each block."""
+    """Build a payload from the signs and the mean magnitude of each block."""
     flat = check_dtype(who, x).reshape(-1)
     work, exponent = flat.to(working_dtype(x.dtype)), 0
     length = block_length(block, flat.numel())
@@ -96,7 +96,7 @@ def mean_signs(who: str, x: Tensor, block: int | None) -> Payload:
 
 
 def _mean_magnitudes(work: Tensor, negative: Tensor, length: int) -> Tensor:
-    """Give the mean magnitude of each block; write the sign bits to ``negative``."""
+    """Return the mean magnitude of each block; write the sign bits to ``negative``."""
     if work.device.type != "cpu":
         torch.signbit(work, out=negative)
         return per_block(work, length, lambda part: part.abs().mean(1))
@@ -106,10 +106,10 @@ def _mean_magnitudes(work: Tensor, negative: Tensor, length: int) -> Tensor:
 
 
 def _row_means(work: NDArray[Any], negative: NDArray[np.bool_]) -> NDArray[np.float64]:
-    """Like `_mean_magnitudes`, for rows: in pieces, so that memory is read only once.
+    """Compute `_mean_magnitudes` for rows on the CPU, reading the input only once.
 
-    For signs and magnitudes NumPy takes a third of torch's time; for sums torch takes a
-    third of NumPy's. The magnitudes of all pieces share memory, which stays in the
+    NumPy is three times faster than PyTorch for signs and magnitudes, and PyTorch is
+    three times faster for sums. All chunks share one scratch buffer, which stays in the
     cache.
     """
     count, width = work.shape
@@ -129,7 +129,7 @@ def _row_means(work: NDArray[Any], negative: NDArray[np.bool_]) -> NDArray[np.fl
 
 
 def mean_signs_delta(block: int | None, shape: Shape) -> float:
-    """Give ``1/m`` for blocks of m, less the rounding of their scales.
+    """Return delta, ``1/m`` for blocks of m, reduced for the rounding of the scales.
 
     ``|c sign(x) - x|^2 = |x|^2 - 2 c |x|_1 + c^2 m`` also where entries are zero.
     With ``c = (1 - e) |x|_1 / m`` that is ``|x|^2 - (1 - e^2) |x|_1^2 / m``, and
@@ -140,13 +140,13 @@ def mean_signs_delta(block: int | None, shape: Shape) -> float:
 
 
 def random_signs(who: str, x: Tensor, block: int | None, rng: Rng) -> Payload:
-    """Send each entry as plus or minus its block's largest magnitude, unbiased."""
+    """Round each entry without bias to plus or minus its block's largest magnitude."""
     blocked = Blocked.of(who, x, block)
     scales = choose_scales(blocked.tops, up=True)
     check_reach(who, blocked, scales)
 
     def at_random(entries: Tensor, piece: Piece) -> Tensor:
-        # True with probability (1 - t) / 2, t being the entry, in [-1, 1].
+        # True with probability (1 - t) / 2 for a normalized entry t in [-1, 1].
         draws = rng.uniform(entries.numel(), entries.device, piece.entries.start)
         return entries < draws.mul_(2.0).sub_(1.0).view(entries.shape)
 
@@ -155,25 +155,29 @@ def random_signs(who: str, x: Tensor, block: int | None, rng: Rng) -> Payload:
 
 
 def random_signs_zeta(block: int | None, shape: Shape) -> float:
-    """Give ``m`` for blocks of m, attained by a single entry, with scales rounded."""
+    """Return zeta, ``m`` for blocks of m, increased for the rounding of the scales.
+
+    The bound is attained by a single nonzero entry.
+    """
     d = math.prod(shape)
     return block_length(block, d) * (1.0 + scale_slack(block, d)) ** 2
 
 
 @dataclass(frozen=True)
 class Sign(Compressor):
-    """Send the signs, and the mean magnitude ``|x|_1 / d``.
+    """Scaled sign: send the signs and the mean magnitude ``|x|_1 / d``.
 
-    Guarantee: ``Contractive(1 / d)``, attained by a single entry; on an input x the
-    error is ``1 - |x|_1^2 / (d |x|^2)``, for Gaussian data ``1 - 2 / pi = 0.36``. With
-    blocks of m the same with m for d, less 2^-20 of it for scales in float16. Zeros
-    become plus the mean magnitude (negative ones minus), except in blocks of zeros.
-    Wire cost: one bit an entry, and 32 for the scale (16 for each block).
+    Guarantee: ``Contractive(1 / d)``, attained by a single nonzero entry. For an input
+    x the error is ``1 - |x|_1^2 / (d |x|^2)``, which is ``1 - 2 / pi = 0.36`` for
+    Gaussian data. With blocks of m entries, m replaces d, and delta shrinks by a
+    relative 2^-20 for float16 scales. Zeros decode to the mean magnitude (negative
+    zeros to its negative), except in all-zero blocks. Wire cost: one bit per entry,
+    plus a 32-bit scale (or 16 bits per block).
 
     Parameters
     ----------
     block : int, optional
-        Entries that share a scale; all of them by default.
+        Number of entries that share a scale. Defaults to the entire tensor.
 
     Examples
     --------
@@ -193,7 +197,7 @@ class Sign(Compressor):
         check_block(self.name, self.block)
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Karimireddy et al. (2019), lemma 8 with the density at its least."""
+        """Return the worst case of Karimireddy et al. (2019), lemma 8."""
         return Contractive(mean_signs_delta(self.block, shape))
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
@@ -217,16 +221,16 @@ class Sign(Compressor):
                 part.mul_(factor)
         reach = float(factors.max()) if len(factors) else 0.0
         if far == 0 and reach <= torch.finfo(payload.dtype).max:
-            # Nothing to saturate: one pass less over the entries.
+            # Nothing can overflow, so skip the clipping pass.
             return signs.to(payload.dtype).reshape(payload.shape)
         return finish(payload, shift(signs, far))
 
 
 def _look_up(packed: Tensor, table: Tensor) -> Tensor:
-    """Give each bit its value, in new memory, by a table with a row for each byte."""
+    """Expand packed bits into a new tensor, using a table with one row per byte."""
     if table.device.type != "cpu":
         return table[packed.to(table.device).long()].view(-1)
     out = torch.empty((packed.numel(), 8), dtype=table.dtype)
-    # Bytes are never out of range; without "clip" NumPy writes to memory of its own.
+    # A byte is always in range; without "clip", NumPy would use a temporary buffer.
     np.take(table.numpy(), packed.numpy(), axis=0, out=out.numpy(), mode="clip")
     return out.view(-1)

@@ -1,23 +1,23 @@
-"""Sparse dithering: uniform levels on the unit sphere, most of them zero.
+"""Sparse dithering: uniform quantization of the unit vector, mostly to zeros.
 
-With ``x = |x| u`` in dimension d and ``h = sqrt(nu / d)`` the levels of ``|u_i|`` are
-0, 2h, 4h, ...: the nearest one (`SparseDithering`), or one of the two neighbours at
-random so that the mean is kept (`SparseDitheringUnbiased`, ``h = sqrt(omega / d)``).
+With ``x = |x| u`` in dimension d and ``h = sqrt(nu / d)``, the levels for ``|u_i|`` are
+0, 2h, 4h, ... `SparseDithering` rounds to the nearest level. `SparseDitheringUnbiased`
+uses ``h = sqrt(omega / d)`` and rounds stochastically, without bias.
 
-Wire cost: one scale of 32 bits (64 for float64) and the order-0 entropy of the
-signed levels: for Gaussian data 2.73 bits an entry at nu = 0.1 and 2.16 at
-omega = 0.25. The paper counts at most ``30 + log2 d + 3.35 d`` and, in expectation,
-``30 + log2 d + (log2 3 + 1 / (2 sqrt omega)) d`` bits for its own code.
+Wire cost: one 32-bit scale (64-bit for float64), plus the order-0 entropy of the signed
+levels. For Gaussian data, this is 2.73 bits per entry at nu = 0.1 and 2.16 at omega =
+0.25. The paper's code takes at most ``30 + log2 d + 3.35 d`` bits and, in expectation,
+``30 + log2 d + (log2 3 + 1 / (2 sqrt omega)) d`` bits, respectively.
 
 References
 ----------
 A. Albasyoni, M. Safaryan, L. Condat, P. Richtarik, "Optimal Gradient Compression for
 Distributed and Federated Learning", 2020, arXiv 2010.03246, sparse dithering.
 
-Differences: levels are entropy coded jointly instead of an enumerative support with
-unary levels. The deterministic form sends ``<x, k> / |k|^2`` as its scale, the
-projection on the direction of the levels k: its error is never larger than with
-``2 h |x|``, and inputs of constant magnitude are exact.
+Differences: the levels are entropy coded together, instead of an enumerative code for
+the support and unary codes for the levels. The deterministic form sends the
+least-squares scale ``<x, k> / |k|^2`` for the levels k. Its error is never larger than
+with the scale ``2 h |x|``, and inputs of constant magnitude are reconstructed exactly.
 """
 
 from __future__ import annotations
@@ -52,12 +52,12 @@ from .rounding import Scaled, nearest_levels, to_levels
 
 LEVELS = Kind(5, "levels", ("scale", "levels"), (Coding.RAW, Coding.SYMBOLS))
 
-#: Finer levels would be lost in the rounding of the working precision.
+#: Smaller errors would be lost to floating-point rounding.
 LEAST_ERROR = 1e-6
 
 
 def levels_payload(x: Tensor, scale: float, levels: Tensor) -> Payload:
-    """Make the payload of a tensor that is ``scale`` times the levels."""
+    """Build the payload of a tensor that equals ``scale`` times the levels."""
     fields = {
         "scale": Field(Coding.RAW, scale_tensor(x, scale)),
         "levels": Field(Coding.SYMBOLS, levels),
@@ -66,15 +66,15 @@ def levels_payload(x: Tensor, scale: float, levels: Tensor) -> Payload:
 
 
 def scale_tensor(x: Tensor, scale: float) -> Tensor:
-    """Give the scale of x as it is sent, in working precision."""
+    """Return the scale as a one-element tensor in the dtype in which it is sent."""
     dtype = working_dtype(x.dtype)
     if 0.0 < scale < torch.finfo(dtype).tiny:
-        dtype = torch.float64  # a subnormal float32 has too few digits
+        dtype = torch.float64  # a subnormal float32 has too little precision
     return torch.tensor([scale], dtype=dtype)
 
 
 def _values(payload: Payload) -> Callable[[Tensor], Tensor]:
-    """Check a payload; give the function that turns levels into numbers."""
+    """Validate a payload, and return the function that maps levels to values."""
     scale, count = payload.tensor("scale"), payload.count("levels")
     need(scale.numel() == 1 and scale.is_floating_point(), payload, "no scale")
     need(count == payload.numel, payload, f"{count} levels")
@@ -88,16 +88,16 @@ def _decode(payload: Payload) -> Tensor:
 
 @dataclass(frozen=True)
 class SparseDithering(Compressor):
-    """Round to the nearest level of step ``2 |x| sqrt(nu / d)``.
+    """Sparse dithering: round to the nearest multiple of ``2 |x| sqrt(nu / d)``.
 
-    Guarantee: ``Contractive(1 - nu)``, for every input in every message: each entry is
-    off by at most ``h |x|``. Wire cost: see the module.
+    Guarantee: ``Contractive(1 - nu)``, for every input in every message, since each
+    entry has an error of at most ``h |x|``. Wire cost: see the module docstring.
 
     Parameters
     ----------
     nu : float
-        Bound of the relative squared error, in [1e-6, 1). At 0.1, the paper's
-        choice, the code length is closest to the lower bound.
+        Bound on the relative squared error, in [1e-6, 1). At 0.1, the paper's choice,
+        the code length is closest to the lower bound.
 
     Examples
     --------
@@ -121,15 +121,15 @@ class SparseDithering(Compressor):
             raise SettingError(msg)
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Albasyoni et al. (2020), sparse dithering: error at most nu."""
+        """Return the error bound nu (Albasyoni et al., 2020)."""
         del shape
         return Contractive(1.0 - self.nu)
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Round, then project x on the direction of the levels."""
+        """Round to levels, then compute the least-squares scale."""
         del rng
         scaled = Scaled.of(check_input(self.name, x))
-        reach = 1.5 * (1.0 + math.sqrt(self.nu))  # of levels and scale, over the peak
+        reach = 1.5 * (1.0 + math.sqrt(self.nu))  # largest output relative to the peak
         check_peak(self.name, scaled.peak, working_dtype(x.dtype), reach)
         step = 2.0 * math.sqrt(self.nu) * scaled.rms
         rounded = nearest_levels(scaled, step)
@@ -143,21 +143,21 @@ class SparseDithering(Compressor):
 
     @classmethod
     def addend(cls, payload: Payload) -> Addend:
-        """Leave the levels packed, for the sum."""
+        """Return a term that keeps the levels packed until they are accumulated."""
         return payload.coded("levels", _values(payload))
 
 
 @dataclass(frozen=True)
 class SparseDitheringUnbiased(Compressor):
-    """Round at random to a neighbouring level of step ``2 |x| sqrt(omega / d)``.
+    """Round stochastically to multiples of ``2 |x| sqrt(omega / d)``, without bias.
 
-    Guarantee: ``Unbiased(1 + omega)``. The same map as QSGD (Alistarh et al., 2017)
-    with ``s = sqrt(d / omega) / 2`` levels. Wire cost: see the module.
+    Guarantee: ``Unbiased(1 + omega)``. This is equivalent to QSGD (Alistarh et al.,
+    2017) with ``s = sqrt(d / omega) / 2`` levels. Wire cost: see the module docstring.
 
     Parameters
     ----------
     omega : float
-        Bound of the relative variance, at least 1e-6. 0.25 is the paper's choice.
+        Bound on the relative variance, at least 1e-6. The paper uses 0.25.
 
     Examples
     --------
@@ -180,12 +180,12 @@ class SparseDitheringUnbiased(Compressor):
             raise SettingError(msg)
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Albasyoni et al. (2020): at most a quarter step squared for each entry."""
+        """Bound each entry's variance by step^2 / 4 (Albasyoni et al., 2020)."""
         del shape
         return Unbiased(1.0 + self.omega)
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Round up with the probability that keeps the mean."""
+        """Round each entry stochastically, without bias."""
         scaled = Scaled.of(check_input(self.name, x))
         check_peak(self.name, scaled.peak, x.dtype, 1.0 + 2.0 * math.sqrt(self.omega))
         step = 2.0 * math.sqrt(self.omega) * scaled.rms
@@ -194,7 +194,7 @@ class SparseDitheringUnbiased(Compressor):
             draws = rng.uniform(q.numel(), q.device, block.start)
             size = q.abs()
             lower = size.floor()
-            up = size.sub_(lower).sub_(draws).ceil_()  # 1 if the draw is below the rest
+            up = size.sub_(lower).sub_(draws).ceil_()  # 1 if draw < fractional part
             return lower.add_(up).mul_(q.sign_())
 
         levels = to_levels(scaled, step, at_random)

@@ -1,17 +1,19 @@
-"""Subtractive dither: rounding whose error is independent of what is rounded.
+"""Subtractive dither: quantization whose error is independent of the input.
 
-With the step ``s rms(x)``, ``rms(x) = |x| / sqrt d``, and q = x / (s rms(x)), noise u
-that both ends draw, uniform in [-1/2, 1/2], is added before rounding and subtracted
-after it: ``k = round(q + u)`` is sent, and ``k - u = q + e`` with e uniform in
-[-1/2, 1/2], whatever x is. So ``E|C(x) - x|^2 / |x|^2`` is ``s^2 / 12`` exactly, for
-every x (`DitherUnbiased`). The factor ``1 / (1 + s^2 / 12)``, Wiener's, takes that to
-the ``1 / (1 + 12 / s^2)`` that no other factor gets below (`Dither`).
+Let ``q = x / (s rms(x))``, where ``rms(x) = |x| / sqrt d`` and s is the relative step.
+The encoder and the decoder generate the same noise u, uniform in [-1/2, 1/2]. The
+encoder sends ``k = round(q + u)``, and the decoder computes ``k - u = q + e``, where e
+is uniform in [-1/2, 1/2] for any x. So ``E|C(x) - x|^2 / |x|^2`` is exactly
+``s^2 / 12`` (`DitherUnbiased`). Multiplying by the Wiener factor ``1 / (1 + s^2 / 12)``
+reduces this to ``1 / (1 + 12 / s^2)``, the minimum over all factors (`Dither`).
 
-The reader knows u, so k need cost no more than its entropy given u. Only the sign of u
-is used: k is coded as ``sign(u) k``, unless that costs more. Of levels that are not
-certain, those with the sign of u are more frequent. Gaussian numbers cost 1.09 times
-the bound ``log2(1 / nmse) / 2`` at nmse = 0.02, 1.12 at 0.05, 1.16 at 0.1, 1.25 at 0.2
-and 1.49 at 0.4 with `Dither`, and a seed of 9 bytes; at the two last `Ecsq` costs less.
+The decoder knows u, so ideally k costs only its conditional entropy given u. This
+implementation uses only the sign of u: levels tend to have that sign, so k is coded as
+``sign(u) k``, unless that costs more.
+
+Wire cost of `Dither` for Gaussian data, relative to the bound of ``log2(1 / nmse) / 2``
+bits per entry: 1.09 times at nmse = 0.02, 1.12 at 0.05, 1.16 at 0.1, 1.25 at 0.2 and
+1.49 at 0.4, plus a 9-byte seed. At the last two targets, `Ecsq` costs less.
 
 References
 ----------
@@ -21,8 +23,8 @@ noise", IEEE Transactions on Communication Technology, 1964. R. Zamir, M. Feder,
 universal quantization by randomized uniform/lattice quantizers", IEEE Transactions on
 Information Theory, 1992: entropy coding given the dither, and the rate.
 
-Differences: u has 32 random bits, of which the code looks at one: with all of them the
-figures were 1.09, 1.12, 1.15, 1.22 and 1.38.
+Differences: the entropy coder conditions on one of the 32 random bits of u.
+Conditioning on all of them would give the factors 1.09, 1.12, 1.15, 1.22 and 1.38.
 """
 
 from __future__ import annotations
@@ -54,24 +56,24 @@ from .rounding import Scaled
 
 @dataclass(frozen=True)
 class Dither(Compressor):
-    """Subtractive dither with Wiener's factor.
+    """Subtractive dither, scaled by the Wiener factor to minimize the error.
 
     Guarantee: ``Contractive(1 - nmse)``, or ``Contractive(1 / (1 + step^2 / 12))``, in
-    expectation; the expected error is exactly that for every tensor, so nothing is
-    searched for. Wire cost: see the module.
+    expectation. The expected error equals this bound for every tensor, so no step
+    search is needed. Wire cost: see the module docstring.
 
     Parameters
     ----------
     step : float, optional
-        Distance of levels over the root mean square of the tensor, in [0.002, 1000].
+        Quantization step relative to the tensor's root mean square, in [0.002, 1000].
     nmse : float, optional
-        Relative squared error, in [1e-6, 1), instead of ``step``, which is then
-        ``sqrt(12 nmse / (1 - nmse))``.
+        Target normalized squared error (NMSE), in [1e-6, 1), instead of ``step``, which
+        is then ``sqrt(12 nmse / (1 - nmse))``.
 
     Raises
     ------
     InputError
-        On entries within a factor of two of the working precision's largest number.
+        If an entry is within a factor of two of the largest value in working precision.
 
     Examples
     --------
@@ -92,22 +94,22 @@ class Dither(Compressor):
         check_step(self.name, self.step, self.nmse, 1.0)
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Zamir and Feder (1992): uniform error, independent of x, then shrunk."""
+        """Return the bound for shrunk uniform noise (Zamir and Feder, 1992)."""
         del shape
         return Contractive(1.0 / (1.0 + self.variance))
 
     @property
     def variance(self) -> float:
-        """Variance of the error before it is shrunk, over the tensor's mean square."""
+        """Error variance before shrinking, relative to the tensor's mean square."""
         if self.nmse is not None:
             return min(self.nmse / (1.0 - self.nmse), LARGEST_STEP**2 / 12.0)
         assert self.step is not None
         return self.step**2 / 12.0
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Round with noise from a seed that the decoder will see."""
+        """Quantize with dither noise, and send the seed of the noise."""
         scaled = Scaled.of(check_input(self.name, x))
-        # For the scale, which is at most sqrt 3 times the peak; decoded values are
+        # Only the scale, at most sqrt 3 times the peak, must fit; decoded values are
         # clipped.
         check_peak(self.name, scaled.peak, working_dtype(x.dtype), 2.0)
         step, factor = math.sqrt(12.0 * self.variance), 1.0 / (1.0 + self.variance)
@@ -121,16 +123,16 @@ class Dither(Compressor):
 
 @dataclass(frozen=True)
 class DitherUnbiased(Compressor):
-    """Subtractive dither without a factor: the error is uniform and independent of x.
+    """Unbiased subtractive dither: the error is uniform and independent of x.
 
     Guarantee: ``Unbiased(1 + nmse)``, or ``Unbiased(1 + step^2 / 12)``, attained by
-    every tensor. Wire cost: see the module; at equal cost, the error is
-    ``nmse / (1 - nmse)`` with the nmse of `Dither`.
+    every tensor. Wire cost: see the module docstring. At the cost for which `Dither`
+    has the error nmse, this compressor has the error ``nmse / (1 - nmse)``.
 
     Parameters
     ----------
     step : float, optional
-        Distance of levels over the root mean square of the tensor, in [0.002, 1000].
+        Quantization step relative to the tensor's root mean square, in [0.002, 1000].
     nmse : float, optional
         Relative variance, in [1e-6, 80000), instead of ``step``, which is then
         ``sqrt(12 nmse)``.
@@ -138,7 +140,7 @@ class DitherUnbiased(Compressor):
     Raises
     ------
     InputError
-        On entries that might overflow their dtype with a step more.
+        If an entry plus one quantization step could overflow the dtype.
 
     Examples
     --------
@@ -158,20 +160,20 @@ class DitherUnbiased(Compressor):
         check_step(self.name, self.step, self.nmse, 80_000.0)
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Schuchman (1964): uniform error, independent of x."""
+        """Return the variance of uniform noise (Schuchman, 1964)."""
         del shape
         return Unbiased(1.0 + self.variance)
 
     @property
     def variance(self) -> float:
-        """Variance of the error, over the mean square of the tensor."""
+        """Error variance relative to the tensor's mean square."""
         if self.nmse is not None:
             return self.nmse
         assert self.step is not None
         return self.step**2 / 12.0
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Round with noise from a seed that the decoder will see."""
+        """Quantize with dither noise, and send the seed of the noise."""
         scaled = Scaled.of(check_input(self.name, x))
         step = math.sqrt(12.0 * self.variance)
         check_peak(self.name, scaled.peak, x.dtype, 1.0 + step)

@@ -1,20 +1,20 @@
-"""Uniform quantisation in blocks: levels at multiples of the largest magnitude over s.
+"""Blockwise uniform (absmax) quantization, deterministic or stochastic.
 
-With b bits there are ``s = 2^(b-1) - 1`` levels on each side of zero, which is a level
-itself (mid-tread). With 1 bit there are no levels: an entry is sent as its sign, and
-decodes to plus or minus a common magnitude.
+With b bits there are ``s = 2^(b-1) - 1`` levels on each side of zero, and zero is also
+a level (mid-tread). The step is the block's largest magnitude divided by s. With 1 bit,
+an entry is sent as its sign, and decodes to plus or minus a shared magnitude.
 
-Wire cost: at most b bits an entry, since levels are entropy coded, and 16 for the
-scale of each block: for Gaussian data in blocks of 256, 7.44 + 0.06 bits at b = 8
-and 3.28 + 0.06 at b = 4.
+Wire cost: at most b bits per entry, since the levels are entropy coded, plus 16 bits
+per block for the scale. For Gaussian data in blocks of 256, this is 7.44 + 0.06 bits
+per entry at b = 8, and 3.28 + 0.06 at b = 4.
 
 References
 ----------
-A. Beznosikov et al., "On Biased Compression for Distributed Learning", JMLR 2023,
-arXiv 2002.12410 (general rounding, biased and unbiased); T. Dettmers, M. Lewis,
-S. Shleifer, L. Zettlemoyer, "8-bit Optimizers via Block-wise Quantization", ICLR 2022,
-arXiv 2110.02861 (blocks). Constants: of this package, see `Uniform` and
-`UniformStochastic`; both are attained.
+A. Beznosikov et al., "On Biased Compression for Distributed Learning", JMLR 2023, arXiv
+2002.12410 (general rounding, biased and unbiased); T. Dettmers, M. Lewis, S. Shleifer,
+L. Zettlemoyer, "8-bit Optimizers via Block-wise Quantization", ICLR 2022, arXiv
+2110.02861 (blocks). The bounds in `Uniform` and `UniformStochastic` are derived in this
+package; both are tight.
 
 Differences: levels are entropy coded; scales are float16, rounded up before the
 levels are chosen, so that no entry lies beyond level s.
@@ -59,13 +59,13 @@ from .sign import mean_signs, mean_signs_delta, random_signs, random_signs_zeta
 
 
 def steps_below(levels: int, slack: float) -> tuple[float, float]:
-    """Give the fewest steps to the largest magnitude, and their distance from s."""
+    """Return the minimum peak in steps after scale rounding, and its gap to s."""
     steps = levels / (1.0 + slack)
     return steps, min(levels - steps, 0.5)
 
 
 def random_levels(x: Blocked, steps: Scales, most: int, rng: Rng) -> Tensor:
-    """Round entries to one of the two neighbouring levels, so that the mean is kept.
+    """Round each entry stochastically, without bias, to an adjacent level.
 
     ``most`` is the largest level.
     """
@@ -83,7 +83,7 @@ def random_levels(x: Blocked, steps: Scales, most: int, rng: Rng) -> Tensor:
 def random_absmax(
     who: str, x: Tensor, block: int | None, levels: int, rng: Rng
 ) -> Payload:
-    """Round at random; ``levels`` steps reach the largest magnitude of a block."""
+    """Quantize stochastically, with the step ``max |block| / levels`` per block."""
     blocked = Blocked.of(who, x, block)
     steps = choose_scales(blocked.tops / levels, up=True)
     check_reach(who, blocked, steps)
@@ -92,27 +92,27 @@ def random_absmax(
 
 
 def absmax_zeta(block: int | None, levels: int, shape: Shape) -> float:
-    """Bound the second moment of `random_absmax`, over the square.
+    """Bound the second moment of `random_absmax`, relative to the squared norm.
 
-    In units of a step an entry u varies by ``f (1 - f)``, f its distance from the
-    level below. With the largest magnitude at a, s or a little less, and v its
-    variance, the worst others have a common u below 1/2, and omega is the root of
-    ``(a^2 omega - v) (1 + omega) = (m - 1) / 4``. Without rounding of the scale that
-    is ``(sqrt(m - 1 + s^2) - s) / (2 s)``.
+    In units of one step, an entry u has variance ``f (1 - f)``, where f is its distance
+    from the level below. Let a be the largest magnitude (s or slightly less) and v its
+    variance. In the worst case all other entries share a value u below 1/2, and omega
+    is the root of ``(a^2 omega - v) (1 + omega) = (m - 1) / 4``. Without rounding of
+    the scale, that root is ``(sqrt(m - 1 + s^2) - s) / (2 s)``.
     """
     d = math.prod(shape)
     others = block_length(block, d) - 1
     a, off = steps_below(levels, scale_slack(block, d))
     v = off * (1.0 - off)
     b = a**2 - v
-    # Of the root's two forms, the one without cancellation: b is positive.
+    # Since b is positive, this form of the quadratic formula avoids cancellation.
     omega = 2.0 * (v + others / 4.0) / (b + math.sqrt(b**2 + a**2 * (4.0 * v + others)))
     return 1.0 + omega
 
 
 @dataclass(frozen=True)
 class _InBlocks(Compressor):
-    """Base of both uniform quantisers: their settings."""
+    """Base class that holds the parameters of both uniform quantizers."""
 
     bits: int = 8
     block: int = 256
@@ -125,30 +125,30 @@ class _InBlocks(Compressor):
 
     @property
     def levels(self) -> int:
-        """Levels on each side of zero; none with one bit."""
+        """Number of levels on each side of zero; 0 with one bit."""
         return (1 << (self.bits - 1)) - 1
 
 
 @dataclass(frozen=True)
 class Uniform(_InBlocks):
-    """Round to the nearest level, then rescale each block once.
+    """Blockwise uniform quantization with rounding to the nearest level.
 
-    For the levels k of a block ``<x, k> / |k|^2`` is sent as the scale: the projection
-    of x on their direction, which is never farther from x than the levels themselves.
-    With 1 bit it is the mean magnitude, and the compressor is ``sign(block=...)``.
+    For the levels k of a block, the least-squares scale ``<x, k> / |k|^2`` is sent,
+    which never gives a larger error than the original step. With 1 bit, the scale is
+    the mean magnitude, and the compressor equals ``sign(block=...)``.
 
-    Guarantee: ``Contractive(delta)`` with ``1 - delta = (m-1) / (4 s^2 + m - 1)`` in
-    blocks of m, attained by one entry and m - 1 of half a step. float16 scales widen
-    it to ``(m - 1 + 4 e^2) / (4 a^2 + m - 1)``, ``a = s / (1 + 2^-10)`` and e the
-    distance of a from s, at most 1/2. ``Contractive(1 / m)`` with 1 bit.
-    Wire cost: see the module.
+    Guarantee: ``Contractive(delta)`` with ``1 - delta = (m-1) / (4 s^2 + m - 1)`` for
+    blocks of m entries, attained by one peak and m - 1 entries of half a step. float16
+    scales widen this to ``(m - 1 + 4 e^2) / (4 a^2 + m - 1)``, where
+    ``a = s / (1 + 2^-10)`` and ``e = min(s - a, 1/2)``. With 1 bit, the guarantee is
+    ``Contractive(1 / m)``. Wire cost: see the module docstring.
 
     Parameters
     ----------
     bits : int
-        1 to 16.
+        Bits per entry before entropy coding, 1 to 16.
     block : int
-        Entries that share a scale.
+        Number of entries that share a scale.
 
     Examples
     --------
@@ -171,7 +171,7 @@ class Uniform(_InBlocks):
         return Contractive((4.0 * a**2 - 4.0 * off**2) / (4.0 * a**2 + others))
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Round, then project each block on its levels."""
+        """Round to levels, then compute the least-squares scale of each block."""
         del rng
         if self.bits == 1:
             return mean_signs(self.name, x, self.block), state
@@ -199,28 +199,27 @@ class Uniform(_InBlocks):
 
 @dataclass(frozen=True)
 class UniformStochastic(_InBlocks):
-    """Round at random to one of the two neighbouring levels, unbiased.
+    """Blockwise uniform quantization with unbiased stochastic rounding.
 
     With 1 bit every entry becomes plus or minus the largest magnitude of its block.
 
-    Guarantee: ``Unbiased(1 + omega)``, ``omega = (sqrt(m - 1 + s^2) - s) / (2 s)`` in
-    blocks of m, attained by one entry and m - 1 of equal, smaller size. float16
-    scales widen it, see `absmax_zeta`. ``Unbiased(m)`` with 1 bit, times
-    ``(1 + 2^-10)^2``.
-    Wire cost: see the module.
+    Guarantee: ``Unbiased(1 + omega)`` with ``omega = (sqrt(m - 1 + s^2) - s) / (2 s)``
+    for blocks of m entries, attained by one peak and m - 1 equal, smaller entries.
+    float16 scales widen this; see `absmax_zeta`. With 1 bit, the guarantee is
+    ``Unbiased(m (1 + 2^-10)^2)``. Wire cost: see the module docstring.
 
     Parameters
     ----------
     bits : int
-        1 to 16.
+        Bits per entry before entropy coding, 1 to 16.
     block : int
-        Entries that share a scale.
+        Number of entries that share a scale.
 
     Raises
     ------
     InputError
-        If the largest entry, rounded up to whole steps, does not fit the dtype: only
-        within 0.1% of its largest number.
+        If rounding the largest entry up to the next level would overflow the dtype.
+        This happens only within 0.1% of the dtype's largest value.
 
     Examples
     --------
@@ -233,13 +232,13 @@ class UniformStochastic(_InBlocks):
     name: ClassVar[str] = "uniform_stochastic"
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """See `absmax_zeta`."""
+        """Return the variance bound derived in `absmax_zeta`."""
         if self.bits == 1:
             return Unbiased(random_signs_zeta(self.block, shape))
         return Unbiased(absmax_zeta(self.block, self.levels, shape))
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Round up with the probability that keeps the mean."""
+        """Round each entry stochastically, without bias."""
         if self.bits == 1:
             return random_signs(self.name, x, self.block, rng), state
         payload = random_absmax(self.name, x, self.block, self.levels, rng)

@@ -1,1 +1,1 @@
-"""Count sketches: messages that are summed without being decoded."""
+"""Count sketches: messages that can be summed without being decoded."""

@@ -1,4 +1,4 @@
-"""Payloads of sketches: made from entries, checked, summed, and decoded."""
+"""The payload format of sketches: construction, validation, summation and decoding."""
 
 from __future__ import annotations
 
@@ -20,12 +20,15 @@ SKETCH = Kind(
     (Coding.VARINTS, Coding.INDICES, Coding.SYMBOLS, Coding.INDICES, Coding.SYMBOLS),
 )
 
-_EXPONENTS = range(-1200, 1100)  # more than float64 has, subnormals included
+_EXPONENTS = range(-1200, 1100)  # exceeds the range of float64, including subnormals
 
 
 @dataclass(frozen=True)
 class Recovered:
-    """Numbers at positions, which may repeat; numbers at ``unpeeled`` are not exact."""
+    """Values recovered from a sketch, by position.
+
+    Positions may repeat. The values at ``unpeeled`` are not exact.
+    """
 
     positions: Tensor
     numbers: Tensor  # float64
@@ -33,7 +36,7 @@ class Recovered:
     rounds: int
 
     def dense(self, numel: int) -> Tensor:
-        """Add the numbers to a vector of zeros."""
+        """Accumulate the values into a dense vector of ``numel`` entries."""
         out = torch.zeros(numel, dtype=torch.float64, device=self.numbers.device)
         return out.index_add_(0, self.positions, self.numbers)
 
@@ -45,16 +48,16 @@ class Sum:
     Attributes
     ----------
     numel : int
-        Number of entries of the tensor. If there are as many cells, each entry has a
-        cell of its own, and all positions are empty.
+        Number of entries of the tensor. If this equals the number of cells, each entry
+        has a separate cell, and ``support`` and ``stash`` are empty.
     seed, exponent : int
         Seed of the hash; exponent of the unit ``2^exponent`` of the integers.
     support : Tensor
-        Positions, increasing, of the entries in the cells.
+        Sorted positions of the entries that are stored in the cells.
     cells : Tensor
-        int64, a multiple of three or one for each entry.
+        int64. The number of cells is a multiple of three, or equals ``numel``.
     stash, stashed : Tensor
-        Positions and integers of entries that are sent beside the cells.
+        Positions and integer values of the entries sent outside the cells.
     """
 
     numel: int
@@ -75,7 +78,7 @@ class Sum:
         seed: int,
         exponent: int,
     ) -> Sum:
-        """Put integers into cells; those that cannot be peeled go into the stash."""
+        """Hash integers into cells, moving any that cannot be peeled to the stash."""
         none = positions[:0]
         if num_cells == numel:
             cells = torch.zeros(numel, dtype=torch.int64, device=values.device)
@@ -94,11 +97,11 @@ class Sum:
 
     @classmethod
     def read(cls, payload: Payload) -> Sum:
-        """Check the fields; `WireError` if they contradict each other."""
+        """Read a sketch payload; raise `WireError` if its fields are inconsistent."""
         if payload.kind != SKETCH:
             msg = (
-                f"sketch: expected a payload of sketch(...), found {payload.kind.name}"
-                "; leave it out"
+                "sketch: expected a payload of sketch(...), found "
+                f"{payload.kind.name}; exclude it from the sum"
             )
             raise WireError(msg)
         head, (support, cells, stash, stashed) = (
@@ -122,7 +125,7 @@ class Sum:
         return cls(numel, seed, exponent, support, cells, stash, stashed)
 
     def payload(self, shape: Shape, dtype: torch.dtype) -> Payload:
-        """Make a payload of the fields."""
+        """Build a payload from the fields."""
         fields = {
             "head": Field(Coding.VARINTS, torch.tensor([self.seed, self.exponent])),
             "support": Field(Coding.INDICES, self.support),
@@ -134,21 +137,23 @@ class Sum:
 
     @property
     def peak(self) -> int:
-        """Largest magnitude of all integers."""
+        """The largest magnitude among the cells and the stashed values."""
         ends = [v.aminmax() for v in (self.cells, self.stashed) if v.numel()]
         return max((abs(int(v)) for pair in ends for v in pair), default=0)
 
     def in_units_of(self, exponent: int, values: Tensor) -> Tensor:
-        """Express cells or stashed integers in smaller units (or the same)."""
+        """Rescale cells or stashed integers to the equal or finer unit 2^exponent."""
         return values << min(max(self.exponent - exponent, 0), 62)
 
     def recover(self, *, guess: bool = False) -> Recovered:
-        """Peel the cells, and add the stash; entries that stay are 0, or estimated.
+        """Peel the cells and append the stash.
+
+        Entries that cannot be peeled are 0, or are estimated if ``guess`` is set.
 
         Raises
         ------
         WireError
-            If cells without entries still hold something.
+            If a cell is nonzero after all its entries have been removed.
         """
         if self.cells.numel() == self.numel:
             positions = torch.arange(self.numel, device=self.cells.device)
@@ -158,8 +163,8 @@ class Sum:
         peeling = peel(edges, self.cells)
         if bool(((peeling.rest != 0) & (peeling.load == 0)).any()):
             msg = (
-                "sketch: the cells hold more than the entries that are announced; the "
-                "message is damaged or its sender is at fault"
+                "sketch: the cells contain entries that are not in the declared "
+                "support; the message is corrupted or was encoded incorrectly"
             )
             raise WireError(msg)
         values = peeling.values
@@ -175,12 +180,12 @@ class Sum:
 
 
 def total(payloads: Sequence[Payload]) -> Sum:
-    """Sum messages exactly, as integers in the finest of their units.
+    """Sum sketch payloads exactly, as integers in the finest of their units.
 
     Raises
     ------
     WireError
-        If seeds or numbers of cells differ, or the sum may not fit 64 bits.
+        If the seeds or numbers of cells differ, or if the sum could overflow 64 bits.
     """
     parts = [Sum.read(payload) for payload in payloads]
     first = parts[0]
@@ -189,8 +194,8 @@ def total(payloads: Sequence[Payload]) -> Sum:
         if found != (first.seed, first.cells.numel()):
             msg = (
                 f"add: payload 0 has seed {first.seed} and {first.cells.numel()} "
-                f"cells, payload {i} seed {found[0]} and {found[1]} cells; all of a "
-                "sum must be made with the same settings"
+                f"cells, payload {i} seed {found[0]} and {found[1]} cells; all "
+                "sketches in a sum must use the same settings"
             )
             raise WireError(msg)
     peaks = [part.peak for part in parts]
@@ -204,8 +209,8 @@ def total(payloads: Sequence[Payload]) -> Sum:
         widest = reaches.index(max(reaches))
         msg = (
             f"add: payload {widest} reaches 2^{peaks[widest].bit_length()} units of "
-            f"2^{parts[widest].exponent}, which 64 bits cannot hold beside units of "
-            f"2^{finest}; its sender is at fault, leave it out"
+            f"2^{parts[widest].exponent}, which overflows 64 bits in the common unit "
+            f"2^{finest}; exclude this payload from the sum"
         )
         raise WireError(msg)
     there = first.cells.device

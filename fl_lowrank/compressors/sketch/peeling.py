@@ -1,10 +1,11 @@
-"""A count sketch of few entries, and the way back: peeling.
+"""A count sketch of a sparse vector, and its exact recovery by peeling.
 
-The entry at position i is added to one cell of each of three disjoint sub-tables, with
-a sign: ``cells[h_j(i)] += g_j(i) x_i``. Cells and signs come from the counter hash, so
-they follow from the seed and the positions. A cell with a single entry reveals it. Once
-that entry is taken out of its other cells, new cells have single entries, until none is
-left. In integers all of this is exact, whatever was summed.
+The entry at position i is added, with a sign, to one cell in each of three disjoint
+sub-tables: ``cells[h_j(i)] += g_j(i) x_i``. Cells and signs come from a counter-based
+hash of the seed and the position. A cell that holds a single entry reveals its value.
+Subtracting that entry from its other cells creates new single-entry cells, and this
+repeats until no entry is left. With integer cells the recovery is exact, also for a sum
+of sketches.
 
 References
 ----------
@@ -14,9 +15,10 @@ Boolean formulas", Random Structures and Algorithms 2005: with three cells for e
 entry, the probability that all entries can be peeled tends to 1 with more than 1.222
 cells for each, and to 0 with fewer.
 
-Differences: entries are hashed by themselves, not by rows of 1024, so that a tensor
-is one problem and not many small ones; the sub-tables are disjoint, so that no
-entry meets itself; counts do not overflow, since they are derived from the positions.
+Differences: entries are hashed individually rather than in rows of 1024, so a tensor is
+one large peeling problem instead of many small ones. The sub-tables are disjoint, so an
+entry never collides with itself. Counts cannot overflow, since they are derived from
+the positions.
 """
 
 from __future__ import annotations
@@ -29,20 +31,20 @@ from torch import Tensor
 from ...rng import stream
 
 SUB_TABLES = 3
-#: Random positions need some 20 rounds, and a few hundred close to the threshold. A
-#: malicious chain, which reveals one entry a round, is left half done.
+#: Random positions need about 20 rounds, or a few hundred near the threshold. An
+#: adversarial chain, which reveals one entry per round, is cut off at this limit.
 MAX_ROUNDS = 1000
 
 
 @dataclass(frozen=True)
 class Edges:
-    """Cells and signs of u entries: (3, u) of int32, and (3, u) of int8."""
+    """The cell indices, (3, u) int32, and signs, (3, u) int8, of u entries."""
 
     cells: Tensor
     signs: Tensor
 
     def rows(self, which: Tensor) -> Edges:
-        """Give the cells and signs of some entries."""
+        """Return the cells and signs of the selected entries."""
         return Edges(self.cells[:, which], self.signs[:, which])
 
 
@@ -55,14 +57,14 @@ class Peeling:
     values : Tensor
         (u,) int64; 0 for entries in ``left``.
     left : Tensor
-        Rows of the entries that could not be peeled, in increasing order.
+        Sorted indices of the entries that could not be peeled.
     rest : Tensor
-        Cells without the peeled entries.
+        The cells after subtracting the peeled entries.
     load : Tensor
         Number of entries that are left in each cell.
     rounds : int
-        Number of rounds; each takes out the entries that are alone in a cell at its
-        start.
+        Number of peeling rounds. Each round removes the entries that are alone in a
+        cell at its start.
     """
 
     values: Tensor
@@ -73,16 +75,16 @@ class Peeling:
 
 
 def enough_cells(union: int) -> int:
-    """Give the cells for ``union`` entries: ``1.3 u + 64``, in three equal sub-tables.
+    """Return the cells needed for u entries: ``1.3 u + 64``, as a multiple of three.
 
-    The 64 are for small u, where a pair of entries with equal cells is not rare: some
-    2% of all seeds leave something behind at u near 100, fewer for larger u.
+    The constant 64 helps for small u, where two entries often share all their cells:
+    peeling fails for about 2% of seeds at u near 100, and for fewer at larger u.
     """
     return SUB_TABLES * -(-(13 * union + 640) // (10 * SUB_TABLES))
 
 
 def hashed(positions: Tensor, num_cells: int, seed: int) -> Edges:
-    """Give cells and signs of the entries at ``positions`` (int64 below 2^32)."""
+    """Return the cells and signs of the entries at ``positions`` (int64 below 2^32)."""
     size = num_cells // SUB_TABLES
     shape = SUB_TABLES, positions.numel()
     cells = torch.empty(shape, dtype=torch.int32, device=positions.device)
@@ -96,7 +98,7 @@ def hashed(positions: Tensor, num_cells: int, seed: int) -> Edges:
 
 
 def folded(edges: Edges, values: Tensor, num_cells: int) -> Tensor:
-    """Add the entries to their cells."""
+    """Build the cells of a sketch by adding each signed value to its three cells."""
     cells = torch.zeros(num_cells, dtype=torch.int64, device=values.device)
     _add(cells, edges, values)
     return cells
@@ -110,7 +112,7 @@ def _add(cells: Tensor, edges: Edges, values: Tensor) -> None:
 def _enlist(
     load: Tensor, owners: Tensor, edges: Edges, rows: Tensor, times: int
 ) -> None:
-    """Add 1 and the row of each entry to its cells; subtract if ``times`` is -1."""
+    """Add each entry ``times`` times (1 or -1) to its cells' counts and index sums."""
     each = torch.full_like(rows, times, dtype=load.dtype)
     for places in edges.cells:
         load.index_add_(0, places, each)
@@ -118,10 +120,10 @@ def _enlist(
 
 
 def peel(edges: Edges, cells: Tensor) -> Peeling:
-    """Take out all entries that can be recovered.
+    """Recover as many entries as possible by peeling.
 
-    Work and memory are linear in the number of entries and cells, on the device of
-    the cells; each round is a handful of operations on whole tensors.
+    Time and memory are linear in the number of entries and cells. Each round is a few
+    vectorized operations on the device of the cells.
     """
     count, size = edges.cells.shape[1], cells.numel() // SUB_TABLES
     rest, owners = cells.clone(), torch.zeros_like(cells)
@@ -129,7 +131,7 @@ def peel(edges: Edges, cells: Tensor) -> Peeling:
     rows = torch.arange(count, device=cells.device)
     _enlist(load, owners, edges, rows, 1)
     values = torch.zeros_like(rows)
-    # For each entry the lone cell that has revealed it.
+    # For each entry, the index of the single-entry cell that revealed it, or -1.
     turn = torch.full_like(rows, -1, dtype=torch.int32)
     alone = (load == 1).nonzero().reshape(-1)
     rounds = 0
@@ -137,7 +139,7 @@ def peel(edges: Edges, cells: Tensor) -> Peeling:
         rounds += 1
         rows = owners[alone]
         number = torch.arange(rows.numel(), dtype=turn.dtype, device=rows.device)
-        turn[rows] = number  # an entry that lies alone several times is taken once
+        turn[rows] = number  # deduplicate entries that are alone in several cells
         once = turn[rows] == number
         rows, alone = rows[once], alone[once]
         taken = edges.rows(rows)
@@ -150,8 +152,9 @@ def peel(edges: Edges, cells: Tensor) -> Peeling:
 
 
 def estimates(edges: Edges, rest: Tensor) -> Tensor:
-    """Guess entries by the median of their three signed cells.
+    """Estimate entries as the median of their three signed cells.
 
-    Each of the three is right on average over the signs of the others.
+    Each signed cell is an unbiased estimate, over the random signs of the other
+    entries.
     """
     return (edges.signs * rest[edges.cells]).median(0).values

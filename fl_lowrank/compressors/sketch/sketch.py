@@ -1,38 +1,41 @@
-"""Messages that are summed without decoding: a count sketch of the largest entries.
+"""Homomorphic compression: a count sketch of the largest entries.
 
-A message holds the positions of its nonzero entries and R cells; each entry is
-added, with a sign, to three of them (`peeling`). The sum of messages has the union of
-the positions and the sum of the cells, and is decoded once, by peeling. Cells are
-integers, multiples of ``2^exponent``, so the sum is exact: it equals the sum of
-what the messages decode to.
+A message holds the positions of its nonzero entries and R cells. Each entry is added,
+with a sign, to three cells (see `peeling`). Messages can be summed without decoding, by
+taking the union of the positions and the sum of the cells. The sum is then decoded
+once, by peeling. Cells are integer multiples of ``2^exponent``, so the result is
+exactly the sum of the individually decoded messages.
 
-*The scale* needs no agreement: each message takes the exponent that gives its largest
-entry ``bits`` bits. `Sketch.add` brings coarser cells to the finest exponent by a left
-shift, which is exact and has 63 bits of room.
+*The scale* needs no coordination: each message uses the exponent that gives its largest
+entry ``bits`` bits. `Sketch.add` converts all cells to the finest exponent by a left
+shift, which is exact within 63 bits.
 
-*The cells* must be equally many in all messages of a sum, before the number u of
-entries in their union is known: R = 1.3 u + 64 for the u that ``capacity`` expects, a
-share of the entries. The receiver knows u of every sum, so it sets the capacity of the
-next round, to a tenth more than the last u/d, say. In the first round n clients with
-unrelated updates together keep ``1 - (1 - fraction)^n`` of the entries; related updates
-keep fewer. A sum whose u is too large for its R raises `SketchError` with the numbers
-that are needed; `peel` still gives the entries that can be recovered.
+*The number of cells* must be the same in all messages of a sum, and is chosen before
+the size u of their union is known: R = 1.3 u + 64, where ``capacity`` is the expected u
+as a fraction of the d entries. The receiver learns u from each sum, so it can set the
+next round's capacity, for example 10% above the last u/d. For the first round, n
+clients with independent updates together keep a fraction ``1 - (1 - fraction)^n`` of
+the entries; correlated updates keep fewer. If u is too large for R, decoding raises
+`SketchError` with the required capacity, and `peel` still returns the entries that can
+be recovered.
 
-*The hash* must be the same in all messages of a sum, so its seed is a setting. A
-fixed one is fine: positions are not chosen with regard to it, and whether a set of
-positions can be peeled depends on nothing else. An unlucky set (2% of all with u near
-100, 0.4% with 1,000, none of 100 with 10,000) stays unlucky as long as it stays the
-same: then take another seed. Nothing stops a sender from choosing positions against
-a known seed; the sum is then refused, as are contradictory messages.
+*The hash* must be the same in all messages of a sum, so its seed is a parameter. A
+fixed seed is fine, because the positions do not depend on it, and only the seed and the
+positions determine whether peeling succeeds. Peeling fails for about 2% of position
+sets at u near 100 and 0.4% at 1,000, and failed in none of 100 trials at 10,000. The
+same set fails every time, so change the seed if that happens. A malicious sender can
+choose positions that fail for a known seed; the sum is then rejected, as are
+inconsistent messages.
 
-A single message can always be decoded. Entries that the hash ties together travel
-beside the cells, in a *stash* that is summed as well; it is nearly always empty. If R
-would reach the number of entries of the tensor, each entry has a cell of its own, and
-all sums can be decoded.
+A single message can always be decoded. Entries that cannot be peeled are sent outside
+the cells in a *stash*, which is also summed and is nearly always empty. If R would
+reach the size of the tensor, each entry gets a separate cell, and every sum can be
+decoded.
 
-Wire cost: positions and R cells, entropy coded. Positions and values of the same
-precision (``topk``) are always smaller: sketches are for sums that somebody makes
-without decoding (a switch, a relay). Positions are not hidden, even by masks.
+Wire cost: the positions and R cells, entropy coded. Sending positions and values at the
+same precision (``topk``) is always smaller. Sketches are meant for aggregation by a
+party that does not decode, such as a switch or a relay. The positions are not hidden,
+even if the cells are masked.
 
 References
 ----------
@@ -42,9 +45,9 @@ sketch. I. A. Maslov, I. V. Polyakov, "A comparison of methods for compressing t
 of optimizer moments in distributed training of large language models" (in Russian):
 homomorphic compression is weak for few hosts.
 
-Differences: integers instead of floats, whose sums are not exact and whose last bit
-the paper's code overwrites; positions are coded near their entropy and merged by OR;
-largest entries are selected; see `peeling` for the hash.
+Differences: the cells are integers instead of floats, whose sums are inexact and whose
+last bit the paper's code overwrites. Positions are coded near their entropy and merged
+by OR. The largest entries are selected. See `peeling` for the hash.
 """
 
 from __future__ import annotations
@@ -80,28 +83,29 @@ from .sums import Undecoded, all_of, joint
 
 @dataclass(frozen=True)
 class Sketch(Additive):
-    """Keep the largest entries, in a form that is summed without decoding.
+    """Top-k sparsification as a count sketch that can be summed without decoding.
 
-    Guarantee: ``Contractive(delta)``, delta the larger of ``k/d - k 4^-bits`` (as
-    ``topk``, less the rounding of k entries by ``2^-bits`` of the largest) and
-    ``(1 - 4^-bits) / d`` (rounding to the nearest harms no entry, and the largest is
-    kept). Sums are exact. Wire cost: see the module.
+    Guarantee: ``Contractive(delta)``, where delta is the larger of two bounds. The
+    first, ``k/d - k 4^-bits``, is that of ``topk`` minus the rounding of k entries by
+    ``2^-bits`` of the largest. The second, ``(1 - 4^-bits) / d``, holds because the
+    largest entry is kept and rounding is never worse than dropping an entry. Sums are
+    exact. Wire cost: see the module docstring.
 
     Parameters
     ----------
     fraction : float, optional
-        Share of the entries to keep, in (0, 1]; rounded up to at least one.
+        Fraction of the entries to keep, in (0, 1]; rounded up to at least one entry.
     k : int, optional
-        Their number, instead of ``fraction``.
+        Number of entries to keep, instead of ``fraction``.
     capacity : float, optional
-        Share of the entries that all messages of a sum may hold together, in (0, 1], at
-        least ``fraction``. That is the default, and enough if all messages keep the
-        same entries.
+        Fraction of the entries that the union of all summed messages may cover, in (0,
+        1] and at least ``fraction``. Defaults to ``fraction``, which is enough only if
+        all messages keep the same entries.
     bits : int
-        Bits of the largest entry, 1 to 32; the cells take one to three bits more. 24
-        keep float32 entries down to 2^-24 of the largest.
+        Precision of the largest entry in bits, 1 to 32; the cells take one to three
+        bits more. With 24, entries as small as 2^-24 of the largest are kept.
     seed : int
-        Seed of cells and signs, in [0, 2^63); the same for all messages of a sum.
+        Seed of the hash, in [0, 2^63). Must be the same for all messages of a sum.
 
     Examples
     --------
@@ -128,9 +132,9 @@ class Sketch(Additive):
             0.0 < self.capacity <= 1.0 and self.capacity >= least
         ):
             msg = (
-                f"sketch: expected a capacity in (0, 1] and at least the fraction "
-                f"{least}, found {self.capacity}; give the share of the entries that "
-                "all clients of a round keep together"
+                "sketch: expected a capacity in (0, 1] and at least the fraction "
+                f"{least}, found {self.capacity}; set it to the fraction of entries "
+                "that all clients of a round keep together"
             )
             raise SettingError(msg)
         if not 1 <= self.bits <= 32:
@@ -149,7 +153,7 @@ class Sketch(Additive):
         return Contractive(max(k / d - k * rounding, (1.0 - rounding) / d))
 
     def num_cells(self, numel: int) -> int:
-        """Give the number of cells of a message, for a tensor of ``numel`` entries."""
+        """Return the number of cells for a tensor of ``numel`` entries."""
         kept = keep_count(self.fraction, self.k, numel)
         union = max(kept, math.ceil((self.capacity or 0.0) * numel))
         return min(enough_cells(union), numel)
@@ -176,7 +180,7 @@ class Sketch(Additive):
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:
-        """Peel the cells; `SketchError` if entries are left, as may happen to sums."""
+        """Peel the cells; raise `SketchError` if a sum cannot be fully recovered."""
         found = all_of(payload)
         return finish(payload, found.dense(payload.numel))
 
@@ -187,26 +191,26 @@ class Sketch(Additive):
 
     @classmethod
     def addend(cls, payload: Payload) -> Addend:
-        """Leave the sketch undecoded, for the sum."""
+        """Return a term that keeps the sketch undecoded until it has been summed."""
         part = Sum.read(payload)
         return Undecoded(payload, (part.seed, part.cells.numel()))
 
 
 @dataclass(frozen=True)
 class Peeled:
-    """The numbers that a sketch gives back.
+    """The values recovered from a sketch by `peel`.
 
     Attributes
     ----------
     values : Tensor
-        float64, in the shape of the tensor. They are exact, except at ``unpeeled``,
-        where they are estimates (the median of three cells, each right on average).
+        float64, in the shape of the tensor. The values are exact except at
+        ``unpeeled``, where each is the median of three unbiased estimates.
     unpeeled : Tensor
-        Positions in the flattened tensor, increasing; none if all is exact.
+        Sorted flat indices of the inexact entries; empty if all are exact.
     union : int
-        Entries that the sketch holds.
+        Number of entries in the sketch.
     cells : int
-        Number of its cells.
+        Number of cells in the sketch.
     rounds : int
         Number of rounds of peeling.
     """
@@ -219,12 +223,12 @@ class Peeled:
 
 
 def peel(payload: Payload) -> Peeled:
-    """Recover all entries that a sketch can give, and say which are missing.
+    """Recover as many entries of a sketch as possible, and report the rest.
 
     Raises
     ------
     WireError
-        If the payload is no sketch, or its fields contradict each other.
+        If the payload is not a sketch, or its fields contradict each other.
     """
     part = Sum.read(payload)
     found = part.recover(guess=True)

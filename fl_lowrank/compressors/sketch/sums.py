@@ -1,4 +1,4 @@
-"""Sums of sketches, which are decoded once, and the error if that fails."""
+"""Aggregation of sketches: sum first, then decode once."""
 
 from __future__ import annotations
 
@@ -33,11 +33,12 @@ def all_of(payload: Payload) -> Recovered:
         todo = (
             "choose another seed"
             if cells >= enough
-            else f"{enough} suffice, set capacity={min(1.1 * share, 1.0):.3g}"
+            else f"{enough} cells suffice, set capacity={min(1.1 * share, 1.0):.3g}"
         )
         msg = (
             f"sketch: {unpeeled} of {union} entries cannot be recovered from {cells} "
-            f"cells, {cells / union:.3f} for each; {todo}; peel() gives the others"
+            f"cells, {cells / union:.3f} per entry; {todo}; peel() returns the "
+            "recoverable entries"
         )
         raise SketchError(msg, unpeeled=unpeeled, union=union, cells=cells)
     return found
@@ -45,10 +46,10 @@ def all_of(payload: Payload) -> Recovered:
 
 @dataclass(frozen=True)
 class Undecoded(Addend):
-    """A sketch that is summed with others of its settings before it is decoded.
+    """A sketch that is summed with others of the same settings before decoding.
 
-    It is not exact: a float32 message rounds numbers of more than 24 bits when decoded
-    alone, but not in a sum.
+    The term is not marked exact: a float32 message rounds values of more than 24 bits
+    when it is decoded alone, but not as part of a sum.
     """
 
     exact: ClassVar[bool] = False
@@ -68,7 +69,7 @@ class Undecoded(Addend):
         )
 
     def squared_norm(self) -> float:
-        """Give 0: a sketch tells its norm only when it is decoded."""
+        """Return 0, since the norm of a sketch is unknown until it is decoded."""
         return 0.0
 
     def scaled(self, factor: float) -> Undecoded:

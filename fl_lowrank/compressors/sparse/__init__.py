@@ -1,1 +1,1 @@
-"""Compressors that send only some of the entries."""
+"""Sparsification: compressors that send only a subset of the entries."""

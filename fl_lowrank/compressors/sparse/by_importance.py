@@ -1,7 +1,7 @@
-"""Compressors that keep the entries that matter for the loss, by given weights.
+"""Importance-weighted sparsification: keep the entries that most affect the loss.
 
-With importance weights ``w >= 0``, one for each entry of x, S the k chosen entries
-and m the mean of w over S::
+Let ``w >= 0`` be the importance weights, one per entry of x, S the set of k selected
+entries, and m the mean of w over S::
 
     md_stochastic        S at random, i with probability pi_i    C_i = x_i / pi_i
     md_greedy            S = k largest w_i                       C_i = x_i
@@ -10,10 +10,10 @@ and m the mean of w over S::
 
 with factors ``f_i = w_i / m``, clipped to ``[2 - limit, limit]``.
 
-The weights are state, under the name ``weights``: ones at the start, later those that
-were stored there. They minimise the loss after the step, ``w = argmin f(x + w * u)``,
-see `fl_lowrank.importance`; ``CompressionMod(gradient=...)`` solves for them on a
-client. They are never sent.
+The weights are stored in the compressor state under the key ``weights`` and are
+initialized to one. They are chosen to minimize the loss after the update, ``w = argmin
+f(x + w * u)`` (see `fl_lowrank.importance`); ``CompressionMod(gradient=...)`` solves
+for them on the client. The weights are never sent.
 
 References
 ----------
@@ -21,15 +21,18 @@ F. Khafizov, "Adaptive compression in distributed optimization", bachelor thesis
 2025, and its slides of 2024 (supervisor A. Beznosikov; repository
 intsystems/Khafizov-BS-Thesis): the four operators, MD for mirror descent.
 
-Differences: the slides multiply all four by d/k, which ``scale="paper"`` does, with
-weights of sum 1. That is not unbiased unless the weights are equal, and takes the
-weighted operators far from the scale of x. Here weights have mean 1 on the support, as
-in the code of the thesis, and the sampled entries are divided by their probabilities.
-The code has no limit: a factor above 2 leaves an error longer than the entry, and error
-feedback then sends it back and forth, growing (accuracy 0.10 instead of 0.93 in 25
-rounds on the digits).
-Among equal weights the larger ``|x_i|`` wins, so that with all weights equal the three
-greedy operators are ``topk``.
+Differences: the slides multiply all four operators by d/k and use weights that sum to
+1; ``scale="paper"`` reproduces this. That variant is biased unless the weights are
+equal, and its weighted operators are far from the scale of x. By default, the weights
+here have mean 1 on the support, as in the thesis code, and sampled entries are divided
+by their inclusion probabilities.
+
+The thesis code does not clip the factors. A factor above 2 leaves an error larger than
+the entry itself, so error feedback oscillates and diverges (accuracy 0.10 instead of
+0.93 after 25 rounds on the digits dataset).
+
+Ties between weights are broken by the larger ``|x_i|``, so with equal weights the three
+greedy operators reduce to ``topk``.
 """
 
 from __future__ import annotations
@@ -59,35 +62,35 @@ from ...types import (
 from .topk import Keep, sparse_payload
 
 MEAN, PAPER = "mean", "paper"
-#: Limits of settings: texts come from the network, and none may keep a client busy.
+#: Spec strings arrive over the network; these limits bound the work they can request.
 MAX_REFRESH, MAX_STEPS = 1 << 20, 1000
-#: Guarantee of every operator in the form of the slides.
+#: Guarantee of every operator with ``scale="paper"``.
 PAPER_GUARANTEE = NoGuarantee(
-    "the factor d/k of the slides makes the step too long wherever the kept entries "
-    "are large",
+    "the factor d/k of scale=paper overshoots whenever the kept entries are large",
     expands=True,
 )
 
 
 @dataclass(frozen=True)
 class ByImportance(Keep):
-    """Base of the four operators: weights as state, and the form of a message.
+    """Base class of the importance-weighted sparsifiers; stores weights as state.
 
-    Wire cost: that of `TopK`.
+    Wire cost: same as `TopK`.
 
     Parameters
     ----------
     fraction : float, optional
-        Share of the entries to keep, in (0, 1]; rounded up to at least one.
+        Fraction of the entries to keep, in (0, 1]; rounded up to at least one entry.
     k : int, optional
         Number of entries to keep, instead of ``fraction``.
     scale : str
-        ``"mean"``, or ``"paper"`` for the factor d/k of the slides.
+        ``"mean"`` normalizes the weights to mean 1 on the support. ``"paper"`` applies
+        the factor d/k of Khafizov's slides.
     refresh : int
-        Messages that share one solution for the weights; each renewal takes
-        ``steps`` gradients.
+        Number of messages after which the weights are recomputed. Each recomputation
+        takes ``steps`` gradient evaluations.
     steps : int
-        Gradients for each renewal, 2 to 1000.
+        Gradient evaluations per recomputation of the weights, 2 to 1000.
     """
 
     scale: str = field(default=MEAN, metadata={"choices": (MEAN, PAPER)})
@@ -107,29 +110,29 @@ class ByImportance(Keep):
             raise SettingError(msg)
 
     def init(self, shape: Shape) -> State:
-        """Give flat weights of one, the plain step, which are due to be solved for."""
+        """Return unit weights (an unweighted update), due for recomputation."""
         weights = torch.ones(math.prod(shape), dtype=torch.float32)
         return {"weights": weights, "age": torch.zeros(1, dtype=torch.float32)}
 
     def importance(self, shape: Shape) -> Importance | None:
-        """Give the names that `init` uses."""
+        """Describe the state entries that hold the importance weights."""
         del shape
         return Importance(steps=self.steps)
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Choose entries, and send them multiplied by their factors."""
+        """Select entries and send them multiplied by their factors."""
         flat = check_input(self.name, x).reshape(-1)
         before = self._fitting(state, tuple(x.shape))
         weights = before["weights"].to(flat.device, torch.float64)
-        if not bool(weights.any()):  # all 0: no entry is preferred
+        if not bool(weights.any()):  # all weights are 0: treat the entries equally
             weights = torch.ones_like(weights)
         indices, factors = self._choose(flat, weights, self.count(flat.numel()), rng)
         values = (flat[indices].to(torch.float64) * factors).to(flat.dtype)
         if not all_finite(values):
             msg = (
                 f"{self.name}: entries of {float(flat.abs().max()):.3g} times factors "
-                f"of up to {float(factors.max()):.3g} do not fit {x.dtype}; scale the "
-                "tensor down or use a wider dtype"
+                f"of up to {float(factors.max()):.3g} would overflow {x.dtype}; scale "
+                "the tensor down or use a wider dtype"
             )
             raise InputError(msg)
         age = (before["age"] + 1.0) % self.refresh
@@ -137,7 +140,7 @@ class ByImportance(Keep):
         return sparse_payload(x, indices, values), after
 
     def _fitting(self, state: State, shape: Shape) -> State:
-        """Give the state if it fits this shape, or else a new one."""
+        """Return ``state`` if it matches this shape, otherwise a fresh state."""
         start = self.init(shape)
         if any(k not in state or state[k].shape != v.shape for k, v in start.items()):
             return start
@@ -154,19 +157,19 @@ class ByImportance(Keep):
     def _choose(
         self, x: Tensor, weights: Tensor, k: int, rng: Rng
     ) -> tuple[Tensor, Tensor]:
-        """Give increasing positions of at most k entries, and their factors.
+        """Return the sorted indices of at most k entries, and their factors.
 
-        ``weights`` are in float64, at least 0 and not all of them 0.
+        ``weights`` are non-negative float64 values, not all zero.
         """
 
 
 @dataclass(frozen=True)
 class MdGreedy(ByImportance):
-    """Keep the entries of largest weight, unchanged.
+    """Keep the entries with the largest importance weights, unscaled.
 
-    Guarantee: none; the choice does not depend on ``|x|``, so that all large entries
-    may be dropped. ``|C(x) - x| <= |x|`` and ``|C(x)| <= |x|`` with ``scale="mean"``.
-    Wire cost: that of `TopK`.
+    Guarantee: none, because the selection ignores ``|x|`` and may drop all large
+    entries. With ``scale="mean"``, ``|C(x) - x| <= |x|`` and ``|C(x)| <= |x|``. Wire
+    cost: same as `TopK`.
 
     Parameters
     ----------
@@ -185,15 +188,15 @@ class MdGreedy(ByImportance):
     name: ClassVar[str] = "md_greedy"
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Give none, unless all entries are kept."""
+        """Return no guarantee, unless all entries are kept."""
         d = math.prod(shape)
         if self.count(d) == d:
             return Exact()
         if self.scale == PAPER:
             return PAPER_GUARANTEE
         return NoGuarantee(
-            "the weights choose the entries whatever their size, so all that is large "
-            "may be dropped"
+            "entries are selected by importance weight regardless of magnitude, so "
+            "all large entries may be dropped"
         )
 
     def _choose(
@@ -206,9 +209,9 @@ class MdGreedy(ByImportance):
 
 
 def heaviest(weights: Tensor, magnitude: Tensor, k: int) -> Tensor:
-    """Give the positions of the k largest weights; among equal ones larger entries win.
+    """Return the indices of the k largest weights, breaking ties by magnitude.
 
-    Among equal magnitudes the smaller position wins; zeros never do.
+    Remaining ties go to the smaller index. An entry of magnitude zero never wins a tie.
     """
     if not k or k == weights.numel():
         return magnitude.nonzero().reshape(-1)
@@ -220,31 +223,32 @@ def heaviest(weights: Tensor, magnitude: Tensor, k: int) -> Tensor:
 
 
 def _nonzero(x: Tensor, indices: Tensor) -> Tensor:
-    """Leave out positions of zeros, which decode to zero even if they are not sent."""
+    """Drop the indices of zero entries, which decode to zero without being sent."""
     return indices[x[indices] != 0]
 
 
 _OUTSIDE = NoGuarantee(
-    "the weights come from outside and may leave out all that is large; no more than "
-    "|C(x) - x| <= |x| is known, with a limit of at most 2"
+    "the importance weights are arbitrary and may drop all large entries; the only "
+    "known bound is |C(x) - x| <= |x|, for limit <= 2"
 )
 
 
 @dataclass(frozen=True)
 class MdGreedyWeighted(ByImportance):
-    """Keep the entries of largest weight, multiplied by their weights.
+    """Keep the entries with the largest importance weights, scaled by the weights.
 
-    Guarantee: none; ``|C(x) - x| <= |x|`` with a limit of at most 2 and
-    ``scale="mean"``. Wire cost: that of `TopK`.
+    Guarantee: none; ``|C(x) - x| <= |x|`` if ``limit <= 2`` and ``scale="mean"``. Wire
+    cost: same as `TopK`.
 
     Parameters
     ----------
     fraction, k, scale, refresh, steps
         See `ByImportance`.
     limit : float
-        Factors are in [2 - limit, limit], so that a sent entry is off by at most limit
-        - 1 times itself. At least 1; not used with ``scale="paper"``. Below 2 for error
-        feedback; large for ``feedback="plain"``, as in the thesis.
+        Factors are clipped to ``[2 - limit, limit]``, so a sent entry has a relative
+        error of at most ``limit - 1``. At least 1; ignored with ``scale="paper"``. Use
+        a value below 2 with error feedback, and a large value with
+        ``feedback="plain"`` to match the thesis.
 
     Examples
     --------
@@ -266,7 +270,7 @@ class MdGreedyWeighted(ByImportance):
             raise SettingError(msg)
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Give none, since the weights may be any."""
+        """Return no guarantee, since the weights are arbitrary."""
         del shape
         return PAPER_GUARANTEE if self.scale == PAPER else _OUTSIDE
 
@@ -278,7 +282,7 @@ class MdGreedyWeighted(ByImportance):
         return indices, self._factors(weights, indices, k)
 
     def _factors(self, weights: Tensor, indices: Tensor, k: int) -> Tensor:
-        """Give the weights of the chosen entries, scaled by ``scale``."""
+        """Return the weights of the selected entries, normalized as ``scale`` says."""
         chosen = weights[indices]
         if self.scale == PAPER:
             return chosen * (weights.numel() / max(k, 1)) / weights.sum()
@@ -287,13 +291,15 @@ class MdGreedyWeighted(ByImportance):
 
 @dataclass(frozen=True)
 class MdWeightedGreedy(MdGreedyWeighted):
-    """Keep the entries of largest weighted magnitude, multiplied by their weights.
+    """Keep the entries of largest weighted magnitude, scaled by their weights.
 
-    The best of the four in the author's experiments, on the level of Top-k.
+    This is the best of the four operators in Khafizov's experiments, on a par with
+    Top-k.
 
-    Guarantee: none for all weights; ``|C(x) - x| <= |x|`` as of `MdGreedyWeighted`. For
-    weights in [1, 2], the cube of the thesis, and a limit of 2, ``|C(x)|^2 >= k / (4 d)
-    |x|^2``. With equal weights it is `TopK`. Wire cost: as of `TopK`.
+    Guarantee: none for arbitrary weights; ``|C(x) - x| <= |x|`` as for
+    `MdGreedyWeighted`. For weights in [1, 2] (the cube domain of the thesis) and
+    ``limit=2``, ``|C(x)|^2 >= k / (4 d) |x|^2``. With equal weights it reduces to
+    `TopK`. Wire cost: same as `TopK`.
 
     Parameters
     ----------

@@ -1,13 +1,13 @@
-"""`MdStochastic`, which keeps random entries, more often the important ones.
+"""`MdStochastic`: random sparsification by importance sampling.
 
-It is the random one of the four operators in `by_importance`.
+This is the randomized operator among the four described in `by_importance`.
 
 References
 ----------
 F. Khafizov (2025), see `by_importance`. D. Horvitz, D. Thompson, "A Generalization of
-Sampling Without Replacement From a Finite Universe", JASA 1952: entries over their
-inclusion probabilities. W. Madow, "On the Theory of Systematic Sampling, II", Annals of
-Mathematical Statistics, 1949: samples of a fixed size with given probabilities.
+Sampling Without Replacement From a Finite Universe", JASA 1952: inverse probability
+weighting. W. Madow, "On the Theory of Systematic Sampling, II", Annals of Mathematical
+Statistics, 1949: fixed-size samples with given inclusion probabilities.
 """
 
 from __future__ import annotations
@@ -24,31 +24,32 @@ from ...rng import Rng
 from ...types import Exact, Guarantee, Shape, Unbiased
 from .by_importance import MEAN, PAPER, PAPER_GUARANTEE, ByImportance
 
-#: Even share of all weights, so that entries of weight 0 can fill up the k entries.
+#: Mass spread evenly over all entries, so that k can be drawn even if most weights are
+#: 0.
 _TRACE = 1e-9
 
 
 @dataclass(frozen=True)
 class MdStochastic(ByImportance):
-    """Keep random entries, more often those of large weight.
+    """Sample k entries, favoring those with large importance weights.
 
-    Entry i is kept with probability
-    ``pi_i = (1 - uniform) min(1, c w_i) + uniform k / d``; all pi_i add up to k.
-    Systematic sampling in random order.
+    Entry i is kept with probability ``pi_i = (1 - uniform) min(1, c w_i) + uniform k /
+    d``, where c makes the pi_i sum to k. The entries are drawn by systematic sampling
+    in random order.
 
-    Guarantee: ``Unbiased(d / (k uniform))`` for all weights, since ``pi_i >= uniform
-    k / d``; with equal weights the second moment is ``d / k``, as of `RandK`. None with
-    ``scale="paper"``: k draws without replacement, times d/k. Wire cost: as of `TopK`,
-    always k entries.
+    Guarantee: ``Unbiased(d / (k uniform))`` for any weights, since ``pi_i >= uniform k
+    / d``. With equal weights the second moment is ``d / k``, as for `RandK`. There is
+    no guarantee with ``scale="paper"``, which draws k entries without replacement and
+    multiplies them by d/k. Wire cost: same as `TopK`, always with k entries.
 
     Parameters
     ----------
     fraction, k, scale, refresh, steps
         See `ByImportance`.
     uniform : float
-        Share of ``pi_i`` that is equal for all entries, in (0, 1]. The second moment is
-        at most ``1 / uniform`` times that of `RandK`, whatever the weights, and at most
-        ``1 / (1 - uniform)`` times that of the pure weights.
+        Weight of the uniform component in ``pi_i``, in (0, 1]. For any weights, the
+        second moment is at most ``1 / uniform`` times that of `RandK`, and at most ``1
+        / (1 - uniform)`` times that of sampling by the weights alone.
 
     Examples
     --------
@@ -70,7 +71,7 @@ class MdStochastic(ByImportance):
             raise SettingError(msg)
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Bound the variance of dividing by pi (Horvitz, Thompson, 1952)."""
+        """Return the variance bound of the Horvitz-Thompson estimator."""
         d = math.prod(shape)
         k = self.count(d)
         if k == d:
@@ -85,7 +86,8 @@ class MdStochastic(ByImportance):
         d = x.numel()
         order = rng.child("order")
         if self.scale == PAPER:
-            # The smallest of exponential times with rates w give successive sampling.
+            # Taking the k smallest exponential variates with rates w is equivalent to
+            # weighted sampling without replacement.
             times = -torch.log1p(-order.uniform(d, x.device).to(weights)) / weights
             indices = torch.topk(times, k, largest=False).indices.sort().values
             return indices, torch.full_like(indices, d / max(k, 1), dtype=weights.dtype)
@@ -103,20 +105,20 @@ class MdStochastic(ByImportance):
 
 
 def inclusion(weights: Tensor, k: int) -> Tensor:
-    """Give ``min(1, c w)``, with c such that they add up to k.
+    """Return inclusion probabilities ``min(1, c w)``, with c such that they sum to k.
 
     Parameters
     ----------
     weights : Tensor
-        (d,) in float64, at least 0 and not all 0. If fewer than k are above 0, the
-        others share the rest evenly.
+        Shape (d,), float64, non-negative and not all zero. If fewer than k are
+        positive, the remaining probability is split evenly among the other entries.
     k : int
         Number of entries to keep, below d.
     """
     shares = weights / weights.sum() + _TRACE / weights.numel()
     top, where = torch.topk(shares, k)
     rest = shares.index_fill(0, where, 0.0).sum()
-    # If the j largest are 1, the others share k - j in proportion.
+    # If the j largest probabilities are capped at 1, the rest sum to k - j.
     others = top.flip(0).cumsum(0).flip(0) + rest
     factor = torch.arange(k, 0, -1, device=top.device) / others
     capped = int((factor * top > 1.0).sum())

@@ -1,4 +1,4 @@
-"""Compressors that keep the largest entries (`TopK`, `Threshold`) or random ones.
+"""Sparsification by magnitude (`TopK`, `Threshold`) or at random (`RandK`).
 
 References
 ----------
@@ -8,8 +8,8 @@ with its constant. A. N. Sahu, A. Dutta, A. M. Abdelmoniem, T. Banerjee, M. Cani
 P. Kalnis, "Rethinking Gradient Sparsification as Total Error Minimization", NeurIPS
 2021, arXiv 2108.00951: the hard threshold.
 
-Differences: index sets are entropy coded, so that they cost about
-``log2 C(d, k)`` bits rather than ``k log2 d``; survivors that are zero are not sent.
+Differences: index sets are entropy coded, so they cost about ``log2 C(d, k)`` bits
+rather than ``k log2 d``. Selected entries that are zero are not sent.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ SEEDED = Kind(
 
 
 def sparse_payload(x: Tensor, indices: Tensor, values: Tensor) -> Payload:
-    """Make a payload of values at increasing positions of a flattened tensor."""
+    """Build a sparse payload from values and their sorted flat indices in ``x``."""
     fields = {
         "indices": Field(Coding.INDICES, indices),
         "values": Field(Coding.RAW, values),
@@ -71,14 +71,14 @@ def sparse_payload(x: Tensor, indices: Tensor, values: Tensor) -> Payload:
 
 
 def empty_payload(layout: TensorLayout) -> Payload:
-    """Make the payload of a tensor of zeros."""
+    """Build the payload of an all-zero tensor."""
     nothing = torch.empty(0, dtype=layout.dtype)
     like = torch.empty(layout.shape, dtype=layout.dtype, device="meta")
     return sparse_payload(like, torch.empty(0, dtype=torch.int64), nothing)
 
 
 def _scattered(payload: Payload, kept: Sparse) -> Tensor:
-    """Put the kept values into a tensor of zeros."""
+    """Scatter the kept values into a tensor of zeros."""
     out = torch.zeros(payload.numel, dtype=payload.dtype, device=kept.values.device)
     out[kept.indices] = kept.values
     return out.reshape(payload.shape)
@@ -86,12 +86,12 @@ def _scattered(payload: Payload, kept: Sparse) -> Tensor:
 
 @dataclass(frozen=True)
 class Keep(Compressor):
-    """Base of compressors that keep a given number of entries.
+    """Base class of sparsifiers that keep a fixed number of entries.
 
     Parameters
     ----------
     fraction : float, optional
-        Share of the entries to keep, in (0, 1]; rounded up to at least one.
+        Fraction of the entries to keep, in (0, 1]; rounded up to at least one entry.
     k : int, optional
         Number of entries to keep, instead of ``fraction``.
     """
@@ -105,26 +105,26 @@ class Keep(Compressor):
         check_keep(self.name, self.fraction, self.k)
 
     def count(self, numel: int) -> int:
-        """Give the number of entries to keep of ``numel``."""
+        """Return how many of ``numel`` entries are kept."""
         return keep_count(self.fraction, self.k, numel)
 
     def inner_shapes(self, shape: Shape) -> tuple[Shape, ...]:
-        """Give the shape of the kept entries, a vector."""
+        """Return the shape of the vector of kept values."""
         return ((self.count(math.prod(shape)),),)
 
 
 @dataclass(frozen=True)
 class TopK(Keep):
-    """Keep the entries of largest magnitude as they are.
+    """Top-k sparsification: keep the k entries of largest magnitude.
 
-    Guarantee: ``Contractive(k / d)``, attained when all magnitudes are equal.
-    Wire cost: about ``log2 C(d, k)`` bits for the positions and k values in the
-    input's dtype; ``topk(...) >> natural()`` sends about 2 bits for a value.
+    Guarantee: ``Contractive(k / d)``, attained when all magnitudes are equal. Wire
+    cost: about ``log2 C(d, k)`` bits for the indices, plus k values in the input's
+    dtype; ``topk(...) >> natural()`` sends about 2 bits per value.
 
     Parameters
     ----------
     fraction : float, optional
-        Share of the entries to keep, in (0, 1]; rounded up to at least one.
+        Fraction of the entries to keep, in (0, 1]; rounded up to at least one entry.
     k : int, optional
         Number of entries to keep, instead of ``fraction``.
 
@@ -143,11 +143,15 @@ class TopK(Keep):
 
     @property
     def joins_small(self) -> bool:
-        """True for a ``fraction``, which keeps as many but better entries if joined."""
+        """Whether small tensors are concatenated before compression.
+
+        True if ``fraction`` is set: the same number of entries is then kept, but they
+        are selected from a larger pool.
+        """
         return self.fraction is not None
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Beznosikov et al. (2023), section 2.2: error at most 1 - k/d."""
+        """Return the error bound 1 - k/d (Beznosikov et al., 2023, section 2.2)."""
         d = math.prod(shape)
         k = self.count(d)
         return Exact() if k == d else Contractive(k / d)
@@ -163,41 +167,41 @@ class TopK(Keep):
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:
-        """Put the values into a tensor of zeros."""
+        """Scatter the values into a tensor of zeros."""
         return _scattered(payload, TopK.addend(payload))
 
     @classmethod
     def addend(cls, payload: Payload) -> Sparse:
-        """Add only the kept entries."""
+        """Return a sparse term, so that only the kept entries are accumulated."""
         indices, values = payload.tensor("indices"), payload.tensor("values")
         if indices.numel() != values.numel():
-            what = f"{indices.numel()} positions for {values.numel()} values"
+            what = f"{indices.numel()} indices for {values.numel()} values"
             raise fault(payload, what)
         return Sparse(settled(payload, values), indices.to(values.device))
 
 
 @dataclass(frozen=True)
 class Threshold(Compressor):
-    """Keep the entries that reach a threshold, and always the largest.
+    """Hard-threshold sparsification: keep the entries at or above a magnitude.
 
-    Guarantee: with ``r = min(relative, 1)``, ``Contractive(1 - r^2 (d - 1) / d)``: what
-    is dropped lies below r times the root mean square, and the largest entry holds at
-    least ``1 / d`` of the squared norm. Approached if all entries but one lie just
-    below the threshold. With ``value`` the guarantee is that for ``r = 1``.
-    Wire cost: that of `TopK` for the entries that reach the threshold.
+    Guarantee: ``Contractive(1 - r^2 (d - 1) / d)`` with ``r = min(relative, 1)``.
+    Dropped entries are below r times the root mean square, and the largest entry holds
+    at least ``1 / d`` of the squared norm. The bound is approached if all entries but
+    one lie just below the threshold. With ``value``, the guarantee is that for ``r =
+    1``. Wire cost: same as `TopK` for the entries that reach the threshold.
 
-    Differences from Sahu et al. (2021), who fix ``value`` for the whole training so
-    that much is sent while updates are large: ``relative`` needs no knowledge of the
-    units of an update. The largest entry is always kept, so that stored errors never
-    wait for ever.
+    Sahu et al. (2021) fix ``value`` for the whole run, so that more is sent while
+    updates are large. ``relative`` is an alternative that needs no knowledge of the
+    scale of the updates. In both cases the largest entry is always kept, so that the
+    error-feedback residual is never held back indefinitely.
 
     Parameters
     ----------
     relative : float, optional
         Threshold in units of the root mean square of the entries, above 0.
     value : float, optional
-        Threshold in the units of the tensor, instead of ``relative``: the scale of the
-        input then matters.
+        Absolute threshold, instead of ``relative``. The result then depends on the
+        scale of the input.
 
     Examples
     --------
@@ -226,7 +230,7 @@ class Threshold(Compressor):
             raise SettingError(msg)
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Bound the entries below the threshold."""
+        """Return the bound on the energy of the entries below the threshold."""
         d = math.prod(shape)
         if d <= 1:
             return Exact()
@@ -234,7 +238,7 @@ class Threshold(Compressor):
         return Contractive(1.0 - r * r * (d - 1) / d)
 
     def inner_shapes(self, shape: Shape) -> tuple[Shape, ...]:
-        """Give the shape of all entries: the tensor decides how many are kept."""
+        """Return the flattened shape as a bound; the count depends on the data."""
         return ((math.prod(shape),),)
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
@@ -249,29 +253,30 @@ class Threshold(Compressor):
         else:
             mean = float(size.to(torch.float64).square().sum()) / max(size.numel(), 1)
             bound = self.relative * math.sqrt(mean)
-        # The largest entry is 1 in these units.
+        # After normalization, the largest magnitude is 1.
         kept = size >= min(bound, 1.0)
         indices = places_of(kept & (size > 0.0))
         return sparse_payload(x, indices, flat[indices]), state
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:
-        """Put the values into a tensor of zeros."""
+        """Scatter the values into a tensor of zeros."""
         return TopK.decode(payload)
 
 
 @dataclass(frozen=True)
 class RandK(Keep):
-    """Keep random entries, scaled by d/k; the positions travel as a seed.
+    """Rand-k sparsification: keep k random entries, scaled by d/k.
 
     Guarantee: ``Unbiased(zeta)`` with ``zeta = d / k`` exactly, for every input
-    (Beznosikov et al., 2023). Inside error feedback use ``shrunk(randk(...))``.
-    Wire cost: k values in the input's dtype and 8 bytes for the seed.
+    (Beznosikov et al., 2023). With error feedback, use ``shrunk(randk(...))``. Wire
+    cost: k values in the input's dtype, plus 8 bytes for the seed from which the
+    decoder regenerates the indices.
 
     Parameters
     ----------
     fraction : float, optional
-        Share of the entries to keep, in (0, 1]; rounded up to at least one.
+        Fraction of the entries to keep, in (0, 1]; rounded up to at least one entry.
     k : int, optional
         Number of entries to keep, instead of ``fraction``.
 
@@ -287,13 +292,13 @@ class RandK(Keep):
     kind: ClassVar[Kind] = SEEDED
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Beznosikov et al. (2023): a uniform k-subset, scaled by d/k."""
+        """Return the second moment d/k (Beznosikov et al., 2023)."""
         d = math.prod(shape)
         k = self.count(d)
         return Exact() if k == d else Unbiased(d / k)
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Draw the positions from a seed, which is sent to the decoder."""
+        """Draw the indices from a seed, and send the seed with the values."""
         flat = check_input(self.name, x).reshape(-1)
         d = flat.numel()
         k = self.count(d)
@@ -308,12 +313,12 @@ class RandK(Keep):
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:
-        """Draw the same positions again, and put the values there."""
+        """Regenerate the indices from the seed and scatter the values."""
         return _scattered(payload, RandK.addend(payload))
 
     @classmethod
     def addend(cls, payload: Payload) -> Sparse:
-        """Add only the kept entries."""
+        """Return a sparse term, so that only the kept entries are accumulated."""
         seed, values = read_seed(payload), payload.tensor("values")
         d, k = payload.numel, values.numel()
         need(k <= d and (k > 0 or d == 0), payload, f"{k} values")

@@ -1,1 +1,1 @@
-"""Spherical compression: a block is sent as a direction's number and a length."""
+"""Spherical compression: a block is sent as a random direction's index and a scale."""

@@ -1,7 +1,7 @@
-"""Finds for each block the number of the first random direction within an angle.
+"""Search for the first random direction within a given angle of each block.
 
-All blocks are compared with the same directions: a matrix product compares a chunk of
-directions with all blocks that have found none yet.
+All blocks share one sequence of directions. A matrix product compares a chunk of
+directions with all blocks that are still unmatched.
 """
 
 from __future__ import annotations
@@ -16,34 +16,34 @@ from ...bounds import log_cap_probability
 from ...rng import Rng
 from .random_directions import counters_of, directions_from
 
-#: A block is given up after this many times the mean number of draws; e^-32 of them
-#: are.
+#: The search for a block stops after this multiple of the expected number of draws,
+#: which happens with probability e^-32.
 PATIENCE = 32
-#: Blocks with a smaller norm count as zero: their squares underflow.
+#: Blocks with a smaller norm are treated as zero, since their squares underflow.
 LEAST_NORM = 1e-150
-_ROWS = 1 << 14  # blocks handled at a time, which bounds the memory
-_CELLS = 1 << 20  # inner products formed at a time
-_GPU_SHARE = 32  # times more of both on a GPU, since each step waits for it
+_ROWS = 1 << 14  # blocks processed at a time, to bound memory use
+_CELLS = 1 << 20  # inner products computed at a time
+_GPU_SHARE = 32  # multiplier of both on a GPU, where each step synchronizes
 _LEAST_CHUNK, _MOST_CHUNK = 256, 4096  # directions drawn at a time
 
 
 class Cover(NamedTuple):
-    """Directions found for blocks."""
+    """The result of the direction search."""
 
-    coded: Tensor  # (c,) int64, blocks with a direction
-    plain: Tensor  # (p,) int64, blocks without one; blocks of zeros are in neither
-    norms: Tensor  # (c,) float64, of the blocks
+    coded: Tensor  # (c,) int64, indices of the blocks that found a direction
+    plain: Tensor  # (p,) int64, blocks that found none; zero blocks are in neither
+    norms: Tensor  # (c,) float64, norms of the coded blocks
     cosines: Tensor  # (c,) float64, between blocks and directions
-    numbers: Tensor  # (c,) int64, of the directions
+    numbers: Tensor  # (c,) int64, indices of the directions
 
 
 def mean_draws(block: int, error: float) -> float:
-    """Give the mean number of draws until a squared sine is at most ``error``."""
+    """Return the expected number of draws until the squared sine is <= ``error``."""
     return math.exp(-log_cap_probability(block, error))
 
 
 def rows_at_once(device: torch.device) -> int:
-    """Give the number of blocks to handle at a time."""
+    """Return the number of blocks to process at a time on this device."""
     return _ROWS * _share(device)
 
 
@@ -52,10 +52,10 @@ def _share(device: torch.device) -> int:
 
 
 def _search(rows: Tensor, rng: Rng, error: float) -> tuple[Tensor, Tensor]:
-    """Give number and cosine of the first direction near each row; -1 if there is none.
+    """Return the index (-1 if none) and cosine of the first direction near each row.
 
-    ``rows`` are unit vectors, (n, m) float64. Chunks of directions are compared with
-    the rows that have found none yet.
+    ``rows`` are unit vectors, (n, m) float64. Directions are drawn in chunks and
+    compared with the rows that are still unmatched.
     """
     found = torch.full((len(rows),), -1, dtype=torch.int64, device=rows.device)
     cosines = torch.zeros(len(rows), dtype=torch.float64, device=rows.device)
@@ -68,7 +68,7 @@ def _search(rows: Tensor, rng: Rng, error: float) -> tuple[Tensor, Tensor]:
         count = min(chunk, cells // waiting.numel(), most - start)
         directions = directions_from(rng, start, count, rows)
         products = rows[waiting] @ directions.T
-        # The first direction for each row; a GPU is waited for only once, at the end.
+        # Find the first match of each row, with only one GPU synchronization per chunk.
         near, column = (products >= cosine).view(torch.uint8).max(dim=1)
         found[waiting] = torch.where(near > 0, column + start, -1)
         cosines[waiting] = products.gather(1, column[:, None])[:, 0]
@@ -78,9 +78,10 @@ def _search(rows: Tensor, rng: Rng, error: float) -> tuple[Tensor, Tensor]:
 
 
 def cover(blocks: Tensor, rng: Rng, error: float) -> Cover:
-    """Find directions for all blocks, (n, m) float64, to a squared sine of ``error``.
+    """Find a direction for each block, with a squared sine of at most ``error``.
 
-    The largest entry of all blocks must be 1, unless all are zero.
+    ``blocks`` is (n, m) float64, normalized so that its largest magnitude is 1, unless
+    all entries are zero.
     """
     parts = []
     size = rows_at_once(blocks.device)

@@ -1,6 +1,6 @@
-"""A logarithmic grid of scales: powers of ``2^(1/L)``, the same on every device.
+"""Logarithmic quantization of scales to powers of ``2^(1/L)``, device-independent.
 
-A level l, an integer, stands for ``2^(l / L)``, see `powers_of_two`.
+The integer level l represents ``2^(l / L)``; see `powers_of_two`.
 """
 
 from __future__ import annotations
@@ -12,35 +12,35 @@ from torch import Tensor
 
 from ...numerics.entries import powers_of_two, roots_of_two
 
-#: Allowed numbers of steps for each octave.
+#: Allowed values of L, the number of levels per octave.
 STEPS = (1, 2, 4, 8, 16)
 
 
 def spread(steps: int) -> float:
-    """Give the largest relative error of a scale that is rounded to the nearest."""
+    """Return the maximum relative error of rounding a scale to the nearest level."""
     root = math.exp2(1.0 / steps)
     return (root - 1.0) / (root + 1.0)
 
 
 def relative_variance(steps: int) -> float:
-    """Give the largest relative variance of a scale that is rounded at random."""
+    """Return the maximum relative variance of rounding a scale stochastically."""
     root = math.exp2(1.0 / steps)
     return (root - 1.0) ** 2 / (4.0 * root)
 
 
 def highest_level(steps: int) -> int:
-    """Give the largest level that float64 holds."""
+    """Return the largest level that float64 can represent."""
     return 1024 * steps - 1
 
 
 def nearest(scales: Tensor, steps: int) -> Tensor:
-    """Give the levels nearest to positive float64 numbers, in int64."""
+    """Return the int64 levels nearest to positive float64 scales."""
     lower, low, high = _neighbours(scales, steps)
     return lower + (scales >= 0.5 * (low + high)).to(torch.int64)
 
 
 def at_random(scales: Tensor, steps: int, draws: Tensor) -> Tensor:
-    """Round each scale at random to a neighbouring level, so that the mean is kept.
+    """Round each scale stochastically, without bias, to an adjacent level.
 
     ``draws`` are uniform in [0, 1).
     """
@@ -49,7 +49,7 @@ def at_random(scales: Tensor, steps: int, draws: Tensor) -> Tensor:
 
 
 def _neighbours(scales: Tensor, steps: int) -> tuple[Tensor, Tensor, Tensor]:
-    """Give the level of the power at or below, that power, and the next one."""
+    """Return the level at or below each scale, its value, and the next value up."""
     mantissa, exponent = torch.frexp(scales)
     table = roots_of_two(steps).to(scales.device)
     part = torch.searchsorted(table, 2.0 * mantissa, right=True) - 1

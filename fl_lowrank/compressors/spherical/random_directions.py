@@ -1,15 +1,16 @@
-"""Uniform random directions by number: the t-th of a seed, the same on every device.
+"""Random access to uniform random directions, bit-identical on every device.
 
-Both ends of a message draw the directions, and a sender with error feedback must know
-exactly the numbers that its receiver decodes. So only integer arithmetic and sums,
-products and quotients of float64 are used, one kernel each: IEEE 754 fixes their last
-bit. Logarithm, sine and square root are made of these, since those of a library differ
-in the last bits between devices (torch.sqrt on a CPU is off by two).
+The encoder and the decoder both generate the directions, and with error feedback the
+encoder must know exactly what the decoder reconstructs. This module therefore uses only
+integer arithmetic and float64 addition, multiplication and division, each as a separate
+kernel, whose results IEEE 754 defines exactly. Logarithm, sine and square root are
+built from these operations, because library implementations differ between devices in
+the last bits (torch.sqrt on a CPU by up to two units in the last place).
 
-Normal numbers are made by the method of Box and Muller (1958) from 32-bit draws and
-rounded to multiples of 2^-20. Their squares then add up exactly in any order, and the
-direction is the vector over its length. The polynomials are off by 1e-9, far below that
-grid.
+Normal variates are generated from 32-bit draws by the Box-Muller method (1958) and
+rounded to multiples of 2^-20, so their squares sum exactly in any order. A direction is
+a vector of such variates divided by its norm. The polynomial approximations have an
+error of 1e-9, far below that grid.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from torch import Tensor
 
 from ...rng import Rng
 
-#: The squares of this many normal numbers add up to less than 2^53 units.
+#: The squares of this many normal variates sum to less than 2^53 grid units.
 MAX_DIMENSIONS = 64
 _GRID = 2.0**20
 _SINE = [(-1.0) ** k / math.factorial(2 * k + 1) for k in range(6)]
@@ -34,14 +35,14 @@ _ATANH = [1.0 / (2 * k + 1) for k in range(7)]
 
 
 def counters_of(dimensions: int) -> int:
-    """Give the counters of one direction: two for each pair of normal numbers."""
+    """Return the RNG counters used per direction: two per pair of normal variates."""
     return dimensions + dimensions % 2
 
 
 def directions_from(rng: Rng, start: int, count: int, like: Tensor) -> Tensor:
-    """Draw ``count`` directions from number ``start`` on, as rows; (count, m) float64.
+    """Generate ``count`` directions from index ``start``, as (count, m) float64.
 
-    ``like`` gives the number of dimensions m, its last size, and the device.
+    ``like`` determines the device, and its last dimension is m.
     """
     width = counters_of(like.shape[-1])
     bits = rng.bits32(count * width, like.device, start * width)
@@ -49,19 +50,20 @@ def directions_from(rng: Rng, start: int, count: int, like: Tensor) -> Tensor:
 
 
 def directions_at(rng: Rng, numbers: Tensor, dimensions: int) -> Tensor:
-    """Draw the directions with these numbers, int64 (n,); (n, m) float64."""
+    """Generate the directions with the given int64 indices (n,), as (n, m) float64."""
     width = counters_of(dimensions)
     counters = numbers[:, None] * width + torch.arange(width, device=numbers.device)
     return _directions(rng.bits32_at(counters), dimensions)
 
 
 def _directions(bits: Tensor, dimensions: int) -> Tensor:
-    """Make directions of 32-bit patterns, (n, width): radii first, then angles."""
+    """Convert (n, width) random 32-bit words, radii then angles, to directions."""
     half = bits.shape[1] // 2
     unsigned = bits[:, :half].to(torch.int64) & 0xFFFFFFFF
     uniform = (unsigned.to(torch.float64) + 0.5) * 2.0**-32
     radius = _sqrt(_log(uniform) * -2.0)
-    # A quarter of the angle, so that the polynomials converge; it is doubled twice.
+    # Evaluate the polynomials at a quarter of the angle, where they converge quickly,
+    # then apply the double-angle formulas twice.
     angle = bits[:, half:].to(torch.float64) * (math.pi / 2.0**33)
     square = angle * angle
     sine, cosine = angle * _polynomial(_SINE, square), _polynomial(_COSINE, square)
@@ -76,7 +78,7 @@ def _directions(bits: Tensor, dimensions: int) -> Tensor:
 
 
 def _log(x: Tensor) -> Tensor:
-    """Give the natural logarithm of float64 numbers in (0, 1)."""
+    """Return the natural logarithm of float64 values in (0, 1)."""
     mantissa, exponent = torch.frexp(x)
     low = mantissa < math.sqrt(0.5)
     mantissa = torch.where(low, mantissa * 2.0, mantissa)
@@ -87,7 +89,7 @@ def _log(x: Tensor) -> Tensor:
 
 
 def _sqrt(x: Tensor) -> Tensor:
-    """Give the square root of numbers in [2^-80, 2^80), by Newton's iteration."""
+    """Return the square root of values in [2^-80, 2^80), by Newton's method."""
     mantissa, exponent = torch.frexp(x)
     odd = exponent & 1
     mantissa = mantissa * (odd + 1)  # in [0.5, 2)

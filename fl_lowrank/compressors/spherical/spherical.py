@@ -1,43 +1,44 @@
-"""Spherical compression: sends the number of the first random direction near a block.
+"""Spherical compression: send the index of the first random direction near a block.
 
-The tensor is cut into blocks of m entries (the last one filled up with zeros). For a
-block x, directions u_1, u_2, ..., uniform on the sphere, are drawn from a seed until
-``cos(u_T, x) >= q``; T and a scale are sent, and the receiver jumps to u_T. One draw
-is accepted with the probability P of a spherical cap (`bounds.log_cap_probability`),
-so T is geometric and costs about 1.5 bits more than ``-log2 P``, the lower bound for a
-random direction.
+The tensor is split into blocks of m entries, the last one zero-padded. For a block x,
+directions u_1, u_2, ..., uniform on the sphere, are drawn from a seed until
+``cos(u_T, x) >= q``. The index T and a scale are sent, and the decoder generates u_T
+directly. Each draw is accepted with the probability P of a spherical cap
+(`bounds.log_cap_probability`), so T is geometrically distributed and costs about 1.5
+bits more than ``-log2 P``, the lower bound for a random direction.
 
-The scale is a power of ``g = 2^(1/L)``, with L steps for each octave; the L in {1, 2,
-4, 8, 16} with the lowest cost is used.
+The scale is a power of ``g = 2^(1/L)``. The number of levels per octave, L, is the
+value in {1, 2, 4, 8, 16} that minimizes the cost.
 
 - `Spherical`: the projection ``<x, u_T>``, rounded to the nearest power, so that its
   ratio is within ``1 -+ e`` with ``e = (g - 1) / (g + 1)``. With
   ``q^2 (1 - e^2) = 1 - alpha`` the error ``1 - cos^2 (1 - (ratio - 1)^2)`` is at most
   alpha.
-- `SphericalUnbiased`: ``|x| / k``, k the mean cosine of accepted directions at
-  ``q^2 = 1 - alpha``, rounded to a neighbour at random so that the mean is kept. By
-  symmetry ``E u_T = k x / |x|``.
+- `SphericalUnbiased`: ``|x| / k``, rounded stochastically without bias, where k is the
+  mean cosine of accepted directions at ``q^2 = 1 - alpha``. By symmetry,
+  ``E u_T = k x / |x|``.
 
-All blocks of a message share the directions, with a new seed for each message: neither
-guarantee needs independent blocks, and a draw then costs each block one inner product,
+All blocks of a message share the directions, and each message uses a new seed. Neither
+guarantee needs independent blocks, and a draw then costs one inner product per block,
 about 7 ns on one core. A block needs ``1 / P`` draws on average, which grows as
-``alpha^(-m / 2)``. So the method is for small layers, or small m: 10^5 entries take 0.3
-s at alpha = 0.2 and m = 8, and 25 s at 0.1 and 10. Settings with ``1 / P`` above 2^22
-are refused, and a block without a direction after 32 times as many draws is sent
-uncompressed.
+``alpha^(-m / 2)``. The method therefore suits only small layers or small m: 10^5
+entries take 0.3 s at alpha = 0.2 and m = 8, and 25 s at alpha = 0.1 and m = 10.
+Settings with ``1 / P`` above 2^22 are rejected, and a block that has found no direction
+after ``32 / P`` draws is sent uncompressed.
 
-Wire cost: for each block about ``-log2 P + 2`` bits (1.5 for the unbiased form, whose
-cap is not narrowed) and the entropy of the scale, 1 to 3 bits for Gaussian data: 1.13
-bits an entry at alpha = 0.5 and m = 8, 0.85 at 0.5 and 16, 2.36 at 0.1 and 8.
+Wire cost: per block, about ``-log2 P + 2`` bits (+ 1.5 for the unbiased form, whose cap
+is not narrowed) plus the entropy of the scale, which is 1 to 3 bits for Gaussian data.
+This is 1.13 bits per entry at alpha = 0.5 and m = 8, 0.85 at alpha = 0.5 and m = 16,
+and 2.36 at alpha = 0.1 and m = 8.
 
 References
 ----------
 A. Albasyoni, M. Safaryan, L. Condat, P. Richtarik, "Optimal Gradient Compression for
 Distributed and Federated Learning", 2020, arXiv 2010.03246, spherical compression.
 
-Differences: in blocks; the projection is sent instead of ``sqrt(1 - alpha) |x|``;
-scales are quantised, which both guarantees take into account. The unbiased form is the
-paper's over its mean shrinkage.
+Differences: the method is applied blockwise. The projection is sent instead of
+``sqrt(1 - alpha) |x|``. Scales are quantized, and both guarantees account for that. The
+unbiased form is the paper's operator divided by its mean shrinkage.
 """
 
 from __future__ import annotations
@@ -89,19 +90,20 @@ SPHERICAL = Kind(
 )
 
 LEAST_ERROR = 0.01
-#: Most expected draws for a block; more would take too long.
+#: Limit on the expected draws per block; more would take too long.
 MAX_MEAN_DRAWS = 1 << 22
-#: Most entries times expected draws for a block: some 20 minutes on one core. Texts
-#: come from the network, and none may keep a client busy for a day.
+#: Limit on entries times expected draws per block: about 20 minutes on one core. Spec
+#: strings arrive over the network, so the work they can request must be bounded.
 MAX_PRODUCTS = 1 << 40
-_MAX_SPAN = 2200  # most octaves between scales; float64 has fewer
+_MAX_SPAN = 2200  # maximum octaves between scales; exceeds the range of float64
 
 
 @lru_cache
 def _acceptance(alpha: float, block: int) -> tuple[float, int]:
-    """Give the direction's error and the steps for each octave that cost fewest bits.
+    """Return the angular error and the levels per octave that cost the fewest bits.
 
-    Doubling the steps costs nearly a bit; a smaller cap costs ``-log2 P``.
+    Doubling the levels costs nearly one bit per block, while a smaller cap increases
+    ``-log2 P``.
     """
     choices = []
     for steps in STEPS:
@@ -117,7 +119,7 @@ def _check(who: str, alpha: float, block: int) -> None:
     if not LEAST_ERROR <= alpha < 1.0:
         msg = (
             f"{who}: expected alpha in (0, 1) and at least {LEAST_ERROR}, found "
-            f"{alpha}; sparse_dithering takes smaller errors"
+            f"{alpha}; use sparse_dithering for smaller errors"
         )
         raise SettingError(msg)
     if not 2 <= block <= MAX_DIMENSIONS:
@@ -137,15 +139,15 @@ def _check_draws(who: str, alpha: float, block: int, left: float) -> None:
         m for m in fits if mean_draws(m, _acceptance(alpha, m)[0]) <= MAX_MEAN_DRAWS
     )
     msg = (
-        f"{who}: expected at most {MAX_MEAN_DRAWS} draws for a block, found "
-        f"{draws:.2g} on average with alpha={alpha} and block={block}; block={fit} "
-        "fits this alpha"
+        f"{who}: expected at most {MAX_MEAN_DRAWS} draws per block, found {draws:.2g} "
+        f"on average with alpha={alpha} and block={block}; use block={fit} for this "
+        "alpha"
     )
     raise SettingError(msg)
 
 
 def _in_blocks(flat: Tensor, block: int) -> Tensor:
-    """Give rows of ``block`` entries, (n, block), the last one filled up with zeros."""
+    """Reshape a vector to (n, block), zero-padding the last row."""
     count = -(-flat.numel() // block)
     return torch.nn.functional.pad(flat, (0, count * block - flat.numel())).reshape(
         count, block
@@ -159,10 +161,10 @@ class Caps(Compressor):
     Parameters
     ----------
     alpha : float
-        Squared sine of the largest angle accepted, in [0.01, 1).
+        Squared sine of the largest accepted angle, in [0.01, 1).
     block : int
-        Entries that share a direction, 2 to 64. Bits an entry fall and draws grow
-        exponentially with it.
+        Entries per block, 2 to 64. Larger blocks need fewer bits per entry, but
+        exponentially more draws.
     """
 
     alpha: float = 0.5
@@ -173,11 +175,11 @@ class Caps(Compressor):
         _check_draws(self.name, self.alpha, self.block, self.error())
 
     def error(self) -> float:
-        """Bound the squared sine of the angle between a block and its direction."""
+        """Return the bound on the squared sine between a block and its direction."""
         return self.alpha
 
     def check_time(self, numel: int) -> None:
-        """Refuse a tensor whose search for directions would take too long.
+        """Reject a tensor for which the direction search would take too long.
 
         Raises
         ------
@@ -187,14 +189,14 @@ class Caps(Compressor):
         draws = mean_draws(self.block, self.error())
         if numel * draws > MAX_PRODUCTS:
             msg = (
-                f"{self.name}: expected at most {MAX_PRODUCTS / numel:.2g} draws for a "
-                f"block of a tensor with {numel} entries, found {draws:.2g} on average "
-                f"with {self}; choose a smaller block"
+                f"{self.name}: expected at most {MAX_PRODUCTS / numel:.2g} draws per "
+                f"block for a tensor with {numel} entries, found {draws:.2g} on "
+                f"average with {self}; choose a smaller block"
             )
             raise SettingError(msg)
 
     def _send(self, x: Tensor, rng: Rng, dice: Rng | None) -> Payload:
-        """Find directions; round scales to the nearest, or at random by ``dice``."""
+        """Encode ``x``, rounding the scales stochastically if ``dice`` is given."""
         flat = x.reshape(-1)
         self.check_time(flat.numel())
         _, steps = _acceptance(self.alpha, self.block)
@@ -214,8 +216,8 @@ class Caps(Compressor):
         levels = levels + exponent * steps
         top = int(levels.max()) if levels.numel() else 0
         scales = torch.zeros(len(work), dtype=torch.int32, device=x.device)
-        # 0 stands for a block without a direction, 1 for the largest scale, 2 for the
-        # next.
+        # Symbol 0 marks a block without a direction, 1 the largest scale, 2 the next
+        # smaller one, and so on.
         scales[found.coded] = (top + 1 - levels).to(scales.dtype)
         settings = torch.tensor([seed, self.block, steps, top])
         numbers = decode_raw(encode_rice(found.numbers), torch.uint8)
@@ -230,7 +232,7 @@ class Caps(Compressor):
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:
-        """Draw the directions by their numbers, and scale them."""
+        """Regenerate the directions from their indices and scale them."""
         seed, block, steps, top = _settings(payload)
         scales, plain = payload.tensor("scales"), payload.tensor("plain")
         rest = payload.tensor("rest")
@@ -241,9 +243,13 @@ class Caps(Compressor):
         need(fits, payload, f"scales {low} to {high}")
         plain = plain.to(scales.device)
         fits = not plain.numel() or int(plain[-1]) < count
-        need(fits and not bool(scales[plain].any()), payload, "plain blocks elsewhere")
+        need(
+            fits and not bool(scales[plain].any()),
+            payload,
+            "invalid indices of uncompressed blocks",
+        )
         fits = rest.numel() == plain.numel() * block and rest.dtype == payload.dtype
-        need(fits, payload, f"{rest.numel()} entries sent as they are")
+        need(fits, payload, f"{rest.numel()} uncompressed entries")
         coded = scales.nonzero().reshape(-1)
         numbers = _numbers(payload, coded.numel(), block).to(scales.device)
         out = torch.zeros(
@@ -261,9 +267,9 @@ class Caps(Compressor):
 
 
 def _numbers(payload: Payload, count: int, block: int) -> Tensor:
-    """Read the numbers of ``count`` directions."""
+    """Read the indices of ``count`` directions from a payload."""
     packed = payload.tensor("numbers")
-    need(packed.dtype == torch.uint8, payload, f"numbers of {packed.dtype}")
+    need(packed.dtype == torch.uint8, payload, f"direction indices of {packed.dtype}")
     numbers = decode_rice(encode_raw(packed), count)
     highest = int(numbers.max()) if count else 0
     fits = (highest + 1) * counters_of(block) <= 1 << 32
@@ -272,7 +278,7 @@ def _numbers(payload: Payload, count: int, block: int) -> Tensor:
 
 
 def _settings(payload: Payload) -> tuple[int, int, int, int]:
-    """Read the seed, entries of a block, steps of an octave, and the largest level."""
+    """Read the seed, block size, levels per octave and top level from a payload."""
     settings = payload.tensor("settings").tolist()
     need(len(settings) == 4, payload, f"{len(settings)} settings")
     seed, block, steps, top = settings
@@ -289,18 +295,18 @@ def _settings(payload: Payload) -> tuple[int, int, int, int]:
 
 @dataclass(frozen=True)
 class Spherical(Caps):
-    """Send the number of the first direction near each block, and a scale.
+    """Send each block as the index of a nearby random direction and a scale.
 
-    Guarantee: ``Contractive(1 - alpha)``, for every input in every message.
-    Wire cost and time: see the module.
+    Guarantee: ``Contractive(1 - alpha)``, for every input in every message. Wire cost
+    and time: see the module docstring.
 
     Parameters
     ----------
     alpha : float
-        Bound of the relative squared error, in [0.01, 1).
+        Bound on the relative squared error, in [0.01, 1).
     block : int
-        Entries that share a direction, 2 to 64. Bits an entry fall and draws grow
-        exponentially with it.
+        Entries per block, 2 to 64. Larger blocks need fewer bits per entry, but
+        exponentially more draws.
 
     Examples
     --------
@@ -314,17 +320,18 @@ class Spherical(Caps):
     kind: ClassVar[Kind] = SPHERICAL
 
     def error(self) -> float:
-        """Give alpha less the error that the rounded scale may add."""
+        """Return alpha minus the error that rounding the scale may add."""
         return _acceptance(self.alpha, self.block)[0]
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Albasyoni et al. (2020), spherical compression: error at most alpha."""
+        """Return the error bound alpha (Albasyoni et al., 2020)."""
         self.check_time(math.prod(shape))
         return Contractive(1.0 - self.alpha)
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Find directions, and round the projections on them."""
-        # Only float64 can be too small: decoded values of other dtypes are clipped.
+        """Find a direction for each block and quantize the projection onto it."""
+        # Only float64 input can overflow; values of other dtypes are clipped on
+        # decoding.
         wide = check_input(self.name, x).to(torch.float64)
         check_range(self.name, wide, 2.0 * math.sqrt(self.block))
         return self._send(x.detach(), rng, None), state
@@ -332,19 +339,19 @@ class Spherical(Caps):
 
 @dataclass(frozen=True)
 class SphericalUnbiased(Caps):
-    """Spherical compression over its mean shrinkage, so that the mean is x.
+    """Spherical compression, divided by its mean shrinkage to be unbiased.
 
-    Guarantee: ``Unbiased((1 + v) / k^2)``, k the mean cosine of an accepted direction
-    and v the variance of a rounded scale, ``(g - 1)^2 / (4 g)``. Without v that is
-    below ``1 / (1 - alpha)``. Wire cost and time: see the module.
+    Guarantee: ``Unbiased((1 + v) / k^2)``, where k is the mean cosine of an accepted
+    direction and ``v = (g - 1)^2 / (4 g)`` is the variance of a rounded scale. Without
+    v, this is below ``1 / (1 - alpha)``. Wire cost and time: see the module docstring.
 
     Parameters
     ----------
     alpha : float
-        Squared sine of the largest angle accepted, in [0.01, 1).
+        Squared sine of the largest accepted angle, in [0.01, 1).
     block : int
-        Entries that share a direction, 2 to 64. Bits an entry fall and draws grow
-        exponentially with it.
+        Entries per block, 2 to 64. Larger blocks need fewer bits per entry, but
+        exponentially more draws.
 
     Examples
     --------
@@ -364,7 +371,7 @@ class SphericalUnbiased(Caps):
         return Unbiased((1.0 + relative_variance(steps)) / shrinkage**2)
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Find directions, divide by the mean shrinkage, and round at random."""
+        """Find directions, divide by the mean shrinkage, and round stochastically."""
         shrinkage = cap_mean_cosine(self.block, self.alpha)
         reach = 2.0 * math.sqrt(self.block) / shrinkage
         check_range(self.name, check_input(self.name, x), reach)

@@ -48,7 +48,7 @@ def test_wrong_length_is_refused(count: int) -> None:
 
 
 def test_padding_is_refused() -> None:
-    with pytest.raises(WireError, match="zeros behind"):
+    with pytest.raises(WireError, match="zeros after"):
         unpack_mask(b"\x08", 3)
 
 

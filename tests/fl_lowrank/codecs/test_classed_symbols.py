@@ -93,9 +93,9 @@ def test_mutations_give_symbols_or_an_error(
 @pytest.mark.parametrize(
     ("coded", "count", "reason"),
     [
-        ("44", 5, "no end of it"),
-        ("4400", 5, "blocks of 1 to 65536 numbers, found 0"),
-        ("44818004", 5, "blocks of 1 to 65536 numbers, found 65537"),
+        ("44", 5, "unterminated"),
+        ("4400", 5, "blocks of 1 to 65536 values, found 0"),
+        ("44818004", 5, "blocks of 1 to 65536 values, found 65537"),
         ("440300", 5, "expected bytes for 2 symbols"),
         ("4403034101010101", 5, "classes from 0 to 255, found -1"),
     ],
@@ -106,5 +106,5 @@ def test_malformed_is_refused(coded: str, count: int, reason: str) -> None:
 
 
 def test_bytes_behind_the_end_are_refused() -> None:
-    with pytest.raises(WireError, match="cut or extended"):
+    with pytest.raises(WireError, match="trailing bytes"):
         read_classed_symbols(bytes.fromhex(WRITTEN + "00"), len(VALUES))

@@ -235,26 +235,26 @@ def test_mutations_give_a_set_or_an_error(
 @pytest.mark.parametrize(
     ("coded", "universe", "reason"),
     [
-        ("", 10, "form from 0 to 6"),
-        ("07", 10, "form from 0 to 6"),
-        ("0000", 10, "form from 0 to 6"),
-        ("0100", 10, "form from 0 to 6"),
-        ("05", 10, "form from 0 to 6"),
+        ("", 10, "format from 0 to 6"),
+        ("07", 10, "format from 0 to 6"),
+        ("0000", 10, "format from 0 to 6"),
+        ("0100", 10, "format from 0 to 6"),
+        ("05", 10, "format from 0 to 6"),
         ("0500", 10, None),
         ("050500", 10, "not nested"),
         ("0201", 10, "expected 2 bytes"),
-        ("020104", 10, "zeros behind"),
-        ("030b", 10, "expected 1 to 9 indices, found 11"),
-        ("0400", 10, "expected 1 to 9 indices, found 0"),
+        ("020104", 10, "zeros after"),
+        ("030b", 10, "expected 1 to 9 indices, found .* 11"),
+        ("0400", 10, "expected 1 to 9 indices, found .* 0"),
         ("0301", 0, "expected 1 to -1 indices"),
         ("06", 10, "expected an integer"),
         ("0601", 10, "expected 1 numbers with"),
-        ("060b0001", 10, "expected 1 to 9 indices, found 11"),
-        ("0601000004", 10, "expected places below 10"),
+        ("060b0001", 10, "expected 1 to 9 indices, found .* 11"),
+        ("0601000004", 10, "expected indices below 10"),
         ("06010203", 10, "expected 1 numbers with 2 low bits"),
         ("04010014", 10, "expected indices below 10, found 10"),
-        ("04020005", 10, "expected gaps"),
-        ("040200feffffffffffffffff01", 10, "expected gaps"),
+        ("04020005", 10, "expected non-negative gaps"),
+        ("040200feffffffffffffffff01", 10, "expected non-negative gaps"),
     ],
 )
 def test_malformed_is_refused(coded: str, universe: int, reason: str | None) -> None:
@@ -279,7 +279,7 @@ def test_rice_codes_cannot_overflow() -> None:
     count = 2**16
     low_bits = b"\xff" * (39 * count // 8)
     data = bytes([RICE]) + write_varint(count) + bytes([39]) + low_bits
-    with pytest.raises(WireError, match="places below"):
+    with pytest.raises(WireError, match="indices below"):
         decode_indices(data + b"\xff" * (count // 8), 2**40)
 
 

@@ -186,7 +186,7 @@ HEAD = "43000300"  # a core of 0, 1, 2 and no others
 @pytest.mark.parametrize(
     ("coded", "count", "reason"),
     [
-        ("43", 1, "no end of it"),
+        ("43", 1, "unterminated"),
         ("430001", 5, "core of 2 to 256"),
         ("43008102", 5, "core of 2 to 256"),
         ("43feffffffffffffffff010300", 5, "core of 2 to 256"),
@@ -195,7 +195,7 @@ HEAD = "43000300"  # a core of 0, 1, 2 and no others
         (HEAD + "0000", 5, "expected a frame"),
         (HEAD + "0100e603", 5, "expected bytes below 243"),
         (HEAD + "0100ffffffff0f", 5, "expected bytes below 243"),
-        ("4300030109", 5, "expected a form"),
+        ("4300030109", 5, "expected a format"),
     ],
 )
 def test_malformed_is_refused(coded: str, count: int, reason: str) -> None:

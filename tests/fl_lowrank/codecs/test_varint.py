@@ -40,9 +40,9 @@ def test_out_of_range_is_refused(value: int) -> None:
 @pytest.mark.parametrize(
     ("coded", "reason"),
     [
-        ("", "no end"),
-        ("80", "no end"),
-        ("ff" * 11, "no end"),
+        ("", "unterminated"),
+        ("80", "unterminated"),
+        ("ff" * 11, "unterminated"),
         ("8000", "shortest"),
         ("ac8200", "shortest"),
         ("ffffffffffffffffff02", "64 bits"),
@@ -54,7 +54,7 @@ def test_malformed_is_refused(coded: str, reason: str) -> None:
 
 
 def test_position_behind_the_end_is_refused() -> None:
-    with pytest.raises(WireError, match="no end"):
+    with pytest.raises(WireError, match="unterminated"):
         read_varint(b"\x01", 1)
 
 

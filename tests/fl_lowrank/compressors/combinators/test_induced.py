@@ -110,5 +110,5 @@ def test_refusals() -> None:
         "induced(biased=topk(k=1), unbiased=randk(k=9) >> induced(biased=topk(k=1), "
         "unbiased=randk(k=1)))",
     ):
-        with pytest.raises(SettingError, match="parts without another induced"):
+        with pytest.raises(SettingError, match="contain no other induced"):
             fll.parse(text)

@@ -49,6 +49,6 @@ def test_the_floor_is_a_setting() -> None:
     ],
 )
 def test_what_makes_zeros_is_refused(inner: str) -> None:
-    with pytest.raises(SettingError, match="what is divided by them explodes"):
+    with pytest.raises(SettingError, match="dividing by them unstable"):
         fll.parse(f"root({inner})")
     assert isinstance(fll.parse(DEFAULT), Root)

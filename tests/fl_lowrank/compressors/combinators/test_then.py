@@ -116,9 +116,11 @@ def test_shrunk_refuses_what_is_biased() -> None:
 
 
 def test_then_refuses_what_hands_nothing_on() -> None:
-    with pytest.raises(SettingError, match="natural\\(\\) has no real numbers"):
+    with pytest.raises(
+        SettingError, match="natural\\(\\) outputs no floating-point values"
+    ):
         Then(Natural(), F16())
-    with pytest.raises(SettingError, match="has no real numbers"):
+    with pytest.raises(SettingError, match="outputs no floating-point values"):
         fll.parse("topk(k=3) >> f16() >> natural()")
 
 

@@ -118,7 +118,7 @@ def test_integers_are_no_sketch() -> None:
         "seed": Field(Coding.VARINTS, torch.tensor([1])),
         "sketch": Field(Coding.RAW, torch.ones(8, dtype=torch.int64)),
     }
-    with pytest.raises(WireError, match="8 numbers of a sketch"):
+    with pytest.raises(WireError, match="a sketch of 8 values"):
         decoders.decode(Payload(PROJECTED, (4, 6), torch.float32, fields))
 
 

@@ -217,7 +217,7 @@ def test_a_spread_vector_near_the_largest_number(form: type[Eden]) -> None:
 def test_a_scale_beyond_float64_is_refused() -> None:
     """One sign of 50 at 0.02 bits stands for all, so its scale is 50 times larger."""
     x = torch.finfo(torch.float64).max * signs(50).to(torch.float64)
-    with pytest.raises(InputError, match=r"eden: entries up to .* beyond float64"):
+    with pytest.raises(InputError, match=r"eden: entries up to .* overflows float64"):
         Eden(0.02).encode(x, {}, fll.rng.stream(1))
     assert bool(torch.isfinite(send(Eden(0.02), x / 1e4)).all())
 

@@ -135,7 +135,7 @@ def test_near_the_largest_number() -> None:
     one_hot = torch.zeros(50, dtype=torch.float16)
     one_hot[3] = -top
     assert error(one_hot, send(NaturalDithering(5), one_hot)) == 0.0
-    with pytest.raises(InputError, match=r"natural_dithering: .*do not fit"):
+    with pytest.raises(InputError, match=r"natural_dithering: .*would overflow"):
         NaturalDithering(9).encode(
             torch.full((50,), top, dtype=torch.float16), {}, fll.rng.stream(0)
         )

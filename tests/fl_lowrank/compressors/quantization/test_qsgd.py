@@ -169,11 +169,11 @@ def test_bytes() -> None:
 
 def test_what_does_not_fit_the_dtype() -> None:
     x = torch.full((4000,), 2000.0, dtype=torch.float16)
-    with pytest.raises(InputError, match=r"qsgd: .*do not fit torch\.float16"):
+    with pytest.raises(InputError, match=r"qsgd: .*would overflow torch\.float16"):
         Qsgd(1).encode(x, {}, fll.rng.stream(0))
     assert error(x, send(Qsgd(64), x)) < 1
     x = torch.full((200,), torch.finfo(torch.float32).max)
-    with pytest.raises(InputError, match=r"terngrad: .*do not fit torch\.float32"):
+    with pytest.raises(InputError, match=r"terngrad: .*would overflow torch\.float32"):
         TernGrad(50).encode(x, {}, fll.rng.stream(0))
     assert torch.equal(x, send(TernGrad(), x))
 

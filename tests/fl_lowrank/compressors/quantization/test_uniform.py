@@ -271,7 +271,7 @@ def test_close_to_the_largest_number_of_the_dtype() -> None:
     x = torch.full((600,), torch.finfo(torch.float32).max)
     x[::2] *= 0.3
     for bits in (1, 8):
-        with pytest.raises(InputError, match=r"uniform_stochastic: .*do not fit"):
+        with pytest.raises(InputError, match=r"uniform_stochastic: .*would overflow"):
             UniformStochastic(bits).encode(x, {}, fll.rng.stream(0))
     assert bool(send(Uniform(8), x).isfinite().all())
 

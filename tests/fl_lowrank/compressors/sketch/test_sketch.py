@@ -225,7 +225,7 @@ def test_too_many_entries_are_reported_with_numbers() -> None:
     assert (caught.value.union, caught.value.cells) == (union, cells)
     assert caught.value.unpeeled == peeled.unpeeled.numel() > union // 4
     assert f"{peeled.unpeeled.numel()} of {union}" in str(caught.value)
-    assert f"{enough_cells(union)} suffice" in str(caught.value)
+    assert f"{enough_cells(union)} cells suffice" in str(caught.value)
     off = peeled.values != summed(payloads)
     assert set(off.nonzero().reshape(-1).tolist()) <= set(peeled.unpeeled.tolist())
     out = torch.zeros(10**5, dtype=torch.float64)
@@ -302,7 +302,9 @@ def test_scales_too_far_apart_are_refused() -> None:
         assert torch.equal(fll.peel(fll.add(near)).values, summed(near))
     for factor in (2.0**42, 1e100, 1e300):
         far = [small, message(COMPRESSOR, x * factor), small]
-        with pytest.raises(WireError, match=r"payload 1 reaches .* leave it out"):
+        with pytest.raises(
+            WireError, match=r"payload 1 reaches .* exclude this payload"
+        ):
             fll.add(far)
 
 

@@ -314,7 +314,7 @@ def test_entries_that_would_overflow_are_refused() -> None:
     assert float(
         send(MdWeightedGreedy(k=1), x, state=weighing(weights)).max()
     ) == float(x[0])
-    with pytest.raises(InputError, match=r"do not fit torch\.float16"):
+    with pytest.raises(InputError, match=r"would overflow torch\.float16"):
         send(MdWeightedGreedy(k=100), x, state=weighing(weights))
 
 

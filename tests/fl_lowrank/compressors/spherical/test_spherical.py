@@ -213,9 +213,9 @@ def test_impossible_settings() -> None:
 
 @pytest.mark.parametrize("cls", [Spherical, SphericalUnbiased])
 def test_settings_that_would_wait_too_long_say_what_fits(cls: type[Caps]) -> None:
-    with pytest.raises(SettingError, match=r"e\+12 on average.*fits") as caught:
+    with pytest.raises(SettingError, match=r"e\+12 on average.*use block=") as caught:
         fll.parse(f"{cls.name}(alpha=0.1, block=24)")
-    fit = int(str(caught.value).split("; block=")[1].split()[0])
+    fit = int(str(caught.value).split("; use block=")[1].split()[0])
     assert fit == 12
     assert cls(alpha=0.1, block=fit).block == 12
     # The experiments of the paper are possible.

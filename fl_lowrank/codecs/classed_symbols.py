@@ -33,10 +33,10 @@ _MAX_BLOCK, _MAX_CLASSES = 1 << 16, 256
 #: Range of vector lengths for this format. Below it, the tables cost more than the
 #: classes save. Above it, decoding is too slow for a server with many clients.
 _LEAST, _MOST = 1 << 11, 1 << 17
-_LEAST_SAVING = 0.03
+_MIN_SAVING = 0.03
 _NEAR_ZERO = 0.1  # magnitudes below this are treated as similar
 #: Initial class centers, as quantiles, and the number of Lloyd iterations.
-_QUANTILES, _MOVES = (0.05, 0.35, 0.65, 0.95), 8
+_QUANTILES, _LLOYD_ITERATIONS = (0.05, 0.35, 0.65, 0.95), 8
 
 
 def encode_classed_symbols(symbols: Tensor, patience: int) -> bytes | None:
@@ -49,7 +49,7 @@ def encode_classed_symbols(symbols: Tensor, patience: int) -> bytes | None:
         return None
     missing = -len(values) % _BLOCK
     blocks = np.pad(values, (0, missing)).reshape(-1, _BLOCK)
-    classes = _classes(blocks)
+    classes = _classify_blocks(blocks)
     plans = [plan_stream(classes, patience)]
     for number in np.unique(classes):
         own = classes == number
@@ -58,14 +58,14 @@ def encode_classed_symbols(symbols: Tensor, patience: int) -> bytes | None:
         plans.append(plan_stream(part, patience))
     size_bytes = sum(plan.size_bytes for plan in plans)
     whole = plan_stream(values, patience)
-    if size_bytes > (1 - _LEAST_SAVING) * whole.size_bytes:
+    if size_bytes > (1 - _MIN_SAVING) * whole.size_bytes:
         return None
     parts = (plan.write() for plan in plans)
     framed = (piece for part in parts for piece in (write_varint(len(part)), part))
     return b"".join([bytes([_MODE_CLASSED]), write_varint(_BLOCK), *framed])
 
 
-def _classes(blocks: NDArray[np.integer[Any]]) -> NDArray[np.uint8]:
+def _classify_blocks(blocks: NDArray[np.integer[Any]]) -> NDArray[np.uint8]:
     """Assign each block to a class by the logarithm of its mean magnitude.
 
     The classes are found by k-means (S. Lloyd, "Least Squares Quantization in PCM",
@@ -75,7 +75,7 @@ def _classes(blocks: NDArray[np.integer[Any]]) -> NDArray[np.uint8]:
     logs = np.log(means + _NEAR_ZERO)
     places = np.multiply(_QUANTILES, len(logs) - 1)
     centres = np.interp(places, np.arange(len(logs)), np.sort(logs))
-    for _ in range(_MOVES):
+    for _ in range(_LLOYD_ITERATIONS):
         found = np.searchsorted((centres[1:] + centres[:-1]) / 2, logs)
         counts = np.bincount(found, minlength=_CLASSES)
         totals = np.bincount(found, logs, _CLASSES)

@@ -21,7 +21,7 @@ from .ans import ans_decode, ans_encode
 from .numbers import pack_uints, read_varint, unpack_uints, write_varint
 from .symbols import decode_symbols, plan_stream
 
-_CELLS_A_MEAN_BITS = 6  # the mean gap spans 32 to 63 cells, if it is that long
+_CELLS_PER_MEAN_BITS = 6  # the mean gap spans 32 to 63 cells, if it is that long
 _MEANS_COVERED = 16  # a random gap exceeds 16 means with probability exp(-16)
 
 
@@ -45,7 +45,7 @@ def write_random_gaps(gaps: NDArray[np.int64], universe: int) -> bytes:
     bytes
         About ``log2(binomial(universe, count)) / 8`` bytes for a random set.
     """
-    shift, weights = _cells(len(gaps), universe)
+    shift, weights = _geometric_cells(len(gaps), universe)
     last = len(weights) - 1
     cells = gaps >> shift
     beyond = cells[cells >= last] - last
@@ -78,7 +78,7 @@ def read_random_gaps(data: bytes, count: int, universe: int) -> NDArray[np.int64
     WireError
         If the bytes are not a valid encoding of such gaps.
     """
-    shift, weights = _cells(count, universe)
+    shift, weights = _geometric_cells(count, universe)
     last = len(weights) - 1
     pos = -(-shift * count // 8)
     # Slicing never fails; the readers below detect truncated input.
@@ -108,7 +108,7 @@ def read_random_gaps(data: bytes, count: int, universe: int) -> NDArray[np.int64
 
 
 @lru_cache(maxsize=64)
-def _cells(count: int, universe: int) -> _Cells:
+def _geometric_cells(count: int, universe: int) -> _Cells:
     """Discretize the geometric distribution into cells, for encoder and decoder.
 
     The weights are integers computed by basic float64 operations in a fixed order, so
@@ -116,7 +116,7 @@ def _cells(count: int, universe: int) -> _Cells:
     round contain tensors of the same few sizes.
     """
     mean = universe // count
-    shift = max(0, mean.bit_length() - _CELLS_A_MEAN_BITS)
+    shift = max(0, mean.bit_length() - _CELLS_PER_MEAN_BITS)
     chosen = count / universe  # probability of a hit in 1, then in 2, 4, ... positions
     for _ in range(shift):
         chosen *= 2.0 - chosen

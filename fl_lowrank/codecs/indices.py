@@ -37,8 +37,12 @@ from .symbols import decode_symbols, plan_stream
 
 _MANY_GAPS = 4096  # limit on the distinct gaps that a table can hold
 _FREQUENT_GAPS = 64  # in small sets, longer gaps rarely get a separate table entry
-_FAST_COST = 1.005  # allowed size of the fast format, relative to the shortest
-_HURRIED_SHARE = 0.9  # with reduced patience, a table must be below this relative size
+_MAX_RICE_SIZE_RATIO = (
+    1.005  # allowed size of the fast format, relative to the shortest
+)
+_MAX_TABLE_SIZE_RATIO = (
+    0.9  # with reduced patience, a table must be below this relative size
+)
 _NOTHING, _EVERYTHING, _BITMAP, _RANDOM, _STREAM, _COMPLEMENT, _RICE = range(7)
 
 
@@ -82,9 +86,9 @@ def encode_indices(indices: Tensor, universe: int, patience: int = PATIENCE) -> 
             "sort them and remove duplicates"
         )
     if 2 * count > universe > count:
-        others = np.flatnonzero(~_mask(places, universe))
-        return bytes([_COMPLEMENT]) + _encode(others, universe, patience)
-    return _encode(places, universe, patience)
+        others = np.flatnonzero(~_to_bitmap(places, universe))
+        return bytes([_COMPLEMENT]) + _encode_shortest(others, universe, patience)
+    return _encode_shortest(places, universe, patience)
 
 
 def decode_indices(data: bytes, universe: int) -> Tensor:
@@ -124,7 +128,7 @@ def decode_indices(data: bytes, universe: int) -> Tensor:
             "the data are corrupted or from a newer release"
         )
     if is_complement:
-        places = np.flatnonzero(~_mask(places, universe))
+        places = np.flatnonzero(~_to_bitmap(places, universe))
     return torch.from_numpy(places)
 
 
@@ -145,7 +149,7 @@ def decode_index_sets(
     """
     alike: dict[tuple[int, int, int], list[int]] = {}
     for i, (data, universe) in enumerate(sets):
-        head = _rice_head(data, universe)
+        head = _read_rice_header(data, universe)
         if head is not None:
             alike.setdefault((universe, *head), []).append(i)
     found: dict[int, Tensor] = {}
@@ -165,11 +169,11 @@ def decode_index_sets(
 
 def announced_bytes(data: bytes, universe: int) -> int:
     """Return a bound on the bytes of a decoded set, without decoding it."""
-    head = _rice_head(data, universe)
+    head = _read_rice_header(data, universe)
     return 8 * (universe if head is None else head[0])
 
 
-def _rice_head(data: bytes, universe: int) -> tuple[int, int] | None:
+def _read_rice_header(data: bytes, universe: int) -> tuple[int, int] | None:
     """Return the count and bit width of a Rice-coded set; None for other formats."""
     if len(data) < 3 or data[0] != _RICE:
         return None
@@ -182,32 +186,32 @@ def _rice_head(data: bytes, universe: int) -> tuple[int, int] | None:
     return None
 
 
-def _encode(places: NDArray[np.int64], universe: int, patience: int) -> bytes:
+def _encode_shortest(places: NDArray[np.int64], universe: int, patience: int) -> bytes:
     count = len(places)
     if count in (0, universe):
         return bytes([_EVERYTHING if count else _NOTHING])
     gaps = np.diff(places, prepend=-1) - 1
     hurried = patience < PATIENCE and not universe >> MAX_BITS
     rice = plan_rice(gaps) if hurried else None
-    random_size = rice.size_bytes if rice else _random_size(gaps, universe)
+    random_size = rice.size_bytes if rice else _estimate_random_size(gaps, universe)
     bitmap_size = 1 + -(-universe // 8)
     least = min(random_size, bitmap_size)
-    if _hoped_stream_size(gaps) < (_HURRIED_SHARE if rice else 1.0) * least:
+    if _estimate_stream_size(gaps) < (_MAX_TABLE_SIZE_RATIO if rice else 1.0) * least:
         stream = plan_stream(gaps, patience)
         if 1 + len(write_varint(count)) + stream.size_bytes < least:
             return bytes([_STREAM]) + write_varint(count) + stream.write()
     if bitmap_size <= random_size:
-        return bytes([_BITMAP]) + pack_mask(_mask(places, universe))
+        return bytes([_BITMAP]) + pack_mask(_to_bitmap(places, universe))
     announced = write_varint(count)
     if rice is None and not int(gaps.max()) >> MAX_BITS:
         found = plan_rice(gaps)
-        rice = found if found.size_bytes <= _FAST_COST * random_size else None
+        rice = found if found.size_bytes <= _MAX_RICE_SIZE_RATIO * random_size else None
     if rice is not None:
         return bytes([_RICE]) + announced + rice.write()
     return bytes([_RANDOM]) + announced + write_random_gaps(gaps, universe)
 
 
-def _mask(places: NDArray[np.int64], universe: int) -> NDArray[np.bool_]:
+def _to_bitmap(places: NDArray[np.int64], universe: int) -> NDArray[np.bool_]:
     mask = np.zeros(universe, dtype=np.bool_)
     mask[places] = True
     return mask
@@ -243,7 +247,7 @@ def _read_gaps(data: bytes, universe: int, form: int) -> NDArray[np.int64]:
     return places
 
 
-def _random_size(gaps: NDArray[np.int64], universe: int) -> float:
+def _estimate_random_size(gaps: NDArray[np.int64], universe: int) -> float:
     """Estimate the bytes of the random-set format from the count and last index."""
     count, skipped = len(gaps), int(gaps.sum())
     chosen = count / universe
@@ -251,7 +255,7 @@ def _random_size(gaps: NDArray[np.int64], universe: int) -> float:
     return bits / 8 + 8
 
 
-def _hoped_stream_size(gaps: NDArray[np.int64]) -> float:
+def _estimate_stream_size(gaps: NDArray[np.int64]) -> float:
     """Estimate optimistically the bytes of the gaps as a `symbols` stream.
 
     The estimate is the entropy plus, for each distinct gap, its position in the table

@@ -334,9 +334,9 @@ def pack_uints(values: NDArray[np.uint64], width: int) -> bytes:
         ``len(values) * (width // 8) + ceil(len(values) * (width % 8) / 8)`` bytes.
     """
     num_planes, rest = divmod(width, 8)
-    planes = [_plane(values, plane).tobytes() for plane in range(num_planes)]
+    planes = [_byte_plane(values, plane).tobytes() for plane in range(num_planes)]
     if rest:
-        tops = _plane(values, num_planes)[:, None]
+        tops = _byte_plane(values, num_planes)[:, None]
         bits = np.unpackbits(tops, axis=1, count=rest, bitorder="little")
         planes.append(np.packbits(bits, bitorder="little").tobytes())
     return b"".join(planes)
@@ -346,7 +346,7 @@ def pack_uneven_uints(values: NDArray[np.uint64], widths: NDArray[np.int64]) -> 
     """Like :func:`pack_uints`, but with a separate width (at most 63) per value."""
     whole, rest = np.divmod(widths.astype(np.uint8), 8)
     planes = [
-        _plane(values[whole > plane], plane).tobytes()
+        _byte_plane(values[whole > plane], plane).tobytes()
         for plane in range(whole.max(initial=0))
     ]
     tops = (values >> 8 * whole.astype(np.uint64)).astype(np.uint8)
@@ -355,7 +355,7 @@ def pack_uneven_uints(values: NDArray[np.uint64], widths: NDArray[np.int64]) -> 
     return b"".join([*planes, bits.tobytes()])
 
 
-def _plane(values: NDArray[np.uint64], plane: int) -> NDArray[np.uint8]:
+def _byte_plane(values: NDArray[np.uint64], plane: int) -> NDArray[np.uint8]:
     """Return byte number ``plane`` of each value; 0 is the least significant."""
     return (values >> np.uint64(8 * plane)).astype(np.uint8)
 

@@ -42,11 +42,11 @@ from .tables import INT64_MAX, INT64_MIN
 _MODE_PACKED = 67
 _HUFFMAN, _STREAM = 0, 1
 _LEAST = 1 << 14  # minimum symbols; below it, table size matters more than speed
-_MOST_COST = 1.02  # maximum size, relative to the entropy
-_MOST_APART = 0.2  # maximum cost of the outliers, relative to the entropy
+_MAX_SIZE_RATIO = 1.02  # maximum size, relative to the entropy
+_MAX_OUTLIER_RATIO = 0.2  # maximum cost of the outliers, relative to the entropy
 #: A narrower core is slower, so it is used only if it reduces the size by this factor.
 #: It packs more neighbors per byte, and neighbors are often similar in real updates.
-_NARROW_COST = 0.95
+_NARROW_SIZE_RATIO = 0.95
 _SAMPLE_PIECES, _PIECE = 32, 1 << 12  # the sample used to choose the format
 _CHUNK = 15 << 12  # symbols packed at a time; divisible by every count per byte
 _TILE = 1 << 15  # entries of a sum that stay in the cache while terms are added
@@ -54,7 +54,7 @@ _MAX_SIZE = 256
 #: Maps the number of symbols per byte to the largest core size that allows it.
 _SIZES = {1: 256, 2: 16, 3: 6, 4: 4, 5: 3, 8: 2}
 _CORES = (256, 64, 16, 6, 3)  # core sizes to try
-_LEAST_STREAM = 1 << 17  # minimum symbols for which packing speeds up `symbols`
+_MIN_STREAM_SYMBOLS = 1 << 17  # minimum symbols for which packing speeds up `symbols`
 
 
 @dataclass(frozen=True)
@@ -111,8 +111,8 @@ class PackedSymbols:
         if dtype == torch.bfloat16:  # NumPy has no bfloat16
             core, others = core.view(torch.int16), others.view(torch.int16)
         table = core.numpy()
-        if _per_byte(self.size) > 1:
-            table = table[_digits(self.size)]
+        if _symbols_per_byte(self.size) > 1:
+            table = table[_digit_table(self.size)]
         found = torch.from_numpy(look_up(table, self.packed).reshape(-1)[: self.count])
         if len(others):
             found[self.places] = others
@@ -120,7 +120,7 @@ class PackedSymbols:
 
     def squared_norm(self, core: Tensor, others: Tensor) -> float:
         """Return the squared norm of the mapped symbols, without unpacking them."""
-        digits = _digits(self.size)
+        digits = _digit_table(self.size)
         per_byte = digits.shape[1]
         found = np.bincount(self.packed, minlength=len(digits))
         counts = np.bincount(digits.ravel(), found.repeat(per_byte), self.size)
@@ -154,9 +154,9 @@ def add_values(
     out : Tensor
         The accumulator, with one entry per symbol of a message.
     """
-    by_number: dict[int, list[_Rows]] = {}
+    by_number: dict[int, list[_RowTable]] = {}
     for part in parts:
-        rows = _Rows.of(*part)
+        rows = _RowTable.of(*part)
         by_number.setdefault(rows.per_byte, []).append(rows)
     for per_byte, same in by_number.items():
         width = same[0].table.shape[1]
@@ -177,7 +177,7 @@ def add_values(
             place += torch.from_numpy(sums[: len(place)]).to(out.device)
 
 
-class _Rows(NamedTuple):
+class _RowTable(NamedTuple):
     """A lookup table that expands each packed byte of a message to a row of values."""
 
     packed: NDArray[np.uint8]
@@ -188,8 +188,8 @@ class _Rows(NamedTuple):
     ends: list[int]  # outliers of tile t are ends[t]:ends[t + 1]
 
     @classmethod
-    def of(cls, symbols: PackedSymbols, core: Tensor, others: Tensor) -> _Rows:
-        digits = _digits(symbols.size)
+    def of(cls, symbols: PackedSymbols, core: Tensor, others: Tensor) -> _RowTable:
+        digits = _digit_table(symbols.size)
         per_byte = digits.shape[1]
         # NumPy copies rows of four values several times faster than rows of three.
         width = 4 if per_byte == 3 else per_byte
@@ -287,7 +287,7 @@ def read_packed_symbols(data: bytes, count: int) -> PackedSymbols | Tensor:
         others = decode_symbols(data[pos : pos + length], places.numel())
         pos += length
     coder = data[pos] if pos < len(data) else -1
-    num_bytes = -(-count // _per_byte(size))
+    num_bytes = -(-count // _symbols_per_byte(size))
     packed: NDArray[np.unsignedinteger[Any]]
     if coder == _HUFFMAN:
         packed = huffman_decode(data[pos + 1 :], num_bytes)
@@ -299,7 +299,7 @@ def read_packed_symbols(data: bytes, count: int) -> PackedSymbols | Tensor:
             f"packed symbols: expected coder 0 or 1, found {coder}; the data are "
             "truncated, corrupted or from a newer release"
         )
-    top = len(_digits(size))
+    top = len(_digit_table(size))
     if int(packed.max()) >= top:
         raise WireError(
             f"packed symbols: expected bytes below {top}, found {packed.max()}; the "
@@ -310,15 +310,15 @@ def read_packed_symbols(data: bytes, count: int) -> PackedSymbols | Tensor:
 
 
 @lru_cache(maxsize=_MAX_SIZE)
-def _per_byte(size: int) -> int:
+def _symbols_per_byte(size: int) -> int:
     """Return how many symbols fit in one byte, for a core of this size."""
     return max(number for number, most in _SIZES.items() if size <= most)
 
 
 @lru_cache(maxsize=_MAX_SIZE)
-def _digits(size: int) -> NDArray[np.intp]:
+def _digit_table(size: int) -> NDArray[np.intp]:
     """Return a table that maps each byte to its symbols, as offsets in the core."""
-    per_byte = _per_byte(size)
+    per_byte = _symbols_per_byte(size)
     grid = np.indices((size,) * per_byte, dtype=np.intp)
     rows = np.ascontiguousarray(grid.reshape(per_byte, -1).T)
     rows.flags.writeable = False
@@ -352,7 +352,7 @@ def _pack(
     values: NDArray[np.integer[Any]], core: _Core
 ) -> tuple[NDArray[np.uint8], NDArray[np.int64], NDArray[np.integer[Any]]]:
     """Return the packed bytes, and the positions and values of the outliers."""
-    per_byte = _per_byte(core.size)
+    per_byte = _symbols_per_byte(core.size)
     packed = np.empty(-(-len(values) // per_byte), dtype=np.uint8)
     places = [np.empty(0, dtype=np.int64)]
     # Wraparound is harmless: distinct values still have distinct differences.
@@ -368,14 +368,14 @@ def _pack(
         if missing := -len(digits) % per_byte:
             digits = np.concatenate([digits, np.zeros(missing, dtype=np.uint8)])
         start = begin // per_byte
-        packed[start : start + _CHUNK // per_byte] = _join(digits, core.size)
+        packed[start : start + _CHUNK // per_byte] = _pack_digits(digits, core.size)
     found = np.concatenate(places)
     return packed, found, values[found]
 
 
-def _join(digits: NDArray[np.uint8], size: int) -> NDArray[Any]:
+def _pack_digits(digits: NDArray[np.uint8], size: int) -> NDArray[Any]:
     """Pack one chunk of base-``size`` digits into bytes, most significant first."""
-    per_byte = _per_byte(size)
+    per_byte = _symbols_per_byte(size)
     if per_byte == 1:
         return digits
     if per_byte == 8:
@@ -418,31 +418,31 @@ def _choose(values: NDArray[np.integer[Any]]) -> tuple[_Core, int] | None:
     scale = len(values) / len(sample)
     # Values outside the histogram's window cost the same in every format.
     entropy = scale * entropy_bits(found.counts) / 8
-    most_bytes, best = _MOST_COST * entropy, None
-    in_steps: list[tuple[int, _Core]] = []
-    for core in dict.fromkeys(_core(found, low, high, most) for most in _CORES):
-        apart_bytes = scale * _bytes_apart(found, core)
-        if apart_bytes > _MOST_APART * entropy:
+    most_bytes, best = _MAX_SIZE_RATIO * entropy, None
+    stream_candidates: list[tuple[int, _Core]] = []
+    for core in dict.fromkeys(_place_core(found, low, high, most) for most in _CORES):
+        outlier_bytes = scale * _estimate_outlier_bytes(found, core)
+        if outlier_bytes > _MAX_OUTLIER_RATIO * entropy:
             break
         start = core.low - found.start
         kinds_inside = np.count_nonzero(found.counts[max(start, 0) : start + core.size])
         # A table takes half a byte per value; outliers need a table in any format.
-        apart_bytes -= kinds_inside / 2
+        outlier_bytes -= kinds_inside / 2
         packed, _, _ = _pack(sample, core)
-        size = apart_bytes + scale * len(huffman_encode(packed))
+        size = outlier_bytes + scale * len(huffman_encode(packed))
         if size <= most_bytes:
-            most_bytes, best = _NARROW_COST * size, core
+            most_bytes, best = _NARROW_SIZE_RATIO * size, core
         if best is not None:
             continue
         kinds = np.bincount(packed)
-        size = apart_bytes + scale * entropy_bits(kinds) / 8 + np.count_nonzero(kinds)
+        size = outlier_bytes + scale * entropy_bits(kinds) / 8 + np.count_nonzero(kinds)
         if size <= most_bytes:
-            in_steps.append((_per_byte(core.size), core))
+            stream_candidates.append((_symbols_per_byte(core.size), core))
     if best is not None:
         return best, _HUFFMAN
-    if not in_steps or len(values) < _LEAST_STREAM:
+    if not stream_candidates or len(values) < _MIN_STREAM_SYMBOLS:
         return None
-    per_byte, core = max(in_steps)
+    per_byte, core = max(stream_candidates)
     return (core, _STREAM) if per_byte > 1 else None
 
 
@@ -459,7 +459,7 @@ def _sample(values: NDArray[np.integer[Any]]) -> NDArray[np.integer[Any]]:
     return np.concatenate([values[start : start + _PIECE] for start in starts])
 
 
-def _core(found: Histogram, low: int, high: int, most: int) -> _Core:
+def _place_core(found: Histogram, low: int, high: int, most: int) -> _Core:
     """Choose the core of at most ``most`` values that covers the most symbols."""
     size = min(most, high - low + 1)
     counts = found.counts
@@ -473,7 +473,7 @@ def _core(found: Histogram, low: int, high: int, most: int) -> _Core:
     return _Core(begin, size, found.start + mode - begin)
 
 
-def _bytes_apart(found: Histogram, core: _Core) -> float:
+def _estimate_outlier_bytes(found: Histogram, core: _Core) -> float:
     """Estimate the bytes for the positions and values of the outliers."""
     start = core.low - found.start
     counts = found.counts.copy()

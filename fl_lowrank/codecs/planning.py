@@ -30,10 +30,10 @@ _PRECISIONS = np.arange(MAX_MANTISSA_BITS + 1)[:, None]
 #: Number of cores tried without improvement before the search stops. Keeping the first
 #: core makes a message at most a few bytes larger, and takes a third of the time.
 PATIENCE, LITTLE_PATIENCE = 4, 0
-_NEAR = 1.005  # the search stops within this factor of the entropy
+_ENTROPY_TOLERANCE = 1.005  # the search stops within this factor of the entropy
 #: Overhead in bytes besides the table and the coded data: mode, core and lengths.
 FRAME_BYTES = 10
-_MANY = 1 << 15  # from this many bytes, counting them in pairs is faster
+_MIN_PAIRED_BYTES = 1 << 15  # from this many bytes, counting them in pairs is faster
 
 
 class Histogram(NamedTuple):
@@ -102,7 +102,7 @@ def histogram(values: NDArray[np.integer[Any]], low: int, high: int) -> Histogra
 def _count_bytes(places: NDArray[np.uint8], size: int) -> NDArray[np.int64]:
     """Count byte values in pairs, which halves the steps and reduces stalls."""
     even = len(places) & ~1
-    if even < _MANY:
+    if even < _MIN_PAIRED_BYTES:
         return np.bincount(places, minlength=size)
     pairs = np.bincount(places[:even].view(np.uint16), minlength=size << 8)
     table = pairs.reshape(size, 1 << 8)
@@ -121,26 +121,26 @@ def plan(found: Histogram, patience: int = PATIENCE) -> Planned:
     patience : int
         Number of cores to try without improvement before the search stops.
     """
-    values, masses = _weighted(found, _SAMPLE_SIZE)
-    cores = _cores(found)
+    values, masses = _weighted_values(found, _SAMPLE_SIZE)
+    cores = _candidate_cores(found)
     core = next(cores)
-    best, failures = _with_core(core, values, masses), 0
+    best, failures = _plan_for_core(core, values, masses), 0
     while (
         failures < patience
-        and best.bits > _NEAR * entropy_bits(masses)
+        and best.bits > _ENTROPY_TOLERANCE * entropy_bits(masses)
         and (other := next(cores, None))
     ):
-        tried = _with_core(other, values, masses)
+        tried = _plan_for_core(other, values, masses)
         if tried.bits < best.bits:
             core, best, failures = other, tried, 0
         else:
             failures += 1
     if len(found.outside) <= _SAMPLE_SIZE:
         return best
-    return _with_core(core, *_weighted(found, len(found.outside)))
+    return _plan_for_core(core, *_weighted_values(found, len(found.outside)))
 
 
-def _weighted(
+def _weighted_values(
     found: Histogram, most: int
 ) -> tuple[NDArray[np.int64], NDArray[np.float64]]:
     """Return the window's values and at most ``most`` others, with their weights."""
@@ -152,7 +152,7 @@ def _weighted(
     return values, masses
 
 
-def _with_core(
+def _plan_for_core(
     core: tuple[int, int], values: NDArray[np.int64], masses: NDArray[np.float64]
 ) -> Planned:
     """Find the best count precision for a core, given values and their frequencies."""
@@ -173,7 +173,7 @@ def _with_core(
     return Planned(Table(alphabet, slots, levels[best], best), of_values, bits)
 
 
-def _cores(found: Histogram) -> Iterator[tuple[int, int]]:
+def _candidate_cores(found: Histogram) -> Iterator[tuple[int, int]]:
     """Yield candidate cores: the span of values above each doubling count threshold."""
     counts, start = found.counts, found.start
     threshold, most, last = 1, int(counts.max()), None

@@ -120,7 +120,7 @@ def decode_rice(data: bytes, count: int) -> Tensor:
     """
     if count == 0 and not data:
         return torch.empty(0, dtype=torch.int64)
-    ((ends,), (low,), width) = _parts([data], count)
+    ((ends,), (low,), width) = _split_rows([data], count)
     high = np.diff(ends, prepend=-1) - 1
     if int(high.max()) >> (MAX_BITS - width):
         raise WireError(
@@ -157,7 +157,7 @@ def decode_rice_places(
     WireError
         If a row does not hold exactly `count` values, or an index is out of range.
     """
-    ends, low, width = _parts(rows, count)
+    ends, low, width = _split_rows(rows, count)
     step = 1 << width
     # If bit e terminates value i, the quotients of values 0 to i sum to e - i.
     num_steps = int(ends[:, -1].max()) + 1 - count
@@ -178,7 +178,7 @@ def decode_rice_places(
     return ends
 
 
-def _parts(
+def _split_rows(
     rows: Sequence[bytes], count: int
 ) -> tuple[NDArray[np.int64], NDArray[np.integer[Any]], int]:
     """Return each row's unary end positions and low bits, and the shared width."""

@@ -39,7 +39,7 @@ from .tables import INT64_MAX, Entries, Table
 
 _MODE_VARINTS, _MODE_ANS = 65, 66
 _MAX_VARINTS = 64  # limited because varints are decoded one by one
-_LOOKED_UP = 1 << 15  # indices looked up at a time, to stay in the CPU cache
+_LOOKUP_CHUNK = 1 << 15  # indices looked up at a time, to stay in the CPU cache
 Entry = TypeVar("Entry", bound=np.generic)
 _SYMBOL_DTYPES = (torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8)
 
@@ -150,13 +150,13 @@ def plan_stream(
     width = (high - low).bit_length()
     head = bytes([width]) + write_varint(zigzag(low))
     fixed_size = len(head) + -(-width * len(values) // 8)
-    ways = [StreamPlan(fixed_size, partial(_write_fixed, values, head, low, width))]
+    plans = [StreamPlan(fixed_size, partial(_write_fixed, values, head, low, width))]
     if width and len(values) <= _MAX_VARINTS:
         varints = bytes([_MODE_VARINTS]) + b"".join(
             write_varint(zigzag(value)) for value in values.tolist()
         )
-        ways.append(StreamPlan(len(varints), lambda: varints))
-    best = min(ways, key=lambda way: way.size_bytes)
+        plans.append(StreamPlan(len(varints), lambda: varints))
+    best = min(plans, key=lambda way: way.size_bytes)
     if not width or best.size_bytes <= FRAME_BYTES:
         return best
     found = histogram(values, low, high)
@@ -188,8 +188,8 @@ def look_up(table: NDArray[Entry], places: NDArray[np.integer[Any]]) -> NDArray[
         # A table of consecutive values reduces to an addition.
         np.add(places, table[0], out=found, dtype=table.dtype, casting="unsafe")
         return found
-    for begin in range(0, len(places), _LOOKED_UP):
-        part = slice(begin, begin + _LOOKED_UP)
+    for begin in range(0, len(places), _LOOKUP_CHUNK):
+        part = slice(begin, begin + _LOOKUP_CHUNK)
         # NumPy converts narrow indices to int64; limit that copy to one chunk.
         index = places[part].astype(np.int64, copy=False)
         table.take(index, axis=0, mode="clip", out=found[part])
@@ -254,7 +254,7 @@ def _write_ans(
     if table.alphabet.is_exact:
         return head + coded
     entries = table.alphabet.entries(table.slots)
-    tails, in_tails = _tails(symbols, entries)
+    tails, in_tails = _find_tail_symbols(symbols, entries)
     offsets = values[tails].astype(np.int64, copy=False) - entries.bases[in_tails]
     offsets *= entries.signs[in_tails]
     low_bits = pack_uneven_uints(offsets.view(np.uint64), entries.widths[in_tails])
@@ -276,7 +276,7 @@ def _read_ans(data: bytes, count: int) -> NDArray[np.int64]:
             "the data are truncated or corrupted"
         )
     symbols = ans_decode(data[pos : pos + size], table.weights, count)
-    tails, in_tails = _tails(symbols, entries)
+    tails, in_tails = _find_tail_symbols(symbols, entries)
     low_bits = unpack_uneven_uints(data[pos + size :], entries.widths[in_tails])
     bases, offsets = entries.bases[in_tails], low_bits.view(np.int64)
     offsets *= entries.signs[in_tails]
@@ -294,7 +294,7 @@ def _read_ans(data: bytes, count: int) -> NDArray[np.int64]:
     return values
 
 
-def _tails(
+def _find_tail_symbols(
     symbols: NDArray[np.int32], entries: Entries
 ) -> tuple[NDArray[np.int64], NDArray[np.int32]]:
     """Return the positions and symbols of the tail values, outside the core."""

@@ -129,14 +129,14 @@ class Table:
 
     def to_bytes(self) -> bytes:
         """Serialize the table with a length prefix; typically 8 to 180 bytes."""
-        alphabet, steps = self.alphabet, _steps(self.levels)
+        alphabet, steps = self.alphabet, _zigzag_differences(self.levels)
         width = int(rice_bits(steps).argmin())
         bits = [
             _gamma(alphabet.high - alphabet.low + 1),
             _gamma(alphabet.buckets_below + 1),
             _gamma(alphabet.buckets_above + 1),
             f"{self.mantissa_bits:03b}",
-            *map(_gamma, _runs(self.slots).tolist()),
+            *map(_gamma, _run_lengths(self.slots).tolist()),
             f"{width:04b}",
             _gamma(int(self.levels[0])),
             *(_rice(step, width) for step in steps.tolist()),
@@ -226,9 +226,9 @@ def table_bits(
 
     The few bits that depend only on the alphabet are not included.
     """
-    runs = _runs(slots).astype(np.float64)
+    runs = _run_lengths(slots).astype(np.float64)
     run_bits = (2 * np.frexp(runs)[1] - 1).sum()
-    bits: NDArray[np.float64] = run_bits + rice_bits(_steps(levels)).min(
+    bits: NDArray[np.float64] = run_bits + rice_bits(_zigzag_differences(levels)).min(
         axis=-1, initial=1e9
     )
     return bits
@@ -249,13 +249,13 @@ def rice_bits(numbers: NDArray[np.int64]) -> NDArray[np.int64]:
     return bits
 
 
-def _steps(levels: NDArray[np.int64]) -> NDArray[np.int64]:
+def _zigzag_differences(levels: NDArray[np.int64]) -> NDArray[np.int64]:
     """Return the zigzag-encoded differences of adjacent codes."""
     steps = levels[..., 1:] - levels[..., :-1]
     return (steps << 1) ^ (steps >> 63)
 
 
-def _runs(slots: NDArray[np.int64]) -> NDArray[np.int64]:
+def _run_lengths(slots: NDArray[np.int64]) -> NDArray[np.int64]:
     """Return the lengths of alternating present and absent runs of slots."""
     is_present = np.zeros(slots[-1] - slots[0] + 3, dtype=np.bool_)
     is_present[slots - slots[0] + 1] = True

@@ -19,7 +19,7 @@ from ..types import Coding, Compressor, Field, Kind, Payload, all_finite
 
 #: Maps each payload kind to the compressor class that decodes it.
 DECODERS: dict[Kind, type[Compressor]] = {}
-_MOST_BYTES = 1 << 62
+_MAX_BYTES = 1 << 62
 
 
 def decode(payload: Payload) -> Tensor:
@@ -99,7 +99,7 @@ def check_keep(who: str, fraction: float | None, k: int | None) -> None:
 
 def check_bytes(who: str, number: int) -> None:
     """Raise `SettingError` if a byte budget is outside [1, 2^62]."""
-    if not 1 <= number <= _MOST_BYTES:
+    if not 1 <= number <= _MAX_BYTES:
         msg = f"{who}: expected bytes in [1, 2^62], found {number}"
         raise SettingError(msg)
 

@@ -107,8 +107,8 @@ class _Solver:
     def run(self, start: Tensors, budget: int) -> Solution:
         """Iterate until the gradient budget is spent or the weights stop changing."""
         domain = self.domain
-        points = [domain.enter(block) for block in self._joined(start)]
-        slopes = self._slopes(points)
+        points = [domain.enter(block) for block in self._concatenate_blocks(start)]
+        slopes = self._block_gradients(points)
         spent = 1
         if not all(bool(torch.isfinite(s).all()) for s in slopes):
             msg = "solve: the gradient function returned NaN or infinity at the start"
@@ -125,22 +125,22 @@ class _Solver:
             ]
             if not any(bool(move.any()) for move in moves):
                 break
-            ahead = self._slopes(trial)
+            trial_slopes = self._block_gradients(trial)
             spent += 1
             along = [
                 float((domain.slope(z, g) * move).sum())
-                for z, g, move in zip(trial, ahead, moves, strict=True)
+                for z, g, move in zip(trial, trial_slopes, moves, strict=True)
             ]
             short = [value <= 0.0 for value in along]  # False for NaN
             if sum(along) <= 0.0:
-                points, slopes = trial, ahead
+                points, slopes = trial, trial_slopes
                 rates = [GROW if ok else SHRINK for ok in short]
             else:
                 rates = [1.0 if ok else REJECT for ok in short]
             etas = [eta * rate for eta, rate in zip(etas, rates, strict=True)]
         return Solution(self._weights(points), spent)
 
-    def _joined(self, weights: Tensors) -> list[Tensor]:
+    def _concatenate_blocks(self, weights: Tensors) -> list[Tensor]:
         """Concatenate the weights of each block, using ones for missing names."""
         return [
             torch.cat(
@@ -164,7 +164,7 @@ class _Solver:
                 out[name] = part.reshape(self.step[name].shape)
         return out
 
-    def _slopes(self, points: list[Tensor]) -> list[Tensor]:
+    def _block_gradients(self, points: list[Tensor]) -> list[Tensor]:
         """Return grad phi for each block, with one call to the gradient function."""
         weights = self._weights(points)
         moved = {n: self.x[n].to(u) + weights[n] * u for n, u in self.step.items()}

@@ -54,13 +54,13 @@ from .products import product_dtype
 _PRIMES = (11, 19, 43, 59, 67, 71, 83, 103, 107)
 _ORDERS = (1, *(q + 1 for q in _PRIMES))
 #: A smaller order is preferred if its window misses at most this fraction of x.
-_SPARE = 1 / 16
+_MAX_UNCOVERED = 1 / 16
 #: Sylvester factors of up to 2^4 are the fastest on a CPU: smaller ones are memory
 #: bound, and larger ones compute bound.
 _LOG_STEP = 4
 _BLOCK = 1 << 20  # entries transformed at a time, sized for the last-level CPU cache
-_DIGITS = 53  # significand bits of float64
-_WHOLE = 1 << 24  # float32 represents all integers up to this exactly
+_SIGNIFICAND_BITS = 53  # significand bits of float64
+_MAX_EXACT_INTEGER = 1 << 24  # float32 represents all integers up to this exactly
 _CHUNK = 1 << 20  # entries whose signs are drawn at a time; a multiple of 32
 
 
@@ -73,7 +73,7 @@ def window_length(d: int) -> int:
 def _window(d: int) -> tuple[int, int]:
     """Return the Paley order and power of two of the window for d >= 1 entries."""
     fits = [(a, 1 << (d // a).bit_length() - 1) for a in _ORDERS if a <= d]
-    good = (f for f in fits if math.prod(f) >= (1.0 - _SPARE) * d)
+    good = (f for f in fits if math.prod(f) >= (1.0 - _MAX_UNCOVERED) * d)
     return next(good, max(fits, key=math.prod))
 
 
@@ -126,9 +126,9 @@ def rotate(x: Tensor, rng: Rng, *, overwrite: bool = False) -> Tensor:
     y = x if overwrite else x.clone()
     if d > 0:
         n = window_length(d)
-        _flip(y, rng.child("first"))
+        _apply_random_signs(y, rng.child("first"))
         _transform(y[:n], _window(d), inverse=False)
-        _flip(y, rng.child("second"))
+        _apply_random_signs(y, rng.child("second"))
         _transform(y[d - n :], _window(d), inverse=False)
     return y
 
@@ -140,13 +140,13 @@ def rotate_back(y: Tensor, rng: Rng, *, overwrite: bool = False) -> Tensor:
     if d > 0:
         n = window_length(d)
         _transform(x[d - n :], _window(d), inverse=True)
-        _flip(x, rng.child("second"))
+        _apply_random_signs(x, rng.child("second"))
         _transform(x[:n], _window(d), inverse=True)
-        _flip(x, rng.child("first"))
+        _apply_random_signs(x, rng.child("first"))
     return x
 
 
-def _flip(x: Tensor, rng: Rng) -> None:
+def _apply_random_signs(x: Tensor, rng: Rng) -> None:
     """Multiply by random signs, in place; one hash gives 32 signs."""
     shifts = torch.arange(0, 32, 8, dtype=torch.int32, device=x.device)
     table = _byte_signs().to(x)
@@ -175,23 +175,25 @@ def _transform(x: Tensor, window: tuple[int, int], *, inverse: bool) -> None:
     size = _BLOCK if x.device.type == "cpu" else n
     log_row = min(log, n.bit_length() // 2) if n > size else log
     matrix = x.view(-1, 1 << log_row)
-    outer = [f for f in (order, *_powers_of_two(log - log_row)) if f > 1]
+    outer = [f for f in (order, *_split_power_of_two(log - log_row)) if f > 1]
     if outer:
         for part in torch.split(matrix, max(size // len(matrix), 1), dim=1):
-            part.copy_(_transformed(part, outer, part.numel(), inverse=inverse))
+            part.copy_(_transform_segments(part, outer, part.numel(), inverse=inverse))
     if log_row:
         for part in torch.split(matrix, max(size >> log_row, 1)):
-            inner = _powers_of_two(log_row)
-            part.copy_(_transformed(part, inner, 1 << log_row, inverse=inverse))
+            inner = _split_power_of_two(log_row)
+            part.copy_(_transform_segments(part, inner, 1 << log_row, inverse=inverse))
 
 
-def _powers_of_two(log: int) -> list[int]:
+def _split_power_of_two(log: int) -> list[int]:
     """Split ``2^log`` into factors that are as equal as possible."""
     count = -(-log // _LOG_STEP)
     return [1 << (log + i) // count for i in range(count)]
 
 
-def _transformed(x: Tensor, orders: list[int], length: int, *, inverse: bool) -> Tensor:
+def _transform_segments(
+    x: Tensor, orders: list[int], length: int, *, inverse: bool
+) -> Tensor:
     """Multiply segments of this length by a Kronecker product of Hadamard matrices.
 
     Only the inverse, which decoders use, must be bit-identical on every machine.
@@ -199,13 +201,22 @@ def _transformed(x: Tensor, orders: list[int], length: int, *, inverse: bool) ->
     n = math.prod(orders)
     if not inverse:
         work = x.to(product_dtype(x), copy=True, memory_format=torch.contiguous_format)
-        return _sums(work, orders, length, inverse=False).mul_(1.0 / math.sqrt(n))
+        return _multiply_by_signs(work, orders, length, inverse=False).mul_(
+            1.0 / math.sqrt(n)
+        )
     low, high = map(float, torch.aminmax(x))
     is_double = x.dtype == torch.float64
-    if not is_double and low == -high and n <= _WHOLE and (x.abs() == high).all():
+    if (
+        not is_double
+        and low == -high
+        and n <= _MAX_EXACT_INTEGER
+        and (x.abs() == high).all()
+    ):
         # All entries are +-high: sums of their signs are integers, exact in float32.
         signs = x.sign().to(product_dtype(x), memory_format=torch.contiguous_format)
-        out = _sums(signs, orders, length, inverse=inverse).to(torch.float64)
+        out = _multiply_by_signs(signs, orders, length, inverse=inverse).to(
+            torch.float64
+        )
         return out.mul_(high).mul_(1.0 / math.sqrt(n))
     rest = x.to(torch.float64, memory_format=torch.contiguous_format)
     _, exponent = math.frexp(max(high, -low))
@@ -214,17 +225,22 @@ def _transformed(x: Tensor, orders: list[int], length: int, *, inverse: bool) ->
     large = math.ldexp(1.5, exponent + (n - 1).bit_length())
     if not is_double:
         rest.add_(large).sub_(large)
-        out = _sums(rest, orders, length, inverse=inverse)
+        out = _multiply_by_signs(rest, orders, length, inverse=inverse)
     else:  # for float64, also transform the rounding remainder
         rounded = (rest + large).sub_(large)
-        rest, large = rest - rounded, math.ldexp(large, (n - 1).bit_length() - _DIGITS)
-        out = _sums(rounded, orders, length, inverse=inverse)
+        rest, large = (
+            rest - rounded,
+            math.ldexp(large, (n - 1).bit_length() - _SIGNIFICAND_BITS),
+        )
+        out = _multiply_by_signs(rounded, orders, length, inverse=inverse)
         rest.add_(large).sub_(large)
-        out += _sums(rest, orders, length, inverse=inverse)
+        out += _multiply_by_signs(rest, orders, length, inverse=inverse)
     return out.mul_(1.0 / math.sqrt(n))
 
 
-def _sums(x: Tensor, orders: list[int], length: int, *, inverse: bool) -> Tensor:
+def _multiply_by_signs(
+    x: Tensor, orders: list[int], length: int, *, inverse: bool
+) -> Tensor:
     """Multiply segments by a Kronecker product of sign matrices; overwrites x."""
     other, after = torch.empty_like(x), length // math.prod(orders)
     is_whole = after == 1

@@ -28,7 +28,7 @@ def squared_norm(a: Tensor) -> float:
     return float(a.to(torch.float64).square().sum())
 
 
-def least_rank(squares: Tensor, allowed: float) -> int:
+def smallest_sufficient_rank(squares: Tensor, allowed: float) -> int:
     """Return the smallest rank r >= 1 with ``sum(squares[r:]) <= allowed``.
 
     ``squares`` are float64 squared singular values in descending order.
@@ -49,7 +49,7 @@ def truncated_svd(
     """
     u, s, vh = torch.linalg.svd(a, full_matrices=False)
     if allowed is not None:
-        rank = least_rank(s.to(torch.float64).square(), allowed)
+        rank = smallest_sufficient_rank(s.to(torch.float64).square(), allowed)
     root = s[:rank].sqrt()
     return u[:, :rank] * root, vh[:rank].T * root
 
@@ -79,5 +79,5 @@ def dominant_basis(a: Tensor, most: int, allowed: float) -> Tensor:
     tall = a.shape[0] > a.shape[1]
     squares, vectors = torch.linalg.eigh(a.T @ a if tall else a @ a.T)
     squares = squares.flip(0).clamp(min=0.0)
-    chosen = vectors.flip(1)[:, : min(most, least_rank(squares, allowed))]
+    chosen = vectors.flip(1)[:, : min(most, smallest_sufficient_rank(squares, allowed))]
     return orthonormal(a @ chosen) if tall else chosen

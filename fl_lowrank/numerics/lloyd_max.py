@@ -41,13 +41,13 @@ def normal_levels(count: int) -> Tensor:
     shares = (torch.arange(count, dtype=torch.float64) + 0.5) / count
     levels: Tensor = math.sqrt(3.0) * torch.special.ndtri(shares)
     for _ in range(_STEPS):
-        miss, slope = _miss(levels)
+        miss, slope = _centroid_residual(levels)
         levels = levels - torch.linalg.solve(slope, miss)
         levels = (levels - levels.flip(0)) / 2.0
     return (levels / _GRID).round_() * _GRID
 
 
-def _miss(levels: Tensor) -> tuple[Tensor, Tensor]:
+def _centroid_residual(levels: Tensor) -> tuple[Tensor, Tensor]:
     """Return each level minus its cell's centroid, (n,), and the Jacobian, (n, n)."""
     ends = torch.tensor([math.inf], dtype=levels.dtype)
     bounds = torch.cat((-ends, (levels[1:] + levels[:-1]) / 2.0, ends))  # (n + 1,)

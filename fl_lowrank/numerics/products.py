@@ -21,7 +21,7 @@ from torch import Tensor
 
 #: The PyTorch backend that holds the matmul precision setting, by device type.
 _BACKENDS = {"cpu": "mkldnn", "cuda": "cuda"}
-_DIGITS = 53  # significand bits of float64
+_SIGNIFICAND_BITS = 53  # significand bits of float64
 _SMALLEST = 2.0**-1022
 _TILE = 1 << 18  # entries per output tile, sized for the CPU cache
 _WIDTH = 1 << 12
@@ -64,13 +64,16 @@ def exact_product(a: Tensor, b: Tensor, dtype: torch.dtype) -> Tensor:
     out = a.new_empty(a.shape[0], b.shape[1], dtype=dtype)
     if not count or not out.numel():
         return out.zero_()
-    both = _DIGITS - (count - 1).bit_length()  # bits shared by both operands
+    both = _SIGNIFICAND_BITS - (count - 1).bit_length()  # bits shared by both operands
     a, b = a.to(torch.float64), b.to(torch.float64)
-    left, right = _rounded(a, both // 2, 1), _rounded(b, both - both // 2, 0)
+    left, right = (
+        _round_to_bits(a, both // 2, 1),
+        _round_to_bits(b, both - both // 2, 0),
+    )
     rest = list[tuple[Tensor, Tensor]]()
     if dtype == torch.float64:  # also multiply the rounding remainders
-        rest.append((left, _rounded(b - right, both - both // 2, 0)))
-        rest.append((_rounded(a - left, both // 2, 1), right))
+        rest.append((left, _round_to_bits(b - right, both - both // 2, 0)))
+        rest.append((_round_to_bits(a - left, both // 2, 1), right))
     room = a.new_empty(0)
     for rows, columns in _tiles(out):
         tile = out[rows, columns]
@@ -83,7 +86,7 @@ def exact_product(a: Tensor, b: Tensor, dtype: torch.dtype) -> Tensor:
     return out
 
 
-def _rounded(x: Tensor, digits: int, dim: int) -> Tensor:
+def _round_to_bits(x: Tensor, digits: int, dim: int) -> Tensor:
     """Round to ``digits`` bits, relative to the largest magnitude along ``dim``."""
     peak = x.abs().amax(dim, keepdim=True)
     mantissa, _ = torch.frexp(peak)

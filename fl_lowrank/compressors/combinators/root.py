@@ -47,7 +47,7 @@ from .then import Then
 ROOT = Kind(23, "root", ("floor", "inner"), (Coding.RAW, Coding.NESTED))
 
 #: With fewer bits, uniform quantization rounds many entries to zero.
-_FEWEST_BITS = 4
+_MIN_BITS = 4
 #: Low-rank compressors: zeros in the factors do not cause zeros in the product.
 _LOW_RANK = (Svd, Rsvd, PowerSgd, Tucker, TensorTrain)
 #: Generous bound on the relative error of square roots and squares in float32.
@@ -102,12 +102,12 @@ class Root(Compressor):
         if not 0.0 <= self.floor < 1.0:
             msg = f"root: expected a floor in [0, 1), found {self.floor}; try 0.1"
             raise SettingError(msg)
-        wrong = _makes_zeros(self.inner)
+        wrong = _find_zeroing_component(self.inner)
         if wrong is not None:
             msg = (
                 f"root: {wrong} sets many entries to zero, which makes dividing by "
                 "them unstable; use a low-rank method such as svd(rank=4) >> "
-                f"uniform(bits=8), uniform with at least {_FEWEST_BITS} bits, natural "
+                f"uniform(bits=8), uniform with at least {_MIN_BITS} bits, natural "
                 "or f16"
             )
             raise SettingError(msg)
@@ -181,19 +181,23 @@ class Root(Compressor):
         return finish(payload, root * root.abs())
 
 
-def _makes_zeros(compressor: Compressor) -> Compressor | None:
+def _find_zeroing_component(compressor: Compressor) -> Compressor | None:
     """Return the component of a compressor that sets many entries to zero, if any."""
     if isinstance(compressor, _LOW_RANK):
         return None
     match compressor:
         case Then():
-            return _makes_zeros(compressor.outer) or _makes_zeros(compressor.inner)
+            return _find_zeroing_component(compressor.outer) or _find_zeroing_component(
+                compressor.inner
+            )
         case Flat():
-            return _makes_zeros(compressor.inner)
+            return _find_zeroing_component(compressor.inner)
         case BySize():
-            return _makes_zeros(compressor.small) or _makes_zeros(compressor.large)
+            return _find_zeroing_component(compressor.small) or _find_zeroing_component(
+                compressor.large
+            )
         case Identity() | F16() | Natural():
             return None
-        case Uniform() if compressor.bits >= _FEWEST_BITS:
+        case Uniform() if compressor.bits >= _MIN_BITS:
             return None
     return compressor

@@ -109,7 +109,7 @@ class Then(Compressor):
                 f"no bound is known for {self.inner} applied to the output of "
                 f"{self.outer}"
             )
-        return NoGuarantee(reason, _expand(first) or _expand(*parts))
+        return NoGuarantee(reason, _can_expand(first) or _can_expand(*parts))
 
     def init(self, shape: Shape) -> State:
         """Return the outer state, plus one inner state for each output of ``outer``."""
@@ -156,7 +156,7 @@ def sub_state(state: State, prefix: str) -> State:
     return {k[len(prefix) :]: v for k, v in state.items() if k.startswith(prefix)}
 
 
-def _expand(*factors: Guarantee) -> bool:
+def _can_expand(*factors: Guarantee) -> bool:
     """Return whether the combined error of these parts can exceed the input's norm."""
     if any(isinstance(found, NoGuarantee) and found.expands for found in factors):
         return True
@@ -251,18 +251,18 @@ class Shrunk(Compressor):
             else payload.tensor("inner")
         )
         need(values.numel() == payload.numel, payload, f"{values.numel()} values")
-        return finish(payload, values * _factor(payload))
+        return finish(payload, values * _read_factor(payload))
 
     @classmethod
     def addend(cls, payload: Payload) -> Addend:
         """Scale the inner payload's addend by the factor."""
         inner = payload.fields["inner"].value
         if isinstance(inner, Payload) and inner.shape == payload.shape:
-            return common.addend(inner).scaled(_factor(payload))
+            return common.addend(inner).scaled(_read_factor(payload))
         return Dense(common.decode(payload))
 
 
-def _factor(payload: Payload) -> float:
+def _read_factor(payload: Payload) -> float:
     """Read and validate the factor of a SHRUNK payload, which is in (0, 1]."""
     factor = payload.tensor("factor")
     ok = factor.numel() == 1 and 0.0 < float(factor) <= 1.0

@@ -47,14 +47,14 @@ MARGINALS = Kind(
 )
 
 #: Quantization levels per octave for values relative to their mean (error <= 4.5%).
-_FINENESS = 8
+_LEVELS_PER_OCTAVE = 8
 #: Quantization levels per octave for the mean of each tensor.
-_MEAN_FINENESS = 64
+_MEAN_LEVELS_PER_OCTAVE = 64
 #: Values below 2^-60 of their mean are raised to that; zero has a separate level.
-_LEAST = -60 * _FINENESS
-_ZERO = _LEAST - 1
-_MOST_OCTAVES = 1000  # range of finite float64 values
-_NUMBERS = 3  # per tensor: rows (0 for a vector), columns, level of the mean
+_MIN_LEVEL = -60 * _LEVELS_PER_OCTAVE
+_ZERO_LEVEL = _MIN_LEVEL - 1
+_MAX_OCTAVES = 1000  # range of finite float64 values
+_HEADER_LENGTH = 3  # per tensor: rows (0 for a vector), columns, level of the mean
 
 
 @dataclass(frozen=True)
@@ -123,11 +123,11 @@ class Marginals(Compressor):
         levels = torch.empty(0, dtype=torch.int16)
         if means:
             numbers = torch.cat(parts)
-            levels = (numbers.log2() * _FINENESS).round().clamp(min=_LEAST)
-            levels = torch.where(numbers > 0.0, levels, _ZERO).to(torch.int16)
+            levels = (numbers.log2() * _LEVELS_PER_OCTAVE).round().clamp(min=_MIN_LEVEL)
+            levels = torch.where(numbers > 0.0, levels, _ZERO_LEVEL).to(torch.int16)
             # If a mean is zero, all its values are zero, so any level will do.
-            own = torch.stack(means).log2().clamp(min=-_MOST_OCTAVES)
-            own = (own * _MEAN_FINENESS).round().to("cpu", torch.int64)
+            own = torch.stack(means).log2().clamp(min=-_MAX_OCTAVES)
+            own = (own * _MEAN_LEVELS_PER_OCTAVE).round().to("cpu", torch.int64)
             sides_sent = torch.cat([torch.tensor(shapes), own[:, None]], 1).reshape(-1)
         fields = {
             "sides": Field(Coding.VARINTS, sides_sent),
@@ -140,27 +140,29 @@ class Marginals(Compressor):
     def decode(payload: Payload) -> Tensor:
         """Form the outer product of the squared row and column values."""
         sides, levels = payload.tensor("sides"), payload.tensor("levels")
-        need(sides.numel() % _NUMBERS == 0, payload, f"{sides.numel()} sides")
-        pieces = sides.view(-1, _NUMBERS).tolist()
+        need(sides.numel() % _HEADER_LENGTH == 0, payload, f"{sides.numel()} sides")
+        pieces = sides.view(-1, _HEADER_LENGTH).tolist()
         counts = [m + n for m, n, _ in pieces]
         fits = all(
-            m >= 0 and n > 0 and abs(mean) <= _MOST_OCTAVES * _MEAN_FINENESS
+            m >= 0 and n > 0 and abs(mean) <= _MAX_OCTAVES * _MEAN_LEVELS_PER_OCTAVE
             for m, n, mean in pieces
         )
         fits = fits and sum(max(m, 1) * n for m, n, _ in pieces) == payload.numel
         need(fits and sum(counts) == levels.numel(), payload, f"sides {pieces[:3]}")
         work = working_dtype(payload.dtype)
         most = int(levels.max()) if levels.numel() else 0
-        need(most <= _MOST_OCTAVES * _FINENESS, payload, f"a level of {most}")
+        need(most <= _MAX_OCTAVES * _LEVELS_PER_OCTAVE, payload, f"a level of {most}")
         # Square the values, and restore exact zeros.
         largest = torch.finfo(work).max
-        squares = powers_of_two(levels, _FINENESS // 2)
-        squares.clamp_(max=largest)[levels <= _ZERO] = 0.0
+        squares = powers_of_two(levels, _LEVELS_PER_OCTAVE // 2)
+        squares.clamp_(max=largest)[levels <= _ZERO_LEVEL] = 0.0
         # Fold the squared overall mean into the column values.
-        means = powers_of_two(sides.view(-1, _NUMBERS)[:, 2], _MEAN_FINENESS // 2)
+        means = powers_of_two(
+            sides.view(-1, _HEADER_LENGTH)[:, 2], _MEAN_LEVELS_PER_OCTAVE // 2
+        )
         means.clamp_(max=2.0**1023)  # saturate instead of overflowing
         units = torch.stack([torch.ones_like(means), means], dim=1).view(-1)
-        sizes = sides.view(-1, _NUMBERS)[:, :2].reshape(-1)
+        sizes = sides.view(-1, _HEADER_LENGTH)[:, :2].reshape(-1)
         units = units.repeat_interleave(sizes).to(squares.device)
         squares = squares.mul_(units).clamp_(max=largest)
         parts = torch.split(squares.to(work), sizes.tolist())

@@ -22,7 +22,7 @@ def matrix_shape(shape: Shape) -> tuple[int, int]:
         return 0, 0
     if len(shape) >= 2:
         return shape[0], count // shape[0]
-    rows = _divisor(count)
+    rows = _squarest_divisor(count)
     return rows, count // rows
 
 
@@ -41,14 +41,14 @@ def tensor_shape(shape: Shape, order: int) -> Shape:
     """
     dims = [n for n in shape if n != 1]
     while 0 < len(dims) < order:
-        splits = [(n, i) for i, n in enumerate(dims) if _divisor(n) > 1]
+        splits = [(n, i) for i, n in enumerate(dims) if _squarest_divisor(n) > 1]
         if not splits:
             break
         n, i = max(splits)
-        dims[i : i + 1] = [_divisor(n), n // _divisor(n)]
+        dims[i : i + 1] = [_squarest_divisor(n), n // _squarest_divisor(n)]
     return tuple(dims)
 
 
-def _divisor(n: int) -> int:
+def _squarest_divisor(n: int) -> int:
     """Return the largest divisor of ``n`` that does not exceed its square root."""
     return next((m for m in range(math.isqrt(n), 0, -1) if n % m == 0), 1)

@@ -93,10 +93,10 @@ class PowerSgd(LowRank):
         if start is not None and start.shape == (n, rank) and bool(start.any()):
             left, right = self._iterate(matrix, start.to(matrix))
             if float(right.square().sum()) >= enough:
-                return *_balanced(left, right), {"right": _unit(right)}
+                return *_balance_factors(left, right), {"right": _normalize(right)}
         cold = rng.normal(n, rank, device=matrix.device).to(matrix.dtype)
         left, right = self._iterate(matrix, cold)
-        return *_balanced(left, right), {"right": _unit(right)}
+        return *_balance_factors(left, right), {"right": _normalize(right)}
 
     def _iterate(self, matrix: Tensor, right: Tensor) -> tuple[Tensor, Tensor]:
         left = matrix[:, : right.shape[1]]
@@ -106,13 +106,13 @@ class PowerSgd(LowRank):
         return left, right
 
 
-def _balanced(left: Tensor, right: Tensor) -> tuple[Tensor, Tensor]:
+def _balance_factors(left: Tensor, right: Tensor) -> tuple[Tensor, Tensor]:
     """Rebalance two factors, ``left`` orthonormal, without changing their product."""
     turn, right = truncated_svd(right.T, left.shape[1])
     return product(left, turn), right
 
 
-def _unit(right: Tensor) -> Tensor:
+def _normalize(right: Tensor) -> Tensor:
     """Normalize to unit norm in float32; a warm start needs only the direction."""
     norm = float(right.norm())
     return (right / norm if norm > 0.0 else right).to(torch.float32)

@@ -64,7 +64,7 @@ def hartley(x: Tensor) -> Tensor:
     return spectrum.real - spectrum.imag
 
 
-def decoded_hartley(x: Tensor) -> Tensor:
+def reproducible_hartley(x: Tensor) -> Tensor:
     """Apply `hartley` with bit-identical results on every machine.
 
     PyTorch's FFT backend sums in a different order on each type of CPU. NumPy's uses a
@@ -74,7 +74,7 @@ def decoded_hartley(x: Tensor) -> Tensor:
     return torch.from_numpy(spectrum.real - spectrum.imag).to(x)
 
 
-def _draws(seed: int, r: int, n: int, like: Tensor) -> tuple[Tensor, Tensor]:
+def _draw_projection(seed: int, r: int, n: int, like: Tensor) -> tuple[Tensor, Tensor]:
     """Generate n random signs and r of n indices from the seed."""
     rng = Rng(seed)
     bits = rng.child("signs").bits32(n, like.device) & 1
@@ -139,16 +139,16 @@ class LowRankUnbiased(Ranked):
         wide = matrix if matrix.shape[0] <= matrix.shape[1] else matrix.T
         n = wide.shape[1]
         seed = draw_seed(rng, "projection")
-        signs, positions = _draws(seed, rank, n, wide)
+        signs, positions = _draw_projection(seed, rank, n, wide)
         sketch = hartley(wide * signs)[:, positions] * math.sqrt(n / rank)
-        self._check_reach(x, sketch, peak)
+        self._check_overflow(x, sketch, peak)
         fields = {
             "seed": Field(Coding.VARINTS, torch.tensor([seed])),
             "sketch": Field(Coding.RAW, narrowed(sketch * peak, x.dtype).reshape(-1)),
         }
         return Payload(PROJECTED, shape, x.dtype, fields), state
 
-    def _check_reach(self, x: Tensor, sketch: Tensor, peak: float) -> None:
+    def _check_overflow(self, x: Tensor, sketch: Tensor, peak: float) -> None:
         """Raise `InputError` if decoding could overflow, as clipping would add bias.
 
         A row of Om has norm at most sqrt 2, and a chained compressor may double the
@@ -172,9 +172,9 @@ class LowRankUnbiased(Ranked):
         ok = values.numel() == rank * m and 0 < rank < n and values.is_floating_point()
         need(ok, payload, f"a sketch of {values.numel()} values")
         sketch, peak = normalised(values.reshape(m, rank))
-        signs, positions = _draws(seed, rank, n, sketch)
+        signs, positions = _draw_projection(seed, rank, n, sketch)
         turned = sketch.new_zeros(m, n)
         turned[:, positions] = sketch
-        wide = decoded_hartley(turned) * signs * math.sqrt(n / rank) * peak
+        wide = reproducible_hartley(turned) * signs * math.sqrt(n / rank) * peak
         rows = matrix_shape(payload.shape)[0]
         return finish(payload, wide if rows == m else wide.T)

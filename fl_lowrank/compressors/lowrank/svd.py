@@ -52,7 +52,7 @@ LOWRANK = Kind(
 )
 
 
-def _factors(payload: Payload) -> tuple[Tensor, Tensor]:
+def _read_factors(payload: Payload) -> tuple[Tensor, Tensor]:
     left, right = payload.tensor("left"), payload.tensor("right")
     m, n = matrix_shape(payload.shape)
     rank = left.numel() // m if m else 0
@@ -124,13 +124,13 @@ class LowRank(Ranked):
     @staticmethod
     def decode(payload: Payload) -> Tensor:
         """Multiply the factors."""
-        left, right = _factors(payload)
+        left, right = _read_factors(payload)
         return finish(payload, exact_product(left, right.T, left.dtype))
 
     @classmethod
     def addend(cls, payload: Payload) -> Addend:
         """Return the factors unmultiplied, unless their product may need clipping."""
-        left, right = _factors(payload)
+        left, right = _read_factors(payload)
         peaks = [float(largest_magnitude(f)) for f in (left, right)]
         if left.shape[1] * math.prod(peaks) <= torch.finfo(payload.dtype).max:
             return Factors(left, right)

@@ -43,18 +43,18 @@ def _fold(levels: Tensor, bits: Tensor) -> Tensor:
     return levels.mul_((bits >> 31).bitwise_or_(1))
 
 
-def _folding_pays(sample: Scaled, step: float, noise: Rng) -> bool:
+def _folding_saves_bits(sample: Scaled, step: float, noise: Rng) -> bool:
     """Estimate from a sample whether folding lowers the entropy of the levels."""
     if not sample.peak > 0.0:
         return False
     q = sample.part(slice(None)).div_(step)
     bits = noise.bits32(q.numel(), q.device)
     plain = q.add_(bits.to(q.dtype), alpha=_UNIT).round_().clamp_(-32, 32)
-    before = _nats(plain)
-    return _nats(_fold(plain, bits)) < 0.997 * before
+    before = _entropy_nats(plain)
+    return _entropy_nats(_fold(plain, bits)) < 0.997 * before
 
 
-def _nats(levels: Tensor) -> float:
+def _entropy_nats(levels: Tensor) -> float:
     """Return the empirical entropy, in nats, of levels between -32 and 32."""
     counts = torch.bincount(levels.to(torch.int64) + 32).to(torch.float64)
     return float(torch.special.entr(counts / counts.sum()).sum())
@@ -85,14 +85,14 @@ def encode_dithered(
     """
     seed = draw_seed(rng, "dither")
     noise, unit = Rng(seed), step * x.rms
-    folded = _folding_pays(x.sample(_SAMPLE_SIZE), unit, noise)
+    folded = _folding_saves_bits(x.sample(_SAMPLE_SIZE), unit, noise)
 
     def with_noise(q: Tensor, block: slice) -> Tensor:
         bits = noise.bits32(q.numel(), q.device, block.start)
         k = q.add_(bits.to(q.dtype), alpha=_UNIT).round_()
         return _fold(k, bits) if folded else k
 
-    levels, low, base = _paired(to_levels(x, unit, with_noise))
+    levels, low, base = _pair_levels(to_levels(x, unit, with_noise))
     fields = {
         "head": Field(Coding.VARINTS, torch.tensor([seed, int(folded), low, base])),
         "scale": Field(Coding.RAW, scale_tensor(like, factor * unit * x.peak)),
@@ -101,7 +101,7 @@ def encode_dithered(
     return Payload(DITHERED, tuple(like.shape), like.dtype, fields)
 
 
-def _paired(levels: Tensor) -> tuple[Tensor, int, int]:
+def _pair_levels(levels: Tensor) -> tuple[Tensor, int, int]:
     """Pair adjacent levels; return the symbols, lowest level and number of levels.
 
     If pairing is not worthwhile, return ``(levels, 0, 0)``.
@@ -116,7 +116,7 @@ def _paired(levels: Tensor) -> tuple[Tensor, int, int]:
     return (first - low).mul_(base).add_(second).sub_(low), low, base
 
 
-def _unpaired(payload: Payload, symbols: Tensor, low: int, base: int) -> Tensor:
+def _unpair_levels(payload: Payload, symbols: Tensor, low: int, base: int) -> Tensor:
     """Split paired symbols into levels, as float32, which represents them exactly."""
     numel = payload.numel
     ok = base >= 2 and base**2 * _PER_PAIR <= numel and abs(low) < 1 << 24
@@ -145,7 +145,7 @@ def decode_dithered(payload: Payload) -> Tensor:
     seed, folded, low, base = head
     levels = payload.tensor("levels")
     if base:
-        levels = _unpaired(payload, levels, low, base)
+        levels = _unpair_levels(payload, levels, low, base)
     need(levels.numel() == payload.numel, payload, f"{levels.numel()} levels")
     out, noise = levels.to(scale.dtype), Rng(seed)
     for block in blocks(payload.numel, out.device):

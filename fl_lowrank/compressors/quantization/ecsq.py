@@ -49,9 +49,9 @@ from .sparse_dithering import LEAST_ERROR, SparseDithering, levels_payload
 
 #: Finer steps would be lost to floating-point rounding; coarser steps are useless.
 LEAST_STEP, LARGEST_STEP = 2.0 * math.sqrt(LEAST_ERROR), 1000.0
-_NEAR = 0.99  # the search stops within this fraction of the target error or step
+_TOLERANCE = 0.99  # the search stops within this fraction of the target error or step
 _SAMPLE_SIZE = 1 << 15  # entries sampled for the first phase of the step search
-_MOST_TRIALS = 40
+_MAX_TRIALS = 40
 
 
 def check_step(who: str, step: float | None, nmse: float | None, below: float) -> None:
@@ -139,7 +139,7 @@ class Ecsq(Compressor):
             rounded = nearest_levels(scaled, step)
         else:
             assert self.nmse is not None
-            step, rounded = _round_within(scaled, self.nmse)
+            step, rounded = _quantize_to_nmse(scaled, self.nmse)
         # The scale is a weighted mean of x_i / k_i over nonzero k_i, so it can exceed
         # the peak only through rounding.
         scale = min(step * rounded.gain, 1.0) * scaled.peak
@@ -151,7 +151,7 @@ class Ecsq(Compressor):
         return SparseDithering.decode(payload)
 
 
-def _round_within(x: Scaled, nmse: float) -> tuple[float, Rounded]:
+def _quantize_to_nmse(x: Scaled, nmse: float) -> tuple[float, Rounded]:
     """Return the largest step whose error is at most ``nmse``, and its levels."""
     if not x.peak > 0.0:
         return 0.0, nearest_levels(x, 0.0)
@@ -161,7 +161,7 @@ def _round_within(x: Scaled, nmse: float) -> tuple[float, Rounded]:
     start = gaussian * x.rms
     if x.flat.numel() > 4 * _SAMPLE_SIZE:
         sample = x.sample(_SAMPLE_SIZE)
-        start = largest_step(
+        start = search_step(
             lambda step: nearest_levels(sample, step).nmse,
             nmse,
             low,
@@ -178,7 +178,7 @@ def _round_within(x: Scaled, nmse: float) -> tuple[float, Rounded]:
             best = rounded
         return rounded.nmse
 
-    step = largest_step(error, nmse, low, high, start, slope)
+    step = search_step(error, nmse, low, high, start, slope)
     return step, best or nearest_levels(x, step)
 
 
@@ -196,12 +196,12 @@ def _gaussian_step(nmse: float) -> tuple[float, float]:
         return nearest_levels(x, step * x.rms).nmse
 
     low = 2.0 * math.sqrt(nmse)
-    step = largest_step(error, nmse, low, 2.001 / x.rms, math.sqrt(3.0) * low, 2.0)
+    step = search_step(error, nmse, low, 2.001 / x.rms, math.sqrt(3.0) * low, 2.0)
     slope = math.log(error(1.05 * step) / error(step / 1.05)) / math.log(1.05**2)
     return step, slope
 
 
-def largest_step(
+def search_step(
     error: Callable[[float], float],
     most: float,
     low: float,
@@ -215,15 +215,15 @@ def largest_step(
     method on the logarithms of step and error, starting with the given ``slope``, and
     falls back to bisection if a secant leaves the bracket.
     """
-    aim = math.log(most * (1.0 + _NEAR) / 2.0)
+    aim = math.log(most * (1.0 + _TOLERANCE) / 2.0)
     step, last = min(max(start, low), high), None
-    for _ in range(_MOST_TRIALS):
+    for _ in range(_MAX_TRIALS):
         found = error(step)
         if found <= most:
             low = step
         else:
             high = step
-        if _NEAR * most <= found <= most or low >= _NEAR * high:
+        if _TOLERANCE * most <= found <= most or low >= _TOLERANCE * high:
             break
         point = math.log(step), math.log(max(found, 1e-300))
         if last is not None and point[0] != last[0]:

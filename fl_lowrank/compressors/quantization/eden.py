@@ -271,8 +271,10 @@ class EdenContractive(RotatedQuantizer):
         if d == 0:
             return Contractive(1.0)
         levels, fine = split_rate(self.bits, d)
-        coarse_kept = _kept(levels, d - fine, d) * (d - fine)
-        return Contractive((coarse_kept + _kept(levels + 1, fine, d) * fine) / d)
+        coarse_kept = _retained_energy_bound(levels, d - fine, d) * (d - fine)
+        return Contractive(
+            (coarse_kept + _retained_energy_bound(levels + 1, fine, d) * fine) / d
+        )
 
     def scales(self, sums: Sequence[Sums], d: int) -> list[float]:
         """Return the least-squares scale of each subset."""
@@ -280,7 +282,7 @@ class EdenContractive(RotatedQuantizer):
         return [s.along / s.square if s.square > 0.0 else 0.0 for s in sums]
 
 
-def _kept(levels: int, count: int, d: int) -> float:
+def _retained_energy_bound(levels: int, count: int, d: int) -> float:
     """Bound the fraction of energy that ``count`` entries retain with these levels."""
     if levels == 1 or count == 0:
         return 0.0

@@ -59,14 +59,14 @@ _MAX_EXPONENTS = 2200  # more than float64 has, with subnormal numbers
 _MANTISSA_BITS = {torch.float32: 23, torch.float64: 52}
 #: Biased exponent that represents zero. Multiplying by 2^64 normalizes all subnormals.
 _ZERO = -64
-_NO_NUMBER = 1 << 14  # larger than all biased exponents
+_NAN_EXPONENT = 1 << 14  # larger than all biased exponents
 
 #: Returns the integers to add to the mantissas of a chunk of entries; a carry into the
 #: exponent rounds up. The arguments are the chunk and the index of its first entry.
 Carry: TypeAlias = Callable[[Tensor, int], Tensor | int]
 
 
-def _powers(who: str, x: Tensor, carry: Carry | None = None) -> Payload:
+def _encode_powers(who: str, x: Tensor, carry: Carry | None = None) -> Payload:
     """Round magnitudes to powers of two by manipulating their bit patterns.
 
     Without ``carry``, round to the nearest power; 1.5 times a power rounds up.
@@ -80,7 +80,7 @@ def _powers(who: str, x: Tensor, carry: Carry | None = None) -> Payload:
         part = flat[block].to(work)
         half = 1 << _MANTISSA_BITS[work] - 1
         added = half if carry is None else carry(part, block.start)
-        exponents[block], nonzero = _rounded(part, added)
+        exponents[block], nonzero = _round_exponents(part, added)
         negative = part.signbit()
         if nonzero is not None:
             negative = negative[nonzero]
@@ -106,14 +106,14 @@ def _powers(who: str, x: Tensor, carry: Carry | None = None) -> Payload:
     return Payload(POWERS, tuple(x.shape), x.dtype, fields)
 
 
-def _rounded(x: Tensor, carry: Tensor | int) -> tuple[Tensor, Tensor | None]:
+def _round_exponents(x: Tensor, carry: Tensor | int) -> tuple[Tensor, Tensor | None]:
     """Return the rounded biased exponents, and a nonzero mask (None if no zeros)."""
     digits = _MANTISSA_BITS[x.dtype]
     bits = bit_pattern(x.abs())
     exponents = (bits + carry) >> digits
     if int(exponents.min()) > 1:
         return exponents, None
-    exponents[exponents < 0] = _NO_NUMBER  # NaN: its carry reached the sign
+    exponents[exponents < 0] = _NAN_EXPONENT  # NaN: its carry reached the sign
     # Subnormal values have no exponent bits, so normalize them first.
     small = bits < 1 << digits
     scaled = bit_pattern(x[small].abs() * 2.0**-_ZERO)
@@ -155,7 +155,7 @@ class Natural(Compressor):
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
         """Round each magnitude to the nearest power of two."""
         del rng
-        return _powers(self.name, x), state
+        return _encode_powers(self.name, x), state
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:
@@ -223,7 +223,7 @@ class NaturalStochastic(Compressor):
             draws = draws >> 32 - digits if digits < 32 else draws << digits - 32
             return draws & (1 << digits) - 1
 
-        return _powers(self.name, x, at_random), state
+        return _encode_powers(self.name, x, at_random), state
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:

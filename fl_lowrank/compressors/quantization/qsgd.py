@@ -105,7 +105,7 @@ class Qsgd(Compressor):
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
         """Round each entry stochastically, without bias."""
         blocked = Blocked.of(self.name, x, self.block)
-        norms = blocked.summed(_squares).sqrt_()
+        norms = blocked.summed(_squared_row_norms).sqrt_()
         steps = choose_scales(norms / self.levels, up=True)
         check_reach(self.name, blocked, steps)
         levels = random_levels(blocked, steps, self.levels, rng)
@@ -117,7 +117,7 @@ class Qsgd(Compressor):
         return decode_levels(payload)
 
 
-def _squares(rows: Tensor) -> Tensor:
+def _squared_row_norms(rows: Tensor) -> Tensor:
     norms: Tensor = torch.linalg.vector_norm(rows, dim=1, dtype=torch.float64)
     return norms.square_()
 

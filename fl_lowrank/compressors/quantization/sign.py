@@ -72,7 +72,7 @@ _TABLE = 1.0 - 2.0 * torch.from_numpy(
 _CHUNK = 1 << 18  # entries per chunk, so that scratch memory stays in the cache
 
 
-def _payload(
+def _sign_payload(
     x: Tensor, block: int, scales: Scales, exponent: int, negative: Tensor
 ) -> Payload:
     fields = layout_fields(block, scales, exponent)
@@ -92,7 +92,7 @@ def mean_signs(who: str, x: Tensor, block: int | None) -> Payload:
         check_input(who, x)
         exponent = 64
         means = _mean_magnitudes(shift(work, -exponent), negative, length)
-    return _payload(x, length, choose_scales(means, up=False), exponent, negative)
+    return _sign_payload(x, length, choose_scales(means, up=False), exponent, negative)
 
 
 def _mean_magnitudes(work: Tensor, negative: Tensor, length: int) -> Tensor:
@@ -151,7 +151,7 @@ def random_signs(who: str, x: Tensor, block: int | None, rng: Rng) -> Payload:
         return entries < draws.mul_(2.0).sub_(1.0).view(entries.shape)
 
     negative = blocked.in_steps(scales, torch.bool, at_random)
-    return _payload(x, blocked.block, scales, blocked.exponent, negative)
+    return _sign_payload(x, blocked.block, scales, blocked.exponent, negative)
 
 
 def random_signs_zeta(block: int | None, shape: Shape) -> float:
@@ -214,9 +214,9 @@ class Sign(Compressor):
         table = _TABLE.to(device, working_dtype(payload.dtype))
         block, factors, far = read_scales(payload, table)
         if len(factors) == 1:
-            signs = _look_up(packed, table * factors)[:count]
+            signs = _expand_bits(packed, table * factors)[:count]
         else:
-            signs = _look_up(packed, table)[:count]
+            signs = _expand_bits(packed, table)[:count]
             for part, factor in with_scales(signs, block, factors):
                 part.mul_(factor)
         reach = float(factors.max()) if len(factors) else 0.0
@@ -226,7 +226,7 @@ class Sign(Compressor):
         return finish(payload, shift(signs, far))
 
 
-def _look_up(packed: Tensor, table: Tensor) -> Tensor:
+def _expand_bits(packed: Tensor, table: Tensor) -> Tensor:
     """Expand packed bits into a new tensor, using a table with one row per byte."""
     if table.device.type != "cpu":
         return table[packed.to(table.device).long()].view(-1)

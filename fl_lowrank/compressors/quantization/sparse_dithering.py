@@ -73,7 +73,7 @@ def scale_tensor(x: Tensor, scale: float) -> Tensor:
     return torch.tensor([scale], dtype=dtype)
 
 
-def _values(payload: Payload) -> Callable[[Tensor], Tensor]:
+def _dequantizer(payload: Payload) -> Callable[[Tensor], Tensor]:
     """Validate a payload, and return the function that maps levels to values."""
     scale, count = payload.tensor("scale"), payload.count("levels")
     need(scale.numel() == 1 and scale.is_floating_point(), payload, "no scale")
@@ -83,7 +83,7 @@ def _values(payload: Payload) -> Callable[[Tensor], Tensor]:
 
 
 def _decode(payload: Payload) -> Tensor:
-    return payload.mapped("levels", _values(payload)).reshape(payload.shape)
+    return payload.mapped("levels", _dequantizer(payload)).reshape(payload.shape)
 
 
 @dataclass(frozen=True)
@@ -144,7 +144,7 @@ class SparseDithering(Compressor):
     @classmethod
     def addend(cls, payload: Payload) -> Addend:
         """Return a term that keeps the levels packed until they are accumulated."""
-        return payload.coded("levels", _values(payload))
+        return payload.coded("levels", _dequantizer(payload))
 
 
 @dataclass(frozen=True)

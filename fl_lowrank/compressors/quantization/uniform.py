@@ -58,7 +58,7 @@ from .block_scales import (
 from .sign import mean_signs, mean_signs_delta, random_signs, random_signs_zeta
 
 
-def steps_below(levels: int, slack: float) -> tuple[float, float]:
+def min_peak_steps(levels: int, slack: float) -> tuple[float, float]:
     """Return the minimum peak in steps after scale rounding, and its gap to s."""
     steps = levels / (1.0 + slack)
     return steps, min(levels - steps, 0.5)
@@ -102,7 +102,7 @@ def absmax_zeta(block: int | None, levels: int, shape: Shape) -> float:
     """
     d = math.prod(shape)
     others = block_length(block, d) - 1
-    a, off = steps_below(levels, scale_slack(block, d))
+    a, off = min_peak_steps(levels, scale_slack(block, d))
     v = off * (1.0 - off)
     b = a**2 - v
     # Since b is positive, this form of the quadratic formula avoids cancellation.
@@ -167,7 +167,7 @@ class Uniform(_InBlocks):
             return Contractive(mean_signs_delta(self.block, shape))
         d = math.prod(shape)
         others = block_length(self.block, d) - 1
-        a, off = steps_below(self.levels, scale_slack(self.block, d))
+        a, off = min_peak_steps(self.levels, scale_slack(self.block, d))
         return Contractive((4.0 * a**2 - 4.0 * off**2) / (4.0 * a**2 + others))
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:

@@ -109,14 +109,14 @@ def _add(cells: Tensor, edges: Edges, values: Tensor) -> None:
         cells.index_add_(0, places, signs * values)
 
 
-def _enlist(
-    load: Tensor, owners: Tensor, edges: Edges, rows: Tensor, times: int
+def _update_cell_counts(
+    load: Tensor, index_sums: Tensor, edges: Edges, rows: Tensor, times: int
 ) -> None:
     """Add each entry ``times`` times (1 or -1) to its cells' counts and index sums."""
     each = torch.full_like(rows, times, dtype=load.dtype)
     for places in edges.cells:
         load.index_add_(0, places, each)
-        owners.index_add_(0, places, rows, alpha=times)
+        index_sums.index_add_(0, places, rows, alpha=times)
 
 
 def peel(edges: Edges, cells: Tensor) -> Peeling:
@@ -126,29 +126,31 @@ def peel(edges: Edges, cells: Tensor) -> Peeling:
     vectorized operations on the device of the cells.
     """
     count, size = edges.cells.shape[1], cells.numel() // SUB_TABLES
-    rest, owners = cells.clone(), torch.zeros_like(cells)
+    rest, index_sums = cells.clone(), torch.zeros_like(cells)
     load = torch.zeros_like(cells, dtype=torch.int32)  # number of entries in each cell
     rows = torch.arange(count, device=cells.device)
-    _enlist(load, owners, edges, rows, 1)
+    _update_cell_counts(load, index_sums, edges, rows, 1)
     values = torch.zeros_like(rows)
     # For each entry, the index of the single-entry cell that revealed it, or -1.
-    turn = torch.full_like(rows, -1, dtype=torch.int32)
+    revealed_by = torch.full_like(rows, -1, dtype=torch.int32)
     alone = (load == 1).nonzero().reshape(-1)
     rounds = 0
     while alone.numel() and rounds < MAX_ROUNDS:
         rounds += 1
-        rows = owners[alone]
-        number = torch.arange(rows.numel(), dtype=turn.dtype, device=rows.device)
-        turn[rows] = number  # deduplicate entries that are alone in several cells
-        once = turn[rows] == number
+        rows = index_sums[alone]
+        number = torch.arange(rows.numel(), dtype=revealed_by.dtype, device=rows.device)
+        revealed_by[rows] = (
+            number  # deduplicate entries that are alone in several cells
+        )
+        once = revealed_by[rows] == number
         rows, alone = rows[once], alone[once]
         taken = edges.rows(rows)
         found = edges.signs[alone // size, rows] * rest[alone]
         values[rows] = found
         _add(rest, taken, -found)
-        _enlist(load, owners, taken, rows, -1)
+        _update_cell_counts(load, index_sums, taken, rows, -1)
         alone = taken.cells[load[taken.cells] == 1]
-    return Peeling(values, (turn < 0).nonzero().reshape(-1), rest, load, rounds)
+    return Peeling(values, (revealed_by < 0).nonzero().reshape(-1), rest, load, rounds)
 
 
 def estimates(edges: Edges, rest: Tensor) -> Tensor:

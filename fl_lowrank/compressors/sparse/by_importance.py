@@ -122,7 +122,7 @@ class ByImportance(Keep):
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
         """Select entries and send them multiplied by their factors."""
         flat = check_input(self.name, x).reshape(-1)
-        before = self._fitting(state, tuple(x.shape))
+        before = self._validated_state(state, tuple(x.shape))
         weights = before["weights"].to(flat.device, torch.float64)
         if not bool(weights.any()):  # all weights are 0: treat the entries equally
             weights = torch.ones_like(weights)
@@ -139,7 +139,7 @@ class ByImportance(Keep):
         after = {"weights": before["weights"], "age": age}
         return sparse_payload(x, indices, values), after
 
-    def _fitting(self, state: State, shape: Shape) -> State:
+    def _validated_state(self, state: State, shape: Shape) -> State:
         """Return ``state`` if it matches this shape, otherwise a fresh state."""
         start = self.init(shape)
         if any(k not in state or state[k].shape != v.shape for k, v in start.items()):
@@ -203,12 +203,12 @@ class MdGreedy(ByImportance):
         self, x: Tensor, weights: Tensor, k: int, rng: Rng
     ) -> tuple[Tensor, Tensor]:
         del rng
-        indices = _nonzero(x, heaviest(weights, x.abs(), k))
+        indices = _drop_zeros(x, top_weight_indices(weights, x.abs(), k))
         factor = x.numel() / max(k, 1) if self.scale == PAPER else 1.0
         return indices, torch.full_like(indices, factor, dtype=weights.dtype)
 
 
-def heaviest(weights: Tensor, magnitude: Tensor, k: int) -> Tensor:
+def top_weight_indices(weights: Tensor, magnitude: Tensor, k: int) -> Tensor:
     """Return the indices of the k largest weights, breaking ties by magnitude.
 
     Remaining ties go to the smaller index. An entry of magnitude zero never wins a tie.
@@ -222,12 +222,12 @@ def heaviest(weights: Tensor, magnitude: Tensor, k: int) -> Tensor:
     return places_of(chosen)
 
 
-def _nonzero(x: Tensor, indices: Tensor) -> Tensor:
+def _drop_zeros(x: Tensor, indices: Tensor) -> Tensor:
     """Drop the indices of zero entries, which decode to zero without being sent."""
     return indices[x[indices] != 0]
 
 
-_OUTSIDE = NoGuarantee(
+_WEIGHTED_GUARANTEE = NoGuarantee(
     "the importance weights are arbitrary and may drop all large entries; the only "
     "known bound is |C(x) - x| <= |x|, for limit <= 2"
 )
@@ -272,13 +272,15 @@ class MdGreedyWeighted(ByImportance):
     def guarantee(self, shape: Shape) -> Guarantee:
         """Return no guarantee, since the weights are arbitrary."""
         del shape
-        return PAPER_GUARANTEE if self.scale == PAPER else _OUTSIDE
+        return PAPER_GUARANTEE if self.scale == PAPER else _WEIGHTED_GUARANTEE
 
     def _choose(
         self, x: Tensor, weights: Tensor, k: int, rng: Rng
     ) -> tuple[Tensor, Tensor]:
         del rng
-        indices = _nonzero(x * weights.sign(), heaviest(weights, x.abs(), k))
+        indices = _drop_zeros(
+            x * weights.sign(), top_weight_indices(weights, x.abs(), k)
+        )
         return indices, self._factors(weights, indices, k)
 
     def _factors(self, weights: Tensor, indices: Tensor, k: int) -> Tensor:

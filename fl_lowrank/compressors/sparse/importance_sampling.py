@@ -26,7 +26,7 @@ from .by_importance import MEAN, PAPER, PAPER_GUARANTEE, ByImportance
 
 #: Mass spread evenly over all entries, so that k can be drawn even if most weights are
 #: 0.
-_TRACE = 1e-9
+_UNIFORM_MASS = 1e-9
 
 
 @dataclass(frozen=True)
@@ -93,15 +93,17 @@ class MdStochastic(ByImportance):
             return indices, torch.full_like(indices, d / max(k, 1), dtype=weights.dtype)
         if k == d:
             return torch.arange(d, device=x.device), torch.ones_like(weights)
-        chances = (1.0 - self.uniform) * inclusion(weights, k) + self.uniform * k / d
+        probabilities = (1.0 - self.uniform) * inclusion(
+            weights, k
+        ) + self.uniform * k / d
         shuffled = torch.argsort(order.bits32(d, x.device))
-        ends = torch.cumsum(chances[shuffled], 0)
+        ends = torch.cumsum(probabilities[shuffled], 0)
         ends = ends * (k / ends[-1])  # rounding must not add an entry
         start = (rng.child("start").key >> 11) * 2.0**-53
         ticks = torch.floor(ends + start)
         passed = torch.diff(ticks, prepend=ticks.new_zeros(1)) > 0
         indices = shuffled[passed].sort().values
-        return indices, 1.0 / chances[indices]
+        return indices, 1.0 / probabilities[indices]
 
 
 def inclusion(weights: Tensor, k: int) -> Tensor:
@@ -115,7 +117,7 @@ def inclusion(weights: Tensor, k: int) -> Tensor:
     k : int
         Number of entries to keep, below d.
     """
-    shares = weights / weights.sum() + _TRACE / weights.numel()
+    shares = weights / weights.sum() + _UNIFORM_MASS / weights.numel()
     top, where = torch.topk(shares, k)
     rest = shares.index_fill(0, where, 0.0).sum()
     # If the j largest probabilities are capped at 1, the rest sum to k - j.

@@ -77,7 +77,7 @@ def empty_payload(layout: TensorLayout) -> Payload:
     return sparse_payload(like, torch.empty(0, dtype=torch.int64), nothing)
 
 
-def _scattered(payload: Payload, kept: Sparse) -> Tensor:
+def _scatter(payload: Payload, kept: Sparse) -> Tensor:
     """Scatter the kept values into a tensor of zeros."""
     out = torch.zeros(payload.numel, dtype=payload.dtype, device=kept.values.device)
     out[kept.indices] = kept.values
@@ -168,7 +168,7 @@ class TopK(Keep):
     @staticmethod
     def decode(payload: Payload) -> Tensor:
         """Scatter the values into a tensor of zeros."""
-        return _scattered(payload, TopK.addend(payload))
+        return _scatter(payload, TopK.addend(payload))
 
     @classmethod
     def addend(cls, payload: Payload) -> Sparse:
@@ -314,7 +314,7 @@ class RandK(Keep):
     @staticmethod
     def decode(payload: Payload) -> Tensor:
         """Regenerate the indices from the seed and scatter the values."""
-        return _scattered(payload, RandK.addend(payload))
+        return _scatter(payload, RandK.addend(payload))
 
     @classmethod
     def addend(cls, payload: Payload) -> Sparse:

@@ -23,8 +23,8 @@ PATIENCE = 32
 LEAST_NORM = 1e-150
 _ROWS = 1 << 14  # blocks processed at a time, to bound memory use
 _CELLS = 1 << 20  # inner products computed at a time
-_GPU_SHARE = 32  # multiplier of both on a GPU, where each step synchronizes
-_LEAST_CHUNK, _MOST_CHUNK = 256, 4096  # directions drawn at a time
+_GPU_MULTIPLIER = 32  # multiplier of both on a GPU, where each step synchronizes
+_MIN_CHUNK, _MAX_CHUNK = 256, 4096  # directions drawn at a time
 
 
 class Cover(NamedTuple):
@@ -44,11 +44,11 @@ def mean_draws(block: int, error: float) -> float:
 
 def rows_at_once(device: torch.device) -> int:
     """Return the number of blocks to process at a time on this device."""
-    return _ROWS * _share(device)
+    return _ROWS * _batch_multiplier(device)
 
 
-def _share(device: torch.device) -> int:
-    return 1 if device.type == "cpu" else _GPU_SHARE
+def _batch_multiplier(device: torch.device) -> int:
+    return 1 if device.type == "cpu" else _GPU_MULTIPLIER
 
 
 def _search(rows: Tensor, rng: Rng, error: float) -> tuple[Tensor, Tensor]:
@@ -62,8 +62,8 @@ def _search(rows: Tensor, rng: Rng, error: float) -> tuple[Tensor, Tensor]:
     waiting = torch.arange(len(rows), device=rows.device)
     cosine, mean = math.sqrt(1.0 - error), mean_draws(rows.shape[1], error)
     most = min(math.ceil(PATIENCE * mean), (1 << 32) // counters_of(rows.shape[1]))
-    chunk = min(max(math.ceil(4.0 * mean), _LEAST_CHUNK), _MOST_CHUNK)
-    start, cells = 0, _CELLS * _share(rows.device)
+    chunk = min(max(math.ceil(4.0 * mean), _MIN_CHUNK), _MAX_CHUNK)
+    start, cells = 0, _CELLS * _batch_multiplier(rows.device)
     while waiting.numel() and start < most:
         count = min(chunk, cells // waiting.numel(), most - start)
         directions = directions_from(rng, start, count, rows)

@@ -99,7 +99,7 @@ _MAX_SPAN = 2200  # maximum octaves between scales; exceeds the range of float64
 
 
 @lru_cache
-def _acceptance(alpha: float, block: int) -> tuple[float, int]:
+def _choose_cap_and_steps(alpha: float, block: int) -> tuple[float, int]:
     """Return the angular error and the levels per octave that cost the fewest bits.
 
     Doubling the levels costs nearly one bit per block, while a smaller cap increases
@@ -136,7 +136,9 @@ def _check_draws(who: str, alpha: float, block: int, left: float) -> None:
         return
     fits = (m for m in range(block, 1, -1))
     fit = next(
-        m for m in fits if mean_draws(m, _acceptance(alpha, m)[0]) <= MAX_MEAN_DRAWS
+        m
+        for m in fits
+        if mean_draws(m, _choose_cap_and_steps(alpha, m)[0]) <= MAX_MEAN_DRAWS
     )
     msg = (
         f"{who}: expected at most {MAX_MEAN_DRAWS} draws per block, found {draws:.2g} "
@@ -146,7 +148,7 @@ def _check_draws(who: str, alpha: float, block: int, left: float) -> None:
     raise SettingError(msg)
 
 
-def _in_blocks(flat: Tensor, block: int) -> Tensor:
+def _split_into_blocks(flat: Tensor, block: int) -> Tensor:
     """Reshape a vector to (n, block), zero-padding the last row."""
     count = -(-flat.numel() // block)
     return torch.nn.functional.pad(flat, (0, count * block - flat.numel())).reshape(
@@ -195,23 +197,23 @@ class Caps(Compressor):
             )
             raise SettingError(msg)
 
-    def _send(self, x: Tensor, rng: Rng, dice: Rng | None) -> Payload:
-        """Encode ``x``, rounding the scales stochastically if ``dice`` is given."""
+    def _encode_blocks(self, x: Tensor, rng: Rng, scale_rng: Rng | None) -> Payload:
+        """Encode ``x``, rounding the scales stochastically if ``scale_rng`` is given."""
         flat = x.reshape(-1)
         self.check_time(flat.numel())
-        _, steps = _acceptance(self.alpha, self.block)
+        _, steps = _choose_cap_and_steps(self.alpha, self.block)
         seed = draw_seed(rng, "directions")
-        blocks = _in_blocks(flat, self.block)
+        blocks = _split_into_blocks(flat, self.block)
         work, peak = normalised(blocks.to(torch.float64))
         found = cover(work, Rng(seed), self.error())
         # The peak's exponent is added to the levels, where it cannot underflow.
         mantissa, exponent = math.frexp(peak)
-        if dice is None:
+        if scale_rng is None:
             levels = nearest(found.norms * found.cosines * mantissa, steps)
         else:
             shrinkage = cap_mean_cosine(self.block, self.alpha)
             amounts = found.norms / shrinkage * mantissa
-            draws = dice.uniform(amounts.numel(), amounts.device).to(torch.float64)
+            draws = scale_rng.uniform(amounts.numel(), amounts.device).to(torch.float64)
             levels = at_random(amounts, steps, draws)
         levels = levels + exponent * steps
         top = int(levels.max()) if levels.numel() else 0
@@ -233,7 +235,7 @@ class Caps(Compressor):
     @staticmethod
     def decode(payload: Payload) -> Tensor:
         """Regenerate the directions from their indices and scale them."""
-        seed, block, steps, top = _settings(payload)
+        seed, block, steps, top = _read_settings(payload)
         scales, plain = payload.tensor("scales"), payload.tensor("plain")
         rest = payload.tensor("rest")
         count = -(-payload.numel // block)
@@ -251,7 +253,9 @@ class Caps(Compressor):
         fits = rest.numel() == plain.numel() * block and rest.dtype == payload.dtype
         need(fits, payload, f"{rest.numel()} uncompressed entries")
         coded = scales.nonzero().reshape(-1)
-        numbers = _numbers(payload, coded.numel(), block).to(scales.device)
+        numbers = _read_direction_indices(payload, coded.numel(), block).to(
+            scales.device
+        )
         out = torch.zeros(
             count, block, dtype=working_dtype(payload.dtype), device=scales.device
         )
@@ -266,7 +270,7 @@ class Caps(Compressor):
         return finish(payload, out.reshape(-1)[: payload.numel])
 
 
-def _numbers(payload: Payload, count: int, block: int) -> Tensor:
+def _read_direction_indices(payload: Payload, count: int, block: int) -> Tensor:
     """Read the indices of ``count`` directions from a payload."""
     packed = payload.tensor("numbers")
     need(packed.dtype == torch.uint8, payload, f"direction indices of {packed.dtype}")
@@ -277,7 +281,7 @@ def _numbers(payload: Payload, count: int, block: int) -> Tensor:
     return numbers
 
 
-def _settings(payload: Payload) -> tuple[int, int, int, int]:
+def _read_settings(payload: Payload) -> tuple[int, int, int, int]:
     """Read the seed, block size, levels per octave and top level from a payload."""
     settings = payload.tensor("settings").tolist()
     need(len(settings) == 4, payload, f"{len(settings)} settings")
@@ -321,7 +325,7 @@ class Spherical(Caps):
 
     def error(self) -> float:
         """Return alpha minus the error that rounding the scale may add."""
-        return _acceptance(self.alpha, self.block)[0]
+        return _choose_cap_and_steps(self.alpha, self.block)[0]
 
     def guarantee(self, shape: Shape) -> Guarantee:
         """Return the error bound alpha (Albasyoni et al., 2020)."""
@@ -334,7 +338,7 @@ class Spherical(Caps):
         # decoding.
         wide = check_input(self.name, x).to(torch.float64)
         check_range(self.name, wide, 2.0 * math.sqrt(self.block))
-        return self._send(x.detach(), rng, None), state
+        return self._encode_blocks(x.detach(), rng, None), state
 
 
 @dataclass(frozen=True)
@@ -366,7 +370,7 @@ class SphericalUnbiased(Caps):
     def guarantee(self, shape: Shape) -> Guarantee:
         """Combine the variances of scale and direction, which are independent."""
         self.check_time(math.prod(shape))
-        _, steps = _acceptance(self.alpha, self.block)
+        _, steps = _choose_cap_and_steps(self.alpha, self.block)
         shrinkage = cap_mean_cosine(self.block, self.alpha)
         return Unbiased((1.0 + relative_variance(steps)) / shrinkage**2)
 
@@ -375,4 +379,4 @@ class SphericalUnbiased(Caps):
         shrinkage = cap_mean_cosine(self.block, self.alpha)
         reach = 2.0 * math.sqrt(self.block) / shrinkage
         check_range(self.name, check_input(self.name, x), reach)
-        return self._send(x.detach(), rng, rng.child("scales")), state
+        return self._encode_blocks(x.detach(), rng, rng.child("scales")), state

@@ -148,7 +148,7 @@ def packing_all() -> Iterator[None]:
         low = max(int(values.min()), -1)
         return packed_symbols._Core(low, 3, 1), len(values) % 2
 
-    classes = {"_BLOCK": 3, "_LEAST": 1, "_LEAST_SAVING": -math.inf}
+    classes = {"_BLOCK": 3, "_LEAST": 1, "_MIN_SAVING": -math.inf}
     with (
         mock.patch.multiple(packed_symbols, _LEAST=1, _choose=choose),
         mock.patch.multiple(classed_symbols, **classes),

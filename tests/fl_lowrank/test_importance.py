@@ -129,7 +129,7 @@ def coupled_loss(p: dict[str, Tensor]) -> Tensor:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("per_tensor", [True, False])
-def test_the_best_of_a_grid_is_not_better(per_tensor: bool) -> None:
+def test_solution_is_as_good_as_grid_search(per_tensor: bool) -> None:
     """Three entries in two tensors; the grid has 0.01 between its points."""
     x = {"a": normal(2, key=2), "b": normal(1, 1, key=3)}
     step = {"a": 1.5 * normal(2, key=4), "b": normal(1, 1, key=5)}
@@ -227,7 +227,7 @@ def test_a_warm_start_needs_fewer_gradients() -> None:
     assert problem.phi(warm) - best < 0.2 * (problem.phi(cold) - best)
 
 
-def test_a_weight_that_was_zero_comes_back() -> None:
+def test_zero_weight_can_grow_again() -> None:
     problem = Quadratic(10, key=7)
     start = torch.zeros(10)
     start[int(problem.best.argmin())] = 1.0
@@ -284,14 +284,14 @@ def test_a_loss_that_explodes_on_the_way_is_a_step_too_far() -> None:
         (lambda p: {"x": torch.full((3,), math.nan)}, "NaN or infinity at the start"),
     ],
 )
-def test_useless_gradients_are_named(
+def test_invalid_gradients_are_reported(
     gradient: Callable[..., dict[str, Tensor]], text: str
 ) -> None:
     with pytest.raises(InputError, match=text):
         solve({"x": torch.zeros(3)}, {"x": torch.ones(3)}, gradient)
 
 
-def test_impossible_settings() -> None:
+def test_invalid_settings_are_rejected() -> None:
     for total in (0.0, -1.0, math.inf, math.nan):
         with pytest.raises(SettingError, match="positive sum"):
             Simplex(total)

@@ -33,7 +33,7 @@ def factors(num_rows: int, length: int) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("dtype", [torch.int8, torch.int16, torch.int64])
-def test_rows_of_unlike_magnitudes_take_a_tenth_less(dtype: torch.dtype) -> None:
+def test_rows_of_different_magnitudes_save_10_percent(dtype: torch.dtype) -> None:
     symbols = factors(20, 500)
     data = encode_classed_symbols(symbols.to(dtype), PATIENCE)
     assert data is not None
@@ -58,7 +58,7 @@ def written(values: list[int]) -> bytes:
 
 
 @given(st.lists(st.integers(-9, 9) | st.integers(INT64_MIN, INT64_MAX), min_size=1))
-def test_any_integers(values: list[int]) -> None:
+def test_round_trip_of_any_integers(values: list[int]) -> None:
     found = read_classed_symbols(written(values), len(values))
     assert integers(found).tolist() == values
 
@@ -67,7 +67,7 @@ VALUES = [0, 0, 1, 90, -80, 70, 0, 1, 0, 5, -6, 4, 2]
 WRITTEN = "44030402008c010301001402000404040b0b0a06089f01aa0096"
 
 
-def test_what_was_written_once_is_read() -> None:
+def test_old_bytes_stay_readable() -> None:
     found = read_classed_symbols(bytes.fromhex(WRITTEN), len(VALUES))
     assert integers(found).tolist() == VALUES
 

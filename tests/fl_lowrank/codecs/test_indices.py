@@ -77,7 +77,7 @@ def test_random_sets_cost_their_binomial_and_16_bytes(
 
 
 @pytest.mark.parametrize("fraction", [0.001, 0.015, 0.03, 0.2])
-def test_random_sets_in_a_hurry(fraction: float) -> None:
+def test_random_sets_with_reduced_patience(fraction: float) -> None:
     """They travel in codes that are read fast, and are hardly longer."""
     places = random_places(UNIVERSE, int(fraction * UNIVERSE))
     indices = torch.from_numpy(places)
@@ -126,7 +126,7 @@ def test_clustered_sets_cost_far_less(name: str, max_bytes: int) -> None:
 
 
 @pytest.mark.parametrize("universe", [0, 1, 2, 8, 10_000_000])
-def test_nothing_and_everything_cost_one_byte(universe: int) -> None:
+def test_empty_and_full_sets_cost_one_byte(universe: int) -> None:
     assert len(check_round_trip(np.arange(0), universe)) == 1
     assert len(check_round_trip(np.arange(universe), universe)) == 1
 

@@ -64,7 +64,7 @@ def test_at_most_2_percent_more_where_columns_differ(num_rows: int) -> None:
     assert len(data) <= 1.02 * len(encode_symbols(symbols)) + 64
 
 
-def test_a_tenth_less_where_neighbours_are_alike() -> None:
+def test_correlated_neighbors_save_10_percent() -> None:
     """As in real updates: to this end several share a byte, though some stand apart."""
     rng = np.random.default_rng(3)
     scales = 0.4 * np.exp(1.2 * rng.normal(size=(512, 1)))
@@ -95,7 +95,7 @@ def test_cores_at_the_edges(symbols: torch.Tensor) -> None:
     assert torch.equal(found.integers(), symbols.long())
 
 
-def test_numbers_that_numpy_does_not_have() -> None:
+def test_symbols_map_to_dtypes_that_numpy_lacks() -> None:
     symbols = EVENLY % 16
     symbols[7] = 300
     found = read_packed_symbols(encode_packed_symbols(symbols), len(symbols))
@@ -156,7 +156,7 @@ PINNED = {
 
 
 @pytest.mark.parametrize(("size", "coder"), PINNED)
-def test_what_was_written_once_is_read(size: int, coder: int) -> None:
+def test_old_bytes_stay_readable(size: int, coder: int) -> None:
     data = bytes.fromhex(PINNED[size, coder])
     assert integers(read_packed_symbols(data, len(VALUES))).tolist() == VALUES
 
@@ -203,7 +203,7 @@ def test_malformed_is_refused(coded: str, count: int, reason: str) -> None:
         read_packed_symbols(bytes.fromhex(coded), count)
 
 
-def test_what_a_frame_claims_is_not_believed() -> None:
+def test_declared_frame_size_is_validated() -> None:
     """A terabyte of zeros in a few bytes, and a number of symbols that is not so."""
     frame = "28b52ffde0" + (1 << 40).to_bytes(8, "little").hex() + "0300004b0000"
     with pytest.raises(

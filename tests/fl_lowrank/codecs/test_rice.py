@@ -82,7 +82,7 @@ def test_other_bytes_are_refused(data: bytes, count: int) -> None:
         decode_rice(data, count)
 
 
-def test_damage_is_refused_or_read(mutations: Mutate) -> None:
+def test_corrupted_bytes_decode_or_raise_wire_error(mutations: Mutate) -> None:
     draws = np.random.default_rng(1)
     data = encode_rice(torch.from_numpy(draws.geometric(0.01, 50)))
     refused = 0

@@ -77,7 +77,7 @@ def test_size_is_within_3_percent_and_64_bytes_of_the_entropy(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["gauss 1", "geometric 0.5", "pareto", "two bells"])
-def test_size_of_ten_million(name: str) -> None:
+def test_size_of_ten_million_symbols(name: str) -> None:
     rng = np.random.default_rng(7)
     symbols = EIGHT_BIT_STREAMS[name](rng, 10_000_000).astype(np.int64)
     data = check_round_trip(symbols)
@@ -108,14 +108,16 @@ def test_heavy_tails_need_no_table_of_their_own(shape: float, excess: float) -> 
 
 
 @pytest.mark.parametrize("sigma", [1e3, 1e6, 1e15])
-def test_wide_bells_cost_at_most_3_percent_over_their_law(sigma: float) -> None:
+def test_wide_distributions_cost_at_most_3_percent_over_their_entropy(
+    sigma: float,
+) -> None:
     rng = np.random.default_rng(0)
     symbols = np.rint(rng.normal(0, sigma, 20_000)).astype(np.int64)
     law_bytes = 20_000 * np.log2(sigma * np.sqrt(2 * np.pi * np.e)) / 8
     assert len(check_round_trip(symbols)) <= 1.03 * law_bytes
 
 
-def test_one_column_of_a_matrix_does_not_stand_for_all() -> None:
+def test_sample_covers_more_than_one_matrix_column() -> None:
     symbols = np.random.default_rng(0).normal(0, 300, (4096, 256))
     symbols[:, 0] += 1e7
     data = check_round_trip(np.rint(symbols).astype(np.int64).reshape(-1))

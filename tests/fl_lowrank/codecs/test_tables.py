@@ -96,7 +96,7 @@ def test_cut_or_overlong_codes_are_refused(
 
 
 @pytest.mark.parametrize("data", [b"\x81", b"\x80\x00"])
-def test_rest_is_refused(data: bytes) -> None:
+def test_trailing_bits_are_rejected(data: bytes) -> None:
     reader = BitReader(data)
     assert reader.fixed(1) == 1
     with pytest.raises(WireError, match="expected the end"):

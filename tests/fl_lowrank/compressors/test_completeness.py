@@ -152,11 +152,11 @@ def missing(
     return sorted(set(lines))
 
 
-def test_nothing_is_missing() -> None:
+def test_every_compressor_is_registered_exported_and_tested() -> None:
     assert not missing(), "\n".join(missing())
 
 
-def test_what_is_looked_at_is_not_empty() -> None:
+def test_inspected_collections_are_not_empty() -> None:
     assert len(CLASSES) >= 14
     assert set(KINDS.values()) == set(DECODERS)
 

@@ -106,7 +106,7 @@ def test_a_power_law_becomes_normal(d: int) -> None:
     assert abs(mean) < 5 * math.sqrt(24 / d / 20)
 
 
-def test_one_transform_would_not_do() -> None:
+def test_single_transform_is_not_enough() -> None:
     """It leaves the excess kurtosis of ``sum +-1/j``, which is -0.8."""
     x = 1.0 / torch.arange(1, 1025, dtype=torch.float64)
     u = hadamard_matrix(1024) @ (x * stream(13).normal(1024).sign())

@@ -48,7 +48,7 @@ DEVICES = ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)]
 @pytest.mark.usefixtures("_rounded")
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("text", EXACT)
-def test_guarantees_need_no_setting(text: str, device: str) -> None:
+def test_guarantees_hold_with_reduced_matmul_precision(text: str, device: str) -> None:
     x = low_rank_tensor(device)
     compressor = parse(text)
     state = compressor.init(tuple(x.shape))
@@ -60,7 +60,7 @@ def test_guarantees_need_no_setting(text: str, device: str) -> None:
 
 @pytest.mark.usefixtures("_rounded")
 @pytest.mark.parametrize("device", DEVICES)
-def test_sums_need_no_setting(device: str) -> None:
+def test_sums_are_accurate_with_reduced_matmul_precision(device: str) -> None:
     x = low_rank_tensor(device)
     payload, _ = parse("svd(rank=2)").encode(x, {}, rng.stream(2))
     total = torch.zeros_like(x)
@@ -68,7 +68,7 @@ def test_sums_need_no_setting(device: str) -> None:
     torch.testing.assert_close(total, 0.75 * x, rtol=1e-5, atol=1e-5)
 
 
-def test_the_programs_setting_is_heeded_and_left_alone() -> None:
+def test_matmul_precision_setting_is_read_but_not_changed() -> None:
     x = torch.ones(2, 2)
     backend = torch.backends.mkldnn.matmul
     assert product_dtype(x) == torch.float32

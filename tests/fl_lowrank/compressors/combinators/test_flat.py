@@ -27,7 +27,7 @@ def update() -> dict[str, torch.Tensor]:
     }
 
 
-def test_one_tensor_is_a_vector() -> None:
+def test_single_tensor_is_flattened() -> None:
     x = fll.rng.stream(71).normal(10, 6, 2)
     y = send("flat(inner=svd(rank=1))", x)
     assert y.shape == x.shape
@@ -36,7 +36,7 @@ def test_one_tensor_is_a_vector() -> None:
     assert Flat(PowerSgd(rank=1)).init((4, 5))["right"].shape == (5, 1)
 
 
-def test_a_vector_costs_nothing_more() -> None:
+def test_vector_input_adds_no_overhead() -> None:
     x = fll.rng.stream(72).normal(99)
     sent = [
         fll.parse(text).encode(x, {}, RNG)[0]
@@ -45,7 +45,7 @@ def test_a_vector_costs_nothing_more() -> None:
     assert fll.pack(sent[0]) == fll.pack(sent[1])
 
 
-def test_tensors_of_a_rule_and_dtype_travel_as_one_vector() -> None:
+def test_tensors_of_a_rule_and_dtype_are_concatenated() -> None:
     layout = layout_of(update())
     groups = ModelCodec("*.weight: flat(inner=topk(k=9)); *: identity()").groups(layout)
     assert [g.names for g in groups] == [

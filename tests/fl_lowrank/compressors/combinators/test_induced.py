@@ -31,7 +31,7 @@ from tests.fl_lowrank.compressors.compressing import error, moments, send, signs
         ),
     ],
 )
-def test_guarantee(text: str, guarantee: fll.Guarantee) -> None:
+def test_induced_declares_its_guarantee(text: str, guarantee: fll.Guarantee) -> None:
     found = fll.parse(text).guarantee((100,))
     assert type(found) is type(guarantee)
     for name, value in vars(guarantee).items():
@@ -64,7 +64,7 @@ def test_the_mean_is_the_input() -> None:
     assert float(draws.std(0).min()) > 0
 
 
-def test_the_rest_is_that_of_what_is_decoded() -> None:
+def test_residual_is_computed_from_the_decoded_first_part() -> None:
     """Not of what was selected: naturals err by up to a third, and Q must see it."""
     x = fll.rng.stream(61).normal(64)
     c = fll.parse("induced(biased=topk(k=8) >> natural(), unbiased=identity())")
@@ -78,7 +78,7 @@ def test_the_rest_is_that_of_what_is_decoded() -> None:
     assert error(x, send(c, x)) < 1e-12
 
 
-def test_both_parts_remember() -> None:
+def test_both_compressors_keep_their_state() -> None:
     c = fll.parse("induced(biased=powersgd(rank=1), unbiased=randk(k=3))")
     state = c.init((9, 8))
     assert list(state) == ["first.right"]
@@ -100,7 +100,7 @@ def test_a_forged_part_of_another_type_is_added_as_it_is_decoded() -> None:
     assert torch.equal(total, fll.decode(forged))
 
 
-def test_refusals() -> None:
+def test_biased_residual_compressor_and_nesting_are_rejected() -> None:
     c = Induced(TopK(k=1), TopK(k=2))
     with pytest.raises(SettingError, match="expected an unbiased compressor for the"):
         c.encode(torch.ones(9), {}, fll.rng.stream(0))

@@ -48,7 +48,7 @@ def test_the_floor_is_a_setting() -> None:
         "by_size(threshold=9, small=sign(), large=f16())",
     ],
 )
-def test_what_makes_zeros_is_refused(inner: str) -> None:
+def test_compressors_that_zero_many_entries_are_rejected(inner: str) -> None:
     with pytest.raises(SettingError, match="dividing by them unstable"):
         fll.parse(f"root({inner})")
     assert isinstance(fll.parse(DEFAULT), Root)

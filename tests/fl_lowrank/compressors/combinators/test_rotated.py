@@ -33,7 +33,7 @@ def spike(d: int = 600) -> torch.Tensor:
     return x
 
 
-def test_it_is_the_inner_one_between_two_rotations() -> None:
+def test_rotated_equals_inner_compressor_between_rotations() -> None:
     x = fll.rng.stream(1).normal(9, 23)
     c = Rotated(TopK(k=20))
     payload, _ = c.encode(x, {}, fll.rng.stream(2))
@@ -59,7 +59,7 @@ def test_guarantees_carry_over() -> None:
     )
 
 
-def test_an_exact_one_is_exact_up_to_rounding() -> None:
+def test_lossless_inner_compressor_is_exact_up_to_rounding() -> None:
     found = Rotated(Identity()).guarantee((5,))
     assert isinstance(found, Contractive)
     for d in (1, 2, 600, 5000):
@@ -67,7 +67,7 @@ def test_an_exact_one_is_exact_up_to_rounding() -> None:
         assert error(x, send(Rotated(Identity()), x)) <= 1 - found.delta
 
 
-def test_it_spreads_what_would_be_lost() -> None:
+def test_rotation_spreads_outliers_over_all_entries() -> None:
     """One step for all entries suits a spread vector: of a spike, a part is sent."""
     x = spike()
     kept = Rotated(RandK(fraction=0.25))
@@ -97,7 +97,7 @@ def test_state_passes_through() -> None:
     assert after.keys() == state.keys()
 
 
-def test_halves_are_rotated_in_float32() -> None:
+def test_half_precision_is_rotated_in_float32() -> None:
     x = fll.rng.stream(6).normal(300).to(torch.float16)
     payload, _ = Rotated(F16()).encode(x, {}, fll.rng.stream(7))
     inner = payload.fields["inner"].value
@@ -113,7 +113,7 @@ def test_a_norm_beyond_the_dtype_is_refused() -> None:
     assert torch.isfinite(send(Rotated(Identity()), x / 20)).all()
 
 
-def test_text() -> None:
+def test_rotated_spec_string() -> None:
     c = Rotated(SparseDithering(nu=0.2))
     assert str(c) == "rotated(inner=sparse_dithering(nu=0.2))"
     assert fll.parse(str(c)) == c

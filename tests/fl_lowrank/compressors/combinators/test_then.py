@@ -115,7 +115,7 @@ def test_shrunk_refuses_what_is_biased() -> None:
         Shrunk(TopK(k=2)).encode(torch.ones(9), {}, fll.rng.stream(0))
 
 
-def test_then_refuses_what_hands_nothing_on() -> None:
+def test_then_rejects_an_outer_compressor_without_values() -> None:
     with pytest.raises(
         SettingError, match="natural\\(\\) outputs no floating-point values"
     ):
@@ -134,7 +134,7 @@ def test_then_keeps_states_of_both_sides() -> None:
     assert fll.decode(payload).shape == (2000,)
 
 
-def test_by_size_chooses() -> None:
+def test_by_size_dispatches_on_tensor_size() -> None:
     c = BySize(threshold=10, small=Identity(), large=TopK(k=1))
     assert torch.equal(send(c, torch.arange(9.0)), torch.arange(9.0))
     assert int(send(c, torch.arange(10.0)).count_nonzero()) == 1

@@ -197,6 +197,6 @@ def obey_within(bytes_allowed: int, texts: Sequence[str]) -> None:
 
 
 @linux
-def test_settings_cannot_make_a_client_busy_or_full() -> None:
+def test_settings_cannot_exhaust_client_time_or_memory() -> None:
     """Huge settings are refused, or bounded by the tensor."""
     processes.run(obey_within, 64 << 20, SETTINGS)

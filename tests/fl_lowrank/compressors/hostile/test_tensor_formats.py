@@ -65,7 +65,7 @@ def test_forged_tucker_messages(what: str) -> None:
         ([-4, -6, 5, 1, 1], 15),
     ],
 )
-def test_forged_trains(layout: list[int], count: int) -> None:
+def test_forged_tensor_train_messages(layout: list[int], count: int) -> None:
     fields = {
         "layout": Field(Coding.VARINTS, torch.tensor(layout, dtype=torch.int64)),
         "cores": Field(Coding.RAW, torch.ones(count)),

@@ -41,7 +41,7 @@ def test_svd_bound_is_attained_by_a_flat_spectrum(shape: tuple[int, int]) -> Non
 
 
 @pytest.mark.parametrize("shape", [(32, 32), (20, 48), (48, 20)])
-def test_svd_is_the_best(shape: tuple[int, int]) -> None:
+def test_svd_is_the_optimal_approximation(shape: tuple[int, int]) -> None:
     x = fll.rng.stream(31).normal(*shape).to(torch.float64)
     values = torch.linalg.svdvals(x)
     best = float((values[4:] ** 2).sum() / (values**2).sum())
@@ -64,14 +64,14 @@ def test_a_random_start_keeps_the_share_of_a_flat_spectrum(
     assert mean == pytest.approx(1 - 4 / min(shape), abs=5 * sigma + 1e-9)
 
 
-def test_rsvd_is_near_the_best() -> None:
+def test_rsvd_is_near_optimal() -> None:
     x = harmonic(60, 48)
     best = error(x, send(Svd(6), x))
     assert error(x, send(Rsvd(6), x)) <= 1.02 * best
     assert error(x, send(Rsvd(6, num_iterations=3), x)) <= 1.001 * best
 
 
-def test_warm_powersgd_comes_to_the_best() -> None:
+def test_warm_started_powersgd_converges_to_the_optimum() -> None:
     x = harmonic(60, 48)
     best = error(x, send(Svd(6), x))
     c = PowerSgd(6)
@@ -87,7 +87,7 @@ def test_warm_powersgd_comes_to_the_best() -> None:
 
 @pytest.mark.parametrize("shape", [(32, 32), (20, 48), (48, 20)])
 @pytest.mark.parametrize("num_iterations", [1, 3])
-def test_powersgd_leaves_a_start_that_lost_touch(
+def test_powersgd_replaces_a_stale_warm_start(
     shape: tuple[int, int], num_iterations: int
 ) -> None:
     """The state is orthogonal to all rows of the next input: nothing would be sent."""
@@ -162,7 +162,7 @@ def test_tall_wide_and_convolution(
 @pytest.mark.sampled
 @pytest.mark.parametrize("compressor", METHODS, ids=str)
 @pytest.mark.parametrize("shape", [(), (0,), (1009,), (1, 50), (6, 6), (3, 0)])
-def test_where_factors_do_not_pay_the_tensor_is_sent(
+def test_tensor_is_sent_dense_if_factors_are_not_smaller(
     compressor: Compressor, shape: tuple[int, ...]
 ) -> None:
     x = fll.rng.stream(37).normal(*shape)
@@ -185,7 +185,7 @@ def test_where_factors_do_not_pay_the_tensor_is_sent(
         (torch.float64, 1e300, 1e-9),
     ],
 )
-def test_magnitudes(
+def test_factorizations_handle_extreme_magnitudes(
     compressor: Compressor, dtype: torch.dtype, magnitude: float, slack: float
 ) -> None:
     x = harmonic(40, 24)
@@ -206,7 +206,7 @@ def test_sums_are_one_product() -> None:
     assert torch.allclose(out, torch.as_tensor(expected), atol=1e-5)
 
 
-def test_impossible_settings() -> None:
+def test_invalid_settings_are_rejected() -> None:
     with pytest.raises(SettingError, match="svd: expected a rank of at least 1"):
         Svd(0)
     with pytest.raises(SettingError, match="rsvd: expected oversampling"):

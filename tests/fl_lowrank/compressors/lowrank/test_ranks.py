@@ -83,7 +83,7 @@ def test_svd_by_energy_takes_the_least_rank(
 @pytest.mark.parametrize("iterations", [0, 1])
 @pytest.mark.parametrize("share", [0.3, 0.9, 0.9999])
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
-def test_rsvd_by_energy_keeps_it_in_every_message(
+def test_rsvd_retains_the_energy_in_every_message(
     shape: Shape, share: float, iterations: int
 ) -> None:
     """Also of a flat spectrum, where a random subspace holds least."""
@@ -124,7 +124,7 @@ def test_energies_are_declared_where_they_can_be_lost() -> None:
         ("atomo(rank=0)", "a rank of at least 1, found 0"),
     ],
 )
-def test_impossible_settings(text: str, what: str) -> None:
+def test_invalid_settings_are_rejected(text: str, what: str) -> None:
     with pytest.raises(SettingError, match=what):
         fll.parse(text)
 
@@ -197,7 +197,7 @@ def test_svd_with_coded_factors_contracts_as_stated(rank: int, square: float) ->
     assert isinstance(Then(Svd(rank), Off(0.3)).guarantee((40, 24)), NoGuarantee)
 
 
-def test_statements_on_coded_factors() -> None:
+def test_guarantees_declared_for_compressed_factors() -> None:
     shape = (1024, 1024)
     fine = Then(Svd(4), fll.SparseDithering(nu=1e-4)).guarantee(shape)
     assert isinstance(fine, Contractive)

@@ -63,7 +63,7 @@ def encoded(c: TensorFormat, x: Tensor) -> Payload:
         ((0, 6), 3, (0, 2, 3)),
     ],
 )
-def test_views(shape: Shape, order: int, view: Shape) -> None:
+def test_tensor_shape_splits_dimensions(shape: Shape, order: int, view: Shape) -> None:
     assert tensor_shape(shape, order) == view
 
 
@@ -116,7 +116,7 @@ def test_ranks_keep_the_stated_share(
         assert error(x, send(c, x)) <= 1 - stated.delta
 
 
-def test_the_share_of_a_train_is_attained() -> None:
+def test_tensor_train_bound_is_attained() -> None:
     """Of order 2 by a flat spectrum; of order 3 by a tensor flat in both steps."""
     x = orthonormal(normal((16, 12)))
     assert error(x, send(TensorTrain(rank=3, order=2), x)) == pytest.approx(1 - 3 / 12)
@@ -170,7 +170,7 @@ def test_the_error_is_near_the_best(cls: type[TensorFormat], shape: Shape) -> No
 @pytest.mark.sampled
 @pytest.mark.parametrize("cls", FORMATS)
 @pytest.mark.parametrize("shape", [(), (0,), (0, 3), (101,), (1, 7), (2, 2)])
-def test_where_factors_do_not_pay_the_tensor_is_sent(
+def test_tensor_is_sent_dense_if_factors_are_not_smaller(
     cls: type[TensorFormat], shape: Shape
 ) -> None:
     x = normal(shape)
@@ -195,7 +195,7 @@ def test_where_factors_do_not_pay_the_tensor_is_sent(
         (torch.float64, 1e300, 1e-9),
     ],
 )
-def test_magnitudes(
+def test_decompositions_handle_extreme_magnitudes(
     cls: type[TensorFormat], dtype: torch.dtype, magnitude: float, slack: float
 ) -> None:
     x = smooth((16, 8, 3, 3))
@@ -223,7 +223,7 @@ def test_bases_of_any_length_decode_alike() -> None:
 
 
 @pytest.mark.parametrize("cls", FORMATS)
-def test_impossible_settings(cls: type[TensorFormat]) -> None:
+def test_invalid_settings_are_rejected(cls: type[TensorFormat]) -> None:
     faults: list[tuple[dict[str, Any], str]] = [
         ({}, "either rank or accuracy"),
         ({"rank": 2, "accuracy": 0.5}, "either rank or accuracy"),

@@ -113,7 +113,7 @@ def test_forged_sketches(seed: list[int], count: int, shape: Shape) -> None:
         decoders.decode(decoders.unpack(payloads.pack(payload)))
 
 
-def test_integers_are_no_sketch() -> None:
+def test_integer_sketch_values_are_rejected() -> None:
     fields = {
         "seed": Field(Coding.VARINTS, torch.tensor([1])),
         "sketch": Field(Coding.RAW, torch.ones(8, dtype=torch.int64)),

@@ -42,7 +42,7 @@ def inputs(d: int) -> dict[str, Tensor]:
 @pytest.mark.sampled
 @pytest.mark.parametrize("nmse", [1e-6, 1e-3, 0.05, 0.4, 0.9])
 @pytest.mark.parametrize("d", [1, 2, 63, 4000, D])
-def test_error_is_at_most_nmse_whatever_comes(nmse: float, d: int) -> None:
+def test_error_is_at_most_nmse_for_any_input(nmse: float, d: int) -> None:
     for name, x in inputs(d).items():
         assert error(x, send(Ecsq(nmse=nmse), x)) <= nmse * (1 + 1e-6), name
 
@@ -93,7 +93,7 @@ def test_levels_and_scale_are_the_definition() -> None:
 
 
 @pytest.mark.parametrize("step", [1e-2, 0.3, 2.0, 4.0])
-def test_error_that_the_search_sees_is_the_error(step: float) -> None:
+def test_error_estimated_by_the_search_is_the_decoded_error(step: float) -> None:
     x = student(70_001).to(torch.float64)
     unit = step * float(x.square().mean().sqrt())
     rounded = nearest_levels(Scaled.of(x), unit / float(x.abs().max()))
@@ -166,7 +166,7 @@ def test_magnitude_does_not_matter(magnitude: float) -> None:
         assert off <= math.sqrt(0.1) * norm * (1 + 1e-5) + 1e-45 * 32, name
 
 
-def test_impossible_settings() -> None:
+def test_invalid_settings_are_rejected() -> None:
     for settings_ in ({}, {"step": 1.0, "nmse": 0.1}):
         with pytest.raises(SettingError, match="ecsq: expected either step or nmse"):
             Ecsq(**settings_)

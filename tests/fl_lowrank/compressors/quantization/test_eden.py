@@ -92,7 +92,7 @@ def test_below_one_bit_is_a_random_part_times_its_inverse(bits: float) -> None:
     assert 1 + mean == pytest.approx(math.pi / 2 / bits, rel=0.03)
 
 
-def test_a_rate_is_two_numbers_of_levels() -> None:
+def test_fractional_rate_mixes_two_codebook_sizes() -> None:
     assert split_rate(1.0, 1000) == (2, 0)
     assert split_rate(2.0, 1000) == (4, 0)
     assert split_rate(8.0, 1000) == (256, 0)
@@ -194,7 +194,7 @@ def test_no_bias_is_found_for_many_entries(bits: float) -> None:
         assert abs(float(along.mean())) <= 5 * float(along.std()) / 120**0.5 + 1e-9
 
 
-def test_the_mean_of_many_clients_comes_near() -> None:
+def test_mean_of_many_clients_approaches_the_true_mean() -> None:
     """Independent errors average out: a tenth of the error with ten times the clients.
 
     The ratio of two sums of 4096 squares is within 20% (more than 5 sigma).
@@ -222,14 +222,14 @@ def test_a_scale_beyond_float64_is_refused() -> None:
     assert bool(torch.isfinite(send(Eden(0.02), x / 1e4)).all())
 
 
-def test_impossible_settings() -> None:
+def test_invalid_settings_are_rejected() -> None:
     for bits in (0.0, -1.0, 8.01, math.inf, math.nan):
         for form in FORMS:
             with pytest.raises(SettingError, match="expected bits in"):
                 form(bits)
 
 
-def test_whole_bits_have_one_text() -> None:
+def test_integer_and_float_bits_have_the_same_spec_string() -> None:
     assert Eden(2) == Eden(2.0)
     assert str(Eden(2)) == "eden(bits=2.0)"
     assert fll.parse("eden(bits=2)") == Eden(2)

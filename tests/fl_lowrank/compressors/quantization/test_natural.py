@@ -61,7 +61,7 @@ def test_powers_of_two_are_exact(dtype: torch.dtype) -> None:
 
 
 @pytest.mark.parametrize("compressor", [Natural(), NaturalStochastic()], ids=str)
-def test_near_the_largest_number(compressor: fll.Compressor) -> None:
+def test_natural_near_the_dtype_maximum(compressor: fll.Compressor) -> None:
     x = torch.tensor([1.0, 60000.0], dtype=torch.float16)
     with pytest.raises(InputError, match=f"{compressor.name}: .*6e\\+04 times 2"):
         compressor.encode(x, {}, fll.rng.stream(0))
@@ -69,7 +69,7 @@ def test_near_the_largest_number(compressor: fll.Compressor) -> None:
     assert send(compressor, below)[1] in (-16384.0, -32768.0)
 
 
-def test_stochastic_rounding_goes_up_as_often_as_it_must() -> None:
+def test_stochastic_rounding_has_the_unbiased_probability() -> None:
     """Seven shares of 20,000 draws at 5 sigma: 4e-6 by chance."""
     n = 20_000
     for eighths in range(1, 8):

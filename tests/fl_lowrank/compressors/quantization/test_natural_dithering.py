@@ -101,7 +101,7 @@ def test_levels_are_powers_of_two_of_the_norm() -> None:
 
 
 @pytest.mark.parametrize("share", [0.2, 0.7])
-def test_goes_up_as_often_as_it_must(share: float) -> None:
+def test_stochastic_rounding_has_the_unbiased_probability(share: float) -> None:
     """20,000 equal entries at 5 sigma, below and above the least level."""
     n, levels = 20_000, 12
     unit = 2.0**-11
@@ -130,7 +130,7 @@ def test_magnitude_does_not_matter(magnitude: float) -> None:
     assert math.sqrt(mean) <= math.sqrt(omega(9, d) + 5 * sigma) + place
 
 
-def test_near_the_largest_number() -> None:
+def test_natural_dithering_near_the_dtype_maximum() -> None:
     top = torch.finfo(torch.float16).max
     one_hot = torch.zeros(50, dtype=torch.float16)
     one_hot[3] = -top
@@ -150,7 +150,7 @@ def test_bytes_of_normal_numbers() -> None:
     assert len(fll.pack(payload)) * 8 == pytest.approx(2.13 * d, rel=0.02)
 
 
-def test_impossible_settings() -> None:
+def test_invalid_settings_are_rejected() -> None:
     for levels in (0, -2, 65):
         with pytest.raises(SettingError, match="natural_dithering: expected 1 to 64"):
             NaturalDithering(levels)

@@ -81,7 +81,7 @@ def test_variance_is_at_most_declared(levels: int) -> None:
             assert mean <= omega(c, d) + 5 * sigma, name
 
 
-def test_it_is_unbiased_sparse_dithering() -> None:
+def test_qsgd_equals_unbiased_sparse_dithering() -> None:
     """With s = sqrt(d / omega) / 2: the same draws give the same levels."""
     d = 10_000
     x = fll.rng.stream(41).normal(d)
@@ -140,7 +140,7 @@ def test_terngrad_is_uniform_with_one_level() -> None:
     }
 
 
-def test_terngrad_keeps_entries_as_often_as_it_must() -> None:
+def test_terngrad_keeps_entries_with_the_unbiased_probability() -> None:
     """20,000 draws of each share at 5 sigma."""
     n = 20_000
     x = torch.cat((torch.full((n,), -0.1), torch.full((n,), 0.6), torch.ones(1)))
@@ -152,7 +152,7 @@ def test_terngrad_keeps_entries_as_often_as_it_must() -> None:
         assert abs(kept - share) < 5 * math.sqrt(share * (1 - share) / n)
 
 
-def test_bytes() -> None:
+def test_encoded_sizes_of_qsgd_and_terngrad() -> None:
     """Near the entropy of the levels, and below five trits in a byte, unless packed."""
     d = 100_000
     for name, x in inputs(d).items():
@@ -167,7 +167,7 @@ def test_bytes() -> None:
     assert len(fll.pack(payload, packed=False)) * 8 < 2.2 * d
 
 
-def test_what_does_not_fit_the_dtype() -> None:
+def test_levels_that_overflow_the_dtype_are_rejected() -> None:
     x = torch.full((4000,), 2000.0, dtype=torch.float16)
     with pytest.raises(InputError, match=r"qsgd: .*would overflow torch\.float16"):
         Qsgd(1).encode(x, {}, fll.rng.stream(0))
@@ -178,7 +178,7 @@ def test_what_does_not_fit_the_dtype() -> None:
     assert torch.equal(x, send(TernGrad(), x))
 
 
-def test_impossible_settings() -> None:
+def test_invalid_settings_are_rejected() -> None:
     for levels in (0, -1, 1 << 17):
         with pytest.raises(SettingError, match="qsgd: expected 1 to 65536 levels"):
             Qsgd(levels)

@@ -22,7 +22,7 @@ def expected_error(x: torch.Tensor) -> float:
 
 
 @pytest.mark.parametrize("d", [1, 7, 1000])
-def test_error_is_the_known_one(d: int) -> None:
+def test_error_matches_the_closed_form(d: int) -> None:
     normal = fll.rng.stream(60).normal(d)
     for x in (normal, normal**3, signs(d), torch.arange(d) - 0.5, normal.double()):
         y = send(Sign(), x)
@@ -83,7 +83,7 @@ def test_integers_are_refused() -> None:
 
 
 @pytest.mark.parametrize("d", [1, 8, 1001, 300_000])
-def test_longer_than_a_chunk_of_work(d: int) -> None:
+def test_input_longer_than_one_chunk(d: int) -> None:
     """Means are summed and signs taken a chunk at a time."""
     x = fll.rng.stream(62).normal(d)
     y = send(Sign(), x)
@@ -94,7 +94,7 @@ def test_longer_than_a_chunk_of_work(d: int) -> None:
     assert float(halves[0].abs()) == pytest.approx(mean, rel=2.0**-10)
 
 
-def test_bytes() -> None:
+def test_encoded_size_of_sign() -> None:
     d = 100_001
     x = fll.rng.stream(63).normal(d)
     payload, _ = Sign().encode(x, {}, fll.rng.stream(0))
@@ -137,7 +137,7 @@ def test_scales_beyond_the_dtype_saturate_or_are_refused() -> None:
         fll.decode(scaled(math.nan))
 
 
-def test_packed_bits_are_asked_for_by_who_knows_of_them() -> None:
+def test_asking_for_packed_bits_of_another_field_is_a_type_error() -> None:
     payload, _ = fll.Sign().encode(torch.ones(3), {}, fll.rng.stream(0))
     with pytest.raises(TypeError, match="expected packed bits in 'scales'"):
         payload.packed("scales")

@@ -31,7 +31,7 @@ def hostile(d: int) -> dict[str, torch.Tensor]:
 @pytest.mark.sampled
 @pytest.mark.parametrize("nu", [0.01, 0.1, 0.25, 0.5, 0.9, 0.99])
 @pytest.mark.parametrize("d", [1, 2, 64, 1009])
-def test_error_is_at_most_nu_whatever_comes(nu: float, d: int) -> None:
+def test_error_is_at_most_nu_for_any_input(nu: float, d: int) -> None:
     for name, x in hostile(d).items():
         y = send(SparseDithering(nu), x)
         assert error(x, y) <= nu * (1 + 1e-5), name
@@ -100,7 +100,7 @@ def test_unbiased_variance_reaches_omega() -> None:
         assert mean == pytest.approx(omega, rel=1e-3, abs=5 * sigma)
 
 
-def test_unbiased_goes_up_as_often_as_it_must() -> None:
+def test_stochastic_rounding_has_the_unbiased_probability() -> None:
     """20,000 equal entries at 5 sigma: 6e-7 by chance."""
     n, omega = 20_000, 0.09  # entries of 1 / (2 * 0.3) = 1.667 steps
     payload, _ = SparseDitheringUnbiased(omega).encode(
@@ -122,7 +122,7 @@ def test_bytes_stay_below_the_papers_bound(nu: float) -> None:
     assert sparse_dithering_bits(10**9, 0.1) / 1e9 == pytest.approx(3.3494, abs=1e-4)
 
 
-def test_impossible_settings() -> None:
+def test_invalid_settings_are_rejected() -> None:
     for nu in (0.0, 1.0, -1.0, math.nan):
         with pytest.raises(SettingError, match="sparse_dithering: expected nu in"):
             SparseDithering(nu)

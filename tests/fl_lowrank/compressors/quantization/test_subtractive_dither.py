@@ -72,7 +72,9 @@ def test_errors_are_uniform_and_independent_of_each_other() -> None:
     ("d", "step", "folded", "paired"),
     [(5000, 0.02, 0, False), (5000, 1.3, 1, False), (40_001, 3.0, 1, True)],
 )
-def test_definition(d: int, step: float, folded: int, paired: bool) -> None:
+def test_dither_matches_its_definition(
+    d: int, step: float, folded: int, paired: bool
+) -> None:
     x = fll.rng.stream(41).normal(d).to(torch.float64)
     payload, _ = DitherUnbiased(step=step).encode(x, {}, fll.rng.stream(0))
     seed, found, low, base = payload.tensor("head").tolist()
@@ -104,7 +106,7 @@ def test_levels_of_one_sign_are_not_folded() -> None:
     assert len(fll.pack(payload)) < len(fll.pack(more)) - 0.7 * 30_000 / 8
 
 
-def test_every_message_draws_anew() -> None:
+def test_every_message_draws_fresh_noise() -> None:
     x = fll.rng.stream(42).normal(100)
     assert not torch.equal(send(Dither(step=1.0), x, 1), send(Dither(step=1.0), x, 2))
 
@@ -139,7 +141,7 @@ def test_what_might_overflow_is_refused() -> None:
     assert send(Dither(step=1.0), x).isfinite().all()  # shrunk, and it may saturate
 
 
-def test_impossible_settings() -> None:
+def test_invalid_settings_are_rejected() -> None:
     for cls in (Dither, DitherUnbiased):
         for settings in ({}, {"step": 1.0, "nmse": 0.1}):
             with pytest.raises(SettingError, match="expected either step or nmse"):

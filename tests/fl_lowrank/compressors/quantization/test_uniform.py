@@ -57,9 +57,7 @@ def hostile(d: int, bits: int) -> dict[str, Tensor]:
 @pytest.mark.sampled
 @pytest.mark.parametrize("bits", [1, 2, 3, 4, 8, 12, 16])
 @pytest.mark.parametrize(("d", "block"), [(1, 256), (64, 64), (1009, 64), (700, 7000)])
-def test_error_is_at_most_declared_whatever_comes(
-    bits: int, d: int, block: int
-) -> None:
+def test_error_is_at_most_declared_for_any_input(bits: int, d: int, block: int) -> None:
     c = Uniform(bits, block)
     for name, x in hostile(d, bits).items():
         # Decoded numbers are rounded to float32 themselves, by 2^-24 each.
@@ -132,7 +130,7 @@ def test_magnitude_does_not_matter(magnitude: float) -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64])
-def test_other_dtypes(dtype: torch.dtype) -> None:
+def test_uniform_supports_other_dtypes(dtype: torch.dtype) -> None:
     peak = torch.finfo(dtype).max
     x = (fll.rng.stream(33).normal(1000).double().clamp(-3, 3) / 3 * peak).to(dtype)
     y = send(Uniform(8, 64), x)
@@ -163,7 +161,7 @@ def test_blocks_too_small_for_any_scale_become_zero() -> None:
         assert not y[8:].any()
 
 
-def test_blocks_do_not_see_each_other() -> None:
+def test_blocks_are_quantized_independently() -> None:
     """The last one is shorter, and nothing is padded."""
     x = fll.rng.stream(35).normal(250)
     c = Uniform(5, 100)
@@ -219,7 +217,7 @@ def test_a_step_between_float16_numbers_makes_the_spike_vary() -> None:
 
 
 @pytest.mark.parametrize("bits", [1, 2, 5, 16])
-def test_stochastic_rounding_goes_up_as_often_as_it_must(bits: int) -> None:
+def test_stochastic_rounding_has_the_unbiased_probability(bits: int) -> None:
     """20,000 equal entries at 5 sigma: 6e-7 by chance for each."""
     n = 20_000
     s = 2 ** (bits - 1) - 1
@@ -236,7 +234,7 @@ def test_stochastic_rounding_goes_up_as_often_as_it_must(bits: int) -> None:
         assert abs(up - expected) < 5 * math.sqrt(share * (1 - share) / n)
 
 
-def test_one_bit() -> None:
+def test_one_bit_quantizers_send_signs() -> None:
     """Mean magnitude and sign; or the largest, at random."""
     x = fll.rng.stream(37).normal(1000)
     assert torch.equal(send(Uniform(1, 64), x), send("sign(block=64)", x))
@@ -276,7 +274,7 @@ def test_close_to_the_largest_number_of_the_dtype() -> None:
     assert bool(send(Uniform(8), x).isfinite().all())
 
 
-def test_impossible_settings() -> None:
+def test_invalid_settings_are_rejected() -> None:
     for cls in (Uniform, UniformStochastic):
         for bits in (0, 17, -3):
             with pytest.raises(SettingError, match=f"{cls.name}: expected 1 to 16"):

@@ -45,7 +45,9 @@ def summed(payloads: Sequence[Payload]) -> Tensor:
 @pytest.mark.sampled
 @pytest.mark.parametrize(("k", "d"), [(1, 2000), (7, 1009), (500, 1009), (40, 40)])
 @pytest.mark.parametrize("magnitude", [1e-44, 1e-40, 1.0, 3e38])
-def test_it_keeps_what_topk_keeps(k: int, d: int, magnitude: float) -> None:
+def test_sketch_keeps_the_same_entries_as_topk(
+    k: int, d: int, magnitude: float
+) -> None:
     """At 24 bits as good as topk, whose bound equal magnitudes attain."""
     for x in (magnitude * signs(d), (normal(0, d).clamp(-1, 1) * magnitude)):
         y, best = send(Sketch(k=k), x), send(TopK(k=k), x)
@@ -87,7 +89,7 @@ def tied(numel: int, num_cells: int, seed: int) -> Tensor:
     return order[same : same + 2].sort().values
 
 
-def test_entries_that_the_hash_ties_travel_beside_the_cells() -> None:
+def test_unpeelable_entries_go_to_the_stash() -> None:
     """A message for itself is decoded whatever its positions; sums of them too."""
     compressor = Sketch(k=2)
     pair = tied(3000, compressor.num_cells(3000), 0)
@@ -243,7 +245,7 @@ def test_the_capacity_that_the_error_names_suffices() -> None:
     assert torch.equal(fll.peel(fll.add(payloads)).values, summed(payloads))
 
 
-def test_an_unlucky_union_is_told_to_take_another_seed() -> None:
+def test_peeling_failure_with_enough_cells_suggests_another_seed() -> None:
     compressor = Sketch(k=2)
     messages, pair = [], tied(3000, compressor.num_cells(3000), 0)
     for position in pair:
@@ -255,7 +257,7 @@ def test_an_unlucky_union_is_told_to_take_another_seed() -> None:
 
 
 @pytest.mark.slow
-def test_estimates_are_right_on_average() -> None:
+def test_estimates_are_unbiased() -> None:
     """Over 200 seeds, 5 standard errors for each of 3 numbers: 2e-6 by chance."""
     x = (8 * signs(200)).to(torch.int64)
     rows = []
@@ -308,7 +310,7 @@ def test_scales_too_far_apart_are_refused() -> None:
             fll.add(far)
 
 
-def test_a_long_chain_made_by_hand_is_left_half_done() -> None:
+def test_adversarial_chain_stops_at_the_round_limit() -> None:
     """One entry a round, so that a stranger could keep a server busy."""
     count = 4 * peeling.MAX_ROUNDS
     row = torch.arange(count)
@@ -380,7 +382,9 @@ def test_enough_cells_rarely_fail() -> None:
         ({"k": 3, "seed": 1 << 63}, "seed in"),
     ],
 )
-def test_impossible_settings(settings: dict[str, float], message: str) -> None:
+def test_invalid_settings_are_rejected(
+    settings: dict[str, float], message: str
+) -> None:
     with pytest.raises(SettingError, match=message):
         Sketch(**settings)  # type: ignore[arg-type]  # whole numbers where needed
 

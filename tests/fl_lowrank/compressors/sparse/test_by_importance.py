@@ -80,7 +80,7 @@ def test_with_equal_weights_the_greedy_ones_are_topk(
             assert torch.equal(send(cls(k=k), x, state=state), expected)
 
 
-def test_each_operator_by_its_definition() -> None:
+def test_each_operator_matches_its_definition() -> None:
     """k = 2 of five, by hand."""
     x = torch.tensor([1.0, -8.0, 3.0, 0.5, 4.0])
     w = torch.tensor([3.0, 0.25, 1.0, 2.0, 0.5])
@@ -211,7 +211,7 @@ def test_the_right_weights_lower_the_variance() -> None:
 
 
 @pytest.mark.slow
-def test_successive_sampling_of_the_slides() -> None:
+def test_paper_scale_samples_without_replacement() -> None:
     """The first of two is i with probability w_i; 1500 samples, 5 sigma."""
     w = torch.tensor([0.6, 0.3, 0.1])
     pairs = torch.zeros(3)
@@ -227,7 +227,7 @@ def test_successive_sampling_of_the_slides() -> None:
     assert bool(((pairs - 1500 * out).abs() <= 5 * sigma).all())
 
 
-def test_in_the_cube_of_the_thesis_enough_is_kept() -> None:
+def test_weights_in_the_cube_retain_the_proven_energy() -> None:
     """|C(x)|^2 >= k / (4 d) |x|^2 for weights in [1, 2]; k / d without the mean."""
     worst = math.inf
     for key in range(40):
@@ -243,7 +243,7 @@ def test_in_the_cube_of_the_thesis_enough_is_kept() -> None:
 
 
 @pytest.mark.parametrize("cls", GREEDY)
-def test_the_error_is_never_longer_than_x(cls: type[ByImportance]) -> None:
+def test_error_norm_never_exceeds_input_norm(cls: type[ByImportance]) -> None:
     """Error feedback would blow it up; without a limit it is much longer."""
     x = normal(key=3).double()
     worst = 0.0
@@ -269,7 +269,7 @@ def longest_memory(compressor: ByImportance, turns: int) -> float:
 
 
 @pytest.mark.parametrize("cls", GREEDY)
-def test_error_feedback_keeps_its_memory_small(cls: type[ByImportance]) -> None:
+def test_error_feedback_residual_stays_small(cls: type[ByImportance]) -> None:
     """Less than half of all updates; without a limit it explodes."""
     assert longest_memory(cls(k=80), 60) < 30.0
     if cls is not MdGreedy:
@@ -290,7 +290,7 @@ def test_weights_change_nothing_but_what_they_should(cls: type[ByImportance]) ->
             torch.testing.assert_close(y, z)
 
 
-def test_weights_are_due_every_so_many_messages() -> None:
+def test_weights_are_due_at_the_refresh_interval() -> None:
     compressor = MdWeightedGreedy(k=3, refresh=3)
     state, ages = compressor.init((D,)), []
     for turn in range(7):
@@ -318,7 +318,7 @@ def test_entries_that_would_overflow_are_refused() -> None:
         send(MdWeightedGreedy(k=100), x, state=weighing(weights))
 
 
-def test_guarantees() -> None:
+def test_importance_operators_declare_their_guarantees() -> None:
     for cls in GREEDY:
         for scale in ("mean", "paper"):
             assert isinstance(cls(k=3, scale=scale).guarantee((9,)), NoGuarantee)
@@ -329,7 +329,7 @@ def test_guarantees() -> None:
     assert Shrunk(MdStochastic(k=3)).guarantee((9,)).delta == pytest.approx(1 / 6)
 
 
-def test_impossible_settings() -> None:
+def test_invalid_settings_are_rejected() -> None:
     for text in (
         "md_greedy(k=0)",
         "md_greedy(k=1, fraction=0.1)",
@@ -344,7 +344,7 @@ def test_impossible_settings() -> None:
             fll.parse(text)
 
 
-def test_where_the_state_holds_weights() -> None:
+def test_importance_names_the_state_entries_with_weights() -> None:
     md = MdGreedy(k=2, steps=7)
     assert TopK(k=2).importance((9,)) is None
     assert md.importance((9,)) == Importance("weights", "age", 7)
@@ -374,7 +374,7 @@ def test_a_model_says_which_tensors_need_weights() -> None:
     assert set(bare) == {"w/1", "v"}  # small tensors travel at 16 bits
 
 
-def test_weights_of_entries_that_are_no_more_the_models_are_refused() -> None:
+def test_weights_that_no_longer_match_the_model_are_rejected() -> None:
     codec = ModelCodec("topk(k=50) >> md_greedy(k=9)")
     with pytest.raises(SettingError, match="of no use inside topk"):
         codec.importance(layout_of({"w": torch.zeros(300)}))

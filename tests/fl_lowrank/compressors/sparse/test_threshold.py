@@ -14,7 +14,7 @@ from tests.fl_lowrank.compressors.compressing import error, send, signs
 
 
 @pytest.mark.parametrize("relative", [0.1, 0.5, 1.0, 2.0, 3.0])
-def test_what_is_at_least_so_large_is_kept_as_it_is(relative: float) -> None:
+def test_entries_at_or_above_the_threshold_are_kept_unchanged(relative: float) -> None:
     x = fll.rng.stream(50).normal(80, 125)
     y = send(Threshold(relative=relative), x)
     kept = x.abs() >= relative * float(x.double().square().mean().sqrt())
@@ -60,7 +60,7 @@ def test_the_bound_is_approached(relative: float, d: int) -> None:
     assert 0.999 * (1 - guarantee.delta) < found <= 1 - guarantee.delta
 
 
-def test_guarantees() -> None:
+def test_threshold_declares_its_guarantees() -> None:
     assert Threshold(relative=0.5).guarantee((3, 4)) == Contractive(1 - 0.25 * 11 / 12)
     for c in (Threshold(relative=1.0), Threshold(relative=7.0), Threshold(value=1e-9)):
         found = c.guarantee((8,))
@@ -97,7 +97,7 @@ def test_an_absolute_threshold_keeps_every_law_but_that_of_scale() -> None:
         "threshold(value=1e999)",
     ],
 )
-def test_impossible_settings(text: str) -> None:
+def test_invalid_settings_are_rejected(text: str) -> None:
     with pytest.raises(SettingError, match="threshold: expected either relative or"):
         fll.parse(text)
     with pytest.raises(SettingError, match="threshold"):

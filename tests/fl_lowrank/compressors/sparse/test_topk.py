@@ -92,7 +92,7 @@ def test_randk_refuses_what_would_overflow() -> None:
     "settings",
     [{}, {"fraction": 0.0}, {"fraction": 1.5}, {"k": 0}, {"k": 3, "fraction": 0.1}],
 )
-def test_impossible_settings(
+def test_invalid_settings_are_rejected(
     cls: type[TopK] | type[RandK], settings: dict[str, float]
 ) -> None:
     with pytest.raises(SettingError, match=f"{cls.name}: expected"):

@@ -34,7 +34,7 @@ def test_the_directions_never_change() -> None:
 
 
 @pytest.mark.parametrize("dimensions", [2, 3, 8, 64])
-def test_numbers_jump(dimensions: int) -> None:
+def test_directions_are_accessible_by_index(dimensions: int) -> None:
     rng = stream(1)
     last = (1 << 32) // random_directions.counters_of(dimensions) - 1
     like = torch.empty(0, dimensions)
@@ -63,7 +63,7 @@ def test_threads_and_shapes_do_not_matter() -> None:
 
 
 @pytest.mark.gpu
-def test_cuda_draws_the_same() -> None:
+def test_cuda_draws_the_same_directions() -> None:
     rng = stream(5)
     here = directions_from(rng, 0, 100_000, torch.empty(0, 11))
     there = directions_from(rng, 0, 100_000, torch.empty(0, 11, device="cuda"))
@@ -72,7 +72,7 @@ def test_cuda_draws_the_same() -> None:
     assert torch.equal(here[numbers], directions_at(rng, numbers.cuda(), 11).cpu())
 
 
-def test_functions_made_here_are_the_functions() -> None:
+def test_portable_log_sqrt_and_sine_match_pytorch() -> None:
     x = stream(6).uniform(100_000).double().clamp(min=2.0**-33)
     assert float((random_directions._log(x) - x.log()).abs().max()) < 1e-11
     wide = torch.exp2(torch.linspace(-80.0, 79.9, 100_001, dtype=torch.float64))
@@ -132,7 +132,7 @@ def test_nearest_power(steps: int) -> None:
 
 
 @pytest.mark.parametrize("steps", log_scales.STEPS)
-def test_power_at_random_keeps_the_mean(steps: int) -> None:
+def test_stochastic_scale_rounding_is_unbiased(steps: int) -> None:
     """20,000 equal numbers at the worst place: mean and variance at 5 sigma."""
     ratio = 2.0 ** (1.0 / steps)
     worst = 2.0 * ratio / (1.0 + ratio)

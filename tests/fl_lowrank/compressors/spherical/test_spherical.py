@@ -43,9 +43,7 @@ def block_errors(c: Caps, x: Tensor, y: Tensor) -> Tensor:
 @pytest.mark.sampled
 @pytest.mark.parametrize(("alpha", "block"), SETTINGS)
 @pytest.mark.parametrize("d", [1, 7, 64, 501])
-def test_error_is_at_most_alpha_whatever_comes(
-    alpha: float, block: int, d: int
-) -> None:
+def test_error_is_at_most_alpha_for_any_input(alpha: float, block: int, d: int) -> None:
     for name, x in hostile(d).items():
         if x.any():
             y = send(Spherical(alpha, block), x)
@@ -201,7 +199,7 @@ def test_blocks_without_a_direction_are_sent_as_they_are(
 # --- settings ------------------------------------------------------------------------
 
 
-def test_impossible_settings() -> None:
+def test_invalid_settings_are_rejected() -> None:
     for cls in (Spherical, SphericalUnbiased):
         for alpha in (0.0, 0.005, 1.0, -1.0, math.nan):
             with pytest.raises(SettingError, match=f"{cls.name}: expected alpha in"):
@@ -212,7 +210,7 @@ def test_impossible_settings() -> None:
 
 
 @pytest.mark.parametrize("cls", [Spherical, SphericalUnbiased])
-def test_settings_that_would_wait_too_long_say_what_fits(cls: type[Caps]) -> None:
+def test_too_slow_settings_suggest_a_block_size(cls: type[Caps]) -> None:
     with pytest.raises(SettingError, match=r"e\+12 on average.*use block=") as caught:
         fll.parse(f"{cls.name}(alpha=0.1, block=24)")
     fit = int(str(caught.value).split("; use block=")[1].split()[0])

@@ -172,7 +172,7 @@ def test_tables_fit_the_terminal(width: int, monkeypatch: pytest.MonkeyPatch) ->
     for text in texts:  # whole, to be copied
         assert f"\n{text}" in methods
         assert f"\n{text}" in rates
-    assert "all that is large may be" in " ".join(methods.split())
+    assert "all large entries may be" in " ".join(methods.split())
     assert (max(map(len, methods.split("\n"))) > 80) == (width > 80)
 
 
@@ -758,7 +758,7 @@ def test_errors_are_one_clear_line(
         ((str(tmp_path / "nan.pt"),), "expected finite numbers in 'x'"),
         ((str(tmp_path / "nan.pt"), "--key", "y"), "the tensor 'y'"),
         (("--compressor", "nothing()"), "unknown compressor 'nothing'"),
-        (("--add", "spherical(alpha=0.1, block=30)"), "block=12 fits"),
+        (("--add", "spherical(alpha=0.1, block=30)"), "use block=12"),
         (("--model", str(tmp_path / "nan.pt"), "--uplink", "("), "cannot parse '('"),
     ):
         assert run(*arguments) == 2

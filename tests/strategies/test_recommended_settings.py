@@ -284,7 +284,7 @@ SPECS = [
         "svd(rank=4) >> uniform(bits=8)",
         "root(svd(rank=4) >> uniform(bits=8))",
     ),
-    ("root(topk(k=9))", "or uniform of at least 4 bits", "root(uniform(bits=4))"),
+    ("root(topk(k=9))", "uniform with at least 4 bits", "root(uniform(bits=4))"),
     ("root(f16(), floor=1)", "try 0.1", "root(f16(), floor=0.1)"),
 ]
 

@@ -198,7 +198,7 @@ class Caps(Compressor):
             raise SettingError(msg)
 
     def _encode_blocks(self, x: Tensor, rng: Rng, scale_rng: Rng | None) -> Payload:
-        """Encode ``x``, rounding the scales stochastically if ``scale_rng`` is given."""
+        """Encode ``x``, rounding scales stochastically if given ``scale_rng``."""
         flat = x.reshape(-1)
         self.check_time(flat.numel())
         _, steps = _choose_cap_and_steps(self.alpha, self.block)

@@ -50,7 +50,7 @@ def test_other_numbers_are_left_to_other_codecs(symbols: torch.Tensor) -> None:
 
 def written(values: list[int]) -> bytes:
     """Write a stream in classes of blocks of three, however little that saves."""
-    changes = {"_BLOCK": 3, "_LEAST": 1, "_LEAST_SAVING": -math.inf}
+    changes = {"_BLOCK": 3, "_LEAST": 1, "_MIN_SAVING": -math.inf}
     with mock.patch.multiple(classed_symbols, **changes):
         data = encode_classed_symbols(torch.tensor(values), PATIENCE)
     assert data is not None

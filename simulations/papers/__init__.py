@@ -1,1 +1,1 @@
-"""What five papers claim, measured: ``python -m simulations papers``."""
+"""Reproduction of the claims of five papers: ``python -m simulations papers``."""

@@ -1,4 +1,4 @@
-"""An older name of ``python -m simulations papers``."""
+"""Alias of ``python -m simulations papers``, kept for compatibility."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Consensus and gossip: agents without a server beside one model with all data."""
+"""Consensus and gossip: decentralised training against one centralised model."""
 
 from __future__ import annotations
 
@@ -17,12 +17,13 @@ from .training import is_left
 from .verdict import Verdict
 
 _SEEDS = range(3)
-_EQUAL = 0.25  # points between runs that differ in nothing but rounding
+_TOLERANCE = 0.25  # percentage points that rounding alone can cause
 _CYCLES = ("cycle:50", "cycle:50,7", "cycle:50,7,15")
-_NEARER = 1000.0
+_CONTRACTION = 1000.0
 _DRAWN = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000)
 
-#: ResNet-20 as in the thesis: agents' settings, and the batch of the single model.
+#: ResNet-20 as in the thesis. `_AGENTS` has the settings of each decentralised run, and
+#: the batch size of its centralised baseline.
 _RESNET: Mapping[str, Any] = {
     **{"model": "resnet20", "epochs": 200, "lr": 0.1, "milestones": "0.5,0.75"},
     **{"warmup_epochs": 5.0, "evaluate_every": 10},
@@ -47,7 +48,7 @@ _AGENTS: Mapping[str, tuple[Mapping[str, Any], int]] = {
     ),
     "cycle of 50 with chords": ({"topology": "cycle:50,7,15", "batch_size": 32}, 1600),
 }
-#: The same network in minutes, for the first agents of the list.
+#: A run of the same network that takes minutes, for the first entry of `_AGENTS`.
 _SHORTER: Mapping[str, Any] = {
     **{"train_samples": 6000, "epochs": 4, "warmup_epochs": 1.0, "evaluate_every": 4},
 }
@@ -55,9 +56,9 @@ _FIRST = "cycle of 4"
 
 
 def _measure_graph(topology: str, folder: Path) -> Figures:
-    """Find by what factor a step of mixing brings any models nearer to their mean."""
+    """Measure the worst-case contraction of the consensus distance per mixing step."""
     del folder
-    from fl_lowrank import mixing  # slow to import, as what follows
+    from fl_lowrank import mixing  # slow to import, like the next module
 
     from ..decentralised.graphs import read_graph
 
@@ -83,14 +84,14 @@ def _settings(full: bool) -> Settings:
     found = {topology: partial(_measure_graph, topology) for topology in _CYCLES}
     for dataset in ("cifar10", "cifar100") if full else ():
         for name in _AGENTS:
-            found |= _beside_one_model(dataset, name, {})
+            found |= _with_baseline(dataset, name, {})
     return found
 
 
-def _beside_one_model(
+def _with_baseline(
     dataset: str, name: str, changes: Mapping[str, Any]
 ) -> dict[str, partial[Figures]]:
-    """Train agents, and one model with the batches of all."""
+    """Return a decentralised run and its baseline, which has the same total batch."""
     agents, batch = _AGENTS[name]
     single = {"topology": "complete:1", "batch_size": batch}
     return {
@@ -105,14 +106,16 @@ def _factor(measured: Measured, topology: str) -> float:
 
 def _faster_with_chords(measured: Measured) -> Finding:
     factors = [_factor(measured, topology) for topology in _CYCLES]
-    steps = [math.log(_NEARER) / -math.log(factor) for factor in factors]
+    steps = [math.log(_CONTRACTION) / -math.log(factor) for factor in factors]
     return Finding(
         ", ".join(f"{count:,.0f}" for count in steps),
         Verdict.of([a > b for a, b in itertools.pairwise(steps)]),
     )
 
 
-def _above_one_model(dataset: str, names: Sequence[str] = tuple(_AGENTS)) -> Judge:
+def _compare_with_baseline(
+    dataset: str, names: Sequence[str] = tuple(_AGENTS)
+) -> Judge:
     def judge(measured: Measured) -> Finding:
         above = {}
         for name in names:
@@ -120,19 +123,21 @@ def _above_one_model(dataset: str, names: Sequence[str] = tuple(_AGENTS)) -> Jud
             single = measured.sample(f"{dataset}: {batch}", "accuracy")
             agents = measured.sample(f"{dataset}: {name}", "accuracy")
             above[name] = agents.minus(single)
-        told = ", ".join(f"{name} {points:+.2f}" for name, points in above.items())
-        return Finding(told, Verdict.of([p.mean >= -_EQUAL for p in above.values()]))
+        listing = ", ".join(f"{name} {points:+.2f}" for name, points in above.items())
+        return Finding(
+            listing, Verdict.of([p.mean >= -_TOLERANCE for p in above.values()])
+        )
 
     return judge
 
 
-def _known(command: str, above: Mapping[str, float]) -> Judge:
-    """Judge by figures of another command, which takes hours: they stand here."""
-    told = ", ".join(f"{name} {points:+.2f}" for name, points in above.items())
+def _fixed_result(command: str, above: Mapping[str, float]) -> Judge:
+    """Judge by fixed results of another command, which may take hours to run."""
+    listing = ", ".join(f"{name} {points:+.2f}" for name, points in above.items())
     finding = Finding(
-        told,
-        Verdict.of([points >= -_EQUAL for points in above.values()]),
-        f"one seed, by `{command}`",
+        listing,
+        Verdict.of([points >= -_TOLERANCE for points in above.values()]),
+        f"one seed, measured with `{command}`",
     )
     return lambda _: finding
 
@@ -141,11 +146,11 @@ def _draw(measured: Measured, path: Path) -> None:
     curves = {}
     for topology in _CYCLES:
         factor = _factor(measured, topology)
-        steps = [n for n in _DRAWN if factor**n > 1 / _NEARER]
+        steps = [n for n in _DRAWN if factor**n > 1 / _CONTRACTION]
         curves[topology] = Curve(steps, [factor**n for n in steps])
     panel = Panel(
-        "steps",
-        "distance to consensus, at most",
+        "Mixing steps",
+        "Consensus distance (upper bound)",
         curves,
         title="50 agents, Metropolis weights",
         log="xy",
@@ -160,63 +165,69 @@ CONSENSUS = Study(
     "Consensus",
     'S. A. Tikhonkov, "Research and application of consensus algorithms for '
     'distributed training of neural networks" (in Russian), Saint Petersburg State '
-    "University, 2021. Accuracies are in points above one model that has all data, and "
-    "the batches of all agents.",
+    "University, 2021. Test accuracies are differences, in percentage points, from a "
+    "centralised model that trains on all data with the combined batch size of all "
+    "agents (clients).",
     claims=[
         Claim(
-            "Agents are as accurate as one model",
+            "Decentralised training is as accurate as centralised training",
             "Fashion-MNIST: cycle of 4 0.00, torus of 36 -0.87",
-            _known(_FASHION, {"Fashion-MNIST: cycle of 4": 0.02, "torus of 36": -0.26}),
+            _fixed_result(
+                _FASHION, {"Fashion-MNIST: cycle of 4": 0.02, "torus of 36": -0.26}
+            ),
         ),
         Claim(
-            "Agents of unequal speed, with unequal data, are as accurate",
+            "Accuracy is preserved when agents differ in speed and in dataset size",
             "CIFAR-10: cycle of 4 +0.40, torus of 36 -0.25",
-            _known(_FASHION, {"Fashion-MNIST: cycle of 4": 0.03, "torus of 36": -0.22}),
+            _fixed_result(
+                _FASHION, {"Fashion-MNIST: cycle of 4": 0.03, "torus of 36": -0.22}
+            ),
         ),
         Claim(
-            "Agents that gossip are as accurate",
-            "CIFAR-100, cycle of 4: 4 edges a step +0.29, 1 edge +0.24",
-            _known(
+            "Accuracy is preserved with randomized gossip",
+            "CIFAR-100, cycle of 4: 4 edges per step +0.29, 1 edge +0.24",
+            _fixed_result(
                 _FASHION,
                 {
-                    "Fashion-MNIST, cycle of 4: 4 edges a step": 0.21,
+                    "Fashion-MNIST, cycle of 4: 4 edges per step": 0.21,
                     "2 edges": 0.27,
                     "1 edge": 0.10,
                 },
             ),
         ),
         Claim(
-            "Consensus can be rarer, at a small loss",
+            "Mixing less often costs little accuracy",
             "CIFAR-10, every 5 steps: expander of 25 +0.58, torus of 36 -2.13",
-            _known(_DIGITS, {"digits, cycle of 4, every 5 steps": -0.21}),
+            _fixed_result(_DIGITS, {"digits, cycle of 4, every 5 steps": -0.21}),
         ),
         Claim(
-            "Chords make consensus faster: steps until 50 agents on a cycle with 0, 1, "
-            f"2 chords each are {_NEARER:,.0f} times nearer to their mean",
+            "Chords speed up consensus: mixing steps until the consensus distance of "
+            f"50 agents has fallen {_CONTRACTION:,.0f}-fold, on a cycle with 0, 1 and "
+            "2 chords per agent",
             "",
             _faster_with_chords,
         ),
         Claim(
-            "Agents are as accurate, ResNet-20 on CIFAR-10",
+            "Decentralised training is as accurate with ResNet-20 on CIFAR-10",
             "cycle of 4 +0.34, torus of 36 +0.43",
             or_shorter(
-                _above_one_model("cifar10"),
-                _known(f"{_DIGITS} cifar", {_FIRST: 0.20}),
-                f"12 epochs in place of 200, the {_FIRST} alone",
+                _compare_with_baseline("cifar10"),
+                _fixed_result(f"{_DIGITS} cifar", {_FIRST: 0.20}),
+                f"12 epochs instead of 200, only the {_FIRST}",
             ),
         ),
         Claim(
-            "Agents are as accurate, ResNet-20 on CIFAR-100",
+            "Decentralised training is as accurate with ResNet-20 on CIFAR-100",
             "cycle of 4 +0.41, torus of 36 +1.07",
             or_shorter(
-                _above_one_model("cifar100"),
-                _above_one_model("cifar100-16", [_FIRST]),
-                "6,000 images of 16 x 16 pixels, 4 epochs in place of 200, "
-                f"the {_FIRST} alone",
+                _compare_with_baseline("cifar100"),
+                _compare_with_baseline("cifar100-16", [_FIRST]),
+                "6,000 images of 16 x 16 pixels, 4 epochs instead of 200, only the "
+                f"{_FIRST}",
             ),
         ),
     ],
     settings=_settings,
     draw=_draw,
-    short=_beside_one_model("cifar100-16", _FIRST, _SHORTER),
+    short=_with_baseline("cifar100-16", _FIRST, _SHORTER),
 )

@@ -1,4 +1,4 @@
-"""The federated setting that all of the papers are for: many clients, unequal data."""
+"""The federated setting that all of the papers target: many clients, non-IID data."""
 
 from __future__ import annotations
 
@@ -23,38 +23,39 @@ _COMMON: Mapping[str, Any] = {
 }
 _FASHION = {"dataset": "fashion-mnist", "model": "mlp"}
 _CIFAR = {"dataset": "cifar10", "model": "cnn"}
-_WHOLE, _OURS = "FedAvg", "compressed"
-#: As in the README, `Compressed(FedAvg())`, and whole updates.
-#: With ``uplink="none"`` other clients would be sampled, which made up to 1.4 points.
-_WAYS: Mapping[str, Mapping[str, Any]] = {
-    _WHOLE: {"uplink": "identity()"},
+_BASELINE, _OURS = "FedAvg", "compressed"
+#: The uncompressed baseline, and `Compressed(FedAvg())` as in the README. The baseline
+#: uses ``identity()`` because ``uplink="none"`` samples different clients, which alone
+#: changed the accuracy by up to 1.4 percentage points.
+_METHODS: Mapping[str, Mapping[str, Any]] = {
+    _BASELINE: {"uplink": "identity()"},
     _OURS: {"uplink": DEFAULT_UPLINK, "downlink": USUAL},
 }
 
 
 @dataclass(frozen=True)
 class _Task:
-    """Data, a network and clients.
+    """A dataset, a model and a federation.
 
     Attributes
     ----------
     changes : Mapping
-        Of the run config.
-    flowers_own : float
-        Megabytes that Flower adds to an exchange of FedAvg, which has requests for each
-        array; see the results' table of sockets.
+        Run config overrides.
+    flower_overhead : float
+        Megabytes of overhead that Flower adds to one FedAvg exchange, which needs HTTP
+        requests for each array; measured by `benchmarks.sockets`.
     """
 
     changes: Mapping[str, Any]
-    flowers_own: float
+    flower_overhead: float
     num_clients: int = 100
     chosen: int = 10  # clients in each round
     long: bool = False
 
-    def settings(self, way: str) -> Mapping[str, Any]:
-        """Give the changes to the run config for one way."""
+    def settings(self, method: str) -> Mapping[str, Any]:
+        """Return the run config overrides for one of the compared methods."""
         share = {"fraction-train": self.chosen / self.num_clients}
-        return {**_COMMON, **self.changes, **share, **_WAYS[way]}
+        return {**_COMMON, **self.changes, **share, **_METHODS[method]}
 
 
 _RESNET = "CIFAR-10 with ResNet-20"
@@ -78,53 +79,56 @@ _SHORTER = _Task(
     num_clients=10,
     chosen=1,
 )
-_CUT = "1 of 10 clients in a round, 1,000 images of 16 x 16 pixels, one seed"
-_LEAST_SAVING = {"up": 100.0, "both ways": 30.0}
-_MOST_LOSS = 0.5  # points
-_COALESCED = 0.01  # megabytes that Flower adds to an exchange of one piece
+_SHORTENING = "1 of 10 clients per round, 1,000 images of 16 x 16 pixels, one seed"
+_MIN_RATIOS = {"up": 100.0, "total": 30.0}
+_MAX_ACCURACY_DROP = 0.5  # percentage points
+_COALESCED = 0.01  # Flower's overhead in MB per exchange of one coalesced array
 
 
 def _settings(full: bool) -> Settings:
     return {
-        f"{name}: {way}": partial(train, task.num_clients, task.settings(way))
+        f"{name}: {method}": partial(train, task.num_clients, task.settings(method))
         for name, task in _TASKS.items()
         if full or not task.long
-        for way in _WAYS
+        for method in _METHODS
     }
 
 
 def _shorter() -> Settings:
     clients = _SHORTER.num_clients
     return {
-        f"{_RESNET}, shorter: {way}": partial(
-            train_shorter, clients, _SHORTER.settings(way)
+        f"{_RESNET}, shorter: {method}": partial(
+            train_shorter, clients, _SHORTER.settings(method)
         )
-        for way in _WAYS
+        for method in _METHODS
     }
 
 
 def _judge(name: str, task: _Task) -> Judge:
     def judge(measured: Measured) -> Finding:
-        def figure(way: str, name_of_figure: str) -> Sample:
-            return measured.sample(f"{name}: {way}", name_of_figure)
+        def figure(method: str, name_of_figure: str) -> Sample:
+            return measured.sample(f"{name}: {method}", name_of_figure)
 
-        whole = figure(_WHOLE, "up").mean  # and as much down
+        baseline_up = figure(_BASELINE, "up").mean  # the downlink is equally large
         up, down = figure(_OURS, "up").mean, figure(_OURS, "down").mean
-        saving = {"up": whole / up, "both ways": 2 * whole / (up + down)}
+        ratios = {"up": baseline_up / up, "total": 2 * baseline_up / (up + down)}
         num_exchanges = task.chosen * _ROUNDS
-        on_the_socket = (2 * whole + num_exchanges * task.flowers_own) / (
+        with_overhead = (2 * baseline_up + num_exchanges * task.flower_overhead) / (
             up + down + num_exchanges * _COALESCED
         )
-        gain = figure(_OURS, "final").minus(figure(_WHOLE, "final"))
+        gain = figure(_OURS, "final").minus(figure(_BASELINE, "final"))
         sign = "+" if gain.mean >= 0.0 else ""
         return Finding(
-            f"{saving['up']:.0f} times fewer up, {saving['both ways']:.3g} both ways "
-            f"({on_the_socket:.3g} with what Flower adds), {sign}{gain:.2f} points "
-            f"against FedAvg's {figure(_WHOLE, 'final'):.1f}%",
+            f"uplink {ratios['up']:.0f}x, uplink plus downlink {ratios['total']:.3g}x "
+            f"({with_overhead:.3g}x including Flower's overhead); accuracy "
+            f"{sign}{gain:.2f} percentage points relative to FedAvg's "
+            f"{figure(_BASELINE, 'final'):.1f}%",
             Verdict.of(
                 [
-                    all(saving[way] >= least for way, least in _LEAST_SAVING.items()),
-                    -gain.mean <= _MOST_LOSS,
+                    all(
+                        ratios[method] >= least for method, least in _MIN_RATIOS.items()
+                    ),
+                    -gain.mean <= _MAX_ACCURACY_DROP,
                 ]
             ),
         )
@@ -134,24 +138,25 @@ def _judge(name: str, task: _Task) -> Judge:
 
 def _draw(measured: Measured, path: Path) -> None:
     del measured  # the curves are in the files of the runs
-    names = {f"Fashion-MNIST: {way}": way for way in _WAYS}
+    names = {f"Fashion-MNIST: {method}": method for method in _METHODS}
     draw_trainings(names, path.parent / RUNS / path.stem, path)
 
 
 FEDERATED = Study(
     "The federated setting",
-    f"What the papers are for: clients with Dirichlet(0.3) labels and sizes by a power "
-    f"law, 10 of 100 in each of {_ROUNDS} rounds if a row names no others. "
-    "`Compressed(FedAvg())` against FedAvg with the same clients in "
-    f"each round. The project's goal: {_LEAST_SAVING['up']:.0f} times fewer bytes up "
-    f"and {_LEAST_SAVING['both ways']:.0f} both ways, for at most {_MOST_LOSS} "
-    "points.",
+    "The clients have non-IID data: Dirichlet(0.3) labels, and dataset sizes that "
+    "follow a power law. Unless a row says otherwise, 10 of 100 clients participate "
+    f"in each of {_ROUNDS} rounds. `Compressed(FedAvg())` is compared with "
+    "uncompressed FedAvg, which samples the same clients. A row holds if the "
+    f"compression ratio is at least {_MIN_RATIOS['up']:.0f}x on the uplink and "
+    f"{_MIN_RATIOS['total']:.0f}x for uplink plus downlink, and the accuracy drops by "
+    f"at most {_MAX_ACCURACY_DROP} percentage points.",
     claims=[
         Claim(
             name,
             "",
             or_shorter(
-                _judge(name, task), _judge(f"{_RESNET}, shorter", _SHORTER), _CUT
+                _judge(name, task), _judge(f"{_RESNET}, shorter", _SHORTER), _SHORTENING
             )
             if task.long
             else _judge(name, task),

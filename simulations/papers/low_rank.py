@@ -1,4 +1,4 @@
-"""Low-rank operators inside DCGD, EF, EF21 and DIANA, beside others at equal bytes."""
+"""Low-rank compressors in DCGD, EF, EF21 and DIANA, against others at equal traffic."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from .verdict import Verdict
 
 _ROUNDED_FACTORS = "powersgd(rank=10) >> natural()"
 _ROUNDED_ENTRIES = "topk(fraction=0.07) >> natural()"
-#: By feedback: the low-rank operators, then others that send about as many bytes.
+#: By error-feedback method: the low-rank compressors, then competitors with about the
+#: same message size.
 _Methods: TypeAlias = Mapping[str, tuple[tuple[str, ...], tuple[str, ...]]]
 _SMALL: _Methods = {
     "plain": (
@@ -35,8 +36,9 @@ _SMALL: _Methods = {
         ("qsgd(levels=20)", "randk(fraction=0.09) >> natural_stochastic()"),
     ),
 }
-#: Kernels have larger factors of rank 1, so that others may send more. Compared are the
-#: best of each family in the small network; EF21 was as good there as EF.
+#: Convolution kernels have larger rank-1 factors, so the competitors get a larger
+#: budget. Only the best compressor of each family on the small network is compared;
+#: EF21 is omitted because it matched EF there.
 _KERNEL_FACTORS = "powersgd(rank=8) >> natural()"
 _KERNEL_ENTRIES = "topk(fraction=0.12) >> natural()"
 _RESNET: _Methods = {
@@ -44,10 +46,10 @@ _RESNET: _Methods = {
     "ef": ((_KERNEL_FACTORS,), (_KERNEL_ENTRIES,)),
     "diana": (("atomo(rank=1)",), ("qsgd(levels=25)",)),
 }
-_CALLED = {"plain": "DCGD", "ef": "EF", "ef21": "EF21", "diana": "DIANA"}
-_WHOLE = "uncompressed"
+_LABELS = {"plain": "DCGD", "ef": "EF", "ef21": "EF21", "diana": "DIANA"}
+_BASELINE = "uncompressed"
 _NUM_CLIENTS = 5
-_LOSS = 1.0  # points of accuracy that are no loss of quality, and in one seed no gain
+_TOLERANCE = 1.0  # percentage points; smaller differences count as a tie
 
 _COMMON: Mapping[str, Any] = {
     **{"alpha": 0.5, "local-epochs": 1, "batch-size": 32, "lr": 0.1},
@@ -57,7 +59,7 @@ _COMMON: Mapping[str, Any] = {
 
 @dataclass(frozen=True)
 class _Task:
-    """Changes to the run config, and the methods that are compared."""
+    """Run config overrides, and the methods to compare."""
 
     changes: Mapping[str, Any]
     methods: _Methods
@@ -87,22 +89,22 @@ _TASKS: Mapping[str, _Task] = {
         _RESNET,
     ),
 }
-_CUT = "2,000 images of 16 x 16 pixels, 12 rounds in place of 200, one seed"
+_SHORTENING = "2,000 images of 16 x 16 pixels, 12 rounds instead of 200, one seed"
 
 
 def _setting(task: str, feedback: str, uplink: str) -> str:
-    return f"{task}: {_CALLED[feedback]}, {uplink}"
+    return f"{task}: {_LABELS[feedback]}, {uplink}"
 
 
 def _settings(full: bool) -> Settings:
-    found = _trainings(_FASHION, train)
-    return {**found, **_trainings(_CIFAR, train)} if full else found
+    found = _runs(_FASHION, train)
+    return {**found, **_runs(_CIFAR, train)} if full else found
 
 
-def _trainings(task: str, how: Callable[..., Figures]) -> Settings:
+def _runs(task: str, how: Callable[..., Figures]) -> Settings:
     common = {**_COMMON, **_TASKS[task].changes}
     found = {
-        f"{task}: {_WHOLE}": partial(how, _NUM_CLIENTS, common | {"uplink": "none"})
+        f"{task}: {_BASELINE}": partial(how, _NUM_CLIENTS, common | {"uplink": "none"})
     }
     for feedback, families in _TASKS[task].methods.items():
         for uplink in sum(families, ()):
@@ -124,35 +126,38 @@ def _accuracies(
 
 def _no_loss(task: str) -> Judge:
     def judge(measured: Measured) -> Finding:
-        whole = f"{task}: {_WHOLE}"
-        accuracy, sent = (measured.sample(whole, name) for name in ("accuracy", "up"))
-        told, parts = [], []
+        baseline = f"{task}: {_BASELINE}"
+        accuracy, sent = (
+            measured.sample(baseline, name) for name in ("accuracy", "up")
+        )
+        lines, parts = [], []
         for feedback in _TASKS[task].methods:
             found = _accuracies(measured, task, feedback, 0)
-            parts += [s.mean >= accuracy.mean - _LOSS for s in found.values()]
+            parts += [s.mean >= accuracy.mean - _TOLERANCE for s in found.values()]
             listed = ", ".join(f"`{name}` {s:.1f}" for name, s in found.items())
-            told.append(f"{_CALLED[feedback]} {listed}")
+            lines.append(f"{_LABELS[feedback]} {listed}")
         uplink = _TASKS[task].methods["ef"][0][0]
         best = _setting(task, "ef", uplink)
         saving = sent.over(measured.sample(best, "up")).mean
         figure = (
-            f"{sum(parts)} of {len(parts)} operators; `{uplink}` "
-            f"{measured.sample(best, 'accuracy'):.1f}, uncompressed {accuracy:.1f} "
-            f"with {saving:.0f} times the bytes"
+            f"true for {sum(parts)} of {len(parts)} compressors; `{uplink}` reaches "
+            f"{measured.sample(best, 'accuracy'):.1f} at {saving:.0f}x uplink "
+            f"compression, uncompressed training {accuracy:.1f}"
         )
-        return Finding(figure, Verdict.of(parts), "\n".join(told))
+        return Finding(figure, Verdict.of(parts), "\n".join(lines))
 
     return judge
 
 
 def _better(task: str) -> Judge:
-    """Compare the best of both families; a difference is more than its deviation.
+    """Compare the best low-rank compressor with the best competitor.
 
-    One seed has none, and decides nothing by less than a point.
+    A difference counts if it exceeds its standard deviation over seeds, or one
+    percentage point if there is only one seed.
     """
 
     def judge(measured: Measured) -> Finding:
-        told, parts, pairs = [], [], []
+        lines, parts, pairs = [], [], []
         for feedback in _TASKS[task].methods:
             ours, others = (
                 max(
@@ -161,40 +166,42 @@ def _better(task: str) -> Judge:
                 )
                 for family in (0, 1)
             )
-            called = _CALLED[feedback]
-            told.append(
-                f"{called} `{ours[0]}` {ours[1]:.1f}, `{others[0]}` {others[1]:.1f}"
+            label = _LABELS[feedback]
+            lines.append(
+                f"{label} `{ours[0]}` {ours[1]:.1f}, `{others[0]}` {others[1]:.1f}"
             )
             more = ours[1].minus(others[1])
-            least = _LOSS if more.deviation is None else more.deviation
+            least = _TOLERANCE if more.deviation is None else more.deviation
             parts.append(more.mean > least)
             pairs.append((ours[1], others[1]))
         ours, others = (
             max(family, key=lambda accuracy: accuracy.mean)
             for family in zip(*pairs, strict=True)
         )
-        figure = f"at best {ours:.1f}, others {others:.1f}"
-        return Finding(figure, Verdict.of(parts), "\n".join(told))
+        figure = f"best low-rank {ours:.1f}, best competitor {others:.1f}"
+        return Finding(figure, Verdict.of(parts), "\n".join(lines))
 
     return judge
 
 
 def _draw(measured: Measured, path: Path) -> None:
     del measured  # the curves are in the files of the runs
-    names = {f"{_FASHION}: {_WHOLE}": _WHOLE}
+    names = {f"{_FASHION}: {_BASELINE}": _BASELINE}
     for feedback, families in _SMALL.items():
         for uplink, *_ in families:
             setting = _setting(_FASHION, feedback, uplink)
-            names[setting] = f"{_CALLED[feedback]}, {uplink}"
+            names[setting] = f"{_LABELS[feedback]}, {uplink}"
     draw_trainings(names, path.parent / RUNS / path.stem, path)
 
 
 def _claims(
     network: str, judge: Callable[[Callable[[str], Judge]], Judge]
 ) -> list[Claim]:
-    """Give both claims for one network; `judge` applies each one's to it."""
-    quality = "Low-rank operators cost no significant quality"
-    better = "They beat quantization and sparsification at equal bytes"
+    """Return both claims for one network; `judge` binds each judge to its task."""
+    quality = "Low-rank compression causes no significant loss of accuracy"
+    better = (
+        "Low-rank compression beats quantization and sparsification at equal traffic"
+    )
     return [
         Claim(f"{quality}, {network}", "", judge(_no_loss)),
         Claim(f"{better}, {network}", "", judge(_better)),
@@ -204,8 +211,8 @@ def _claims(
 LOW_RANK = Study(
     "Low rank",
     'A. Rebrikov, A. Zyl, A. Beznosikov, "Low-rank decompositions in distributed and '
-    'federated learning" (in Russian), a project description. Test accuracy in %, '
-    f"{_NUM_CLIENTS} clients with unequal data.",
+    'federated learning" (in Russian), a project description. Values are test '
+    f"accuracies in %, with {_NUM_CLIENTS} clients and non-IID data.",
     claims=[
         *_claims(
             "Fashion-MNIST",
@@ -213,10 +220,10 @@ LOW_RANK = Study(
         ),
         *_claims(
             "ResNet-20 on CIFAR-10",
-            lambda judge: or_shorter(judge(_CIFAR), judge(_SHORTER), _CUT),
+            lambda judge: or_shorter(judge(_CIFAR), judge(_SHORTER), _SHORTENING),
         ),
     ],
     settings=_settings,
     draw=_draw,
-    short=_trainings(_SHORTER, train_shorter),
+    short=_runs(_SHORTER, train_shorter),
 )

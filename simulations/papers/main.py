@@ -1,4 +1,4 @@
-"""From the command line to the claims and their verdicts."""
+"""``python -m simulations papers``: list or measure the claims, with their verdicts."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from .study import Settings
 from .table import markdown_table, results_file, terminal_table, with_tables
 from .training import RUNS
 
-#: Figures that the documents show, and their pictures.
+#: The stored results that the documentation shows, and their plots.
 PUBLISHED = Path(__file__).parents[2] / "docs" / "papers"
 
 
@@ -35,7 +35,9 @@ def _run(argv: Sequence[str] | None, console: Console) -> None:
     if found.write is not None:
         path = Path(found.write)
         if not path.is_file():
-            raise SimulationError(f"--write expects a document, found no file {path}.")
+            raise SimulationError(
+                f"--write expects an existing Markdown file, found none at {path}."
+            )
         text = path.read_text("utf-8")
         path.write_text(with_tables(text, published_table), encoding="utf-8")
     elif found.paper is None:
@@ -51,7 +53,7 @@ def _run(argv: Sequence[str] | None, console: Console) -> None:
 
 
 def published_table(name: str) -> str:
-    """Give the Markdown table of a paper with the published figures."""
+    """Return a paper's Markdown table, built from the stored results."""
     return markdown_table(name, STUDIES[name], Measured(results_file(PUBLISHED, name)))
 
 
@@ -60,49 +62,54 @@ def _measure(name: str, settings: Settings, out: Path, console: Console) -> None
     left = {key: action for key, action in settings.items() if key not in measured}
     if len(left) < len(settings):
         known = len(settings) - len(left)
-        console.print(f"{known} of {len(settings)} settings are in {out} already.")
+        console.print(
+            f"{known} of {len(settings)} settings are already measured in {out}."
+        )
     torch.set_num_threads(1)  # the tensors are small
     for number, (key, action) in enumerate(left.items(), 1):
         console.print(f"{number} of {len(left)}: {key}", markup=False, highlight=False)
         measured.add(key, partial(action, out / RUNS / name / folder_name(key)))
     console.print(terminal_table(name, study, measured))
     study.draw(measured, out / f"{name}.png")
-    console.print(f"Figures in {results_file(out, name)}, picture in {name}.png.")
+    console.print(f"Results: {results_file(out, name)}; plot: {out / name}.png")
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m simulations papers",
-        description="Without a paper: what the papers claim, what was measured, and "
-        "the verdicts. With one: measure its claims, in some minutes.",
+        description="Without a paper name: list the papers' claims, the stored "
+        "results and the verdicts. With a name: measure that paper's claims, which "
+        "takes a few minutes.",
     )
     parser.add_argument(
         "paper",
         nargs="?",
         type=typed.one_of(STUDIES),
         choices=list(STUDIES),
-        help="whose claims to measure",
+        help="paper whose claims to measure",
     )
     parser.add_argument(
         "--short",
         action="store_true",
-        help="also train networks like the paper's own, on fewer and smaller images: "
-        "some ten minutes a network",
+        help="also train the paper's networks on fewer and smaller images (about ten "
+        "minutes per network)",
     )
     parser.add_argument(
         "--full",
         action="store_true",
-        help="also measure networks of the paper's own size: hours, better with a GPU",
+        help="also train the paper's networks at full size (hours; a GPU is "
+        "recommended)",
     )
     parser.add_argument(
         "--out",
         default="runs/papers",
-        help="folder of the results; figures that it has are not measured "
-        "again (%(default)s)",
+        help="results folder; results that it already holds are not measured again "
+        "(default: %(default)s)",
     )
     parser.add_argument(
         "--write",
         metavar="FILE",
-        help="renew the tables in a Markdown document from the published figures",
+        help="regenerate the tables in a Markdown file from the results stored in "
+        "docs/papers",
     )
     return parser

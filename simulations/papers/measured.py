@@ -1,4 +1,4 @@
-"""The measured figures of a paper: one small file, written setting by setting."""
+"""The measured results of a paper, in one JSON file that is updated per setting."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeAlias
 
-#: Values by the name of the figure, one for each seed; infinity for "never".
+#: Values by metric name, one per seed; infinity means "never reached".
 Figures: TypeAlias = Mapping[str, Sequence[float]]
 
 _DIGITS = 4
@@ -19,12 +19,12 @@ _SECONDS = "seconds"
 
 
 class NotMeasured(Exception):
-    """A figure that is not in the file; measuring it may take a long run."""
+    """A result is missing from the file; measuring it may take a long run."""
 
 
 @dataclass(frozen=True)
 class Sample:
-    """A figure's values, one for each seed."""
+    """The values of one metric, one per seed."""
 
     values: tuple[float, ...]
 
@@ -63,11 +63,11 @@ class Sample:
 
 
 class Measured:
-    """All figures of one paper, read from a file, which need not exist yet."""
+    """All results of one paper, backed by a file that need not exist yet."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        # None stands for infinity, which JSON has not.
+        # None stands for infinity, which JSON cannot represent.
         self._settings: dict[str, dict[str, list[float | None]]] = (
             json.loads(path.read_text("utf-8")) if path.is_file() else {}
         )
@@ -76,12 +76,12 @@ class Measured:
         return setting in self._settings
 
     def sample(self, setting: str, figure: str) -> Sample:
-        """Give one figure.
+        """Return the values of one metric of one setting.
 
         Raises
         ------
         NotMeasured
-            If it is not there.
+            If the file does not have this result.
         """
         try:
             values = self._settings[setting][figure]
@@ -90,12 +90,12 @@ class Measured:
         return Sample(tuple(math.inf if v is None else v for v in values))
 
     def minutes(self) -> float:
-        """Give the processor time of all measurements, in minutes."""
+        """Return the CPU time of all measurements, in minutes."""
         return sum(self.sample(name, _SECONDS).mean for name in self._settings) / 60.0
 
     def add(self, setting: str, action: Callable[[], Figures]) -> None:
-        """Measure a setting, and write the file anew."""
-        start = sum(os.times()[:4])  # of this process and those that it has started
+        """Measure a setting, and rewrite the file."""
+        start = sum(os.times()[:4])  # CPU time, including child processes
         found = dict(action())
         found[_SECONDS] = [sum(os.times()[:4]) - start]
         self._settings[setting] = {
@@ -106,7 +106,7 @@ class Measured:
             for name, figures in self._settings.items()
         )
         self._path.parent.mkdir(parents=True, exist_ok=True)
-        new = self._path.with_suffix(".new")  # whole or not at all
+        new = self._path.with_suffix(".new")  # for an atomic replacement
         new.write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
         new.replace(self._path)
 

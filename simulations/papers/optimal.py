@@ -27,11 +27,11 @@ _TASKS: Mapping[str, Callable[[int], Task]] = {
     "ridge regression": diabetes,
     "logistic regression": breast_cancer,
 }
-_DIMENSION = 10  # of both
-_STEPS = {"step 1/L": False, "best step": True}  # whether it is tuned
+_DIMENSION = 10  # of both tasks
+_STEPS = {"step 1/L": False, "best step": True}  # whether the step size is tuned
 
 _NU, _OMEGA, _ALPHA = 0.1, 0.25, 0.2
-_WHOLE = "identity()"
+_UNCOMPRESSED = "identity()"
 _DITHERING = f"sparse_dithering(nu={_NU})"
 _UNBIASED = f"sparse_dithering_unbiased(omega={_OMEGA})"
 _SPHERICAL = f"spherical(alpha={_ALPHA}, block={_DIMENSION})"
@@ -40,7 +40,7 @@ _TOPK = {f"topk(k={k})": k for k in range(1, _DIMENSION)}
 
 #: Bits of a message as the paper counts them.
 _COUNTED: Mapping[str, float] = {
-    _WHOLE: bounds.FLOAT_BITS * _DIMENSION,
+    _UNCOMPRESSED: bounds.FLOAT_BITS * _DIMENSION,
     _DITHERING: bounds.sparse_dithering_bits(_DIMENSION, _NU),
     _UNBIASED: bounds.sparse_dithering_unbiased_bits(_DIMENSION, _OMEGA),
     _SPHERICAL: bounds.spherical_bits(_DIMENSION, _ALPHA),
@@ -65,25 +65,26 @@ def _measure_descent(task: str, step: str, uplink: str, folder: Path) -> Figures
 
 
 def _inputs(seed: int) -> Mapping[str, Tensor]:
-    """Give vectors of several kinds."""
+    """Return test vectors from several distributions."""
     rng = fll.rng.stream(seed)
     normal, others = rng.normal(_ENTRIES), rng.normal(3, _ENTRIES)
     return {
         "Gaussian": normal,
         "Student": normal / others.square().mean(dim=0).sqrt(),  # 3 degrees of freedom
-        "worst case": _of_most_entropy(seed),
+        "worst case": _worst_case_vector(seed),
     }
 
 
-def _of_most_entropy(seed: int) -> Tensor:
-    """Draw the vector whose levels in sparse dithering take the most bits.
+def _worst_case_vector(seed: int) -> Tensor:
+    """Draw the worst-case vector for sparse dithering, whose levels need the most bits.
 
-    Level k begins at k - 1/2 steps. Of all distributions of levels whose vectors have
-    the norm 1, the one with the largest entropy falls exponentially with the square of
-    the level.
+    Quantization level k starts at k - 1/2 quantization steps. Among all distributions
+    of levels that give unit-norm vectors, the entropy is largest if the probability
+    decays exponentially with the square of the level.
     """
     levels = torch.arange(-50, 51, dtype=torch.float64)
-    sizes = (levels.abs() - 0.48).clamp(min=0.0)  # not on the edge, for rounding
+    # Just inside the bin, despite rounding.
+    sizes = (levels.abs() - 0.48).clamp(min=0.0)
     low, high = 0.0, 10.0
     for _ in range(60):
         rate = (low + high) / 2
@@ -96,7 +97,7 @@ def _of_most_entropy(seed: int) -> Tensor:
 
 
 def _measure_sizes(uplink: str, folder: Path) -> Figures:
-    """Count the bits of an entry for each kind of vector."""
+    """Measure the bits per entry for each distribution of vectors."""
     del folder
     compressor = fll.parse(uplink)
     found: dict[str, list[float]] = {}
@@ -108,7 +109,7 @@ def _measure_sizes(uplink: str, folder: Path) -> Figures:
 
 
 def _measure_directions(folder: Path) -> Figures:
-    """Count the bits of the number of a direction, in the mean over many."""
+    """Measure the average bits that encode the index of a direction."""
     del folder
     compressor = fll.SphericalUnbiased(alpha=_ALPHA, block=_DIMENSION)
     found = []
@@ -120,7 +121,7 @@ def _measure_directions(folder: Path) -> Figures:
 
 
 def _settings(full: bool) -> Mapping[str, Callable[[Path], Figures]]:
-    del full  # the paper's own size is this one
+    del full  # the default already has the paper's size
     return {
         **{
             f"sizes: {uplink}": partial(_measure_sizes, uplink)
@@ -141,7 +142,7 @@ def _descent(task: str, step: str, uplink: str) -> str:
 
 
 def _fewer_bytes(task: str, step: str) -> Judge:
-    """Compare the paper's operators with the best Top-k, in bytes to the goal."""
+    """Compare the paper's compressors with the best Top-k, by bytes to the goal."""
 
     def judge(measured: Measured) -> Finding:
         def size(uplink: str) -> Sample:
@@ -151,14 +152,14 @@ def _fewer_bytes(task: str, step: str) -> Judge:
         sizes = {uplink: size(uplink) for uplink in _TOPK}
         best = min(sizes, key=lambda uplink: sizes[uplink].mean)
         ours = [size(uplink) for uplink in (_DITHERING, _UNBIASED, _SPHERICAL)]
-        told = " / ".join(f"{found:,.0f}" for found in ours)
+        listing = " / ".join(f"{found:,.0f}" for found in ours)
         most = max(found.mean for found in ours)
         return Finding(
             f"at most {most:,.0f}; best Top-k {sizes[best].mean:,.0f}",
             Verdict.of([found.mean < sizes[best].mean for found in ours]),
-            f"{told} with sparse dithering / its unbiased form / spherical "
+            f"{listing} with sparse dithering / its unbiased form / spherical "
             f"compression; `{best}` {sizes[best]:,.0f}, `{_NATURAL}` "
-            f"{size(_NATURAL):,.0f}, uncompressed {size(_WHOLE):,.0f}",
+            f"{size(_NATURAL):,.0f}, uncompressed {size(_UNCOMPRESSED):,.0f}",
         )
 
     return judge
@@ -174,11 +175,12 @@ def _bits_in_the_worst_case(measured: Measured) -> Finding:
     claimed = bounds.sparse_dithering_bits(_ENTRIES, _NU) / _ENTRIES
     least = bounds.uncertainty_bits(_ENTRIES, _NU) / _ENTRIES
     worst = max(found.values(), key=lambda sample: sample.mean)
-    told = ", ".join(f"{name} {bits:.2f}" for name, bits in found.items())
+    listing = ", ".join(f"{name} {bits:.2f}" for name, bits in found.items())
     return Finding(
-        f"at most {worst.mean:.2f}, which is {worst.mean - least:.2f} above the bound",
+        f"at most {worst.mean:.2f}, which is {worst.mean - least:.2f} above the lower "
+        "bound",
         Verdict.of([worst.mean <= claimed]),
-        told,
+        listing,
     )
 
 
@@ -188,10 +190,10 @@ def _saving_of_unbiased(measured: Measured) -> Finding:
         name: whole.over(measured.sample(f"sizes: {_UNBIASED}", name))
         for name in _inputs(0)
     }
-    told = ", ".join(f"{name} {saving:.1f}" for name, saving in savings.items())
+    listing = ", ".join(f"{name} {saving:.1f}" for name, saving in savings.items())
     least = min(saving.mean for saving in savings.values())
     verdict = Verdict.of([s.mean >= 9.9 for s in savings.values()])
-    return Finding(f"at least {least:.1f}", verdict, told)
+    return Finding(f"at least {least:.1f}x", verdict, listing)
 
 
 def _bits_of_a_direction(measured: Measured) -> Finding:
@@ -202,12 +204,12 @@ def _bits_of_a_direction(measured: Measured) -> Finding:
 
 
 def _draw(measured: Measured, path: Path) -> None:
-    uplinks = [_WHOLE, "topk(k=1)", "topk(k=3)", "topk(k=5)", _NATURAL]
+    uplinks = [_UNCOMPRESSED, "topk(k=1)", "topk(k=3)", "topk(k=5)", _NATURAL]
     uplinks += [_DITHERING, _UNBIASED, _SPHERICAL]
     panels = [
         Panel(
-            "bytes, counted as in the paper",
-            "gap to the least loss",
+            "Bytes, counted as in the paper",
+            "Relative optimality gap",
             {
                 uplink: curve(
                     measured,
@@ -237,24 +239,26 @@ OPTIMAL = Study(
     'for Distributed and Federated Learning", 2020, arXiv 2010.03246.',
     claims=[
         Claim(
-            f"`{_DITHERING}`: bits an entry, whatever the vector",
+            f"`{_DITHERING}`: bits per entry, for any vector",
             "at most 3.35, which is 1.69 above the lower bound",
             _bits_in_the_worst_case,
         ),
         Claim(
-            f"`{_UNBIASED}`: times fewer bits than float32, slower descent included",
-            "9.9",
+            f"`{_UNBIASED}`: compression ratio against float32, accounting for the "
+            "slower convergence",
+            "9.9x",
             _saving_of_unbiased,
         ),
         Claim(
-            "Spherical compression: bits of a direction above the lower bound",
+            "Spherical compression: bits per direction in excess of the lower bound",
             "at most 3",
             _bits_of_a_direction,
         ),
         *(
             Claim(
-                f"{task.capitalize()} ({data}, d = {_DIMENSION}), {step}: bytes to a "
-                f"gap of {_GOAL:g}",
+                f"{task.capitalize()} ({data}, d = {_DIMENSION}), "
+                f"{step.replace('step', 'step size')}: the paper's compressors need "
+                f"fewer bytes than Top-k to reach an optimality gap of {_GOAL:g}",
                 figure,
                 _fewer_bytes(task, step),
             )

@@ -1,4 +1,4 @@
-"""The papers, by the names that the command takes."""
+"""The papers, by their names on the command line."""
 
 from __future__ import annotations
 

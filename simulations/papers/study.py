@@ -13,18 +13,18 @@ from .verdict import Verdict
 
 @dataclass(frozen=True)
 class Finding:
-    """What was measured, and the verdict that follows.
+    """A measured result, and the verdict that follows from it.
 
     Attributes
     ----------
     figure : str
-        The one figure that tells most.
+        The most informative result, formatted for a table.
     verdict : Verdict
         Whether the claim holds.
     details : str
-        All figures that the verdict rests on, a line for each thing compared.
+        All results behind the verdict, one line per comparison.
     cut : str
-        What a shorter training left out; empty for a whole one.
+        How the run was shortened; empty for a full-size run.
     """
 
     figure: str
@@ -33,16 +33,17 @@ class Finding:
     cut: str = ""
 
 
-#: Writes our figure for a claim, and judges; raises `NotMeasured` if it is missing.
+#: Formats the result for a claim and judges it; raises `NotMeasured` if the result is
+#: missing.
 Judge: TypeAlias = Callable[[Measured], Finding]
-#: Functions that measure, by the name of what they measure; each takes a folder for its
-#: files.
+#: Measuring functions, by setting name; each takes a folder for its files. The names
+#: are the keys of the stored results, so they must not change.
 Settings: TypeAlias = Mapping[str, Callable[[Path], Figures]]
 
 
 @dataclass(frozen=True)
 class Claim:
-    """A claim of a paper, the paper's figure if it has one, and the judge of ours."""
+    """A paper's claim, the result that the paper reports if any, and its judge."""
 
     text: str
     figure: str
@@ -62,14 +63,14 @@ class Study:
     claims : Sequence[Claim]
         Claims of the paper.
     settings : Callable[[bool], Settings]
-        What to measure; the argument True adds trainings that take hours.
+        Returns the settings to measure; the argument True adds runs that take hours.
     draw : Callable[[Measured, Path], None]
-        Draws the picture.
+        Draws the plot.
     short : Settings
-        Shorter trainings in place of those that take hours.
+        Shortened runs, as substitutes for those that take hours.
     questions : Sequence[Claim]
-        What the paper leaves open, with possible answers. The manual has the claims
-        alone.
+        Questions that the paper leaves open, with candidate answers. They appear in the
+        terminal, but not in the documentation.
     """
 
     title: str
@@ -81,15 +82,15 @@ class Study:
     questions: Sequence[Claim] = ()
 
 
-def or_shorter(whole: Judge, shorter: Judge, cut: str) -> Judge:
-    """Judge by a shorter training as long as the whole one is not measured.
+def or_shorter(full_size: Judge, shorter: Judge, cut: str) -> Judge:
+    """Judge by a shortened run until the full-size run has been measured.
 
-    `cut` says what the shorter one leaves out.
+    `cut` describes how the run was shortened.
     """
 
     def judge(measured: Measured) -> Finding:
         try:
-            return whole(measured)
+            return full_size(measured)
         except NotMeasured:
             return replace(shorter(measured), cut=cut)
 

@@ -12,7 +12,7 @@ from rich.table import Table
 from .measured import Measured, NotMeasured
 from .study import Claim, Finding, Study
 
-_COLUMNS = ("claim", "verdict", "measured", "paper")
+_COLUMNS = ("Claim", "Verdict", "Measured", "Reported in the paper")
 _MISSING = "not yet measured"
 _BLOCK = re.compile(r"(?<=<!-- claims: )([\w-]+)( -->\n).*?(?=<!-- end -->)", re.DOTALL)
 
@@ -23,21 +23,21 @@ def command(name: str) -> str:
 
 
 def terminal_table(name: str, study: Study, measured: Measured) -> Table:
-    """Write the claims of a paper for a terminal."""
+    """Tabulate a paper's claims and open questions for the terminal."""
     table = Table(title=f"{study.title}: {command(name)}", title_justify="left")
     for column in _COLUMNS:
         table.add_column(column, overflow="fold")
     for claim in (*study.claims, *study.questions):
         found = _found(claim, measured)
-        cut = f"shorter training: {found.cut}" if found and found.cut else ""
-        told = (found.figure, found.details, cut) if found else (_MISSING,)
-        shown = "\n".join(filter(None, told))
+        cut = f"shortened run: {found.cut}" if found and found.cut else ""
+        parts = (found.figure, found.details, cut) if found else (_MISSING,)
+        shown = "\n".join(filter(None, parts))
         table.add_row(claim.text, _verdict(found), shown, claim.figure)
     return table
 
 
 def markdown_table(name: str, study: Study, measured: Measured) -> str:
-    """Write the claims of a paper as Markdown, each with one figure."""
+    """Tabulate a paper's claims in Markdown, each with its main result."""
     rows = [_COLUMNS, ("---",) * len(_COLUMNS)]
     for claim in study.claims:
         found = _found(claim, measured)
@@ -49,15 +49,15 @@ def markdown_table(name: str, study: Study, measured: Measured) -> str:
     minutes = max(math.ceil(measured.minutes()), 1)
     short = " --short" if study.short else ""
     return (
-        f"{study.source} `{command(name)}{short}`, {minutes} min of processor time.\n\n"
-        f"{table}\n"
+        f"{study.source} To reproduce: `{command(name)}{short}` ({minutes} min of CPU "
+        f"time).\n\n{table}\n"
     )
 
 
 def with_tables(text: str, write: Callable[[str], str]) -> str:
-    """Renew the tables of a Markdown document.
+    """Regenerate the tables of a Markdown document.
 
-    A table stands between ``<!-- claims: NAME -->`` and ``<!-- end -->``.
+    Each table is between ``<!-- claims: NAME -->`` and ``<!-- end -->``.
     """
     return _BLOCK.sub(lambda found: f"{found[1]}{found[2]}{write(found[1])}", text)
 
@@ -72,9 +72,9 @@ def _found(claim: Claim, measured: Measured) -> Finding | None:
 def _verdict(found: Finding | None) -> str:
     if found is None:
         return ""
-    return found.verdict.value + (", in a shorter training" if found.cut else "")
+    return found.verdict.value + (" (shortened run)" if found.cut else "")
 
 
 def results_file(folder: Path, name: str) -> Path:
-    """Give the file that the figures of a paper stand in."""
+    """Return the path of the file with a paper's results."""
     return folder / f"{name}.json"

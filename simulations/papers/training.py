@@ -1,4 +1,4 @@
-"""Trainings of the project's own Flower app, in this process."""
+"""Run the project's Flower app in this process, for the reproductions."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from ..report.summary import read_summaries
 from ..results import RunFolder, folder_name
 from .measured import Figures
 
-#: Folder of the runs' own files, below that of the results.
+#: Subfolder of the results folder that holds the files of the runs.
 RUNS = "runs"
 _NUM_SEEDS = 3
-#: Papers are on updates, but where a study says otherwise.
-_WHOLE = {"downlink": "identity()"}
+#: The papers compress only the uplink, unless a study overrides this.
+_UNCOMPRESSED_DOWNLINK = {"downlink": "identity()"}
 
 
 def train(
@@ -29,15 +29,18 @@ def train(
     folder: Path,
     num_seeds: int = _NUM_SEEDS,
 ) -> Figures:
-    """Train with a server, once for each seed, unless the folder has the run already.
+    """Run federated training once per seed; runs that the folder holds are reused.
 
-    `changes` are changes to the default run config. Figures by seed are the "accuracy"
-    in percent, the mean of the last five evaluations; that of the "final" model; and
-    megabytes "up" and "down".
+    `changes` overrides the default run config. The results, per seed, are "accuracy"
+    (in percent, the mean of the last five evaluations), "final" (the accuracy of the
+    final model), and the megabytes "up" and "down".
     """
     for seed in range(num_seeds):
         own = {"seed": seed, "out": str((folder / f"seed-{seed}").resolve())}
-        _train(num_clients, {**default_run_config(), **_WHOLE, **changes, **own})
+        _train(
+            num_clients,
+            {**default_run_config(), **_UNCOMPRESSED_DOWNLINK, **changes, **own},
+        )
     (summary,) = read_summaries(folder)
     by_seed = [replace(summary, runs=(rounds,)) for rounds in summary.runs]
     return {
@@ -51,10 +54,10 @@ def train(
 def train_shorter(
     num_clients: int, changes: Mapping[str, Any], folder: Path
 ) -> Figures:
-    """Train once, with a rate that falls to nearly nothing, and evaluate at the end.
+    """Train with one seed and an annealed learning rate, and evaluate at the end.
 
-    Both accuracies are that of the last model. An evaluation takes as long as several
-    rounds of so short a training.
+    Both accuracies are that of the final model. In so short a run, one evaluation takes
+    as long as several rounds.
     """
     ending = {"lr-end-factor": 0.01, "evaluate-every": changes["num-rounds"]}
     found = train(num_clients, {**changes, **ending}, folder, num_seeds=1)
@@ -62,7 +65,7 @@ def train_shorter(
 
 
 def _train(num_clients: int, run_config: Mapping[str, Any]) -> None:
-    # Flower takes seconds to import, and listing the claims does without.
+    # Flower takes seconds to import, and listing the claims does not need it.
     from ..runner.in_process import train_here
 
     settings = Settings.from_run_config(run_config)
@@ -72,7 +75,7 @@ def _train(num_clients: int, run_config: Mapping[str, Any]) -> None:
 
 
 def is_left(run: RunFolder, num_rounds: int) -> bool:
-    """Tell whether a run is incomplete, and clear the files of one that was stopped."""
+    """Return whether a run is incomplete, and if so remove its partial files."""
     if run.reaches({"round": num_rounds}):
         return False
     run.clear()
@@ -80,10 +83,10 @@ def is_left(run: RunFolder, num_rounds: int) -> bool:
 
 
 def draw_trainings(names: Mapping[str, str], study: Path, path: Path) -> None:
-    """Draw accuracy by round and by megabytes.
+    """Plot accuracy against rounds and against traffic.
 
-    `names` has the name in the picture for each setting. If the folders of the runs are
-    missing, the old picture stays.
+    `names` maps each setting to its label. If the folders of the runs are missing, the
+    existing plot is kept.
     """
     summaries = [
         replace(summary, name=shown)

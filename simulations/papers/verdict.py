@@ -7,7 +7,7 @@ from enum import Enum
 
 
 class Verdict(Enum):
-    """Whether a claim holds, in the words of the tables."""
+    """The verdict on a claim, as the tables print it."""
 
     HOLDS = "holds"
     IN_PART = "holds in part"

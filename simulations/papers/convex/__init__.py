@@ -1,1 +1,1 @@
-"""Convex problems with full gradients, which take seconds."""
+"""Convex problems with full gradients, for experiments that take seconds."""

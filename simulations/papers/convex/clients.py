@@ -1,4 +1,4 @@
-"""Gradient descent on a server that gets compressed gradients from its clients."""
+"""Distributed gradient descent in which clients send compressed gradients."""
 
 from __future__ import annotations
 
@@ -14,18 +14,19 @@ from fl_lowrank.wire.payloads import data_size
 
 from .quadratics import Problem
 
-#: Gives the change of the model in a round, or None for no change. Arguments are the
-#: round's number from 0, the model, and the gradients of all clients at the model.
+#: Returns the model update of a round, or None for no update. The arguments are the
+#: round number (from 0), the model, and all clients' gradients at the model.
 Turn = Callable[[int, Tensor, Tensor], Tensor | None]
 
-_VECTOR = "x"  # feedbacks work on named tensors; here there is one for all clients
+#: Error feedback works on named tensors; one tensor holds all clients' vectors.
+_VECTOR = "x"
 _SIZED_ROUNDS = 10  # bytes are counted in every tenth round
 
 
 def points(
     problem: Problem, turn: Turn, num_rounds: int
 ) -> Iterator[tuple[Tensor, Tensor]]:
-    """Descend from 0 in float64; give each model with the gradients of all clients."""
+    """Run gradient descent from 0 in float64; yield each iterate and its gradients."""
     x = torch.zeros(problem.dimension, dtype=torch.float64)
     for number in range(num_rounds + 1):
         gradients = problem.gradients(x)
@@ -36,10 +37,10 @@ def points(
 
 
 class Clients:
-    """The clients of a descent in which all send in each round and no message is lost.
+    """The clients of a run with full participation and no message loss.
 
-    Settings that the feedback leaves open follow from the compressor's guarantee.
-    Vectors are compressed in the given dtype.
+    Unset parameters of the error-feedback method are derived from the compressor's
+    guarantee. Vectors are compressed in `dtype`.
     """
 
     def __init__(
@@ -67,14 +68,14 @@ class Clients:
         gradients: Tensor,
         prepare: Callable[[Tensor], None] = lambda to_send: None,
     ) -> Tensor:
-        """Give the server's estimate of the mean gradient in a round.
+        """Return the server's estimate of the mean gradient in a round.
 
         `prepare` is called with the vectors of all clients before they are compressed.
         """
         feedback, n = self._feedback, len(gradients)
         self._memory, to_send = feedback.prepare(self._memory, {_VECTOR: gradients})
         prepare(to_send[_VECTOR])
-        sent = {_VECTOR: self._sent(number, to_send[_VECTOR])}
+        sent = {_VECTOR: self._compress(number, to_send[_VECTOR])}
         self._memory = feedback.settle(self._memory, sent, applied=True)
         arrived = {_VECTOR: sent[_VECTOR].sum(dim=0)}
         found = feedback.estimate({_VECTOR: self._total}, arrived, n, n)[_VECTOR]
@@ -86,8 +87,8 @@ class Clients:
         """Give the mean size of a message in bytes."""
         return sum(self._sizes) / max(len(self._sizes), 1)
 
-    def _sent(self, number: int, to_send: Tensor) -> Tensor:
-        """Compress each client's vector, and give what the server decodes."""
+    def _compress(self, number: int, to_send: Tensor) -> Tensor:
+        """Compress each client's vector, and return what the server decodes."""
         sent = torch.empty_like(to_send)
         for i, row in enumerate(to_send.to(self._dtype)):
             rng = fll.rng.stream(self._seed, i, number)

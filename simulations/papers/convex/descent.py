@@ -1,4 +1,4 @@
-"""Gradient descent with compressed gradients: its gaps to the least loss, and bytes."""
+"""Gradient descent with compressed gradients: optimality gaps and message sizes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from fl_lowrank.feedback import named
 from .clients import Clients, points
 from .quadratics import Problem
 
-#: Gives new weights from points, steps and former weights, all of shape (n, d).
+#: Returns new importance weights from the iterates, the updates and the previous
+#: weights, all of shape (n, d).
 Weigh = Callable[[Tensor, Tensor, Tensor], Tensor]
 
 _DIVERGED = 1e3
@@ -24,18 +25,19 @@ _DIVERGED = 1e3
 
 @dataclass(frozen=True)
 class DescentMethod:
-    """The compressor and the feedback of a descent, and the choice of its steps.
+    """A compressor, an error-feedback method and a step-size rule.
 
     Attributes
     ----------
     uplink : str
-        The compressor.
+        Spec string of the compressor.
     feedback : str
-        The memory around it.
+        Spec string of the error-feedback method.
     weigh : Weigh, optional
-        Gives importance weights whenever the compressor asks for them.
+        Computes importance weights whenever the compressor needs new ones.
     joint_step : bool
-        Choose each step by two numbers of 8 bits from every client.
+        Choose each step size by a line search, for which every client sends two 8-bit
+        values.
     """
 
     uplink: str
@@ -46,7 +48,7 @@ class DescentMethod:
 
 @dataclass
 class Trace:
-    """The course of a descent.
+    """The history of one gradient descent run.
 
     Attributes
     ----------
@@ -54,14 +56,14 @@ class Trace:
         ``(f(x) - min f) / (f(0) - min f)`` before each step, and after the last; the
         last one is infinite if the descent diverged.
     size : float
-        Bytes that a client sends in a round, in the mean.
+        Average bytes that a client sends per round.
     """
 
     gaps: list[float] = field(default_factory=list)
     size: float = 0.0
 
     def rounds_to(self, gap: float) -> float:
-        """Give the first round after which the gap is at most this, or infinity."""
+        """Return the first round with a gap of at most `gap`, or infinity."""
         return next((i for i, g in enumerate(self.gaps) if g <= gap), math.inf)
 
 
@@ -75,9 +77,10 @@ def descend(
     goal: float = 0.0,
     seed: int = 0,
 ) -> Trace:
-    """Descend from x = 0, all clients in each round, their messages in float32.
+    """Run gradient descent from x = 0, with full participation and float32 messages.
 
-    It stops once the gap to the least value is at most the goal.
+    `least` is the minimum of the loss. The run stops once the relative optimality gap
+    is at most `goal`.
     """
     compressor = fll.parse(method.uplink)
     clients = Clients(
@@ -87,8 +90,10 @@ def descend(
     def turn(number: int, x: Tensor, gradients: Tensor) -> Tensor:
         def renew(to_send: Tensor) -> None:
             if method.weigh is not None:
-                known = gradients - to_send  # the server has it already
-                _renew(clients, method.weigh, x - step * known, -step * to_send)
+                known = gradients - to_send  # the part that the server already knows
+                _refresh_weights(
+                    clients, method.weigh, x - step * known, -step * to_send
+                )
 
         estimate = clients.estimate(number, gradients, renew)
         if method.joint_step:
@@ -103,14 +108,16 @@ def descend(
             trace.gaps.append(gap if gap < _DIVERGED else math.inf)
             if not goal < gap < _DIVERGED:
                 break
-    except InputError:  # numbers beyond float32
+    except InputError:  # float32 overflow
         trace.gaps[-1] = math.inf
     trace.size = clients.mean_size() + 2.0 * method.joint_step
     return trace
 
 
-def _renew(clients: Clients, weigh: Weigh, points: Tensor, steps: Tensor) -> None:
-    """Put new weights into the states, if they are due: for all clients at once."""
+def _refresh_weights(
+    clients: Clients, weigh: Weigh, points: Tensor, steps: Tensor
+) -> None:
+    """Refresh the importance weights of all clients at once, if they are due."""
     where = clients.compressor.importance((steps.shape[1],))
     if where is None or bool(clients.states[0][where.age].any()):
         return
@@ -123,9 +130,10 @@ def _renew(clients: Clients, weigh: Weigh, points: Tensor, steps: Tensor) -> Non
 def _joint_step(
     problem: Problem, x: Tensor, gradients: Tensor, direction: Tensor, step: float
 ) -> float:
-    """Choose the step after which the slope along the direction vanishes.
+    """Return the step size at which the directional derivative vanishes (secant rule).
 
-    Each client sends its slope at x, and how much that falls over a trial step.
+    Each client sends its directional derivative at x, and the decrease of that
+    derivative over a trial step.
     """
     slopes = gradients @ direction
     falls = slopes - problem.gradients(x - step * direction) @ direction

@@ -1,7 +1,7 @@
 """Convex problems with exact gradients, to check methods against their theory.
 
-There are no batches, no local steps and no messages. All numbers are float64, so that a
-linear rate shows down to 1e-20.
+There are no batches, local steps or messages. All values are float64, so that linear
+convergence is visible down to 1e-20.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ class Problem:
     Attributes
     ----------
     gradients : Callable[[Tensor], Tensor]
-        From x, shape (d,), or a point for each client, shape (n, d), all local
-        gradients, shape (n, d).
+        Maps x, of shape (d,), or one point per client, of shape (n, d), to all local
+        gradients, of shape (n, d).
     loss : Callable[[Tensor], float]
         The mean of all f_i at x, shape (d,).
     num_clients, dimension : int
@@ -45,7 +45,7 @@ class Problem:
     local_smoothness: Tensor
 
     def safe_step(self, feedback: Feedback, compressor: fll.Compressor) -> float:
-        """Give the largest step for which convergence is proven."""
+        """Return the largest step size for which convergence is proven."""
         local = self.local_smoothness.tolist()
         guarantee = compressor.guarantee((self.dimension,))
         return safe_step(feedback, guarantee, Smoothness(self.smoothness, local))
@@ -54,10 +54,10 @@ class Problem:
 def heterogeneous_quadratics(
     num_clients: int, dimension: int, *, condition: float = 100.0, seed: int = 0
 ) -> Problem:
-    """Make f_i(x) = (x - b_i)' A_i (x - b_i) / 2 with random A_i and b_i.
+    """Build f_i(x) = (x - b_i)' A_i (x - b_i) / 2 with random A_i and b_i.
 
-    The condition is the largest over the smallest eigenvalue of each A_i; the largest
-    are from 1 to 2. Minimizers differ, so that local gradients do not vanish at the
+    `condition` is the condition number of each A_i, whose largest eigenvalues range
+    from 1 to 2. The minimizers differ, so the local gradients do not vanish at the
     optimum.
     """
     generator = torch.Generator().manual_seed(seed)
@@ -93,11 +93,11 @@ def logistic_regression(
     l2: float,
     by_label: bool = True,
 ) -> Problem:
-    """Make f_i(x) = mean log(1 + exp(-y a'x)) + l2 |x|^2 / 2 with y = -1 or 1.
+    """Build f_i(x) = mean log(1 + exp(-y a'x)) + l2 |x|^2 / 2 with y = -1 or 1.
 
-    Features have the shape (samples, d), and labels are 0 or 1. Samples are sorted by
-    label before they are cut, so that most clients see one label only, or cut as they
-    come; those that do not divide evenly are left out.
+    Features have the shape (samples, d), and labels are 0 or 1. With `by_label`, the
+    samples are sorted by label before they are split, so that most clients see only one
+    label (non-IID). Samples that do not divide evenly among the clients are dropped.
     """
     size = len(labels) // num_clients
     if by_label:
@@ -131,9 +131,9 @@ def logistic_regression(
 def ridge_regression(
     features: Tensor, targets: Tensor, num_clients: int, *, l2: float
 ) -> Problem:
-    """Make f_i(x) = mean (a'x - b)^2 / 2 + l2 |x|^2 / 2.
+    """Build f_i(x) = mean (a'x - b)^2 / 2 + l2 |x|^2 / 2.
 
-    Samples that do not divide evenly are left out.
+    Samples that do not divide evenly among the clients are dropped.
     """
     size = len(targets) // num_clients
     kept = slice(size * num_clients)

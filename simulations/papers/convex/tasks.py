@@ -1,4 +1,4 @@
-"""The convex problems: data sets over clients, and their least values."""
+"""Convex problems on real datasets, each with its minimum loss."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ _NUM_SAMPLES = 4000
 
 @dataclass(frozen=True)
 class Task:
-    """A problem and its least value."""
+    """A problem and the minimum of its loss."""
 
     problem: Problem
     least: float
 
     @classmethod
     def of(cls, problem: Problem) -> Task:
-        """Find the least value, to about ten digits."""
+        """Find the minimum of a problem with L-BFGS, to about ten digits."""
         from scipy.optimize import minimize  # slow to import
 
         def value_and_gradient(x: np.ndarray) -> tuple[float, np.ndarray]:
@@ -60,7 +60,7 @@ def libsvm(name: str, num_clients: int, seed: int, *, by_label: bool) -> Task:
 
 @functools.cache
 def diabetes(seed: int) -> Task:
-    """Give ridge regression on four fifths of scikit-learn's diabetes set, d = 10."""
+    """Return ridge regression on 80% of scikit-learn's diabetes dataset, d = 10."""
     from sklearn.datasets import load_diabetes  # slow to import
 
     features, targets = load_diabetes(return_X_y=True)
@@ -71,11 +71,11 @@ def diabetes(seed: int) -> Task:
 
 @functools.cache
 def breast_cancer(seed: int) -> Task:
-    """Give logistic regression, L2 0.01, on the breast cancer set's means, d = 10."""
+    """Return logistic regression, L2 0.01, on 10 features of the breast cancer data."""
     from sklearn.datasets import load_breast_cancer  # slow to import
 
     features, labels = load_breast_cancer(return_X_y=True)
-    num_means = 10  # deviations and extremes of the same quantities follow
+    num_means = 10  # the other features are their errors and extremes
     features, labels = _standardized(features[:, :num_means], labels, seed)
     return Task.of(logistic_regression(features, labels, 1, l2=0.01))
 
@@ -83,7 +83,7 @@ def breast_cancer(seed: int) -> Task:
 def _standardized(
     features: np.ndarray, targets: np.ndarray, seed: int
 ) -> tuple[Tensor, Tensor]:
-    """Draw four fifths of the samples, and give columns mean 0 and deviation 1."""
+    """Draw 80% of the samples, and standardize each feature."""
     order = torch.randperm(len(targets), generator=torch.Generator().manual_seed(seed))
     drawn = order[: len(targets) * 4 // 5]
     x, y = torch.from_numpy(features)[drawn], torch.from_numpy(targets)[drawn]

@@ -1,4 +1,4 @@
-"""The descents of one method with several seeds, at the step that suits it."""
+"""Run one method with several seeds, at a tuned step size."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from .descent import DescentMethod, Trace, descend
 from .quadratics import Problem
 from .tasks import Task
 
-#: Gaps to the least value; the rounds until each are stored, as points of a curve.
+#: Relative optimality gaps. The rounds needed to reach each are stored, for plots.
 GAPS = tuple(10.0 ** (-power / 2) for power in range(1, 13))
-_MOST_DOUBLINGS = 12
+_MAX_DOUBLINGS = 12
 
-#: Makes a method for a problem, since its weights may depend on the problem.
+#: Builds a method for a problem, because its importance weights may depend on it.
 MethodOf = Callable[[Problem], DescentMethod]
 
 
@@ -29,13 +29,15 @@ def compare(
     factor: float = 1.0,
     tuned: bool = True,
 ) -> Figures:
-    """Descend on a problem with the same step for all seeds.
+    """Run a method on one task per seed, with the same step size for all seeds.
 
-    The step is `factor` / L. If it is `tuned`, it is doubled or halved as long as the
-    descent of the first seed gets better. A descent stops at a gap of `goal`; with 0 it
-    does all rounds. Figures are the "step" in units of 1 / L, the "digits" of the least
-    value that are right at the end, the "bytes" that a client sends in a round, and the
-    rounds to each of `GAPS`.
+    The step size is `factor` / L. With `tuned`, it is doubled or halved for as long as
+    the first seed's result improves. A run stops at a gap of `goal`; with 0 it runs all
+    rounds.
+
+    The results are "step" (the step size in units of 1 / L), "digits" (-log10 of the
+    final gap), "bytes" (per client and round), and the rounds needed to reach each of
+    `GAPS`.
     """
 
     def run(seed: int, factor: float, most: int = num_rounds) -> Trace:
@@ -51,7 +53,7 @@ def compare(
         )
 
     if tuned:
-        factor = _tuned(partial(run, 0), factor, goal, num_rounds)
+        factor = _tune_step_size(partial(run, 0), factor, goal, num_rounds)
     traces = [run(seed, factor) for seed in range(len(tasks))]
     rounds = {
         rounds_to(gap): [trace.rounds_to(gap) for trace in traces]
@@ -67,12 +69,12 @@ def compare(
 
 
 def rounds_to(gap: float) -> str:
-    """Name the figure that holds the rounds until a gap is reached."""
+    """Return the key of the result that holds the rounds needed to reach a gap."""
     return f"rounds to {gap:.0e}"
 
 
 def bytes_to(measured: Measured, setting: str, gap: float) -> Sample:
-    """Give the bytes that a client sends to reach a gap; infinite if it never does."""
+    """Return the bytes that a client sends to reach a gap; infinite if never."""
     size = measured.sample(setting, "bytes")
     try:
         rounds = measured.sample(setting, rounds_to(gap))
@@ -82,13 +84,13 @@ def bytes_to(measured: Measured, setting: str, gap: float) -> Sample:
     return Sample(tuple(a * b for a, b in pairs))
 
 
-def _tuned(
+def _tune_step_size(
     run: Callable[[float, int], Trace], start: float, goal: float, num_rounds: int
 ) -> float:
-    """Double the step, or else halve it, while that leads there sooner."""
+    """Double the step size, or else halve it, for as long as convergence improves."""
     factor, best = start, run(start, num_rounds)
     for ratio in (2.0, 0.5):
-        for _ in range(_MOST_DOUBLINGS):
+        for _ in range(_MAX_DOUBLINGS):
             trace = run(factor * ratio, len(best.gaps) - 1)
             if _score(trace, goal) >= _score(best, goal):
                 break
@@ -110,9 +112,9 @@ def _digits(trace: Trace) -> float:
 def curve(
     measured: Measured, setting: str, *, in_bytes: bool, factor: float = 1.0
 ) -> Curve:
-    """Make the curve of a descent: a client's rounds or bytes until each gap.
+    """Return the convergence curve: a client's rounds or bytes to reach each gap.
 
-    They are multiplied by the factor.
+    The x values are multiplied by `factor`.
     """
     points = []
     for gap in GAPS:
@@ -127,7 +129,7 @@ def curve(
 
 
 def curve_of(points: Sequence[tuple[Sample, float]]) -> Curve:
-    """Make a curve of points, with a band from the least to the largest seed."""
+    """Return a curve through the seed means, with a band from minimum to maximum."""
     low = [min(sample.values) for sample, _ in points]
     high = [max(sample.values) for sample, _ in points]
     return Curve([x.mean for x, _ in points], [y for _, y in points], band=(low, high))

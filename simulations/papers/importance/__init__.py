@@ -1,1 +1,1 @@
-"""Importance weights: the claims of one paper, and how the weights are found."""
+"""Importance-weighted compressors: one paper's claims, and the search for weights."""

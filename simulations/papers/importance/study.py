@@ -1,4 +1,4 @@
-"""Importance weights: the four MD operators beside Top-k and Rand-k."""
+"""Importance weights: four mirror descent (MD) operators against Top-k and Rand-k."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ _TOPK, _RANDK = f"topk({_KEPT})", f"randk({_KEPT})"
 _OPERATORS = ("stochastic", "greedy", "greedy_weighted", "weighted_greedy")
 _CLIENTS = (1, 10)
 _NUM_ROUNDS = 100
-_SLACK = 0.95  # of the digits of another operator: as good as that
-_LOSS = 1.0  # points of accuracy below another operator: as good as that
+_SLACK = 0.95  # reaching this fraction of a baseline's digits is a tie
+_TOLERANCE = 1.0  # trailing by this many percentage points is a tie
 _ROUNDED, _SIGN = " >> natural()", " >> sign()"
 
 _SETS = ("mushrooms", "a9a", "w8a", "phishing")
@@ -33,25 +33,25 @@ _GOAL = 1e-4
 _FRACTIONS = (0.05, 0.2, 1.0)
 
 
-def _offered(name: str) -> str:
-    """Give an operator as this library offers it."""
+def _with_defaults(name: str) -> str:
+    """Return the spec string of an operator with this library's defaults."""
     return f"md_{name}({_KEPT})"
 
 
 def _published(name: str) -> str:
-    """Give an operator as in the slides, with weights solved for in each round."""
+    """Return the spec string of an operator as published, reweighted every round."""
     return f'md_{name}({_KEPT}, scale="paper", refresh=1)'
 
 
 _FORMS: Mapping[str, Callable[[str], str]] = {
     "as published": _published,
-    "as offered here": _offered,
+    "with this library's defaults": _with_defaults,
 }
 _ALL = [_TOPK, _RANDK, *(form(n) for form in _FORMS.values() for n in _OPERATORS)]
-_WEIGHTED = _offered("weighted_greedy")
+_WEIGHTED = _with_defaults("weighted_greedy")
 
 
-# The slides' setting: no feedback, samples over the clients at random.
+# The slides' first setting: no error feedback, IID data.
 
 
 def _slides(uplink: str, num_clients: int) -> str:
@@ -78,10 +78,10 @@ def _measure_slides(uplink: str, num_clients: int, folder: Path) -> Figures:
 def _no_worse(
     form: Callable[[str], str], operators: Sequence[str], baseline: str
 ) -> Judge:
-    """Compare operators with another one by the digits after all rounds."""
+    """Compare operators with a baseline by their correct digits after all rounds."""
 
     def judge(measured: Measured) -> Finding:
-        told, parts = [], []
+        listing, parts = [], []
         for number in _CLIENTS:
             other = measured.sample(_slides(baseline, number), "digits")
             found = {
@@ -89,19 +89,19 @@ def _no_worse(
                 for name in operators
             }
             listed = ", ".join(f"{name} {digits:.2f}" for name, digits in found.items())
-            told.append(f"{_clients(number)}: {listed}; `{baseline}` {other:.2f}")
+            listing.append(f"{_clients(number)}: {listed}; `{baseline}` {other:.2f}")
             parts += [s.mean >= _SLACK * other.mean for s in found.values()]
-        return Finding(_share(parts), Verdict.of(parts), "\n".join(told))
+        return Finding(_count_passed(parts), Verdict.of(parts), "\n".join(listing))
 
     return judge
 
 
-def _share(parts: Sequence[bool]) -> str:
+def _count_passed(parts: Sequence[bool]) -> str:
     return f"in {sum(parts)} of {len(parts)} comparisons"
 
 
 def _rounding(measured: Measured) -> Finding:
-    """Compare each operator with itself before rounding."""
+    """Compare each operator with and without rounding its values to powers of two."""
     lost, fewer = [], []
     for number in _CLIENTS:
         for uplink in _ALL:
@@ -112,13 +112,13 @@ def _rounding(measured: Measured) -> Finding:
             fewer.append(sizes[0] / sizes[1])
     good = sum(share <= 1 - _SLACK for share in lost)
     return Finding(
-        f"{min(fewer):.1f} to {max(fewer):.1f} times fewer bytes; as many digits in "
-        f"{good} of {len(lost)} trainings",
+        f"messages are {min(fewer):.1f}x to {max(fewer):.1f}x smaller; the final loss "
+        f"is as precise in {good} of {len(lost)} runs",
         Verdict.of([share <= 1 - _SLACK for share in lost]),
     )
 
 
-# At equal bytes: EF21, clients that see one label each.
+# Comparison at equal traffic: EF21, with one label per client.
 
 
 def _measure_bytes(name: str, method: MethodOf, folder: Path) -> Figures:
@@ -144,7 +144,7 @@ def _kept(values: str) -> list[str]:
     return [f"topk(fraction={fraction}){values}" for fraction in _FRACTIONS]
 
 
-_WAYS: Mapping[str, MethodOf] = {
+_METHODS: Mapping[str, MethodOf] = {
     **{
         uplink: partial(_ef21, uplink)
         for uplink in [*_kept(""), *_kept(_ROUNDED), *_kept(_SIGN), _WEIGHTED]
@@ -155,18 +155,21 @@ _WAYS: Mapping[str, MethodOf] = {
 }
 
 
-def _fewer_bytes(ways: Iterable[str], than: Iterable[str]) -> Judge:
-    """Compare the best of some ways with the best of others, on each set."""
+def _fewer_bytes(names: Iterable[str], than: Iterable[str]) -> Judge:
+    """Compare the best of two groups of methods by bytes to the goal, per dataset."""
 
     def judge(measured: Measured) -> Finding:
-        def best(data: str, ways: Iterable[str]) -> Sample:
-            sizes = [bytes_to(measured, f"{data}: {way}", _GOAL) for way in ways]
+        def best(data: str, names: Iterable[str]) -> Sample:
+            sizes = [
+                bytes_to(measured, f"{data}: {method_name}", _GOAL)
+                for method_name in names
+            ]
             return min(sizes, key=lambda sample: sample.mean)
 
-        savings = {data: best(data, than).over(best(data, ways)) for data in _SETS}
-        told = ", ".join(f"{data} {saving:.2f}" for data, saving in savings.items())
+        savings = {data: best(data, than).over(best(data, names)) for data in _SETS}
+        listing = ", ".join(f"{data} {saving:.2f}x" for data, saving in savings.items())
         return Finding(
-            told, Verdict.of([s.mean * _SLACK > 1.0 for s in savings.values()])
+            listing, Verdict.of([s.mean * _SLACK > 1.0 for s in savings.values()])
         )
 
     return judge
@@ -186,7 +189,7 @@ _SHORTER = {
     **{"dataset": "cifar10-16", "model": "resnet18-narrow", "train-samples": 5000},
     **{"num-rounds": 20, "local-steps": 10, "batch-size": 32},
 }
-_CUT = (
+_SHORTENING = (
     "one client, a quarter of the network's width, 5,000 images of 16 x 16 pixels, 200 "
     "steps, one seed"
 )
@@ -197,23 +200,25 @@ def _network(
 ) -> Settings:
     return {
         f"{called}: {uplink}": partial(how, num_clients, {**common, "uplink": uplink})
-        for uplink in [_TOPK, _RANDK, *map(_offered, _OPERATORS)]
+        for uplink in [_TOPK, _RANDK, *map(_with_defaults, _OPERATORS)]
     }
 
 
 def _as_accurate(called: str) -> Judge:
-    """Compare all with Rand-k, and the weighted greedy one with Top-k too."""
+    """Compare all operators with Rand-k, and weighted greedy also with Top-k."""
 
     def judge(measured: Measured) -> Finding:
         found = {
             uplink: measured.sample(f"{called}: {uplink}", "accuracy")
-            for uplink in [_TOPK, _RANDK, *map(_offered, _OPERATORS)]
+            for uplink in [_TOPK, _RANDK, *map(_with_defaults, _OPERATORS)]
         }
-        told = ", ".join(f"`{name}` {accuracy:.1f}" for name, accuracy in found.items())
-        pairs = [(_offered(name), _RANDK) for name in _OPERATORS]
+        listing = ", ".join(
+            f"`{name}` {accuracy:.1f}" for name, accuracy in found.items()
+        )
+        pairs = [(_with_defaults(name), _RANDK) for name in _OPERATORS]
         pairs.append((_WEIGHTED, _TOPK))
-        parts = [found[a].mean >= found[b].mean - _LOSS for a, b in pairs]
-        return Finding(_share(parts), Verdict.of(parts), told)
+        parts = [found[a].mean >= found[b].mean - _TOLERANCE for a, b in pairs]
+        return Finding(_count_passed(parts), Verdict.of(parts), listing)
 
     return judge
 
@@ -226,41 +231,44 @@ def _settings(full: bool) -> Settings:
         for rounding in ("", _ROUNDED)
     }
     at_equal_bytes = {
-        f"{data}: {way}": partial(_measure_bytes, data, method)
+        f"{data}: {method_name}": partial(_measure_bytes, data, method)
         for data in _SETS
-        for way, method in _WAYS.items()
+        for method_name, method in _METHODS.items()
     }
     network = _network("resnet18", train, 10, _NETWORK) if full else {}
     return {**slides, **at_equal_bytes, **network}
 
 
 def _draw(measured: Measured, path: Path) -> None:
-    operators = [_TOPK, _RANDK, *map(_offered, _OPERATORS)]
+    operators = [_TOPK, _RANDK, *map(_with_defaults, _OPERATORS)]
     operators.append(_published("weighted_greedy"))
-    ways = [_TOPK, _TOPK + _ROUNDED, _TOPK + _SIGN, _WEIGHTED]
-    ways += [
+    names = [_TOPK, _TOPK + _ROUNDED, _TOPK + _SIGN, _WEIGHTED]
+    names += [
         f"{_WEIGHTED}, by curvature",
         f"{_TOPK}, joint step",
         f"{_TOPK}{_SIGN}, joint step",
     ]
     slides = [
         Panel(
-            "rounds",
-            "gap to the least loss",
+            "Round",
+            "Relative optimality gap",
             {
                 uplink: curve(measured, _slides(uplink, number), in_bytes=False)
                 for uplink in operators
             },
-            title=f"mushrooms, {_clients(number)}, no feedback",
+            title=f"mushrooms, {_clients(number)}, no error feedback",
             log="xy",
         )
         for number in _CLIENTS
     ]
     sets = [
         Panel(
-            "bytes sent by a client",
-            "gap to the least loss",
-            {way: curve(measured, f"{data}: {way}", in_bytes=True) for way in ways},
+            "Bytes sent per client",
+            "Relative optimality gap",
+            {
+                method_name: curve(measured, f"{data}: {method_name}", in_bytes=True)
+                for method_name in names
+            },
             title=f"{data}, 4 clients with one label each, EF21",
             log="xy",
         )
@@ -272,60 +280,67 @@ def _draw(measured: Measured, path: Path) -> None:
 IMPORTANCE = Study(
     "Importance",
     'F. Khafizov, "Adaptive compression in distributed optimization" (in Russian), '
-    "MIPT, slides of 2024. Compared are the right digits of the least loss after "
-    f"{_NUM_ROUNDS} rounds, and the test accuracy of the network.",
+    "MIPT, slides of 2024. MD stands for mirror descent, which finds the importance "
+    f"weights. Convex problems are compared by the optimality gap after {_NUM_ROUNDS} "
+    "rounds, and the network by test accuracy.",
     claims=[
         *(
             Claim(
-                f"The MD operators, {told}, converge no worse than Rand-k",
+                f"The MD operators, {listing}, converge no worse than Rand-k",
                 "",
                 _no_worse(form, _OPERATORS, _RANDK),
             )
-            for told, form in _FORMS.items()
+            for listing, form in _FORMS.items()
         ),
         *(
             Claim(
-                f"MD weighted greedy, {told}, is on the level of Top-k",
+                f"MD weighted greedy, {listing}, converges as well as Top-k",
                 "",
                 _no_worse(form, _OPERATORS[3:], _TOPK),
             )
-            for told, form in _FORMS.items()
+            for listing, form in _FORMS.items()
         ),
         Claim(
-            "The operators are as good with ResNet-18 on CIFAR-10",
+            "With ResNet-18 on CIFAR-10, the MD operators are as accurate as Rand-k, "
+            "and MD weighted greedy as Top-k",
             "",
             or_shorter(
-                _as_accurate("resnet18"), _as_accurate("resnet18, shorter"), _CUT
+                _as_accurate("resnet18"), _as_accurate("resnet18, shorter"), _SHORTENING
             ),
         ),
-        Claim("Rounding to powers of two sends less", "", _rounding),
+        Claim(
+            "Rounding values to powers of two reduces the traffic without slowing "
+            "convergence",
+            "",
+            _rounding,
+        ),
     ],
     questions=[
         Claim(
-            f"What does better than `{_TOPK}` (times fewer bytes to a gap of "
-            f"{_GOAL:g}, with EF21)? Importance",
+            f"Open question: what needs less traffic than `{_TOPK}` to reach an "
+            f"optimality gap of {_GOAL:g} with EF21? Importance weights",
             "",
             _fewer_bytes([_WEIGHTED, f"{_WEIGHTED}, by curvature"], [_TOPK]),
         ),
         Claim(
-            f"One bit a value, `{_TOPK}{_SIGN}`",
+            f"One bit per value, `{_TOPK}{_SIGN}`",
             "",
             _fewer_bytes([_TOPK + _SIGN], [_TOPK]),
         ),
         Claim(
-            "One bit a value, each at its own best k",
+            "One bit per value against Top-k, each with its best k",
             "",
             _fewer_bytes(_kept(_SIGN), _kept("")),
         ),
         Claim(
-            f"One bit a value against powers of two, `{_TOPK}{_ROUNDED}`, each at its "
-            "own best k",
+            f"One bit per value against powers of two, `{_TOPK}{_ROUNDED}`, each with "
+            "its best k",
             "",
             _fewer_bytes(_kept(_SIGN), _kept(_ROUNDED)),
         ),
         Claim(
-            f"`{_TOPK}` with one step for all clients, chosen by two more numbers of "
-            "each",
+            f"`{_TOPK}` with a joint line search, for which each client sends two "
+            "more values",
             "",
             _fewer_bytes([f"{_TOPK}, joint step"], [_TOPK]),
         ),

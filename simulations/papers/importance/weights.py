@@ -14,10 +14,10 @@ from ..convex.quadratics import Problem
 
 
 def solved(problem: Problem, *, total: float | None, num_gradients: int) -> Weigh:
-    """Minimise each client's own loss after the step, over a simplex.
+    """Return a rule that minimises each client's loss after the step, over a simplex.
 
-    The sum of the weights is their number if `total` is left out. Each renewal takes
-    `num_gradients` gradients of every client.
+    The weights sum to `total`, or to their count if `total` is None. Each refresh
+    evaluates `num_gradients` gradients per client.
     """
     names = [str(i) for i in range(problem.num_clients)]
 
@@ -40,7 +40,7 @@ def solved(problem: Problem, *, total: float | None, num_gradients: int) -> Weig
 
 
 def by_curvature(problem: Problem) -> Weigh:
-    """Weigh entries by one over the root of their second derivative at 0."""
+    """Return a rule that weights each entry by 1 / sqrt(its second derivative at 0)."""
     zero = torch.zeros(problem.dimension, dtype=torch.float64)
     start, change = problem.gradients(zero), 1e-4
     curvature = torch.stack(

@@ -1,10 +1,10 @@
-"""EF21 with full gradients when messages, processes and memories are lost.
+"""EF21 with full gradients, under message loss, client crashes and state loss.
 
-There is no Flower and no local training, and numbers are float64, so that only the
-memories matter: a descent reaches any precision if both ends of them agree, and stops
-early if they do not.
+There is no Flower and no local training, and values are float64, so only the
+error-feedback state matters. Gradient descent reaches any precision if the clients'
+state and the server's stay consistent, and stalls if they diverge.
 
-``python -m simulations lossy`` runs every problem with every fate.
+``python -m simulations lossy`` runs every problem with every fault scenario.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Problems to minimize, faults on the way, and ways to keep the memories."""
+"""The problems, the fault scenarios and the commit rules that are compared."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from .settling import Settling
 
 NUM_CLIENTS = 20
 COMPRESSOR = fll.TopK(fraction=0.1)
-#: Share of the requests, replies or clients that meet a fate.
+#: Fraction of the requests, replies or clients that a fault affects.
 RATE = 0.2
 _SEED = 1
 
@@ -34,11 +34,11 @@ class LossyProblem:
     problem : Problem
         The function to minimize.
     step : float
-        Step of the descent.
+        The step size.
     num_rounds : int
         Rounds within which the minimum must be reached.
     loses_at : int
-        Round in which client 0 loses its memory, where that is the fate.
+        Round in which client 0 loses its state, in the scenario with state loss.
     """
 
     problem: Problem
@@ -49,15 +49,15 @@ class LossyProblem:
 
 @dataclass(frozen=True)
 class Fate:
-    """The faults of a run.
+    """A fault scenario.
 
     Attributes
     ----------
     faults : Callable[[LossyProblem], Faults]
-        The policy.
+        Builds the fault injector for a problem.
     parts : bool
-        Whether client and server then disagree if memories are committed on send. After
-        a lost request they agree, since the client has sent nothing.
+        Whether the faults make client and server state diverge under commit on send. A
+        lost request does not, because the client has then sent nothing.
     """
 
     faults: Callable[[LossyProblem], Faults]
@@ -69,7 +69,7 @@ def _one_lost_memory(setting: LossyProblem) -> Faults:
 
 
 FATES = {
-    "nothing lost": Fate(lambda _: Faults(), parts=False),
+    "no faults": Fate(lambda _: Faults(), parts=False),
     "20% of requests lost": Fate(
         lambda _: RandomFaults(_SEED, lose_request=RATE), parts=False
     ),
@@ -77,7 +77,7 @@ FATES = {
     "20% killed after the reply": Fate(
         lambda _: RandomFaults(_SEED, crash_after_reply=RATE)
     ),
-    "one lost memory": Fate(_one_lost_memory),
+    "one client loses its state": Fate(_one_lost_memory),
 }
 
 
@@ -86,7 +86,7 @@ def _settling(problem: Problem, *, save_first: bool = True) -> Ends:
     return Settling(EF21(), COMPRESSOR, n, d, save_first=save_first)
 
 
-#: Rules by which client and server change the two ends of a memory.
+#: Rules by which client and server commit changes to the error-feedback state.
 WAYS: dict[str, Callable[[Problem], Ends]] = {
     "protocol": _settling,
     "protocol, saved late": lambda p: _settling(p, save_first=False),
@@ -102,12 +102,12 @@ def quadratics(dimension: int = 50) -> Problem:
 
 
 def mushrooms() -> Problem:
-    """Give logistic regression, L2 0.01, on all 8124 mushrooms sorted by label.
+    """Return logistic regression, L2 0.01, on all 8124 mushrooms sorted by label.
 
     Raises
     ------
     SimulationError
-        If the data are not there.
+        If the dataset is missing.
     """
     data = load_dataset("mushrooms")
     features = torch.cat((data.train_x, data.test_x))
@@ -124,8 +124,8 @@ def _proven() -> LossyProblem:
     return LossyProblem(problem, problem.safe_step(EF21(), COMPRESSOR), 5000, 1000)
 
 
-#: Problems, with step 1/L and once with that of EF21's theorem, which is for full
-#: participation.
+#: The problems with step size 1/L, and one with the step size of EF21's convergence
+#: theorem, which assumes full participation.
 SETTINGS: dict[str, Callable[[], LossyProblem]] = {
     "quadratics": lambda: _at_one_over_l(quadratics(), 2000),
     "quadratics-proven-step": _proven,
@@ -136,9 +136,9 @@ SETTINGS: dict[str, Callable[[], LossyProblem]] = {
 def run(
     setting: LossyProblem, fate: str, way: str, num_rounds: int | None = None
 ) -> Descent:
-    """Descend with half of the clients in each round.
+    """Run gradient descent in which half of the clients participate in each round.
 
-    The gradient's norm is to be at most 1e-10.
+    The target is a gradient norm of at most 1e-10.
     """
     return descend(
         setting.problem,

@@ -1,4 +1,4 @@
-"""Memories as most programs keep them, which agree as long as nothing is lost."""
+"""Commit on send: the usual EF21 implementation, correct only without faults."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from .ends import VECTOR, Ends, replies
 
 @dataclass
 class CommitOnSend(Ends):
-    """An update changes the client's memory when sent, and the server's if it arrives.
+    """The client commits an update when it sends it, and the server when it arrives.
 
-    This is the paper's algorithm line by line. State is saved after the reply, and
-    neither end checks the other.
+    This is the paper's algorithm line by line. The client saves its state after the
+    reply, and neither side checks the other's state.
     """
 
     total: dict[str, Tensor] = field(init=False, default_factory=dict)

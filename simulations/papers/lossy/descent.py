@@ -1,4 +1,4 @@
-"""Gradient descent where messages and memories may be lost."""
+"""Gradient descent with injected faults."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .ends import Ends
 
 @dataclass(frozen=True)
 class Descent:
-    """The course of a descent.
+    """The history of one gradient descent run.
 
     Attributes
     ----------
@@ -24,7 +24,7 @@ class Descent:
         Euclidean norm of the mean gradient of all clients before each step, and after
         the last; it ends with the first one that is at most the tolerance.
     tolerance : float
-        Norm that the descent was to reach.
+        The target gradient norm.
     """
 
     norms: list[float]
@@ -37,12 +37,12 @@ class Descent:
 
     @property
     def num_rounds(self) -> int:
-        """Rounds that were played."""
+        """Number of rounds that were run."""
         return len(self.norms) - 1
 
     @property
     def floor(self) -> float:
-        """The smallest norm of the second half of all rounds."""
+        """The smallest gradient norm in the second half of the run."""
         return min(self.norms[len(self.norms) // 2 :])
 
 
@@ -57,10 +57,11 @@ def descend(
     tolerance: float = 1e-10,
     seed: int = 0,
 ) -> Descent:
-    """Descend from x = 0 in float64, a share of the clients asked in each round.
+    """Run gradient descent from x = 0 in float64, with partial participation.
 
-    Exchange n of the faults is round n, counted from 1, and node i is client i. The
-    descent stops once the norm of the mean gradient is at most the tolerance.
+    `share` is the fraction of the clients that is sampled in each round. In `faults`,
+    exchange n is round n, counted from 1, and node i is client i. The run stops once
+    the norm of the mean gradient is at most `tolerance`.
     """
     n = problem.num_clients
 

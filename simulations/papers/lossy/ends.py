@@ -1,4 +1,4 @@
-"""What all ways to keep both ends of EF21's memories have in common."""
+"""The base class of the rules for committing EF21's state on client and server."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from fl_lowrank.feedback import EF21, Tensors
 from fl_lowrank.testing import Fault
 from fl_lowrank.types import State
 
-#: Feedbacks work on named tensors; here there is one.
+#: Error feedback works on named tensors; here there is only one.
 VECTOR = "x"
 
 
 @dataclass(frozen=True)
 class Saved:
-    """The state of a client on disk, which it finds when it is started again.
+    """A client's state on disk, which survives a restart.
 
-    `memory` is the feedback's and `state` the compressor's. `epoch` and `base` name the
-    reset and the last settled turn that the memory belongs to; both are 0 for an empty
-    memory. `pending` has the id of a turn of which the client does not know whether it
-    arrived, and the vector that it sent.
+    `memory` is the error-feedback state, and `state` the compressor's state. `epoch` is
+    the state generation and `base` the ID of the last committed update; both are 0 for
+    an empty state. `pending` holds the ID and the decoded vector of an update that the
+    server has not yet acknowledged.
     """
 
     memory: Tensors
@@ -37,10 +37,10 @@ class Saved:
 
 @dataclass
 class Ends(ABC):
-    """The memories of all clients, and the server's sum of them.
+    """The error-feedback state of all clients, and its sum on the server.
 
-    Each client has a vector of length `dimension`, which the compressor is applied to;
-    the seed is that of the compressor's random numbers.
+    Each client compresses one vector of length `dimension`. `seed` seeds the
+    compressor's randomness.
     """
 
     feedback: EF21
@@ -60,12 +60,12 @@ class Ends(ABC):
         asked: Iterable[int],
         faults: Sequence[Fault],
     ) -> Tensor | None:
-        """Play one round, and give the server's estimate of the mean gradient.
+        """Run one round, and return the server's estimate of the mean gradient.
 
-        It is None if nothing arrived, and else the mean of all members' memories, as in
-        the paper; ``Compressed`` makes a step smaller by the share of the members that
-        took part. Delays and copies beyond the first count as one delivery; a client
-        loses its memory whether it is asked or not.
+        The result is None if no update arrived. Otherwise it is the mean of all known
+        clients' states, as in the paper; ``Compressed`` additionally scales the step by
+        the fraction of those clients that participated. Delayed and duplicated messages
+        count as one delivery. State loss affects a client whether or not it is sampled.
         """
         for i, fault in enumerate(faults):
             if fault.lose_memory:
@@ -80,7 +80,7 @@ class Ends(ABC):
         asked: Iterable[int],
         faults: Sequence[Fault],
     ) -> Tensor | None:
-        """Play a round after memories were lost."""
+        """Run the round, after any state loss has been applied."""
 
     def _empty(self) -> Saved:
         zero = torch.zeros(self.dimension, dtype=torch.float64)
@@ -91,12 +91,12 @@ class Ends(ABC):
     def _take_turn(
         self, number: int, client: int, saved: Saved, gradient: Tensor
     ) -> tuple[Saved, Tensors]:
-        """Compress a gradient; give the client's new state and the decoded vector."""
+        """Compress a gradient; return the client's new state and the decoded vector."""
         memory, to_send = self.feedback.prepare(saved.memory, {VECTOR: gradient})
         rng = fll.rng.stream(self.seed, client, number)
         payload, state = self.compressor.encode(to_send[VECTOR], saved.state, rng)
-        under_way = replace(saved, memory=memory, state=state)
-        return under_way, {VECTOR: fll.decode(payload)}
+        in_flight = replace(saved, memory=memory, state=state)
+        return in_flight, {VECTOR: fll.decode(payload)}
 
     def _mean(self, total: Tensors, arrived: Tensor, num_members: int) -> Tensor:
         estimate = self.feedback.estimate(
@@ -106,5 +106,5 @@ class Ends(ABC):
 
 
 def replies(fault: Fault) -> bool:
-    """Whether the server gets an answer from a client that it has reached."""
+    """Return whether a client that received the request gets its reply through."""
     return bool(fault.reply) and fault.crash != "before_save"

@@ -1,4 +1,4 @@
-"""The command: runs all descents, and shows which of them meet their bar."""
+"""``python -m simulations lossy``: run all scenarios, and check their outcomes."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from ...errors import SimulationError
 from .cases import FATES, SETTINGS, WAYS, LossyProblem, run
 from .descent import Descent
 
-#: Descents with memories that disagree must stop above this norm of the gradient;
-#: otherwise the problem is too easy to show a difference.
+#: Runs with inconsistent state must stall above this gradient norm; otherwise the
+#: problem is too easy to show a difference.
 FAR = 1e-3
 
 
 @dataclass(frozen=True)
 class LossyRun:
-    """A descent, with its step and the names of its problem, faults and memories.
+    """One run, with its step size and the names of its problem, faults and commit rule.
 
     `problem`, `fate` and `way` are keys of `SETTINGS`, `FATES` and `WAYS`.
     """
@@ -39,10 +39,10 @@ class LossyRun:
 
     @property
     def met(self) -> bool | None:
-        """Whether the run met its bar; None where there is no bar.
+        """Whether the run had the expected outcome; None if nothing is expected.
 
-        There is none for clients that save too late, nor for memories that are
-        committed on send if no fault makes them disagree.
+        Nothing is expected of clients that save too late, nor of commit on send when no
+        fault makes the state diverge.
         """
         match self.way:
             case "protocol":
@@ -53,7 +53,7 @@ class LossyRun:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run what the command line asks for; 0 only if every bar is met."""
+    """Run the requested scenarios; return 0 only if all outcomes are as expected."""
     console = Console(width=None if sys.stdout.isatty() else 110)
     return run_command(lambda: _run(argv, console))
 
@@ -61,12 +61,14 @@ def main(argv: Sequence[str] | None = None) -> int:
 def show(rows: Sequence[LossyRun], console: Console) -> None:
     """Print runs as a table."""
     table = Table(
-        caption="EF21, TopK 10%, 20 clients, half of them asked in each round; "
-        "floor: smallest norm of the mean gradient in the second half of the rounds"
+        caption="EF21 with Top-k (10%); 20 clients, half of them sampled per round. "
+        "Error floor: the smallest gradient norm in the second half of the run. "
+        "Check: the protocol must converge, and commit on send must stall once its "
+        "state diverges."
     )
-    for title in ("problem", "step", "fate", "memories"):
+    for title in ("Problem", "Step size", "Faults", "Commit rule"):
         table.add_column(title)
-    for title in ("rounds to 1e-10", "floor", "bar"):
+    for title in ("Rounds to\nnorm 1e-10", "Error floor", "Check"):
         table.add_column(title, justify="right")
     for row in rows:
         descent = row.descent
@@ -77,7 +79,7 @@ def show(rows: Sequence[LossyRun], console: Console) -> None:
             row.way,
             str(descent.num_rounds) if descent.reached else "never",
             "" if descent.reached else f"{descent.floor:.1e}",
-            {True: "ok", False: "MISSED", None: ""}[row.met],
+            {True: "ok", False: "FAILED", None: ""}[row.met],
         )
     console.print(table)
 
@@ -85,7 +87,8 @@ def show(rows: Sequence[LossyRun], console: Console) -> None:
 def _run(argv: Sequence[str] | None, console: Console) -> None:
     parser = argparse.ArgumentParser(
         prog="python -m simulations lossy",
-        description="EF21 with lost messages, killed clients and lost memories.",
+        description="Test EF21's convergence under message loss, client crashes and "
+        "state loss.",
     )
     parser.add_argument(
         "--problem",
@@ -105,13 +108,15 @@ def _run(argv: Sequence[str] | None, console: Console) -> None:
     ]
     show(rows, console)
     if missed := sum(row.met is False for row in rows):
-        raise SimulationError(f"{missed} of {len(rows)} runs missed their bar.")
+        raise SimulationError(
+            f"{missed} of {len(rows)} runs did not have the expected outcome."
+        )
 
 
 def _cases(
     settings: dict[str, LossyProblem],
 ) -> Iterator[tuple[str, LossyProblem, str, str]]:
-    """Give all cases but late saving where no client is killed."""
+    """Yield all cases, except late saving in scenarios without crashes."""
     for name, setting in settings.items():
         for fate in FATES:
             for way in WAYS:

@@ -1,4 +1,4 @@
-"""Memories by the protocol of `Compressed`, which stands losses."""
+"""The commit protocol of `Compressed`, which tolerates lost messages."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ _EXACT = fll.ModelCodec("identity()")
 
 @dataclass
 class Settling(Ends):
-    """An update changes the client's memory once the server says that it was applied.
+    """The client commits an update only after the server has acknowledged it.
 
-    The server is that of ``Compressed`` in mode ``sum``.
+    The server side is that of ``Compressed`` with ``memory="sum"``.
 
     Attributes
     ----------
     save_first : bool
-        Save the memory to disk before the reply leaves, as `clients.FileHome` does.
-        Without it the memory is saved afterwards, as Flower saves its Context: a client
-        that is killed in between loses a turn that the server has, and all memories are
-        reset.
+        Save the state to disk before the reply is sent, as
+        `fl_lowrank.clients.FileHome` does. If False, the state is saved afterwards, as
+        Flower saves its Context. A client that is killed in between then loses an
+        update that the server has applied, and the state of all clients is reset.
     """
 
     save_first: bool = True
@@ -69,7 +69,7 @@ class Settling(Ends):
             try:
                 self.memories.claim(str(i), reply)
             except ProtocolError:
-                continue  # a lost memory: it and all others are reset
+                continue  # state loss: the state of all clients is reset
             staged.append(Staged(str(i), turn, weight=1.0))
             arrived += sent[VECTOR]
         if not staged:
@@ -82,7 +82,7 @@ class Settling(Ends):
         return mean
 
     def settled(self, saved: Saved, request: Request) -> Saved:
-        """Settle a client's memory by the turns that the server has applied."""
+        """Commit or roll back a client's pending update, as the request says."""
         memory = Memory(
             fid=self.memories.fid,
             feedback=str(self.feedback),

@@ -1,1 +1,1 @@
-"""Compressors compared on the moments of AdamW, taken from a real training."""
+"""A comparison of compressors on AdamW's moments, sampled from a real training run."""

@@ -1,10 +1,11 @@
-"""The claims of a comparison of three families, judged by measurements.
+"""The claims of a paper that compares three compressor families, and their checks.
 
 References
 ----------
 I. A. Maslov, I. V. Polyakov, "A comparison of methods for compressing tensors of
 optimizer moments in distributed training of large language models" (in Russian).
-Homomorphic compression is judged in its better form, a sketch of the largest entries.
+Homomorphic compression is represented by its better variant, a sketch of the largest
+entries.
 """
 
 from __future__ import annotations
@@ -16,20 +17,23 @@ from ..verdict import Verdict
 from .measuring import COMPRESSIONS, FamilyRow, HostExchange
 
 FACTORISATION, SKETCH, SPARSE = "factorisation", "sketch, sparsified", "sparsification"
-#: Relative error from which on a method is of little use; sending nothing has 1.
+#: Relative error above which a method is of little use; sending nothing gives 1.
 _NEARLY_ALL = 0.9
 
-#: Texts of the claims, one for each family, in the order of `judge`.
+#: The claims, one per family, in the order in which `judge` returns them.
 CLAIMS = (
-    "Factorisation errs least at high compression, and takes most time",
-    "Sparsification is fast, but its error grows until it is of little use",
-    "Homomorphic compression lies between them, and gains little with few hosts",
+    "Low-rank factorisation has the lowest error at high compression ratios, and is "
+    "the slowest",
+    "Sparsification is fast, but at high compression ratios its error makes it of "
+    "little use",
+    "Homomorphic compression (sketching) lies between the other two, and gains little "
+    "with few hosts",
 )
 
 
 @dataclass(frozen=True)
 class ClaimPart:
-    """A part of a claim, whether it holds, and the figures that say so."""
+    """A part of a claim, whether it holds, and the supporting measurements."""
 
     text: str
     holds: bool
@@ -37,7 +41,7 @@ class ClaimPart:
 
     @property
     def answer(self) -> str:
-        """Whether it holds, as a word."""
+        """The outcome as a word for tables."""
         return "yes" if self.holds else "no"
 
     def __str__(self) -> str:
@@ -60,14 +64,14 @@ class JudgedClaim:
 def judge(
     rows: Sequence[FamilyRow], exchanges: Sequence[HostExchange]
 ) -> list[JudgedClaim]:
-    """Judge the three claims by measurements; exchanges of few hosts stand first."""
+    """Judge the three claims; `exchanges` must be sorted by number of hosts."""
     at = {(row.method, row.compression): row for row in rows}
     high = COMPRESSIONS[-1]
     three = [
         [at[name, x] for name in (FACTORISATION, SKETCH, SPARSE)] for x in COMPRESSIONS
     ]
     times = ", ".join(f"{row.method} {1000 * row.seconds:.0f} ms" for row in three[0])
-    times = f"at x{COMPRESSIONS[0]} {times}"
+    times = f"at {COMPRESSIONS[0]}x: {times}"
     factors, sparse = at[FACTORISATION, high], at[SPARSE, high]
     others = [row for row in rows if row.compression == high and row is not factors]
     first, second = min(r.first for r in others), min(r.second for r in others)
@@ -83,13 +87,14 @@ def judge(
             CLAIMS[0],
             [
                 ClaimPart(
-                    "least error",
+                    "lowest error",
                     factors.first < first and factors.second < second,
-                    f"at x{high} m {factors.first:.2f}, the best other {first:.2f}; "
-                    f"v {factors.second:.2f}, the best other {second:.2f}",
+                    f"at {high}x: first moment {factors.first:.2f}, best competitor "
+                    f"{first:.2f}; second moment {factors.second:.2f}, best "
+                    f"competitor {second:.2f}",
                 ),
                 ClaimPart(
-                    "most time",
+                    "slowest",
                     all(of[0].seconds == max(r.seconds for r in of) for of in three),
                     times,
                 ),
@@ -99,15 +104,16 @@ def judge(
             CLAIMS[1],
             [
                 ClaimPart(
-                    "least time",
+                    "fastest",
                     all(of[2].seconds == min(r.seconds for r in of) for of in three),
                     times,
                 ),
                 ClaimPart(
                     "growing error",
                     sparse.first > _NEARLY_ALL,
-                    f"m {at[SPARSE, COMPRESSIONS[0]].first:.2f} at x{COMPRESSIONS[0]}, "
-                    f"{sparse.first:.2f} at x{high}, where sending nothing has 1",
+                    f"first moment: {at[SPARSE, COMPRESSIONS[0]].first:.2f} at "
+                    f"{COMPRESSIONS[0]}x, {sparse.first:.2f} at {high}x; sending "
+                    "nothing gives 1",
                 ),
             ],
         ),
@@ -115,21 +121,21 @@ def judge(
             CLAIMS[2],
             [
                 ClaimPart(
-                    "error between",
+                    "intermediate error",
                     len(between) == len(COMPRESSIONS),
-                    f"at {', '.join(f'x{x}' for x in between) or 'none'} of "
-                    f"{', '.join(f'x{x}' for x in COMPRESSIONS)}",
+                    f"at {', '.join(f'{x}x' for x in between) or 'none'} of "
+                    f"{', '.join(f'{x}x' for x in COMPRESSIONS)}",
                 ),
                 ClaimPart(
-                    "time between",
+                    "intermediate time",
                     all(of[2].seconds < of[1].seconds < of[0].seconds for of in three),
                     times,
                 ),
                 ClaimPart(
                     "little gain with few hosts",
                     few.gain < many.gain / 2,
-                    f"{few.gain:.1f} times fewer bytes than sparse messages for "
-                    f"{few.num_hosts} hosts, {many.gain:.1f} for {many.num_hosts}",
+                    f"{few.gain:.1f}x less traffic than sparse messages with "
+                    f"{few.num_hosts} hosts, {many.gain:.1f}x with {many.num_hosts}",
                 ),
             ],
         ),

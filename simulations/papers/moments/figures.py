@@ -1,4 +1,4 @@
-"""The picture of the comparison."""
+"""The plot of the comparison."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from .measuring import FamilyRow
 from .methods import METHODS
 
 _PANELS = {
-    "first": "m",
-    "root": "root of v",
-    "step_by_root": "step, by the root of v",
+    "first": "First moment m",
+    "root": "Square root of the second moment v",
+    "step_by_root": "AdamW step, with sqrt(v) compressed",
 }
 
 
 def write_figure(path: Path, rows: Sequence[FamilyRow]) -> None:
-    """Draw errors against compression, a curve for each family."""
+    """Plot the errors against the compression ratio, one curve per family."""
     by_family = {name: [row for row in rows if row.method == name] for name in METHODS}
     panels = [
         Panel(
-            "times fewer bytes than float32",
-            "relative error",
+            "Compression ratio",
+            "Relative error",
             {
                 name: Curve([r.ratio for r in own], [getattr(r, key) for r in own])
                 for name, own in by_family.items()

@@ -1,4 +1,4 @@
-"""The command: measures all families, and judges the claims."""
+"""``python -m simulations moments``: measure all families, and judge the claims."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from .sampling import NUM_TURNS, MomentsSettings, TextTraining
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run what the command line asks for."""
+    """Run the comparison, and return the exit code."""
     console = Console(width=None if sys.stdout.isatty() else 110)
     return run_command(lambda: _run(argv, console))
 
@@ -57,23 +57,28 @@ def _run(argv: Sequence[str] | None, console: Console) -> None:
     picture = path(found.picture)
     if picture is not None:
         write_figure(picture, rows)
-        console.print(f"\nThe errors are drawn in {picture}.", highlight=False)
+        console.print(f"\nPlot: {picture}", highlight=False)
 
 
 def _table(rows: Sequence[FamilyRow]) -> Table:
     table = Table(
-        caption=f"Relative errors, means over {NUM_TURNS} points of the training. "
-        "step: that of AdamW, with v compressed as it is, or by its root, which stays "
-        "above a floor. kB and ms: m and v, to bytes and back, on one core"
+        caption=f"Errors are relative, and averaged over {NUM_TURNS} snapshots of the "
+        "run. m and v are AdamW's first and second moments. Step error is that of "
+        "AdamW's step when v is compressed directly, or when sqrt(v) is compressed "
+        "and clamped from below. Size and CPU time are for encoding and decoding m "
+        "and v once."
     )
-    table.add_column("method")
-    for title in ("x", "kB", "m", "v", "step", "root of v", "step by root", "ms"):
+    table.add_column("Method")
+    for title in (
+        *("Ratio", "Size\n(kB)", "Error\nof m", "Error\nof v", "Step error\nvia v"),
+        *("Error of\nsqrt(v)", "Step error\nvia sqrt(v)", "Time\n(ms)"),
+    ):
         table.add_column(title, justify="right")
     for row in rows:
         errors = row.first, row.second, row.step, row.root, row.step_by_root
         table.add_row(
             row.method,
-            f"{row.ratio:.0f}",
+            f"{row.ratio:.0f}x",
             f"{row.size_bytes / 1000:.1f}",
             *map(_short, errors),
             f"{1000 * row.seconds:.0f}",
@@ -91,17 +96,21 @@ def _short(error: float) -> str:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m simulations moments",
-        description="Compare compressors on the moments of AdamW, taken from the "
-        "training of a language model.",
+        description="Compare compressors on AdamW's moments, sampled while training a "
+        "language model.",
     )
-    add_flags(parser, "Of the training.", MomentsSettings)
+    add_flags(
+        parser, "The training run from which the moments are sampled.", MomentsSettings
+    )
     # The data set's default depends on the data folder, and is filled in later.
-    usual = MomentsSettings()
-    parser.set_defaults(model=usual.model, num_steps=usual.num_steps, seed=usual.seed)
+    defaults = MomentsSettings()
+    parser.set_defaults(
+        model=defaults.model, num_steps=defaults.num_steps, seed=defaults.seed
+    )
     parser.add_argument(
         "--picture",
         metavar="FILE",
         default="runs/moments.png",
-        help="for the errors (default: %(default)s)",
+        help="output file for the plot of the errors (default: %(default)s)",
     )
     return parser

@@ -1,4 +1,4 @@
-"""Errors of compressed moments, and of AdamW's step with them."""
+"""Measure the error of compressed moments, and of the AdamW step that uses them."""
 
 from __future__ import annotations
 
@@ -15,36 +15,36 @@ from .methods import METHODS, Codec, MomentFamily, Tensors, fit
 from .sampling import HOST_COUNTS, SampledMoments
 
 COMPRESSIONS = (8, 30, 100)
-#: Share of its entries that a host sends when hosts add up their moments.
+#: Fraction of its entries that each host sends when the hosts sum their moments.
 _SHARED = 0.02
 _BETAS, _EPSILON = (0.9, 0.999), 1e-8  # of AdamW in PyTorch
-#: Roots of second moments are kept above this share of their mean, since AdamW divides
-#: by them: its steps would explode.
+#: The square root of the second moment is clamped to at least this fraction of its
+#: mean. AdamW divides by it, so smaller values would make the steps explode.
 _FLOOR = 0.1
 
 
 @dataclass(frozen=True)
 class FamilyRow:
-    """One family at one compression; errors are relative, means over a training.
+    """One family at one compression ratio; errors are relative, averaged over a run.
 
     Attributes
     ----------
     method : str
         Key of `METHODS`.
     compression : int
-        How many times fewer bytes than float32 were asked for.
+        The requested compression ratio against float32.
     ratio : float
-        Size of both moments in float32 over their size as sent.
+        The achieved compression ratio of both moments.
     size_bytes : float
-        Size of both moments as sent once.
+        Size of one message with both moments.
     first, second, root : float
-        Error of the first moment, of the second, and of the second's root where the
-        root is what is compressed.
+        Error of the first moment, of the second moment, and of the second moment's
+        square root when the root is compressed instead.
     step, step_by_root : float
-        Error of AdamW's step with both moments, the second as it is or by its root,
-        which is kept above a floor.
+        Error of AdamW's step, when the second moment is compressed directly, and when
+        its square root is compressed and clamped from below.
     seconds : float
-        Processor time to encode and decode both moments once.
+        CPU time to encode and decode both moments once.
     """
 
     method: str
@@ -60,7 +60,7 @@ class FamilyRow:
 
 
 def measure(samples: Sequence[SampledMoments]) -> Iterator[FamilyRow]:
-    """Compare all families on the moments of one training, in order."""
+    """Yield a row for each compression ratio and family, for the moments of one run."""
     for compression in COMPRESSIONS:
         for name, method in METHODS.items():
             yield _row(name, method, compression, samples)
@@ -77,11 +77,11 @@ def _row(
     for turn, moments in enumerate(samples, start=1):
         root = _root(moments.second)
         start = time.process_time()
-        first, first_bytes = _sent(by_first, moments.first, turn)
-        second, second_bytes = _sent(by_second, moments.second, turn)
+        first, first_bytes = _round_trip(by_first, moments.first, turn)
+        second, second_bytes = _round_trip(by_second, moments.second, turn)
         seconds += time.process_time() - start
         size += first_bytes + second_bytes
-        new_root, _ = _sent(by_root, root, turn)
+        new_root, _ = _round_trip(by_root, root, turn)
         floored = {k: x.clamp_min(_FLOOR * x.mean()) ** 2 for k, x in new_root.items()}
         step = adam_step(moments)
         errors += torch.tensor(
@@ -94,12 +94,12 @@ def _row(
             ]
         )
     first_error, second_error, root_error, step_error, by_root = errors / len(samples)
-    whole = 2 * 4 * sum(x.numel() for x in middle.first.values())
+    dense_bytes = 2 * 4 * sum(x.numel() for x in middle.first.values())
     size_bytes = size / len(samples)
     return FamilyRow(
         name,
         compression,
-        whole / size_bytes,
+        dense_bytes / size_bytes,
         size_bytes,
         float(first_error),
         float(second_error),
@@ -111,9 +111,9 @@ def _row(
 
 
 def adam_step(moments: SampledMoments) -> Tensors:
-    """Give the step of AdamW, in units of its learning rate.
+    """Return AdamW's step, in units of its learning rate.
 
-    It is without weight decay, and negative entries of the second moment count as zero.
+    Weight decay is omitted, and negative entries of the second moment count as zero.
     """
     corrections = [1 - beta**moments.steps for beta in _BETAS]
     return {
@@ -124,20 +124,20 @@ def adam_step(moments: SampledMoments) -> Tensors:
 
 
 def error(found: Tensors, wanted: Tensors) -> float:
-    """Give the norm of the difference of some tensors over that of those wanted."""
+    """Return the relative error ``|found - wanted| / |wanted|`` over all tensors."""
     difference = _flat(found) - _flat(wanted)
     return float(difference.norm() / _flat(wanted).norm())
 
 
 @dataclass(frozen=True)
 class HostExchange:
-    """Bytes of a host's messages until all hosts have the sum of a moment.
+    """The bytes that one host sends and receives in an all-reduce of a moment.
 
     Attributes
     ----------
     sparse, sketched : int
-        Bytes if each host sends its largest entries, and if sketches of them are
-        summed.
+        Bytes if the hosts exchange their largest entries, and if they sum sketches of
+        those entries.
     """
 
     num_hosts: int
@@ -146,20 +146,17 @@ class HostExchange:
 
     @property
     def gain(self) -> float:
-        """How many times fewer bytes the sketch takes."""
+        """The factor by which the sketch reduces the traffic."""
         return self.sparse / self.sketched
 
 
 def exchanges(hosts: Sequence[SampledMoments]) -> list[HostExchange]:
-    """Let the first 2, 4, 8 and 16 hosts add up their first moments."""
+    """Measure the all-reduce of the first moments among 2, 4, 8 and 16 hosts."""
     return [_exchange(hosts[:count]) for count in HOST_COUNTS]
 
 
 def _exchange(hosts: Sequence[SampledMoments]) -> HostExchange:
-    """Add up the hosts' first moments without decoding a message on the way.
-
-    Sizes are measured on real messages.
-    """
+    """Sum the hosts' first moments in compressed form, and measure the messages."""
     vectors = [_flat(host.first) for host in hosts]
     rng = fll.rng.stream(0)
     topk = fll.TopK(fraction=_SHARED)
@@ -173,7 +170,7 @@ def _exchange(hosts: Sequence[SampledMoments]) -> HostExchange:
     return HostExchange(len(hosts), sent // len(hosts) + sent, summed)
 
 
-def _sent(codec: Codec, tensors: Tensors, turn: int) -> tuple[Tensors, int]:
+def _round_trip(codec: Codec, tensors: Tensors, turn: int) -> tuple[Tensors, int]:
     data = codec.encode(tensors, turn)
     return codec.decode(data, tensors), len(data)
 

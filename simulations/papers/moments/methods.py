@@ -1,4 +1,4 @@
-"""The families of compressors that are compared, and the search for their settings."""
+"""The compressor families that are compared, and the search for their parameters."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ _FIT_STEPS = 10
 
 
 class Codec(Protocol):
-    """Tensors <-> bytes."""
+    """Converts tensors to bytes and back."""
 
     def encode(self, tensors: Tensors, turn: int) -> bytes:
-        """Give the message of a turn, from 1."""
+        """Encode the tensors of snapshot `turn`, counted from 1."""
         ...
 
     def decode(self, data: bytes, like: Tensors) -> Tensors:
@@ -35,10 +35,10 @@ class Codec(Protocol):
 
 
 @dataclass(frozen=True)
-class ByText:
-    """A compressor of the library, or rules, written as for `Compressed`.
+class SpecCodec:
+    """A codec given by a spec string, as `Compressed` accepts it.
 
-    Schedules are allowed: their rounds are turns.
+    The spec string may contain schedules; each snapshot counts as one round.
     """
 
     text: str
@@ -55,26 +55,26 @@ class ByText:
 
 @dataclass(frozen=True)
 class CountSketch:
-    """A sketch of all entries in a few cells, from which entries are estimated.
+    """A count sketch of all entries, from which the entries are estimated.
 
-    `share` is the number of cells over that of entries; the largest entry is rounded to
-    `bits` bits.
+    `share` is the number of cells per entry. Entries are quantized so that the largest
+    one has `bits` bits.
     """
 
     share: float
     bits: int = 8
 
     def __str__(self) -> str:
-        return f"{self.share:.4g} cells an entry"
+        return f"{self.share:.4g} cells per entry"
 
     def encode(self, tensors: Tensors, turn: int) -> bytes:
         """See `Codec`."""
         flat = torch.cat([x.reshape(-1) for x in tensors.values()]).double()
         exponent = math.frexp(float(flat.abs().max()))[1] - self.bits
-        whole = (flat * 2.0**-exponent).round().to(torch.int64)
+        integers = (flat * 2.0**-exponent).round().to(torch.int64)
         count = SUB_TABLES * max(round(self.share * len(flat) / SUB_TABLES), 1)
         places = torch.arange(len(flat))
-        cells = folded(hashed(places, count, turn), whole, count)
+        cells = folded(hashed(places, count, turn), integers, count)
         none = places[:0]
         sketch = Sum(len(flat), turn, exponent, places, cells, none, none)
         return fll.pack(sketch.payload((len(flat),), torch.float32))
@@ -91,9 +91,9 @@ class CountSketch:
 
 @dataclass(frozen=True)
 class MomentFamily:
-    """A family of compressors with one setting, from `least` to `most`.
+    """A family of compressors with one parameter, from `least` to `most`.
 
-    `make` gives the codec of a setting; a larger setting takes more bytes.
+    `make` builds the codec for a parameter value; larger values give larger messages.
     """
 
     make: Callable[[float], Codec]
@@ -102,34 +102,31 @@ class MomentFamily:
 
 
 def _scheduled(mean: float) -> Codec:
-    """Keep more entries in later turns, since later gradients have fewer large ones."""
+    """Keep more entries in later snapshots: later gradients have fewer large ones."""
     ends = f"{mean / 2:.5g}, {mean * 3 / 2:.5g}"
-    return ByText(f"topk(fraction=linear({ends}, rounds={NUM_TURNS}))")
+    return SpecCodec(f"topk(fraction=linear({ends}, rounds={NUM_TURNS}))")
 
 
 METHODS = {
     "quantisation": MomentFamily(
-        lambda x: ByText(f"ecsq(nmse={1 / x:.5g})"), 1.001, 1e5
+        lambda x: SpecCodec(f"ecsq(nmse={1 / x:.5g})"), 1.001, 1e5
     ),
     "sparsification": MomentFamily(
-        lambda x: ByText(f"topk(fraction={x:.5g})"), 1e-4, 0.6
+        lambda x: SpecCodec(f"topk(fraction={x:.5g})"), 1e-4, 0.6
     ),
     "scheduled sparsification": MomentFamily(_scheduled, 1e-4, 0.6),
     "sketch": MomentFamily(CountSketch, 1e-4, 0.99),
     "sketch, sparsified": MomentFamily(
-        lambda x: ByText(f"sketch(fraction={x:.5g}, bits=12)"), 1e-4, 0.6
+        lambda x: SpecCodec(f"sketch(fraction={x:.5g}, bits=12)"), 1e-4, 0.6
     ),
     "factorisation": MomentFamily(
-        lambda x: ByText(f"svd(ratio={x:.5g}) >> uniform(bits=6)"), 1e-4, 1.0
+        lambda x: SpecCodec(f"svd(ratio={x:.5g}) >> uniform(bits=6)"), 1e-4, 1.0
     ),
 }
 
 
 def fit(method: MomentFamily, tensors: Tensors, compression: float) -> Codec:
-    """Find the setting with which float32 tensors take so many times fewer bytes.
-
-    It is the finest that is small enough.
-    """
+    """Find, by bisection, the most accurate codec that reaches a compression ratio."""
     wanted = 4 * sum(x.numel() for x in tensors.values()) / compression
     turn = (NUM_TURNS + 1) // 2  # when a schedule is at its mean
     low, high = math.log(method.least), math.log(method.most)

@@ -1,4 +1,4 @@
-"""Moments of AdamW, copied from the training of a language model."""
+"""Snapshots of AdamW's moments, taken while training a language model."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ from ...training import adamw, train_locally
 Tensors = dict[str, Tensor]
 
 LEARNING_RATE, BATCH_SIZE = 4e-3, 4
-#: How often in a training the moments are copied.
+#: Number of snapshots per run.
 NUM_TURNS = 5
 #: Numbers of hosts whose moments are added up.
 HOST_COUNTS = (2, 4, 8, 16)
-#: Steps of a host on its own text, after the common training.
+#: Number of steps that each host trains on its own text, after the shared run.
 _HOST_STEPS = 20
 _MODELS = tuple(name for name in MODELS if name.startswith("transformer"))
 
 
 @dataclass(frozen=True, kw_only=True)
 class MomentsSettings(Options):
-    """Settings of the training whose moments are compressed."""
+    """Settings of the run whose moments are compressed."""
 
-    dataset: str = option(text_dataset(), "Text to learn.", choices=TEXTS)
+    dataset: str = option(text_dataset(), "Text dataset.", choices=TEXTS)
     model: str = option(_MODELS[0], "Language model.", choices=_MODELS)
     num_steps: int = option(
-        500, "Steps of the training.", least=NUM_TURNS, most=1_000_000_000
+        500, "Number of optimizer steps.", least=NUM_TURNS, most=1_000_000_000
     )
     seed: int = option(
-        0, "Of the initial weights and the batches.", least=0, most=2**62
+        0, "Seed of the initial weights and the batches.", least=0, most=2**62
     )
 
 
@@ -51,7 +51,7 @@ class SampledMoments:
 
 
 class TextTraining:
-    """Trains a language model by AdamW, and copies the optimizer's moments."""
+    """Trains a language model with AdamW, and takes snapshots of the moments."""
 
     def __init__(self, model: nn.Module, data: Dataset) -> None:
         self.model = model
@@ -60,7 +60,7 @@ class TextTraining:
 
     @classmethod
     def of(cls, settings: MomentsSettings) -> TextTraining:
-        """Load the text, and make a model with the initial weights of the seed."""
+        """Load the dataset, and build the model with the seed's initial weights."""
         data = load_dataset(settings.dataset)
         shape, num_classes = data.sample_shape, data.num_classes
         return cls(build_model(settings.model, shape, num_classes, settings.seed), data)
@@ -68,7 +68,7 @@ class TextTraining:
     def sample(
         self, settings: MomentsSettings
     ) -> tuple[list[SampledMoments], list[SampledMoments]]:
-        """Train, and give the moments on the way and then those of single hosts."""
+        """Train; return the snapshots of the run, and then those of the hosts."""
         steps, seed = settings.num_steps, settings.seed
         on_the_way = list(self.moments_on_the_way(steps, NUM_TURNS, seed))
         return on_the_way, self.moments_of_hosts(HOST_COUNTS[-1], seed)
@@ -76,7 +76,7 @@ class TextTraining:
     def moments_on_the_way(
         self, steps: int, times: int, seed: int
     ) -> Iterator[SampledMoments]:
-        """Train the model, and copy its moments so many times, at equal distances."""
+        """Train the model, and yield `times` evenly spaced snapshots of the moments."""
         for part in range(times):
             train_locally(
                 self.model,
@@ -87,13 +87,13 @@ class TextTraining:
                 batch_size=BATCH_SIZE,
                 seed=seed + part,
             )
-            yield _copied(self.model, self.optimizer)
+            yield _snapshot(self.model, self.optimizer)
 
     def moments_of_hosts(self, num_hosts: int, seed: int) -> list[SampledMoments]:
-        """Let each host train a copy of the model for a few steps on its own text.
+        """Train a copy of the model per host for a few steps, and return the moments.
 
-        A host has the text of one speaker, beginning with those who speak most. The
-        model itself is not changed.
+        Each host has the text of one speaker, in order of decreasing size. The shared
+        model is not changed.
         """
         owners = self._data.owners
         assert owners is not None
@@ -113,11 +113,11 @@ class TextTraining:
                 batch_size=BATCH_SIZE,
                 seed=seed,
             )
-            found.append(_copied(model, optimizer))
+            found.append(_snapshot(model, optimizer))
         return found
 
 
-def _copied(model: nn.Module, optimizer: torch.optim.Optimizer) -> SampledMoments:
+def _snapshot(model: nn.Module, optimizer: torch.optim.Optimizer) -> SampledMoments:
     states = {name: optimizer.state[p] for name, p in model.named_parameters()}
     return SampledMoments(
         {name: state["exp_avg"].clone() for name, state in states.items()},

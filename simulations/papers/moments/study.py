@@ -73,9 +73,10 @@ def _settings(full: bool) -> Mapping[str, Callable[[Path], Figures]]:
 
 MOMENTS = Study(
     "Moments",
-    'I. A. Maslov, I. V. Polyakov, "A comparison of methods for compressing tensors of '
-    'optimizer moments in distributed training of large language models" (in Russian), '
-    "ITMO University, an abstract without figures. One seed.",
+    'I. A. Maslov, I. V. Polyakov, "A comparison of methods for compressing tensors '
+    'of optimizer moments in distributed training of large language models" (in '
+    "Russian), ITMO University, an abstract without numerical results. Measured with "
+    "one seed.",
     claims=[
         Claim(text, "", partial(_judge, number)) for number, text in enumerate(CLAIMS)
     ],

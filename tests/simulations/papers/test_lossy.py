@@ -56,7 +56,9 @@ def test_the_protocol_reaches_the_minimum_of_quadratics(fate: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fate", EACH)
-def test_commit_on_send_is_right_only_where_nothing_parts_the_ends(fate: str) -> None:
+def test_commit_on_send_converges_only_while_the_state_stays_consistent(
+    fate: str,
+) -> None:
     """Then bit for bit; else it stops at 0.1 to 0.6, of 0.85 at the start."""
     if FATES[fate].parts:
         found = descent("quadratics", fate, "commit on send", 800)
@@ -86,7 +88,7 @@ IN_STEP = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("fate", "way"), IN_STEP)
-def test_the_sum_is_that_of_the_memories(fate: str, way: str) -> None:
+def test_the_servers_sum_matches_the_clients_states(fate: str, way: str) -> None:
     """But for memories that were parted, which are off by far."""
     this = LossyProblem(
         setting("quadratics").problem, setting("quadratics").step, 50, 25
@@ -147,7 +149,7 @@ def test_the_command_shows_all_and_fails_where_a_bar_is_missed(
     assert main(["--problem", "quadratics"]) == code
     out, err = capsys.readouterr()
     assert all(word in out for fate in FATES for word in fate.split())
-    assert ("MISSED" in out) == ("missed their bar" in err) == bool(code)
+    assert ("FAILED" in out) == ("expected outcome" in err) == bool(code)
 
 
 @pytest.mark.slow

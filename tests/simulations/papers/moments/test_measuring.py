@@ -37,7 +37,7 @@ def test_the_step_is_that_of_the_optimizer() -> None:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", METHODS)
-def test_settings_are_the_finest_of_a_size(name: str) -> None:
+def test_fit_finds_the_most_accurate_codec_within_the_size(name: str) -> None:
     tensors = _tensors()
     codec = fit(METHODS[name], tensors, compression=12)
     data = codec.encode(tensors, turn=3)

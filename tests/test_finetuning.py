@@ -6,8 +6,10 @@ The tests are slow since ``transformers`` and ``peft`` take 10 s to import.
 from __future__ import annotations
 
 import importlib
+import json
 import tomllib
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 from flwr.serverapp.strategy import Result
@@ -166,3 +168,77 @@ def test_a_model_is_downloaded_and_fine_tuned(
     _, _, found = fine_tune(monkeypatch, 2, **changes)
     assert found[1] < 0.9 * found[0]
     assert (tmp_path / "adapter_model.safetensors").is_file()
+
+
+GOOD = '{"instruction": "Add\u2028up.", "input": null, "output": "3", "id": 7}'
+
+
+@pytest.fixture
+def texts_module(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
+    monkeypatch.syspath_prepend(FOLDER / "finetuning")
+    return importlib.import_module("finetuning.texts")
+
+
+@pytest.mark.parametrize(
+    "form", ["{0}\r\n\r\n{0}", "[{0},{0}]", "\ufeff\n[\n  {0},\n  {0}\n]\n"]
+)
+def test_json_lines_and_json_arrays_are_read(
+    form: str, texts_module: ModuleType, tmp_path: Path
+) -> None:
+    path = tmp_path / "data.json"
+    path.write_bytes(form.format(GOOD).encode())
+    record = {"instruction": "Add\u2028up.", "input": "", "output": "3"}
+    assert texts_module.read(path, chats=True) == [record] * 2
+
+
+@pytest.mark.parametrize("form", ["{0}\n\n{1}\n{0}", "[\n{0},\n{1},\n{0}]"])
+@pytest.mark.parametrize(
+    ("record", "reason"),
+    [
+        ('{"instruction": "Add."}', '"output", found no such key'),
+        ('{"instruction": null, "output": "3"}', '"instruction", found null'),
+        ('{"instruction": "Add.", "input": [1], "output": ""}', '"input", found .1.'),
+        ('"Add."', "expected an object"),
+        ('{"instruction": Add.}', "invalid JSON in column 17"),
+        ('{"instruction": "\udce9"}', "expected UTF-8"),
+    ],
+)
+def test_invalid_record_is_reported_with_file_and_line(
+    form: str, record: str, reason: str, texts_module: ModuleType, tmp_path: Path
+) -> None:
+    path = tmp_path / "data.json"
+    path.write_bytes(form.format(GOOD, record).encode(errors="surrogateescape"))
+    with pytest.raises(ValueError, match=rf"data\.json, line 3: .*{reason}"):
+        texts_module.read(path, chats=True)
+
+
+@pytest.mark.parametrize("content", ["", "\n", "[]"])
+def test_file_without_records_is_reported(
+    content: str, texts_module: ModuleType, tmp_path: Path
+) -> None:
+    path = tmp_path / "data.json"
+    path.write_text(content)
+    with pytest.raises(ValueError, match=r"data\.json: expected at least one record"):
+        texts_module.read(path)
+
+
+def test_long_samples_keep_their_instruction_and_the_start_of_their_answer(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    name = random_model(tmp_path / "model", chats=True)
+    pytest.importorskip("peft", reason=REASON)
+    monkeypatch.syspath_prepend(FOLDER / "finetuning")
+    task = importlib.import_module("finetuning.task")
+    records = [
+        {"instruction": "Count.", "input": "i" * inputs, "output": "1" + "o" * outputs}
+        for inputs, outputs in [(0, 5000), (5000, 0), (5000, 5000)]
+    ]
+    path = tmp_path / "data.json"
+    path.write_text(json.dumps(records))
+    decode = task.AutoTokenizer.from_pretrained(name).decode
+    samples = task.client_samples(name, {"data-path": str(path)})
+    assert [int((y != task.IGNORED).sum()) for _, y in samples] == [502, 2, 256]
+    for tokens, _ in samples:
+        assert len(tokens) == 512
+        assert decode(tokens).startswith("Q:Count.")
+        assert "A:1" in decode(tokens)

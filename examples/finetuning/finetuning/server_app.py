@@ -1,4 +1,4 @@
-"""The server averages adapters and moments, measures the model, and saves it."""
+"""The server averages adapters and moments, evaluates the model, and saves it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ app = ServerApp()
 
 @app.main()
 def main(grid: Grid, context: Context) -> None:
-    """Fine-tune; the log tells the perplexity before the first round and after each."""
+    """Fine-tune, and log the perplexity before the first round and after each one."""
     config = context.run_config
     name, folder = str(config["model"]), Path(str(config["save-to"])).resolve()
     model, samples = load_model(name), test_samples(name)

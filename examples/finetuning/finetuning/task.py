@@ -1,6 +1,7 @@
-"""The model and its samples.
+"""The model, tokenization and loss.
 
-A chat model learns to answer instructions, and any other one to go on with speeches.
+A chat model learns to answer instructions. Any other model learns to continue speeches
+from plays.
 """
 
 from __future__ import annotations
@@ -18,9 +19,11 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenize
 
 from .texts import Text, demo, read
 
-#: Tokens of a sample of speeches, and most of an instruction with its answer.
-LENGTH, MOST = 64, 512
-#: The label of a token that is not to be learnt.
+#: Length of a sample of speeches, in tokens.
+LENGTH = 64
+#: Maximum length of an instruction with its answer, in tokens.
+MAX_LENGTH = 512
+#: The label of a token that the loss ignores.
 IGNORED = -100
 
 #: Tokens, and their labels.
@@ -28,7 +31,7 @@ Sample = tuple[Tensor, Tensor]
 
 
 def load_model(name: str) -> PeftModel:
-    """Load a pretrained model, and add new adapters, the same on all machines."""
+    """Load a pretrained model, and add LoRA adapters initialized from a fixed seed."""
     model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
     torch.manual_seed(0)
     adapters = LoraConfig(
@@ -36,53 +39,58 @@ def load_model(name: str) -> PeftModel:
         r=8,
         lora_alpha=16,
         target_modules="all-linear",
-        fan_in_fan_out=model.config.model_type == "gpt2",  # which transposes them
+        fan_in_fan_out=model.config.model_type == "gpt2",  # transposed weights
     )
     return get_peft_model(model, adapters)
 
 
 def initial_arrays(context: Context) -> ArrayRecord:
-    """Give the adapters that the server begins with, and that clients have too."""
+    """Return the initial adapters, which server and clients compute alike."""
     model = load_model(str(context.run_config["model"]))
     return ArrayRecord(get_peft_model_state_dict(model))
 
 
 def client_samples(name: str, node: UserConfig) -> list[Sample]:
-    """Give a client's samples: of its own file, or its part of the demo's texts."""
+    """Return a client's samples, from its own file or its partition of the demo."""
     tokenizer = AutoTokenizer.from_pretrained(name)
-    if "data-path" in node:  # a real machine
-        return _samples(tokenizer, read(Path(str(node["data-path"]))))
-    texts = demo(chats=bool(tokenizer.chat_template), test=False)
+    chats = bool(tokenizer.chat_template)
+    if "data-path" in node:  # a deployed client
+        path = Path(str(node["data-path"]))
+        if samples := _samples(tokenizer, read(path, chats=chats)):
+            return samples
+        msg = f"{path}: expected at least {LENGTH} tokens, found fewer; add more text"
+        raise ValueError(msg)
+    texts = demo(chats=chats, test=False)
     client, num_clients = int(node["partition-id"]), int(node["num-partitions"])
     begin, end = (len(texts) * i // num_clients for i in (client, client + 1))
     return _samples(tokenizer, texts[begin:end])
 
 
 def test_samples(name: str) -> list[Sample]:
-    """Give samples that no simulated client has."""
+    """Return held-out samples, which no simulated client trains on."""
     tokenizer = AutoTokenizer.from_pretrained(name)
     return _samples(tokenizer, demo(chats=bool(tokenizer.chat_template), test=True))
 
 
 def loss_of(model: torch.nn.Module, samples: Sequence[Sample]) -> Tensor:
-    """Give the mean loss of the tokens that are to be learnt."""
+    """Return the mean cross-entropy of the tokens whose label is not `IGNORED`."""
     tokens, labels = (
         pad_sequence(list(part), batch_first=True, padding_value=padding)
         for part, padding in zip(zip(*samples, strict=True), (0, IGNORED), strict=True)
     )
-    # No token looks at later ones, so that padding at the end needs no mask.
+    # Attention is causal, so padding at the end needs no mask.
     return model(input_ids=tokens, labels=labels).loss
 
 
 @torch.no_grad()
 def perplexity(model: torch.nn.Module, samples: Sequence[Sample]) -> float:
-    """Give the exponential of the mean loss of batches."""
+    """Return the exponential of the mean batch loss."""
     losses = [loss_of(model, samples[i : i + 16]) for i in range(0, len(samples), 16)]
     return math.exp(float(torch.stack(losses).mean()))
 
 
 def prompt(tokenizer: PreTrainedTokenizerBase, text: str) -> list[int]:
-    """Give the tokens after which a model is to answer a text, or to go on with it."""
+    """Tokenize a prompt, with the chat template if the model has one."""
     if not tokenizer.chat_template:
         return tokenizer.encode(text)
     chat = [{"role": "user", "content": text}]
@@ -93,18 +101,25 @@ def prompt(tokenizer: PreTrainedTokenizerBase, text: str) -> list[int]:
 
 def _samples(tokenizer: PreTrainedTokenizerBase, texts: list[Text]) -> list[Sample]:
     if tokenizer.chat_template:
-        return [_answered(tokenizer, text) for text in texts]
+        return [_chat_sample(tokenizer, text) for text in texts]
     whole = "".join("{role}:\n{text}\n\n".format(**text) for text in texts)
     tokens = torch.tensor(tokenizer.encode(whole, verbose=False))
     return [(x, x) for x in tokens.split(LENGTH) if len(x) == LENGTH]
 
 
-def _answered(tokenizer: PreTrainedTokenizerBase, text: Text) -> Sample:
-    """Give an instruction with its answer, which alone is learnt."""
+def _chat_sample(tokenizer: PreTrainedTokenizerBase, text: Text) -> Sample:
+    """Tokenize an instruction with its answer; only the answer counts in the loss.
+
+    A sample is truncated to `MAX_LENGTH`, of which prompt and answer can each claim
+    half. The answer loses its end. The prompt loses its middle, because it begins with
+    the instruction and ends with the template's cue to answer.
+    """
     question = f"{text['instruction']}\n\n{text.get('input', '')}".strip()
     asked = prompt(tokenizer, question)
     answer = tokenizer.encode(text["output"], add_special_tokens=False)
     answer.append(tokenizer.eos_token_id)
+    room = max(MAX_LENGTH - len(answer), MAX_LENGTH // 2)
+    if len(asked) > room:
+        asked = asked[: room - room // 4] + asked[-(room // 4) :]
     tokens, labels = asked + answer, [IGNORED] * len(asked) + answer
-    # The end is kept: a sample without a token of its answer has no loss.
-    return torch.tensor(tokens[-MOST:]), torch.tensor(labels[-MOST:])
+    return torch.tensor(tokens[:MAX_LENGTH]), torch.tensor(labels[:MAX_LENGTH])

@@ -1,4 +1,4 @@
-"""Loads saved adapters, as any program can, and lets the model answer a text.
+"""Loads the saved adapters with plain PEFT, and generates an answer to a prompt.
 
 ``python -m finetuning.use FOLDER "What does json.dumps do?"``
 """
@@ -15,7 +15,7 @@ from .task import perplexity, prompt, test_samples
 
 
 def main(folder: str, text: str) -> None:
-    """Print the perplexity without and with the adapters, and a text."""
+    """Print the perplexity without and with the adapters, and a generated answer."""
     name = PeftConfig.from_pretrained(folder).base_model_name_or_path
     # AutoPeftModelForCausalLM would ask the model hub for a repository named `folder`.
     model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)

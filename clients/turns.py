@@ -31,7 +31,7 @@ from fl_lowrank.model.exact_coding import encode_exact
 from fl_lowrank.model.ranges import ANY, range_of
 from fl_lowrank.model.travel import checked_up
 from fl_lowrank.rng import Rng
-from fl_lowrank.sampling import sample
+from fl_lowrank.sampling import Entries, sample
 from fl_lowrank.wire import levels
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.requests import Reply, Request
@@ -164,7 +164,7 @@ def take_turn(
             state = weighing.renew(trained, memory.state, to_send, known)
             memory = replace(memory, state=state)
         del update  # as large as the model, and to encode takes memory, too
-        trained, memory, reply, changes = _checked(
+        trained, memory, reply, changes = _encode_with_fallback(
             trained, memory, request, to_send, known, codec
         )
         memory = replace(memory, state=memory.state | trained.notes)
@@ -178,47 +178,48 @@ def take_turn(
     return replace(reply, exact=exact, manifest=manifest, encode_seconds=seconds)
 
 
-def _checked(
+def _encode_with_fallback(
     trained: Trained,
     memory: Memory,
     request: Request,
     to_send: Tensors,
     known: Tensors,
     codec: ModelCodec,
-    *,
-    is_checked: bool = False,
 ) -> tuple[Trained, Memory, Reply, Encoded]:
-    """Encode an update, and once more if what it decodes to would harm arrays.
+    """Encode an update, and encode it again if compression has harmed an array.
 
-    ``known`` are the parts that a server with a sum of memories already has. Nothing
-    can leave that sum.
+    ``known`` is the part of the update that the server already has in its aggregated
+    feedback state, as with EF21. Nothing can be removed from that state.
     """
-    first, factor = trained.ways, trained.factor
-    lossless = [n for n in to_send if first[n].travel == "lossless" and not known]
-    to_send = {**to_send, **{n: within_range(trained, n, to_send[n]) for n in lossless}}
-    pending, reply, changes = encoded(memory, request, to_send, codec, first)
-    if is_checked:
-        return trained, pending, reply, changes
+    first, factor, to_send = trained.ways, trained.factor, dict(to_send)
+
+    def encode(ways: Mapping[str, Way]) -> tuple[Memory, Reply, Encoded]:
+        for name in to_send:
+            if ways[name].travel == "lossless" and not known:
+                to_send[name] = within_range(trained, name, to_send[name])
+        return encoded(memory, request, to_send, codec, ways)
+
+    pending, reply, changes = encode(first)
     kept = () if known else feedbacks.named(request.feedback).keys(to_send)
-    errors = {name: pending.tensors[name] for name in kept}
+    residuals = {name: pending.tensors[name] for name in kept}
     decoded = cache(lambda: changes.received(trained.lossy, alone=True))
 
-    def arrives(name: str) -> NDArray[Any]:
-        # An error that is kept in full precision spares a decoding.
-        is_kept = name in errors and errors[name].dtype == to_send[name].dtype
-        change = to_send[name] - errors[name] if is_kept else decoded()[name]
+    def reconstruct(name: str) -> NDArray[Any]:
+        # A residual that is stored in full precision saves decoding the payload.
+        is_kept = name in residuals and residuals[name].dtype == to_send[name].dtype
+        change = to_send[name] - residuals[name] if is_kept else decoded()[name]
         change = (change + known.get(name, 0.0)) / factor
         return np.asarray(trained.arrays.before[name] + change.numpy())
 
-    lacking = {
-        n: sample(x.to(torch.float32).numpy()) / factor for n, x in errors.items()
-    }
-    ways, notes = checked_up(trained.arrays, first, codec, arrives, lacking)
-    trained = replace(trained, ways=ways, notes=trained.notes | notes)
+    def sample_residual(name: str) -> Entries | None:
+        if name not in residuals:
+            return None
+        return sample(residuals[name].to(torch.float32).numpy()) / factor
+
+    ways, notes = checked_up(trained.arrays, first, codec, reconstruct, sample_residual)
     if any(way.travel != first[name].travel for name, way in ways.items()):
-        return _checked(
-            trained, memory, request, to_send, known, codec, is_checked=True
-        )
+        pending, reply, changes = encode(ways)
+    trained = replace(trained, ways=ways, notes=trained.notes | notes)
     return trained, pending, reply, changes
 
 

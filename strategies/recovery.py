@@ -23,8 +23,8 @@ from .advice import shown
 from .matching import is_unanswered
 
 _FAILED = (
-    "%s: all %s responding clients failed on a model that compression had changed, in "
-    "%s. %s The last error was: %s"
+    "%s: all %s responding clients failed on a model that compression had changed "
+    "(%s). %s The last error was: %s"
 )
 _EXACT_MODEL = (
     "Clients receive the exact global model %s. If the app requires that, for example "

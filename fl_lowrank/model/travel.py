@@ -18,7 +18,7 @@ import torch
 from numpy.typing import NDArray
 
 from ..feedback import named
-from ..sampling import Arrays, sample
+from ..sampling import Arrays, Entries, sample
 from ..types import State
 from ..wire import levels
 from ..wire.payloads import Layout
@@ -168,8 +168,8 @@ def checked_up(
     arrays: TrainedArrays,
     ways: Mapping[str, Way],
     codec: ModelCodec,
-    arrives: Callable[[str], NDArray[Any]],
-    lacking: Arrays,
+    reconstruct: Callable[[str], NDArray[Any]],
+    sample_residual: Callable[[str], Entries | None],
 ) -> tuple[dict[str, Way], State]:
     """Check a client's payload; arrays that it harms get other ways.
 
@@ -181,27 +181,31 @@ def checked_up(
     ----------
     arrays, ways, codec
         The arrays, and how they were encoded.
-    arrives : callable
-        Gives an array as the server would have it.
-    lacking : Mapping
-        A `sample` of what the server would lack of all turns, where that is kept.
+    reconstruct : callable
+        Returns an array as the server would decode it.
+    sample_residual : callable
+        Returns a `sample` of an array's residual, or None if the client keeps none.
     """
     ruled, harmed = named_by(codec.patterns, ways), dict[str, Way]()
-    stepped = _by_common_step(ways, codec) & lacking.keys()
+    stepped = _by_common_step(ways, codec)
     for name, way in ways.items():
         old, new = arrays.before[name], arrays.after[name]
         if name in ruled:
             may_fall = kinds.is_positive(old) or kinds.is_positive(new)
             is_open = way.travel != "exact" and not way.why
-            if is_open and may_fall and kinds.leaves_range(new, arrives(name)):
+            if is_open and may_fall and kinds.leaves_range(new, reconstruct(name)):
                 harmed[name] = replace(way, why="ruled")
         elif (
             way == CODED
             and kinds.is_positive(old)
-            and kinds.leaves_sign(new, arrives(name), _MOST_OFF_UP)
+            and kinds.leaves_sign(new, reconstruct(name), _MOST_OFF_UP)
         ):
             harmed[name] = Way("lossless", "positive")
-        elif name in stepped and kinds.is_uneven(sample(new), lacking[name]):
+        elif (
+            name in stepped
+            and (residual := sample_residual(name)) is not None
+            and kinds.is_uneven(sample(new), residual)
+        ):
             harmed[name] = _uneven(way, old)
     ways = {**ways, **harmed}
     noted = (f"{way.why}/{name}" for name, way in ways.items() if way.why in _NOTED)

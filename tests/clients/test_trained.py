@@ -139,7 +139,7 @@ def test_what_arrives_decides_whether_positive_numbers_are_sent_again(
     )
     codec = ModelCodec("ruled: f16(); *: topk(k=1)")
     found, notes = checked_up(
-        arrays, {name: CODED}, codec, lambda _: after[name] - lost, {}
+        arrays, {name: CODED}, codec, lambda _: after[name] - lost, lambda _: None
     )
     assert found == {name: expected or CODED}
     assert list(notes) == ["positive/variance"] * (found[name].why == "positive")

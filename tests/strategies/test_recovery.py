@@ -254,5 +254,5 @@ def test_what_only_the_downlink_has_compressed_is_named_first() -> None:
         return [line for line in lines if "failed on a model" in line]
 
     line, *_ = told(exact="")
-    assert "changed, in 'probs', 'values'." in line
+    assert "changed ('probs', 'values')." in line
     assert not told(exact="probs")

@@ -49,7 +49,7 @@ def check_gpu() -> None:
     if not torch.cuda.is_available():
         msg = (
             "CompressionMod: expected a GPU for device='cuda', found none that "
-            "PyTorch can use; leave device out"
+            "PyTorch can use; remove device="
         )
         raise SettingError(msg)
 
@@ -118,8 +118,10 @@ class DeviceCodec(ModelCodec):
                 parts = list(zip(groups, payloads, strict=True))
                 return Encoded(data, after, parts, encoded.tied)
             except RuntimeError as error:  # cuBLAS and others have no class for it
-                text = "CompressionMod: the GPU cannot compress, so the CPU does: %s"
-                log(WARNING, text, str(error).partition("\n")[0] or "it is full")
+                text = (
+                    "CompressionMod: compression failed on the GPU, using the CPU: %s"
+                )
+                log(WARNING, text, str(error).partition("\n")[0] or "out of memory")
         return super().encode(update, state, rng, lossless, relative)
 
 

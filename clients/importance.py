@@ -58,10 +58,10 @@ class Weighing:
     def __post_init__(self) -> None:
         if self.needs and self.gradient is None:
             msg = (
-                f"{next(iter(self.needs))!r} is to be compressed by importance "
-                "weights, which need the gradient of the local loss; write "
-                "CompressionMod(gradient=fn) in the ClientApp's mods, with "
-                "fn(parameters, message, context) giving the gradients by name"
+                f"{next(iter(self.needs))!r} is compressed with importance weights, "
+                "which need the gradient of the local loss; write "
+                "CompressionMod(gradient=fn) in the ClientApp's mods, where "
+                "fn(parameters, message, context) returns the gradients by name"
             )
             raise SettingError(msg)
 

@@ -15,21 +15,21 @@ from .matching import Asked
 from .replies import Answer
 
 _SEVERAL = (
-    "%s: %s is sent several models at once, which therefore travel as they are; to "
+    "%s: %s receives several models at once, which are therefore sent uncompressed; to "
     "compress them, send them in one message"
 )
 #: Normalised squared error of an update from which on first rounds learn clearly less.
 _MUCH = 0.4
 _LOSS = (
-    "%s: %s leaves out %.0f%% of an update, by its square, until later rounds. Where "
-    "that makes training slower, %s sends more"
+    "%s: %s defers %.0f%% of each update's squared norm to later rounds. If that slows "
+    "down training, %s sends more"
 )
 _ERROR_FLOOR = (
-    "%s: the global model has made no progress for %s rounds, but still changes by "
-    '%.2g%% of its norm per round. With non-IID data, feedback="ef" stalls at such an '
-    'error floor. If the fit must be more precise, use feedback="efdiana" or "ef21", '
-    "which converge with the same number of bytes. Noise from local training, such as "
-    "that of minibatches, needs a lower learning rate instead"
+    "%s: the global model has made hardly any progress for %s rounds, but still "
+    'changes by %.2g%% of its norm per round. With non-IID data, feedback="ef" stalls '
+    'at such an error floor. If the fit must be more precise, use feedback="efdiana" '
+    'or "ef21", which converge with about the same traffic. Noise from local training, '
+    "such as minibatch noise, needs a lower learning rate instead"
 )
 #: An update with a smaller NMSE is practically lossless, and causes no error floor.
 _NEGLIGIBLE_NMSE = 1e-4
@@ -59,49 +59,52 @@ _SMALL_MODEL = 1 << 14
 #: Texts by the reason that a client tells, for arrays that it sends in another way.
 _LOSSLESS = {
     "own": (
-        "%s: what %s trains in %s does not depend on the model that it was sent, so "
-        "these arrays are sent without loss. If every client keeps them for itself, "
+        "%s: what %s returns in %s does not depend on the model that it received, so "
+        "these arrays are sent losslessly. If every client keeps its own copy, "
         "personal=[...] saves their bytes; if the server uses them, change nothing"
     ),
     "changes": (
-        "%s: %s answers with changes of the model, not with new numbers, in %s; they "
-        "are compressed as changes"
+        "%s: %s returns deltas instead of new values in %s; these arrays are "
+        "compressed as deltas"
     ),
     "other": (
-        "%s: %s has made %s from arrays of other names, so they are sent without loss; "
-        "to save their bytes, return each array under the name with which it came"
+        "%s: %s derived %s from received arrays with other names, so these arrays are "
+        "sent losslessly; to save their bytes, return each array under the name that "
+        "it was received with"
     ),
     "new": (
-        "%s: %s returns %s without loss, since it was not sent such arrays. If the "
-        "server adds them up, as changes of control variates, a rule of uplink= for "
-        "their names, each followed by *, saves their bytes; else change nothing"
+        "%s: %s returns %s losslessly, because it did not receive such arrays. If the "
+        "server sums them, as it does deltas of control variates, a rule in uplink= "
+        "for their names, each followed by *, saves their bytes; otherwise change "
+        "nothing"
     ),
     "symmetric": (
-        "%s: %s sends %s without loss, since these matrices equal their transposes: as "
-        "covariances they would not stay positive definite"
+        "%s: %s sends %s losslessly, because these matrices are symmetric; compressed "
+        "covariance matrices might not stay positive definite"
     ),
     "positive": (
-        "%s: %s sends %s without loss, since all their numbers are above zero and some "
-        "would arrive far from themselves: as variances they could fall below zero. "
-        "Where that does no harm, a rule for their names in uplink= saves their bytes"
+        "%s: %s sends %s losslessly, because all their values are positive and "
+        "compression would distort some of them badly; a variance could become "
+        "negative. If that is harmless, a rule for their names in uplink= saves their "
+        "bytes"
     ),
     "uneven": (
-        "%s: %s sends each entry of %s by its own size, since most are too small to be "
-        "ever sent beside the largest. As weights of features of one scale they would "
-        "take fewer bytes"
+        "%s: %s quantizes each entry of %s relative to its own magnitude, because a "
+        "shared quantization step would round most entries to zero. Standardizing the "
+        "input features would save bytes"
     ),
     "moments": (
-        "%s: %s sends %s without loss, since they look like second moments of an "
-        "optimizer, which must not be zero where first ones are not"
+        "%s: %s sends %s losslessly, because they look like an optimizer's second "
+        "moments, which must not be zero where the first moments are nonzero"
     ),
     "squares": (
-        "%s: %s sends %s without loss, since they look like means of numbers and of "
-        "their squares, whose difference is a variance"
+        "%s: %s sends %s losslessly, because they look like means and mean squares, "
+        "from which a variance is computed as a small difference"
     ),
     "ruled": (
-        "%s: at %s the rule of uplink= for %s does harm: what is trained there does "
-        "not depend on what clients are sent, or falls below zero when compressed; "
-        "exact=[...] with these names sends them without loss"
+        "%s: on %s, the rule in uplink= for %s does harm: these arrays do not depend "
+        "on the received model, or become negative when compressed; exact=[...] with "
+        "these names sends them losslessly"
     ),
 }
 

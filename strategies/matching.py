@@ -23,7 +23,10 @@ from .ledger import Addressee, Purpose
 #: The request of a client that is to answer as it would without fl-lowrank.
 NO_REQUEST = Request(TRAIN, bytes(16), 0, (0, 0), 0, 0, 1.0, 0.0)
 NO_ARRAYS = "found 0 arrays in the reply; expected those of the trained model"
-OTHER_FORM = "the keys of its records or metrics differ from those of most replies"
+OTHER_FORM = (
+    "the keys of its records or metrics differ from those of most replies; return the "
+    "same keys from all clients"
+)
 
 #: Flower's errors if no ClientApp has answered: the message or its reply was lost, the
 #: node has gone, or the app's process has died (``UNKNOWN`` in a simulation).
@@ -94,10 +97,13 @@ def matched(
         request = message.metadata.reply_to_message_id
         if not request and message.has_error():
             # Flower has not accepted the request, so it has no id.
-            text = "%s: a node has left since it was listed, so that it was not asked"
+            text = (
+                "%s: a node disconnected after it was sampled, so its message was not "
+                "sent"
+            )
             log(WARNING, text, who)
         elif request not in asked or request in valid:
-            log(WARNING, "%s: left out a late or repeated reply", who)
+            log(WARNING, "%s: discarded a late or repeated reply", who)
         elif message.has_error():
             errors[request] = message
         else:

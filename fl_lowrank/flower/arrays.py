@@ -107,8 +107,8 @@ class Model:
                 _torch_dtype(out[name].dtype)
             except (SyntaxError, TokenError, TypeError, ValueError) as error:
                 msg = (
-                    f"array {name!r} cannot be read as numbers that torch has: "
-                    f"{error}; leave it out of the model, or convert it first"
+                    f"array {name!r} cannot be read as a PyTorch tensor: {error}; "
+                    "remove it from the model, or convert it first"
                 )
                 raise InputError(msg) from error
         return out
@@ -175,12 +175,12 @@ class Parts:
         if own == usual:
             odd = next((n for n, t in self.layout.items() if most.layout[n] != t), None)
             return odd and (
-                f"its array {odd!r} is {self.layout[odd]}, that of most replies "
+                f"its array {odd!r} is {self.layout[odd]}, but in most replies it is "
                 f"{most.layout[odd]}; return the same names, shapes and dtypes"
             )
         return (
-            f"its arrays differ from those of most replies: more are {more}, missing "
-            f"are {missing}; return the same names from all clients"
+            f"its arrays differ from those of most replies (extra: {more}; missing: "
+            f"{missing}); return the same names from all clients"
         )
 
 
@@ -222,11 +222,14 @@ class SentModel(Model):
             _MOST_NEW_SHARE * sum(t.numel for t in self.layout.values()), _MOST_NEW
         )
         if new > most:
-            msg = f"reply: it adds arrays of {new} entries to the model, at most {most}"
+            msg = (
+                f"reply: expected new arrays with at most {most} entries, found {new}; "
+                "include large arrays in the model that the server sends"
+            )
             raise WireError(msg)
         records = manifest.records or self.records
         if not records:
-            msg = "reply: it does not name its records, and none were sent"
+            msg = "reply: it lists no records, and its request had none"
             raise WireError(msg)
         if not manifest.records and key:
             records = (replace(self.records[0], key=key), *self.records[1:])
@@ -239,7 +242,9 @@ class SentModel(Model):
         strange |= unchanged - self.layout.keys()
         strange |= other_form & (unchanged | lossy.keys())
         if strange:
-            msg = f"reply: {sorted(strange)[:3]} are no exact arrays that were sent"
+            msg = (
+                f"reply: its manifest does not match the model in {sorted(strange)[:3]}"
+            )
             raise WireError(msg)
         exact = {n: t for n, t in exact.items() if n not in unchanged}
         return Parts(manifest, records, layout, lossy, exact)

@@ -69,7 +69,7 @@ def unpack(data: bytes) -> Plain:
     """
     body = checked(data, "checkpoint")
     if len(body) < _HEAD.size:
-        msg = f"checkpoint: expected a head, found {len(body)} bytes"
+        msg = f"checkpoint: expected a header, found only {len(body)} bytes"
         raise WireError(msg)
     magic, version, length = _HEAD.unpack_from(body)
     if (magic, version) != (_MAGIC, VERSION):

@@ -75,15 +75,18 @@ def check_deadline(request: Request) -> None:
     late = time.time() - request.deadline
     if late > 0.0:
         msg = (
-            f"request {request.ticket} came {late:.0f} s after its deadline; raise the "
-            "timeout of the rounds, or set this machine's clock"
+            f"request {request.ticket} arrived {late:.0f} s after its deadline; raise "
+            "the timeout of the rounds, or correct this machine's clock"
         )
         raise ProtocolError(msg)
 
 
 def tell_loss(who: str, error: WireError) -> None:
     """Log that a memory is lost, since its pending turn cannot be read."""
-    text = "%s: the memory is lost and reset; its last turn cannot be read: %s"
+    text = (
+        "%s: the error-feedback state was reset, because its last update cannot be "
+        "read: %s"
+    )
     log(WARNING, text, who, error)
 
 
@@ -99,8 +102,8 @@ def admit(memory: Memory | None, request: Request) -> Memory:
         memory = Memory(request.fid, request.feedback, request.epoch)
     if request.ticket <= memory.seen:
         msg = (
-            f"request {request.ticket} is not newer than {memory.seen}; it was "
-            "delayed or repeated on its way"
+            f"request {request.ticket} is not newer than request {memory.seen}; the "
+            "network has delayed or repeated it"
         )
         raise ProtocolError(msg)
     if without_ahead(memory.feedback) != without_ahead(request.feedback):

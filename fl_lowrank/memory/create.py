@@ -37,7 +37,10 @@ def memory_folder(
     """
     if mode == "sum":
         if folder is not None:
-            msg = 'Compressed: memory_dir= is of use with memory="per-node" alone'
+            msg = (
+                'Compressed: memory_dir= requires memory="per-node", found '
+                'memory="sum"; set memory="per-node", or remove memory_dir='
+            )
             raise SettingError(msg)
         return None
     if folder is None and checkpoint is not None:

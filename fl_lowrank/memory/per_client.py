@@ -39,7 +39,10 @@ class PerClientMemories(Memories):
         """Reset all memories if vectors are gone, as with an old checkpoint."""
         gone = [c for c, m in self._applied().items() if not self.files.has(c, m)]
         if gone:
-            text = "Compressed: %s memories are lost on the server, all are reset"
+            text = (
+                "Compressed: the server's copies of the state of %s clients are "
+                "missing, so the error-feedback state of all clients is reset"
+            )
             log(WARNING, text, len(gone))
             self.reset()
 

@@ -191,10 +191,10 @@ class Memories:
             with another memory than the server knows.
         """
         if self._open.get(client) != reply.ticket:
-            msg = f"its ticket {reply.ticket} is not the open one; late or repeated"
+            msg = f"it is late or repeated: request {reply.ticket} is not open"
             raise ProtocolError(msg)
         if (reply.fid, reply.epoch) != (self.fid, self.epoch):
-            msg = "it belongs to another training or epoch"
+            msg = "it belongs to another run, or to the state before a reset"
             raise ProtocolError(msg)
         del self._open[client]
         applied = self.clients.get(client, AppliedTurn()).applied
@@ -207,11 +207,12 @@ class Memories:
         if base == 0:
             self._reset = True
             msg = (
-                "its memory is lost; all memories are reset with the next round "
-                '(memory="per-node" would spare the others)'
+                "its error-feedback state is lost, so the state of all clients is "
+                'reset in the next round; memory="per-node" would reset only this '
+                "client"
             )
             raise ProtocolError(msg)
-        msg = f"its memory holds turn {base:x}, the server applied {applied:x}"
+        msg = f"its state ends with update {base:x}, but the server applied {applied:x}"
         raise ProtocolError(msg)
 
     def stage(
@@ -283,7 +284,10 @@ class Memories:
             if member.applied and self.examples.of(client)
         ]
         if ratios and max(ratios) > _MOST_UNEQUAL * min(ratios):
-            text = "%s: numbers of examples have changed; all memories are reset"
+            text = (
+                "%s: the clients' numbers of examples have changed, so the "
+                "error-feedback state of all clients is reset"
+            )
             log(WARNING, text, "Compressed")
             self.reset()
 

@@ -48,8 +48,8 @@ class VectorFiles:
         except OSError as error:
             if not is_full(error):
                 msg = (
-                    "Compressed: expected a folder for the clients' memories in "
-                    f"{folder}, found: {error}; name another one by memory_dir="
+                    "Compressed: expected a writable folder for the clients' state at "
+                    f"{folder}, found: {error}; choose another with memory_dir="
                 )
                 raise SettingError(msg) from error
 
@@ -61,9 +61,9 @@ class VectorFiles:
         except OSError as error:
             if not self._told:
                 text = (
-                    "Compressed: cannot write the server's memory of %s, %s; such "
-                    "memories are lost, and the training goes on. Make room, or name "
-                    "another folder by memory_dir="
+                    "Compressed: cannot write the server's copy of the state of %s, "
+                    "%s; that state is lost, and the run continues. Make room, or "
+                    "choose another folder with memory_dir="
                 )
                 log(WARNING, text, client, refused(path, parts, error))
             self._told = True
@@ -79,7 +79,7 @@ class VectorFiles:
         try:
             vectors: dict[str, Tensor] = unpack(self._path(client, turn).read_bytes())
         except (OSError, WireError) as error:
-            msg = f"the server's memory of {client} is lost ({error})"
+            msg = f"the server's copy of the state of {client} is lost ({error})"
             raise ProtocolError(msg) from error
         return vectors
 

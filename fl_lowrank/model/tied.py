@@ -59,7 +59,10 @@ def read_tied(reader: Reader, names: Sequence[str]) -> dict[str, str]:
         place = reader.varint(len(names) - 1, "the place of a tensor")
         first = reader.varint(len(names) - 1, "the place of its equal")
         if not last < place > first or names[first] in ties:
-            msg = f"model: tensor {place} cannot stand for {first}; damaged"
+            msg = (
+                f"model: tensor {place} cannot be tied to {first}; the message is "
+                "corrupted"
+            )
             raise WireError(msg)
         ties[names[place]], last = names[first], place
     return ties

@@ -41,7 +41,7 @@ Update: TypeAlias = Mapping[str, Tensor]
 #: A decoded reply: part of the sum of all, an update by itself, or the error.
 Decoded: TypeAlias = ReadUpdate | Update | CompressionError
 
-_DROPPED = "%s: %s discarded accumulated error that it could not deliver"
+_DROPPED = "%s: %s discarded its residual, which it could not deliver"
 
 
 @dataclass(frozen=True)
@@ -287,7 +287,7 @@ class Inbox:
         if asked.purpose == "train":
             what = "reply"
             self.exchange.ledger.add_dropped(asked.round)
-        text = "%s: left out the %s of %s: %s"
+        text = "%s: rejected the %s of %s: %s"
         log(WARNING, text, self.exchange.advice.who, what, asked.client, error)
         self.refused.append(failed(message, str(error)))
 
@@ -351,7 +351,8 @@ def _check_exact(answer: Answer, answers: Sequence[Answer], *, singly: bool) -> 
     most = max(len(answers) / 2, 1)
     if strange := [name for name in sorted(degenerate) if counts[name] <= most]:
         msg = (
-            f"array {strange[0]!r}: finite numbers have become NaN, infinite or absurd"
+            f"array {strange[0]!r}: finite values have become NaN, infinite or larger "
+            "than 1e18; check whether the client's training has diverged"
         )
         raise WireError(msg)
 

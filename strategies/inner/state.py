@@ -54,7 +54,7 @@ class InnerState:
             if getattr(layer, "accountant", None) is not None:
                 msg = (
                     f"Compressed: the privacy accountant of {type(layer).__name__} "
-                    "cannot be saved; leave checkpoint= or accountant= out"
+                    "cannot be saved; remove checkpoint= or accountant="
                 )
                 raise SettingError(msg)
         # Copies, since a list may grow in place.

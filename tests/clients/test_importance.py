@@ -240,7 +240,7 @@ def test_without_a_gradient_the_reply_says_what_to_add() -> None:
     client = Client(gradient=None)
     answer = client.serve()
     assert answer.has_error()
-    assert "'w' is to be compressed by importance weights" in answer.error.reason
+    assert "'w' is compressed with importance weights" in answer.error.reason
     assert "CompressionMod(gradient=fn)" in answer.error.reason
     assert client.trained == 0
     assert default.load(client.context) is None

@@ -131,7 +131,7 @@ ATTACKS: dict[str, tuple[Change, str]] = {
     "another version": (on_bytes(lambda b: b[:2] + b"\x09" + b[3:]), "version"),
     "another training": (
         on_reply(lambda r: dataclasses.replace(r, fid=bytes(16))),
-        "another training or epoch",
+        "belongs to another run",
     ),
     "another ticket": (
         on_reply(lambda r: dataclasses.replace(r, ticket=(r.ticket[0], 2**40))),
@@ -180,7 +180,7 @@ def check(
     others = [i for i in range(NUM_NODES) if i != bad]
     expected = fedavg_by_hand(NUM_ROUNDS, others)
     np.testing.assert_allclose(result.arrays["w"].numpy(), expected, rtol=1e-4)
-    ours = [x for x in lines if x.startswith("Compressed: left out the reply of part")]
+    ours = [x for x in lines if x.startswith("Compressed: rejected the reply of part")]
     assert len(ours) == num_warnings
     assert all(f"partition-{bad}" in line and reason in line for line in ours)
 
@@ -270,8 +270,8 @@ def other_kind(asked: str, kept: str) -> Mod:
 
 #: What is remembered, what the log says of the liar in mode ``sum``, and the lie.
 LIARS: dict[str, tuple[str, str, Mod]] = {
-    "no memory": ("ef21", "its memory is lost", changing(with_base(0), BAD)),
-    "another turn": ("ef21", "its memory holds turn 5", changing(with_base(5), BAD)),
+    "no memory": ("ef21", "state is lost", changing(with_base(0), BAD)),
+    "another turn": ("ef21", "ends with update 5", changing(with_base(5), BAD)),
     "ef for ef21": ("ef21", "", other_kind("ef21", "ef")),
     "plain for ef21": ("ef21", "", other_kind("ef21", "plain")),
     "ef21 for ef": ("ef", "", other_kind("ef", "ef21")),
@@ -289,7 +289,7 @@ def test_a_lying_memory_can_be_taken_out(name: str, memory: str) -> None:
     far as one can see, so only lies about turns are named.
     """
     feedback, reason, liar = LIARS[name]
-    if reason == "its memory is lost" and memory == "per-node":
+    if reason == "state is lost" and memory == "per-node":
         reason = ""  # it joins anew each time, which costs nobody else
     strategy = Compressed(FedAvg(), "identity()", feedback, memory=memory)
     grid = LoopbackGrid(quadratic_app([liar, CompressionMod()]), NUM_NODES)
@@ -309,7 +309,7 @@ def test_a_lying_memory_can_be_taken_out(name: str, memory: str) -> None:
     assert np.isfinite(distances).all()
     assert distances[6] > 0.05
     assert distances[40] < 1e-4
-    ours = [x for x in lines if x.startswith("Compressed: left out the reply of")]
+    ours = [x for x in lines if x.startswith("Compressed: rejected the reply of")]
     assert bool(ours) == bool(reason)
     assert all(f"partition-{BAD}: {reason}" in line for line in ours)
 
@@ -341,7 +341,7 @@ def test_the_reply_of_another_client_is_left_out(feedback: str) -> None:
         result = train(strategy, grid=grid, num_rounds=NUM_ROUNDS)
     expected = fedavg_by_hand(NUM_ROUNDS, [0, 2, 3])
     np.testing.assert_allclose(result.arrays["w"].numpy(), expected, rtol=1e-4)
-    ours = [x for x in lines if "the reply of partition-1: its ticket" in x]
+    ours = [x for x in lines if "the reply of partition-1: it is late" in x]
     assert len(ours) == NUM_ROUNDS
 
 
@@ -375,7 +375,7 @@ def test_arrays_that_travel_exactly_are_judged(name: str, inner: type[FedAvg]) -
     np.testing.assert_allclose(result.arrays["w"].numpy(), expected, rtol=1e-4)
     assert result.arrays["bn.num_batches_tracked"].numpy() == 5 * NUM_ROUNDS
     assert np.abs(result.arrays["bn.running_mean"].numpy()).max() <= NUM_NODES
-    ours = [x for x in lines if "left out the reply of partition-1: array 'bn." in x]
+    ours = [x for x in lines if "rejected the reply of partition-1: array 'bn." in x]
     assert len(ours) == NUM_ROUNDS
 
 
@@ -426,7 +426,7 @@ def test_a_hostile_evaluation_does_no_harm() -> None:
         np.isfinite(m["error"]) for m in result.evaluate_metrics_clientapp.values()
     )
     for partition, reason in ((1, "'num-examples' in [0,"), (2, "metrics differ")):
-        start = f"Compressed: left out the evaluation of partition-{partition}: "
+        start = f"Compressed: rejected the evaluation of partition-{partition}: "
         ours = [line for line in lines if line.startswith(start)]
         assert len(ours) == 2
         assert all(reason in line for line in ours)

@@ -63,19 +63,19 @@ def raise_error(reply: Message) -> None:
 
 W = np.ones(DIM, np.float32)
 MISTAKES: dict[str, tuple[Callable[[Message], object], str]] = {
-    "another name": (set_arrays(v=W), "more are arrays/v, missing are arrays/w"),
+    "another name": (set_arrays(v=W), "extra: arrays/v; missing: arrays/w"),
     "another shape": (set_arrays(w=W[:-1]), "return the same names, shapes and dtypes"),
     "another dtype": (set_arrays(w=W.astype(int)), "torch.int64"),
-    "an array more": (set_arrays(w=W, v=W), "more are arrays/v, missing are none"),
-    "text in an array": (set_arrays(w=np.array(["a"])), "cannot be read as numbers"),
+    "an array more": (set_arrays(w=W, v=W), "extra: arrays/v; missing: none"),
+    "text in an array": (set_arrays(w=np.array(["a"])), "cannot be read as a PyTorch"),
     "NaN": (set_arrays(w=W * np.nan), "'w' holds NaN or infinite numbers"),
     "infinity": (
         set_arrays(w=W * np.inf),
-        "'w': finite numbers have become NaN, infinite or absurd",
+        "'w': finite values have become NaN, infinite or larger",
     ),
     "two array records": (
         lambda r: r.content.update({"more": ArrayRecord({"v": Array(W)})}),
-        "more are more/v, missing are none",
+        "extra: more/v; missing: none",
     ),
     "no array record": (lambda r: r.content.pop("arrays"), "found 0"),
     "two metric records": (

@@ -40,7 +40,7 @@ ANSWERS: dict[str, Answer] = {
     },
     "changes": lambda x, c, y, d: {"arrays": y, "control": d},
     "changes of the model, too": lambda x, c, y, d: {"arrays": y - x, "control": d},
-    "new numbers": lambda x, c, y, d: {"arrays": y, "control": c + d},
+    "new values": lambda x, c, y, d: {"arrays": y, "control": c + d},
 }
 
 
@@ -92,7 +92,7 @@ class Scaffold(FedAvg):
         model, control = (
             np.mean([c[k]["w"].numpy() for c in contents], 0) for k in records
         )
-        self.control = control + (0 if self.way == "new numbers" else self.control)
+        self.control = control + (0 if self.way == "new values" else self.control)
         if "model" in self.way:
             model += self.model
         return record_of(w=model), MetricRecord()
@@ -143,7 +143,7 @@ def test_a_record_of_another_scale_leaves_the_model_its_bytes() -> None:
     def answer(x: np.ndarray, c: np.ndarray, y: np.ndarray, d: np.ndarray) -> Arrays:
         return {"arrays": x + step, "control": c + 1000 * draw.normal(size=SHAPE)}
 
-    strategy = Compressed(scaffold("new numbers"))
+    strategy = Compressed(scaffold("new values"))
     grid = LoopbackGrid(app_of(answer, compressed=True), NUM_CLIENTS)
     arrays = record_of(w=np.zeros(SHAPE, np.float32))
     found = strategy.start(grid, arrays, num_rounds=4).arrays["w"].numpy()

@@ -141,12 +141,12 @@ def test_of_the_servers_memories_of_single_clients(
     assert found >= FULL_AFTER + (NUM_ROUNDS - FULL_AFTER) // 2
     assert len(told) == 2
     assert_told([line for line in told if "checkpoint" in line], path)
-    assert_told([line for line in told if "memory of" in line], path)
+    assert_told([line for line in told if "the state of" in line], path)
     assert len(list(tmp_path.glob("*.memories/*/*"))) == 2
     limit(resource.RLIM_INFINITY)
     with logged() as lines:
         found, _ = train(strategy(**settings), grid, resume=path)
-    assert not [line for line in lines if "are lost on the server" in line]
+    assert not [line for line in lines if "clients are missing" in line]
     assert found >= NUM_ROUNDS - 1  # clients' memories are newer: one round is lost
 
 

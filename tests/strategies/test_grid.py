@@ -257,7 +257,7 @@ def test_a_client_that_fails_is_an_error_to_the_app() -> None:
     with logged() as lines:
         found = own_loop(grid, 3)
     np.testing.assert_allclose(found, fedavg_by_hand(3, [0, 3]), rtol=1e-4, atol=1e-6)
-    assert sum("left out the reply of partition-2" in line for line in lines) == 3
+    assert sum("rejected the reply of partition-2" in line for line in lines) == 3
 
 
 def test_first_replies_are_judged_by_each_other() -> None:

@@ -120,7 +120,7 @@ REFUSED: list[tuple[Callable[[], Strategy], dict[str, Any], str, dict[str, Any]]
     (
         averages,
         {"memory_dir": "memories"},
-        'of use with memory="per-node"',
+        'requires memory="per-node"',
         {"memory_dir": "memories", "memory": "per-node", "feedback": "ef21"},
     ),
     (
@@ -189,7 +189,7 @@ LOGGED: list[tuple[Callable[[Arrays, int], Arrays], str, str, dict[str, Any]]] =
     (
         adds_an_array,
         FEW,
-        "a rule of uplink= for their names, each followed by *, saves their bytes",
+        "a rule in uplink= for their names, each followed by *, saves their bytes",
         {"uplink": f"more*: topk(fraction=0.01); {FEW}"},
     ),
     (
@@ -201,7 +201,7 @@ LOGGED: list[tuple[Callable[[Arrays, int], Arrays], str, str, dict[str, Any]]] =
     (
         keeps_a_layer,
         f"head: topk(fraction=0.01); {FEW}",
-        "exact=[...] with these names sends them without loss",
+        "exact=[...] with these names sends them losslessly",
         {"exact": ["head"]},
     ),
     (

@@ -84,6 +84,6 @@ class Leaving(LoopbackGrid):
 def test_a_node_that_has_left_is_not_taken_for_a_late_reply(run: Any) -> None:
     with logged() as lines:
         run(Leaving(quadratic_app(), NUM_NODES))
-    left = [line for line in lines if "a node has left since it was listed" in line]
+    left = [line for line in lines if "a node disconnected after it was" in line]
     assert len(left) == 1
     assert not any("late or repeated" in line for line in lines)

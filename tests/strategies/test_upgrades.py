@@ -68,7 +68,7 @@ def test_an_unsettled_turn_of_another_version_is_a_lost_memory(
     strategy = make()
     with logged() as lines:
         result = train(strategy, grid=grid, num_rounds=8, resume=path)
-    assert sum("the memory is lost and reset" in line for line in lines) == lost
+    assert sum("feedback state was reset" in line for line in lines) == lost
     found = [r["num_replies"] - r["dropped"] for r in strategy.ledger.rounds()]
     assert found == [NUM_NODES] * 3 + [usable] + [NUM_NODES] * 4
     assert np.linalg.norm(result.arrays["w"].numpy() - before) > 0.1
@@ -97,7 +97,7 @@ def test_neighbours_restart_from_their_public_copies(
     monkeypatch.setattr(framing, "VERSION", framing.VERSION + 1)
     with logged() as lines:
         result, _ = federation.train(make(), app, 6, grid, resume=path)
-    assert any("the memory is lost and reset" in line for line in lines)
+    assert any("feedback state was reset" in line for line in lines)
     mixed = [m["num_mixed"] for m in result.train_metrics_clientapp.values()]
     assert mixed == [NUM_NODES] * 6
 
@@ -118,7 +118,7 @@ def test_a_client_that_has_missed_models_gets_the_whole_one(
     with logged() as lines:
         train(strategy, grid=grid, num_rounds=12, resume=path)
     assert [r["num_replies"] for r in strategy.ledger.rounds()] == [2] * 12
-    assert not any("expected format version" in x for x in lines if "memory" not in x)
+    assert not any("expected format version" in x for x in lines if "state" not in x)
 
 
 class FirstRelease(CompressionMod):

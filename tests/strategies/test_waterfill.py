@@ -182,12 +182,12 @@ def test_a_budget_that_loses_much_is_named_once() -> None:
     with logged() as lines:
         strategy = Compressed(inner(), "waterfill(bytes=200)")
         run(strategy, [CompressionMod()], num_rounds=2)
-    (line,) = (line for line in lines if "leaves out" in line)
+    (line,) = (line for line in lines if " defers " in line)
     assert strategy.ledger.rounds()[0]["nmse"] > 0.4
     assert "waterfill(bytes=200, nmse=0.2) sends more" in line
     with logged() as lines:
         run(Compressed(inner()), [CompressionMod()], num_rounds=2)
-    assert not any("leaves out" in line for line in lines)
+    assert not any(" defers " in line for line in lines)
 
 
 @pytest.mark.slow

@@ -82,7 +82,7 @@ def test_deleted_files_are_a_lost_memory_like_any_other(
     assert distance(in_context, on_disk) == 0.0
     assert distance(usual, on_disk) > 1e-3
     assert lines == told
-    assert any("its memory is lost" in line for line in lines) == (feedback == "ef21")
+    assert any("state is lost" in line for line in lines) == (feedback == "ef21")
 
 
 @pytest.mark.slow

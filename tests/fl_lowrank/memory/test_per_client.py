@@ -172,7 +172,7 @@ def test_damaged_files_begin_a_new_epoch(damage: str, tmp_path: Path) -> None:
 
     with logged() as lines:
         train(strategy, num_rounds=6, evaluate_fn=evaluate)
-    assert sum("the server's memory of partition" in line for line in lines) == 4
+    assert sum("copy of the state of partition" in line for line in lines) == 4
     assert exchange_of(strategy).memories.num_resets == 1
     drift = (exchange_of(strategy).memories.total["w"] - total_of(strategy)).norm()
     assert drift <= 1e-14 * total_of(strategy).norm()
@@ -189,7 +189,7 @@ def test_any_client_key_is_a_file_name(tmp_path: Path) -> None:
         assert not files.has(key, turn + 1)
     files.keep_only({"a/b": 1})
     assert files.has("a/b", 1)
-    with pytest.raises(ProtocolError, match="memory of partition-1 is lost"):
+    with pytest.raises(ProtocolError, match="state of partition-1 is lost"):
         files.read("partition-1", 4)
     assert np.all([p.parent == files.folder for p in tmp_path.rglob("*-*")])
 
@@ -197,7 +197,7 @@ def test_any_client_key_is_a_file_name(tmp_path: Path) -> None:
 def test_what_is_asked_for_must_make_sense(tmp_path: Path) -> None:
     with pytest.raises(SettingError, match="'sum' or 'per-node', found 'disk'"):
         Compressed(FedAvg(), UPLINK, "ef21", memory="disk")
-    with pytest.raises(SettingError, match='memory="per-node" alone'):
+    with pytest.raises(SettingError, match='requires memory="per-node"'):
         Compressed(FedAvg(), UPLINK, "ef21", memory_dir=tmp_path)
 
 

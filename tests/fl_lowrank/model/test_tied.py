@@ -81,10 +81,10 @@ def test_they_are_summed_whoever_has_tied_them(spec: str, tied: list[int]) -> No
 @pytest.mark.parametrize(
     ("numbers", "reason"),
     [
-        ((3, 4, 1, 2, 2), "cannot stand"),
-        ((3, 4, 1, 0, 0), "cannot stand"),
-        ((3, 4, 2, 1, 0, 2, 1), "cannot stand"),
-        ((3, 4, 2, 2, 0, 1, 0), "cannot stand"),
+        ((3, 4, 1, 2, 2), "be tied to"),
+        ((3, 4, 1, 0, 0), "be tied to"),
+        ((3, 4, 2, 1, 0, 2, 1), "be tied to"),
+        ((3, 4, 2, 2, 0, 1, 0), "be tied to"),
         ((3, 4, 1, 3, 0), "at most 2"),
         ((3, 4, 3), "at most 2"),
         ((3, 4, 1, 2, 1), "another form"),

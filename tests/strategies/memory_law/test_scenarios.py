@@ -187,9 +187,7 @@ def test_error_of_ef_outlives_any_number_of_lost_turns() -> None:
     np.testing.assert_allclose(found.vector(6), expected, atol=1e-5)
 
 
-_GAVE_UP = (
-    "Compressed: partition-0 discarded accumulated error that it could not deliver"
-)
+_GAVE_UP = "Compressed: partition-0 discarded its residual, which it could not deliver"
 
 
 @pytest.mark.slow

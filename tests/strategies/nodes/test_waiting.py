@@ -186,7 +186,7 @@ def test_a_reply_that_is_lost_does_not_hold_the_others(
     strategy = Compressed(FedAvg(fraction_evaluate=0.0))
     with logged() as lines:
         train(strategy, grid=grid, num_rounds=4, timeout=3600.0)
-    text = "round 2 goes on without 1 of 3 clients: partition-1"
+    text = "round 2 continues without 1 of 3 clients: partition-1"
     assert [text in line for line in lines].count(True) == 1
     assert [r["num_replies"] for r in strategy.ledger.rounds()] == [3, 2, 3, 3]
     assert 60.0 < grid.now < 90.0

@@ -13,7 +13,7 @@ References
 ----------
 H. Gish, J. N. Pierce, "Asymptotically efficient quantizing", IEEE Transactions on
 Information Theory, 1968: uniform levels and an entropy coder are within 1.53 dB (a
-quarter bit an entry) of the bound at high rates. N. Farvardin, J. W. Modestino,
+quarter bit per entry) of the bound at high rates. N. Farvardin, J. W. Modestino,
 "Optimum quantizer performance for a class of non-Gaussian memoryless sources", IEEE
 Transactions on Information Theory, 1984: nearly so at all rates.
 

@@ -5,7 +5,7 @@ References
 S. P. Karimireddy, Q. Rebjock, S. U. Stich, M. Jaggi, "Error Feedback Fixes SignSGD and
 other Gradient Compression Schemes", ICML 2019, arXiv 1901.09847 (the scaled sign).
 A. T. Suresh, F. X. Yu, S. Kumar, H. B. McMahan, "Distributed Mean Estimation with
-Limited Communication", ICML 2017, arXiv 1611.00429 (one random bit an entry).
+Limited Communication", ICML 2017, arXiv 1611.00429 (one random bit per entry).
 
 Differences: the sign of an entry is its sign bit, even for zero, so one bit is enough;
 the bound accounts for this. Blocks may have separate scales. Scales are rounded down,

@@ -1,1 +1,1 @@
-"""Compressors that spend bytes on many tensors together: `Waterfill` and `Budget`."""
+"""Compressors that allocate bytes across many tensors: `Waterfill` and `Budget`."""

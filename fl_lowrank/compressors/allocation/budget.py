@@ -1,4 +1,4 @@
-"""A message within so many bytes: `Budget`."""
+"""`Budget`: compression under a hard limit on the message size."""
 
 from __future__ import annotations
 
@@ -21,35 +21,34 @@ from ..sparse.topk import TopK
 from .waterfill import Waterfill
 
 METHODS = ("dither", "topk", "lowrank", "best")
-#: So near to the most entries that fit is near enough, as a share of them.
+#: The search for k stops when it is within this fraction of the largest k that fits.
 _NEAR = 0.01
 
 
 @dataclass(frozen=True)
 class Budget(Compressor):
-    """`Waterfill` within so many bytes, whatever comes.
+    """`Waterfill` with a hard limit on the message size, for any input.
 
-    Under a rule of a whole model, the bytes are those of the whole message, whatever
-    other rules send included. As a compressor of one tensor, they are those of its
-    message.
+    In a per-model rule, the limit applies to the entire message, including what other
+    rules send. For a single tensor, it applies to that tensor's message.
 
-    Guarantee: ``Contractive(1 / (3 d))``, since the largest entry is sent; in practice
-    the error is far smaller.
-    Wire cost: at most ``bytes``, and up to 5% less.
+    Guarantee: ``Contractive(1 / (3 d))``, since the largest entry is always sent; in
+    practice the error is far smaller. Wire cost: at most ``bytes``, and up to 5% less.
 
     Parameters
     ----------
     bytes : int
-        Largest size of a message.
+        Maximum message size in bytes.
     method : str
-        ``topk`` sends as many of the largest entries as fit, as ``topk(...) >>
-        natural()`` does; so does every method where a message of `Waterfill` is too
-        large. The others, which earlier releases told apart, are alike.
+        ``"topk"`` sends as many of the largest entries as fit, encoded as
+        ``topk(...) >> natural()``. All other methods are equivalent and exist for
+        compatibility with earlier releases: they use `Waterfill`, and fall back to
+        ``"topk"`` if its message is too large.
 
     Raises
     ------
     InputError
-        While encoding, if not even one entry fits.
+        During encoding, if not even one entry fits.
 
     Examples
     --------
@@ -70,37 +69,38 @@ class Budget(Compressor):
     def __post_init__(self) -> None:
         if self.method not in METHODS:
             msg = (
-                f"{self.name}: there is no method {self.method!r}; there are "
+                f"{self.name}: unknown method {self.method!r}; expected one of "
                 f"{', '.join(METHODS)}"
             )
             raise SettingError(msg)
         common.check_bytes(self.name, self.bytes)
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Bound the part that is kept by the largest entry alone.
+        """Return the bound that follows from sending the largest entry.
 
-        Of d entries, let the j largest be rounded to levels k, n > 0 of them nonzero,
-        by a step below twice the largest entry, and let y be these j in steps. Then
-        ``<y, k> >= |k|^2 / 2`` and ``|y|^2 <= 1.5 <y, k> + (j - n) / 4``, so that the
-        projection on k keeps ``1 / (j + 2)`` of their energy, which is at least j/d of
-        all. Of a matrix that is sent by its factors the largest component is kept,
-        which holds more.
+        Let the j largest of d entries be rounded to levels k, n > 0 of them nonzero,
+        with a step below twice the largest entry, and let y be these j entries in units
+        of the step. Then ``<y, k> >= |k|^2 / 2`` and
+        ``|y|^2 <= 1.5 <y, k> + (j - n) / 4``, so the projection onto k retains
+        ``1 / (j + 2)`` of their energy, which is at least j/d of the total. For a
+        matrix sent as low-rank factors, the leading component is kept, which holds more
+        energy.
         """
         d = max(math.prod(shape), 1)
         return Contractive(8.0 / 9.0 / d if self.method == "topk" else 1.0 / 3.0 / d)
 
     def init(self, shape: Shape) -> State:
-        """Give the state of `Waterfill`, which is the last step."""
+        """Return the initial state of `Waterfill`, which stores the last step."""
         return {} if self.method == "topk" else self._waterfill.init(shape)
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Make one tensor's message just fit."""
+        """Encode one tensor within the byte limit."""
         return self.encode_all([x], state, rng)
 
     def encode_all(
         self, tensors: Sequence[Tensor], state: State, rng: Rng
     ) -> tuple[Payload, State]:
-        """Make the message of all tensors just fit."""
+        """Encode several tensors in one message within the byte limit."""
         if self.method != "topk":
             payload, state = self._waterfill.encode_all(tensors, state, rng)
             if len(payloads.pack(payload)) <= self.bytes:
@@ -114,9 +114,9 @@ class Budget(Compressor):
         return Waterfill(bytes=self.bytes)
 
     def _of_largest(self, x: Tensor, rng: Rng) -> Payload:
-        """Send as many of the largest entries as fit."""
+        """Encode as many of the largest entries as fit in the byte limit."""
         best, low, high = None, 0, max(x.numel(), 1) + 1
-        k = min(self.bytes, high - 1)  # each takes about a byte
+        k = min(self.bytes, high - 1)  # each entry takes about one byte
         while high - low > max(1.0, _NEAR * low):
             payload, _ = Then(TopK(k=k), Natural()).encode(x, {}, rng)
             size = len(payloads.pack(payload))
@@ -129,8 +129,8 @@ class Budget(Compressor):
                 k = (low + high) // 2
         if best is None:
             msg = (
-                f"{self.name}: {self.bytes} bytes are too few; one entry of these "
-                f"tensors needs {size - self.bytes} more"
+                f"{self.name}: {self.bytes} bytes are too few; sending even one entry "
+                f"of these tensors needs {size - self.bytes} more"
             )
             raise InputError(msg)
         return best

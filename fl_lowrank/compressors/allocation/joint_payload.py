@@ -1,9 +1,10 @@
-"""A vector in which some pieces are matrices of low rank, and few other entries sent.
+"""The payload format of `Waterfill`: low-rank matrices plus sparse entries.
 
-Each matrix has r rows for its longer side and r for the shorter one. Those of the
-longer sides come first, and the reader divides each by its norm, so that they need no
-scale. The other entries stand at places that are counted without the matrices. Pieces
-of the vector may each have a unit of their own, a power of the root of two.
+The payload represents one vector, the concatenation of several tensors. Some of its
+segments are matrices, each sent as r factor rows for its longer side and r for its
+shorter side. The rows for the longer sides come first; the decoder normalizes each of
+them, so they need no scale. All other values are sent as sparse entries, whose indices
+skip the matrices. Each segment may have a separate unit, a power of sqrt(2).
 """
 
 from __future__ import annotations
@@ -34,13 +35,13 @@ JOINT = Kind(
     ),
     hasty=True,
 )
-#: Powers of units: these are finite in float64.
+#: Largest exponent of a unit, in powers of sqrt(2); such units are finite in float64.
 MOST_UNIT = 2000
-_NUMBERS = 4  # of a matrix: entries before it since the last one, rows, columns, rank
+_NUMBERS = 4  # per matrix: gap since the previous one, rows, columns, rank
 
 
 def decode(payload: Payload) -> Tensor:
-    """Rebuild the vector."""
+    """Reconstruct the vector."""
     found, _ = _read(payload)
     work = working_dtype(payload.dtype)
     flat = found.entries.values.new_zeros(payload.numel, dtype=work)
@@ -52,14 +53,14 @@ def decode(payload: Payload) -> Tensor:
 
 
 def is_empty(payload: Payload) -> bool:
-    """Whether a message of `Waterfill` says that all is zero."""
+    """Return whether a `Waterfill` payload has no matrices and no entries."""
     return payload.kind == JOINT and not any(
         payload.tensor(name).numel() for name in ("matrices", "indices")
     )
 
 
 def addend(payload: Payload) -> Addend:
-    """Prepare products of factors, and few entries, for a sum.
+    """Convert the payload to a low-rank plus sparse term for a dense sum.
 
     Raises
     ------
@@ -67,16 +68,16 @@ def addend(payload: Payload) -> Addend:
         If the fields of the payload contradict each other.
     """
     found, most = _read(payload)
-    if most > torch.finfo(payload.dtype).max:  # what is too large saturates
+    if most > torch.finfo(payload.dtype).max:  # decode densely to clip overflows
         return Dense(decode(payload))
     return found
 
 
 def _read(payload: Payload) -> tuple[Patched, float]:
-    """Give the parts of the vector, and a bound of all magnitudes in its matrices."""
+    """Parse the payload; also return a bound on the magnitudes in its matrices."""
     units, factors = _units(payload), payload.fields["factors"].value
     if not isinstance(factors, Payload) or factors.kind != LEVELS:
-        raise fault(payload, "no levels of factors")
+        raise fault(payload, "the factors are not quantized levels")
     scales = [*factors.tensor("scale").tolist(), *payload.tensor("scale").tolist()]
     need(len(scales) == 2, payload, f"{len(scales)} scales")
     levels = factors.tensor("levels").to(torch.float64)
@@ -88,11 +89,15 @@ def _read(payload: Payload) -> tuple[Patched, float]:
     if matrices:
         sizes = torch.tensor([len(f.left) * len(f.right) for _, f in matrices])
         ends = sizes.cumsum(0)
-        # Where matrices stand if none of them counts.
+        # The offsets of the matrices in the sparse index space, which skips matrices.
         begins = torch.tensor([begin for begin, _ in matrices]) - ends + sizes
         ends = torch.cat([torch.zeros_like(ends[:1]), ends])
         indices = indices + ends[torch.searchsorted(begins, indices, right=True)]
-    need(not count or int(indices[-1]) < payload.numel, payload, "entries beyond")
+    need(
+        not count or int(indices[-1]) < payload.numel,
+        payload,
+        "entry indices out of range",
+    )
     if units is not None:
         values *= units.at(indices).to(values)
     entries = Sparse(settled(payload, values), indices.to(values.device))
@@ -102,9 +107,9 @@ def _read(payload: Payload) -> tuple[Patched, float]:
 def _matrices(
     payload: Payload, levels: Tensor, scale: float, units: _Units | None
 ) -> tuple[list[tuple[int, Factors]], float]:
-    """Give each matrix and where it begins, and a bound of their entries."""
+    """Return the offset and factors of each matrix, and a bound on their entries."""
     numbers = payload.tensor("matrices")
-    need(numbers.numel() % _NUMBERS == 0, payload, f"{numbers.numel()} numbers")
+    need(numbers.numel() % _NUMBERS == 0, payload, f"{numbers.numel()} header values")
     sides, begins, end = list[tuple[int, int, int]](), list[int](), 0
     for gap, m, n, rank in numbers.reshape(-1, _NUMBERS).tolist():
         begins.append(end + gap)
@@ -123,7 +128,7 @@ def _matrices(
     parts, found = torch.split(levels, sizes), list[tuple[int, Factors]]()
     for i, (m, n, rank) in enumerate(sides):
         long, short = parts[i].view(rank, -1), parts[i + len(sides)].view(rank, -1)
-        # Rows of whole numbers; those of zeros stay zero.
+        # The rows hold integers, so a nonzero row has a norm of at least 1.
         norms = long.square().sum(dim=1, keepdim=True).sqrt_()
         short = short * (own[i] / norms.clamp_min_(1.0))
         left, right = (long, short) if m > n else (short, long)
@@ -134,25 +139,25 @@ def _matrices(
 
 @dataclass(frozen=True)
 class _Units:
-    """What the pieces of a vector are measured in: where each ends, and its unit."""
+    """The end offset and the unit of each segment of the vector."""
 
     ends: Tensor
     values: Tensor
 
     def at(self, places: Tensor) -> Tensor:
-        """Give the units at some places, float64."""
+        """Return the float64 unit of each of the given flat indices."""
         return self.values[torch.searchsorted(self.ends, places, right=True)]
 
 
 def _units(payload: Payload) -> _Units | None:
-    """Read the units of pieces; None if all is in units of 1."""
+    """Read the units of the segments; None if all units are 1."""
     numbers = payload.tensor("units")
     if not numbers.numel():
         return None
-    need(numbers.numel() % 2 == 0, payload, f"{numbers.numel()} numbers of units")
+    need(numbers.numel() % 2 == 0, payload, f"{numbers.numel()} values for units")
     sizes, units = numbers.view(-1, 2).T
     whole = int(sizes.min()) >= 0 and sum(sizes.tolist()) == payload.numel
     need(
-        whole and int(units.abs().max()) <= MOST_UNIT, payload, "units of other pieces"
+        whole and int(units.abs().max()) <= MOST_UNIT, payload, "invalid segment units"
     )
     return _Units(sizes.cumsum(0), powers_of_two(units, 2))

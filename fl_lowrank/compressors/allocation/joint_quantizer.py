@@ -1,10 +1,12 @@
-"""Tensors rounded by one step: some matrices by their factors, all else by entries.
+"""Quantization of many tensors with one step, as low-rank factors or entrywise.
 
-What a bit is worth follows from the step. One more for a number makes its error a
-quarter: at an error of ``step^2 / 12`` it saves ``2 ln 2`` times that, and more where
-most levels are zero. A component of a matrix is sent if it saves more than its bits are
-worth, and a matrix by its factors if error and bits together then cost less than those
-of its entries. What the components of a `WideMatrix` leave is sent by entries, too.
+The choices minimize a rate-distortion cost, in which the price of a bit follows from
+the step. One more bit for a value divides its squared error by four: at an error of
+``step^2 / 12``, a bit saves ``2 ln 2`` times that error, and more if most levels are
+zero. A singular component of a matrix is sent if it removes more error than the price
+of its bits. A matrix is sent as factors if the combined cost of error and bits is lower
+than for entrywise quantization. For a `WideMatrix`, the residual of the factors is also
+sent entrywise.
 """
 
 from __future__ import annotations
@@ -47,34 +49,39 @@ from .matrix_components import (
     sample_of,
 )
 
-#: Numbers that are needed one by one, so that to pack them is of no use.
+#: The payload kind for factors. The decoder needs each level, so packing would not
+#: help.
 _FACTORS = replace(LEVELS, hasty=True)
-#: Steps that entries of a rest reach at least where they fill a size. At equal sizes,
-#: errors hardly differ from 0.7 to 1.1.
+#: Minimum magnitude, in steps, of the residual entries used to fill a byte budget. At
+#: equal message sizes, the error hardly changes between 0.7 and 1.1.
 _LEAST_NEAR = 0.7
-#: Their number is corrected so often. It grows with their bytes to this power: the more
-#: there are, the nearer is the next one, and the fewer bits tell its place.
+#: Number of corrections to the count of residual entries, and the exponent with which
+#: the count grows with their bytes. It exceeds 1 because denser indices cost fewer
+#: bits.
 _CORRECTIONS, _GROWTH = 2, 1.2
-_LEAST_STEP = 2.0**-23  # times the largest entry; or the precision of the dtype
-_NEAR = 0.500001  # steps: a little more than half, so that no level is zero
-_LARGEST_FACTOR = 1e30  # of float32
-_LEAST_PEAK = 2.0**-30  # of numbers whose squares float32 holds, with those of a step
+_LEAST_STEP = 2.0**-23  # relative to the largest entry, unless the dtype is coarser
+_NEAR = 0.500001  # in steps; just above half, so that no sent level is zero
+_LARGEST_FACTOR = 1e30  # largest factor that is safe to apply in float32
+_LEAST_PEAK = 2.0**-30  # squares of such values, and of their steps, fit float32
 
 
 class JointQuantizer:
-    """Tensors of one dtype and device; usual ones are not copied.
+    """Quantizes a group of tensors with a shared step, and estimates message sizes.
+
+    The tensors must have the same dtype and device. They are normalized, which needs a
+    copy, only if their magnitudes are extreme.
 
     Parameters
     ----------
     tensors : sequence of Tensor
-        At least one.
+        One or more tensors.
 
     Attributes
     ----------
     peak : float
-        Their largest magnitude; 0 if they are all zero, or empty.
+        The largest magnitude; 0 if all tensors are zero or empty.
     num_bytes : int
-        What they take.
+        The uncompressed size of the tensors.
 
     Raises
     ------
@@ -86,7 +93,7 @@ class JointQuantizer:
         first, self._count = tensors[0], sum(x.numel() for x in tensors)
         self._shape = tuple(first.shape) if len(tensors) == 1 else (self._count,)
         self._dtype, self.num_bytes = first.dtype, self._count * first.itemsize
-        # Only one that holds entries has a place of its own.
+        # Skip empty tensors, so that every piece has a distinct offset.
         parts = list(_parts([x for x in tensors if x.numel()] or tensors[:1]))
         top = torch.stack([largest_magnitude(x) for x in parts]).max()
         self.peak = float(top)
@@ -96,14 +103,14 @@ class JointQuantizer:
         top = top.to(working_dtype(first.dtype))
         parts = [x.to(top.dtype) for x in parts]
         self._nothing, self._unit = parts[0].reshape(-1)[:0], 1.0
-        # Squares of others could vanish or overflow; usual numbers need no copy.
+        # Normalize only if squares could underflow or overflow, to avoid a copy.
         if self.peak > 0.0 and not _LEAST_PEAK < self.peak < 1.0 / _LEAST_PEAK:
-            # Divided by a tensor: CUDA would multiply by the reciprocal of a Python
-            # number, which is infinite for subnormal ones.
+            # Divide by a tensor: for a Python float, CUDA multiplies by the reciprocal,
+            # which is infinite for subnormal values.
             parts, self._unit = [x / top for x in parts], self.peak
         begins = accumulate((x.numel() for x in parts), initial=0)
         self._pieces = [Piece(*piece) for piece in zip(begins, parts, strict=False)]
-        # Singular values may be larger than the dtype allows.
+        # Skip the factorization if singular values could overflow the dtype.
         most = torch.finfo(top.dtype).max / (4.0 * math.sqrt(self._count or 1))
         self._matrices = matrices_of(
             [x for x in self._pieces if x.entries.dim() > 1 and 0.0 < self.peak < most]
@@ -111,14 +118,14 @@ class JointQuantizer:
 
     @property
     def steps(self) -> tuple[float, float]:
-        """The finest step of use, and the coarsest one at which anything is left.
+        """The finest useful step, and the coarsest at which anything can be sent.
 
-        Factors of a matrix may be larger than its entries, and have no more digits.
+        The factors of a matrix may be larger than its entries, but are no more precise.
         """
         info = torch.finfo(self._dtype)
         finest = max(info.eps, _LEAST_STEP) * self.peak
         coarsest = 2.0 * math.sqrt(self._count) * self.peak
-        smallest = info.smallest_normal * info.eps  # number that the dtype has
+        smallest = info.smallest_normal * info.eps  # smallest positive value
         return max(finest, smallest), min(coarsest, sys.float_info.max)
 
     def _internal_step(self, step: float) -> float:
@@ -128,15 +135,15 @@ class JointQuantizer:
 
     @cached_property
     def rms(self) -> float:
-        """Root mean square of their entries."""
+        """The root mean square of all entries."""
         norms = [torch.linalg.vector_norm(x.entries) for x in self._pieces]
         norm = float(torch.linalg.vector_norm(torch.stack(norms)))
         return norm / math.sqrt(self._count or 1) * self._unit
 
     def error(self, payload: Payload) -> float:
-        """Give the normalised squared error of a message."""
+        """Return the normalized squared error (NMSE) of a payload for these tensors."""
         factor = 1.0 / self._unit
-        if math.isinf(factor):  # for the smallest numbers of all
+        if math.isinf(factor):  # the tensors are subnormal
             return factor
         rest = torch.cat([x.entries.reshape(-1) for x in self._pieces])
         if factor > _LARGEST_FACTOR:
@@ -148,17 +155,18 @@ class JointQuantizer:
     def payload(
         self, step: float, units: Sequence[int] = (), room: float | None = None
     ) -> Payload:
-        """Round by a step, in the units of the tensors.
+        """Quantize the tensors with the given step, and build the payload.
 
         Parameters
         ----------
         step : float
-            Distance of levels.
+            Quantization step, in the units of the tensors.
         units : sequence of int
-            Of pieces of the vector, their sizes and what they are measured in.
+            For each segment of the vector, its size and the exponent of its unit.
         room : float, optional
-            Bytes to fill with entries of what components leave, where a matrix leaves
-            any; else those are sent that reach `REST_NEAR` steps.
+            Target message size in bytes, to be filled with residual entries if a matrix
+            has a residual. By default, residual entries of at least `REST_NEAR` steps
+            are sent.
         """
         step = self._internal_step(step)
         sent = [x for matrices in self._matrices for x in matrices.factors(step)]
@@ -178,7 +186,8 @@ class JointQuantizer:
             room -= len(payloads.pack(first))
             places, entries = _filling(room, rest_of, places, entries)
         parts = first, rest_of(places, entries)
-        # Every release can read a sum of two payloads.
+        # Send factors and residual as a sum of two payloads, which every release can
+        # read.
         fields = {
             name: Field(Coding.NESTED, part)
             for name, part in zip(INDUCED.fields, parts, strict=True)
@@ -194,7 +203,7 @@ class JointQuantizer:
         places: Tensor,
         entries: Tensor,
     ) -> Payload:
-        """Put matrices, and entries beside them, into one payload."""
+        """Build one payload from low-rank matrices and sparse entries."""
         numbers, end = list[int](), 0
         for piece, long, *_ in sent:
             numbers += [piece.begin - end, *piece.entries.shape, len(long)]
@@ -202,7 +211,7 @@ class JointQuantizer:
         count = factors["levels"].tensor.numel()
         inner = Payload(_FACTORS, (count,), self._nothing.dtype, factors)
         levels = entries.round()
-        # A mean of x_i / k_i: beyond the peak by rounding alone.
+        # The scale is a mean of x_i / k_i, so it exceeds the peak only by rounding.
         scale = min(_gain(entries, levels) * step * self._unit, self.peak)
         fields = {
             "matrices": Field(Coding.VARINTS, torch.tensor(numbers, dtype=torch.int64)),
@@ -216,9 +225,10 @@ class JointQuantizer:
     def _entries(
         self, sent: Sequence[Sent], scale: float, step: float, rest_near: float
     ) -> tuple[Tensor, Tensor]:
-        """Find entries to send beside matrices, or of what some of these leave.
+        """Select the entries to send outside the matrices, and from their residuals.
 
-        Gives their places, and them in steps. Those of a rest reach ``rest_near``.
+        Returns their indices, and their values in units of the step. Residual entries
+        are selected if their magnitude is at least ``rest_near`` steps.
         """
         all_places, all_found = [self._nothing.to(torch.int64)], [self._nothing]
         for begin, piece, near in self._rest(sent, scale, rest_near):
@@ -230,17 +240,17 @@ class JointQuantizer:
     def _rest(
         self, sent: Sequence[Sent], scale: float, rest_near: float
     ) -> Iterator[tuple[int, Tensor, float]]:
-        """Give what is beside the matrices that are sent, and what wide ones leave.
+        """Yield the segments not sent as factors, and the residuals of wide matrices.
 
-        Each piece comes with its place, and the steps that its entries must reach.
-        Places count the matrices only if one leaves a rest.
+        Each segment comes with its offset, and its selection threshold in steps. The
+        offsets skip the factorized matrices, unless one of them has a residual.
         """
         sent_of, pieces = {x.piece.begin: x for x in sent}, self._pieces
         if not any(x.source.leaves_rest for x in sent):
             pieces = [x for x in pieces if x.begin not in sent_of]
 
         def run(piece: Piece) -> int:
-            """Let small neighbours be searched as one: a GPU waits for each search."""
+            """Group adjacent small pieces, since each search synchronizes a GPU."""
             is_small = piece.begin not in sent_of and piece.entries.numel() <= ALONE
             return -1 if is_small else piece.begin
 
@@ -260,13 +270,13 @@ class JointQuantizer:
             begin += sum(x.entries.numel() for x in parts)
 
     def estimated_bytes(self, step: float, *, low_rank: bool = True) -> float:
-        """Estimate the size of a message; or of one that sends no matrix by factors."""
+        """Estimate the message size; with ``low_rank=False``, without factorizing."""
         return sum(self.estimated_parts(step, low_rank=low_rank))
 
     def estimated_parts(
         self, step: float, *, low_rank: bool = True
     ) -> tuple[float, float]:
-        """Estimate the sizes of what is sent by factors, and of entries."""
+        """Estimate the bytes of the low-rank part and of the entrywise part."""
         step, by_factors, by_entries = self._internal_step(step), 0.0, 0.0
         for same in self._matrices:
             more = same.bits(step) if low_rank else (0.0, same.bits_of_entries(step))
@@ -276,14 +286,14 @@ class JointQuantizer:
         return by_factors / 8.0, (by_entries + count * float(each)) / 8.0
 
     def find(self, step: float) -> bool:
-        """Look for more components, if a message of this step needs them."""
+        """Compute more singular components if this step needs them; True if so."""
         step = self._internal_step(step)
         found = [matrices.find(step) for matrices in self._matrices]
         return any(found)
 
     @cached_property
     def _beside(self) -> tuple[int, Floats]:
-        """The number of entries that are in no matrix, and some of them."""
+        """The number of entries outside all matrices, and a sample of them."""
         matrices = {x.begin for same in self._matrices for x in same.pieces}
         others = [x.entries for x in self._pieces if x.begin not in matrices]
         beside = _joined(others or [self._nothing])
@@ -291,7 +301,7 @@ class JointQuantizer:
 
 
 def _parts(tensors: Sequence[Tensor]) -> Iterator[Tensor]:
-    """Give matrices that may be sent by factors, and all between two as one vector."""
+    """Yield each factorizable matrix, and the tensors between them as one vector."""
     between = list[Tensor]()
     for x in map(Tensor.detach, tensors):
         if x.dim() > 1 and most_components(len(x), x.numel() // max(len(x), 1)) > 0:
@@ -306,20 +316,20 @@ def _parts(tensors: Sequence[Tensor]) -> Iterator[Tensor]:
 
 
 def _joined(tensors: Sequence[Tensor]) -> Tensor:
-    """Give the entries of tensors as one vector; those of a single one stay there."""
+    """Concatenate tensors into one vector; a single tensor is not copied."""
     parts = [x.reshape(-1) for x in tensors]
     return parts[0] if len(parts) == 1 else torch.cat(parts)
 
 
 def relative_payload(tensors: Sequence[Tensor], step: float) -> Payload:
-    """Round tensors by a step that is in units of nearly the rms of each."""
+    """Quantize each tensor with ``step`` times its approximate root mean square."""
     most = math.log2(torch.finfo(check_input("waterfill", tensors[0]).dtype).max)
     norms = [torch.linalg.vector_norm(x, dtype=torch.float64) for x in tensors]
     scaled, pieces = list[Tensor](), list[int]()
     for x, norm in zip(tensors, torch.stack(norms).tolist(), strict=True):
         if not math.isfinite(norm):
             check_input("waterfill", x)
-            norm = torch.finfo(x.dtype).max  # squares of float64 may overflow
+            norm = torch.finfo(x.dtype).max  # float64 squares may overflow
         exponent = math.log2(norm / math.sqrt(x.numel())) if norm > 0.0 else 0.0
         unit = round(2.0 * min(max(exponent, 1.0 - most), most - 1.0))
         scaled.append(x.detach() / 2.0 ** (unit / 2))
@@ -331,9 +341,9 @@ def relative_payload(tensors: Sequence[Tensor], step: float) -> Payload:
 
 
 def _levels(levels: Tensor, scale: float) -> dict[str, Field]:
-    """Give the fields of numbers that are so many times a scale."""
+    """Build the payload fields for integer levels and their scale."""
     most = int(largest_magnitude(levels))
-    integers = levels.to(integers_up_to(most))  # narrow ones are coded faster
+    integers = levels.to(integers_up_to(most))  # narrow dtypes are encoded faster
     return {
         "scale": Field(Coding.RAW, torch.tensor([scale], dtype=torch.float64)),
         "levels": Field(Coding.SYMBOLS, integers),
@@ -346,7 +356,7 @@ def _filling(
     places: Tensor,
     entries: Tensor,
 ) -> tuple[Tensor, Tensor]:
-    """Choose the largest entries whose message has nearly so many bytes, or all."""
+    """Select the largest entries whose message takes about ``room`` bytes, or all."""
     magnitudes, chosen = entries.abs(), (places, entries)
     for _ in range(_CORRECTIONS):
         size = len(payloads.pack(message(*chosen)))
@@ -361,7 +371,7 @@ def _filling(
 
 
 def _gain(x: Tensor, levels: Tensor) -> float:
-    """Factor of the levels that is nearest to what they stand for."""
+    """Return the least-squares factor that maps ``levels`` to ``x``."""
     wide = levels.to(torch.float64)
     cross, energy = torch.stack((wide.dot(x.to(wide)), wide.dot(wide))).tolist()
     return cross / energy if energy > 0.0 else 0.0

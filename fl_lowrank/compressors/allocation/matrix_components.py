@@ -1,9 +1,10 @@
-"""Leading components of matrices, as far as they are worth sending.
+"""Computation and rate-distortion selection of the leading singular components.
 
-To find components costs their number times the entries, and the number worth sending
-grows with the matrix. So only the largest ones of a wide matrix are looked for, and
-what they leave is sent by entries. Small matrices of one shape are looked at together,
-since to ask for so small products takes longer than to compute them.
+A *component* is a singular value with its two singular vectors. Computing components
+costs their number times the size of the matrix, and the number worth sending grows with
+that size. For a wide matrix (shorter side above 1,024), only the largest components are
+therefore computed, and the residual is sent entrywise. Small matrices of the same shape
+are batched, since the call overhead of such small products exceeds their cost.
 """
 
 from __future__ import annotations
@@ -27,58 +28,59 @@ from ...sampling import spread
 
 Floats = NDArray[np.float64]
 
-#: Squared error that a bit is worth, in squared steps.
+#: The Lagrange multiplier: the squared error, in squared steps, that one bit is worth.
 _PRICE = 0.15
-#: An entropy-coded number of variance v, in squared steps, takes about
-#: ``log2(1 + 12 v) / 2`` bits: a vector of n numbers and squared norm s takes
+#: An entropy-coded value of variance v, in squared steps, takes about
+#: ``log2(1 + 12 v) / 2`` bits, so a vector of n values with squared norm s takes
 #: ``n log(1 + 12 s / n) / log(4)``.
 _SPREAD = 12.0
-_HEAD_BITS = 48.0  # for place, shape and rank of a matrix
-#: Random signs that a basis begins with, and how often as many columns are added: by
-#: less, components of real updates are missed or poor; more finds hardly better ones.
+_HEAD_BITS = 48.0  # for the offset, shape and rank of a matrix
+#: Columns of the initial random-sign basis, and the number of block Krylov iterations.
+#: With less, components of real updates are missed or inaccurate; more hardly helps.
 _BLOCK, _WIDENED = 16, 2
-#: More components are looked for than are sent, since the last ones are far from right.
+#: Compute more components than are sent, since the last ones computed are inaccurate.
 _LEAST_SURPLUS, _OVERSAMPLING = 1.15, 8
-_FOUND = 0.75  # of the square of a component among many alike
-_POINTS = 80  # of a normal distribution that stand for the numbers of a component
-#: Rounded factors may be parallel: keeps their system of equations solvable.
+_FOUND = 0.75  # fraction of a squared singular value found if many are similar
+_POINTS = 80  # normal quantiles that model the values of a component
+#: Ridge term that keeps the least-squares system solvable if rounded rows are parallel.
 _RIDGE = 1e-4
-_SAMPLE = 1 << 11  # entries from which the cost of all is estimated
-#: Steps that entries of a rest reach: few do, whose places cost more than they save.
+_SAMPLE = 1 << 11  # entries sampled to estimate the cost of all entries
+#: Minimum magnitude, in steps, of a residual entry that is sent. Such entries are
+#: sparse, so the indices of smaller ones would cost more than they save.
 REST_NEAR = 0.9
-#: Of the error of rounded factors: their least squares repair the rest.
+#: Fraction of the factors' rounding error that remains after the least-squares refit.
 _UNREPAIRED = 0.5
-_WIDE = 1 << 10  # the shorter side of a wide matrix is longer
-_SHARE = 10  # of its components are looked for: one in so many
-_TOGETHER = 1 << 20  # entries from which components are taken away at a time
-ALONE = 1 << 18  # entries of tensors that are not copied to stand with others
-#: Logarithms of root mean squares, in steps, at which the cost of a rest is estimated.
+_WIDE = 1 << 10  # a matrix is wide if its shorter side exceeds this
+_SHARE = 10  # a wide matrix sends at most one in this many of its components
+_TOGETHER = 1 << 20  # entries of the residual computed at a time
+ALONE = 1 << 18  # tensors larger than this are not copied into a batch
+#: Grid of log2 root mean squares, in steps, on which the residual's cost is estimated.
 _SIZES = np.arange(-6.0, 12.5, 0.5)
 
 
 class Piece(NamedTuple):
-    """A part of a vector: a matrix of two dimensions, or entries of one."""
+    """A segment of the concatenated vector: its offset, and a matrix or a vector."""
 
     begin: int
     entries: Tensor
 
     @property
     def end(self) -> int:
-        """Where the next piece stands."""
+        """The offset of the next piece."""
         return self.begin + self.entries.numel()
 
 
 class Choice(NamedTuple):
-    """Components of matrices to send at a step.
+    """The components selected for a batch of matrices at one step.
 
     Attributes
     ----------
     squares : ndarray
-        Of the components, guessed ones if more of them are needed than are known.
+        Squared singular values; estimates if more are needed than were computed.
     counts : ndarray
-        How many to send of each matrix.
+        Number of components to send for each matrix.
     is_known : bool
-        Whether as many are known.
+        Whether enough components have been computed.
     """
 
     squares: Floats
@@ -87,20 +89,20 @@ class Choice(NamedTuple):
 
 
 class Matrices:
-    """Matrices of one shape, and their components as far as they were looked for.
+    """A batch of matrices of one shape, and the components computed so far.
 
     Attributes
     ----------
     pieces : sequence of Piece
-        Where they stand in their vector, and they.
+        The matrices, with their offsets in the concatenated vector.
     leaves_rest : bool
-        Whether entries are sent of what their components leave.
+        Whether the residual of the components is also sent, entrywise.
 
     Parameters
     ----------
     pieces : sequence of Piece
-        At least one. Sides may change places, and at least one component has fewer
-        numbers than the matrix.
+        One or more matrices with the same shape, up to transposition. A rank-1
+        factorization must have fewer values than the matrix.
     """
 
     leaves_rest: ClassVar[bool] = False
@@ -109,7 +111,8 @@ class Matrices:
 
     def __init__(self, pieces: Sequence[Piece]) -> None:
         self.pieces = pieces
-        # With their longer sides as rows; one matrix is not copied.
+        # Transpose so that rows run along the longer side; a single matrix is not
+        # copied.
         lying = [x.T if len(x) > x.shape[1] else x for _, x in pieces]
         found = torch.stack(lying) if len(lying) > 1 else lying[0][None]
         self._wide = found.to(product_dtype(found))
@@ -121,8 +124,9 @@ class Matrices:
         i, j = self._sampled = [torch.from_numpy(x) for x in sampled]
         self._samples = found[:, i, j].to("cpu", torch.float64).numpy()
         self._costs = dict[float, tuple[Floats, Floats]]()
-        self._choices = dict[float, Choice]()  # by the components of now
-        # Small matrices as in release 0.3, whose trainings go on by the same steps.
+        self._choices = dict[float, Choice]()  # valid for the current components
+        # Small matrices use the size estimate of release 0.3, so that runs started with
+        # that release resume with the same steps.
         self._normal: Floats | None = None
         if self._short > (1 + _WIDENED) * _BLOCK:
             self._normal = _points(self._short, self._long)
@@ -136,26 +140,28 @@ class Matrices:
         self._decompose()
 
     def _widen(self, start: Tensor) -> None:
-        """Widen the basis in which components are looked for.
+        """Extend the basis of the search subspace by one block Krylov iteration.
 
-        What a matrix makes of some rows leads on to its largest components.
+        Multiplying the matrix by the rows in ``start`` amplifies its leading
+        components.
         """
-        # Of all together: what is found may lie in the span of the basis.
-        led = (start @ self._wide.mT).mT  # faster than to transpose first
+        # Orthonormalize with the old basis, since the new block may lie in its span.
+        led = (start @ self._wide.mT).mT  # faster than transposing first
         found = orthonormal(torch.cat([self._basis, led], dim=2))
         found = found[:, :, -start.shape[1] :]
         self._basis = torch.cat([self._basis, found], dim=2)
         self._inside = torch.cat([self._inside, found.mT @ self._wide], dim=1)
 
     def _decompose(self) -> None:
-        """Find the components in the basis, and estimate the squares of all others.
+        """Compute the components within the basis, and estimate the remaining spectrum.
 
-        Those of a large matrix are nearly right. What is missed does not depend on a
-        draw, so that a training that is resumed goes on as it would have.
+        For a large matrix the components are approximate. The computation is
+        deterministic, so a resumed run continues exactly as an uninterrupted one would.
 
-        The basis begins with random signs. A component stands for as many as it has in
-        common with them (Lanczos quadrature: G. Golub, J. Welsch, "Calculation of Gauss
-        Quadrature Rules", Math. Comp. 1969).
+        The basis starts with random signs. The overlap of a component with that
+        starting block estimates how many singular values it represents (Lanczos
+        quadrature: G. Golub, J. Welsch, "Calculation of Gauss Quadrature Rules", Math.
+        Comp. 1969).
         """
         squares, vectors = torch.linalg.eigh(self._inside @ self._inside.mT)
         self._vectors = vectors.flip(2)
@@ -167,7 +173,7 @@ class Matrices:
         if found.shape[1] < self._short:
             counts *= self._short / _BLOCK
             are_many = counts >= 2.0
-            counts[~are_many] = 1.0  # that was found itself
+            counts[~are_many] = 1.0  # an isolated singular value
             middles = np.log(np.cumsum(counts, axis=1) - counts / 2.0)
             known = np.where(are_many, _FOUND, 1.0) * found
             known = np.minimum.accumulate(known, axis=1)
@@ -177,7 +183,7 @@ class Matrices:
             self._guessed = np.exp(guessed)
 
     def find(self, step: float) -> bool:
-        """Look for more components, if a message of this step needs them."""
+        """Compute more components if this step needs them; return True if so."""
         choice = self._choice(step)
         if choice.is_known:
             return False
@@ -186,18 +192,18 @@ class Matrices:
         if columns < self._short:
             self._look_for(columns - self._inside.shape[1])
         else:
-            self._inside = self._wide  # the whole space
+            self._inside = self._wide  # use the full space
         self._decompose()
         return True
 
     def _look_for(self, count: int) -> None:
-        """Widen the basis by so many columns."""
+        """Extend the basis by ``count`` columns."""
         self._widen(_mixed(self._wide, count))
 
     def bits(self, step: float) -> tuple[float, float]:
-        """Estimate the bits of the matrices that are sent by components, and of others.
+        """Estimate the bits of the factorized matrices, and of the entrywise ones.
 
-        Components that are not known yet are guessed.
+        Components that have not been computed yet are extrapolated.
         """
         squares, counts, _ = self._choice(step)
         by_components = sum(
@@ -210,21 +216,21 @@ class Matrices:
         return by_components, by_entries
 
     def _bits_by_components(self, squares: Floats, step: float) -> float:
-        """Estimate the bits of a matrix by components of these squares, in steps."""
+        """Estimate a factorized matrix's bits from its squared singular values."""
         del step
         if self._normal is None:
             return float(self._bits_of(squares).sum()) + _HEAD_BITS
-        # Their numbers share one code.
+        # All values of the factors share one entropy code.
         numbers = np.sqrt(squares)[:, None] * self._normal
         bits = bits_of_levels(np.rint(numbers, out=numbers).reshape(1, -1))
         return len(squares) * (self._short + self._long) * float(bits[0])
 
     def _choice(self, step: float) -> Choice:
-        """Choose how many components to send of each, by what is known of them."""
+        """Select how many components of each matrix to send, given those computed."""
         if step not in self._choices:
             squares = self._guessed
             counts = self._chosen(squares, step)
-            # The last ones that are known are poor.
+            # The last computed components are inaccurate, so require a surplus.
             needed = _LEAST_SURPLUS * int(counts.max()) + _OVERSAMPLING
             is_known = self._inside.shape[1] >= min(needed, self._short)
             if is_known and squares is not self._squares:
@@ -234,9 +240,9 @@ class Matrices:
         return self._choices[step]
 
     def _chosen(self, squares: Floats, step: float) -> NDArray[np.int64]:
-        """Choose how many components to send of each, if they have these squares.
+        """Return the rank to send for each matrix, given its squared singular values.
 
-        None where entries are the cheaper way to send a matrix.
+        The rank is 0 for a matrix that is cheaper to send entrywise.
         """
         squares = squares / step**2
         bits = self._bits_of(squares)
@@ -251,24 +257,24 @@ class Matrices:
         return found
 
     def _bits_of(self, squares: Floats) -> Floats:
-        """Estimate the bits of each component, from its square in squared steps."""
+        """Estimate each component's bits from its squared singular value in steps."""
         sides = np.array([self._short, self._long]).reshape(-1, *[1] * squares.ndim)
         bits = sides / math.log(4.0) * np.log1p(_SPREAD * squares / sides)
         total: Floats = bits.sum(axis=0)
         return total
 
     def bits_of_entries(self, step: float) -> float:
-        """Estimate the bits of all entries."""
+        """Estimate the bits needed to send all matrices entrywise."""
         return self._short * self._long * float(self._costs_of_entries(step)[0].sum())
 
     def _costs_of_entries(self, step: float) -> tuple[Floats, Floats]:
-        """Estimate bits and squared error of an entry; those of a step are kept."""
+        """Estimate the bits and squared error per entry; cached for each step."""
         if step not in self._costs:
             self._costs[step] = costs_of_entries(self._samples / step)
         return self._costs[step]
 
     def factors(self, step: float) -> Iterator[Sent]:
-        """Give the matrices that are sent by components, not by entries."""
+        """Yield the quantized factors of the matrices that are not sent entrywise."""
         while self.find(step):
             pass
         counts = self._choice(step).counts
@@ -279,12 +285,13 @@ class Matrices:
         if counts.min() < most:
             are_sent = np.arange(most) < counts[:, None]
             rows *= torch.from_numpy(are_sent).to(rows)[:, :, None]
-        # Their least squares repair a part of what rounding has done to the rows.
+        # Refit the other factor by least squares, to compensate for part of the
+        # rounding error.
         norms = torch.linalg.vector_norm(rows, dim=2, keepdim=True)
         unit = rows / norms.clamp_min_(1.0)
         gram = unit @ unit.mT
         gram.diagonal(dim1=1, dim2=2).add_(_RIDGE)
-        # The ridge makes rows that are orthogonal too short by this factor.
+        # The ridge term shrinks the solution for orthogonal rows by this factor.
         inverse = torch.cholesky_inverse(torch.linalg.cholesky(gram))
         other = inverse.mul_((1.0 + _RIDGE) / step) @ (unit @ self._wide.mT)
         rows, other = (x.to(self.pieces[0].entries.dtype) for x in (rows, other))
@@ -295,18 +302,18 @@ class Matrices:
 
 
 class Sent(NamedTuple):
-    """A matrix that is sent by its components.
+    """The low-rank factors selected for one matrix.
 
     Attributes
     ----------
     piece : Piece
-        Where it stands, and the matrix.
+        The matrix and its offset.
     long : Tensor
-        Rounded rows for the longer side.
+        The rounded factor rows for the longer side.
     short : Tensor
-        What fits to them for the other side.
+        The least-squares factor rows for the shorter side, not yet rounded.
     source : Matrices
-        Those of which it is one.
+        The batch that contains the matrix.
     """
 
     piece: Piece
@@ -316,14 +323,14 @@ class Sent(NamedTuple):
 
 
 class WideMatrix(Matrices):
-    """A matrix of which few components are looked for, and entries sent of the rest."""
+    """A large matrix, sent as a few components plus a sparse residual."""
 
     leaves_rest: ClassVar[bool] = True
     _surplus: ClassVar[float] = 1.7
     _widened: ClassVar[int] = 3
 
     def _decompose(self) -> None:
-        """Find the components in the basis, and what entries of the rest would cost."""
+        """Compute the components within the basis, and the cost of the residual."""
         self._most = min(self._most, self._short // _SHARE)
         super()._decompose()
         i, j = self._sampled
@@ -332,8 +339,9 @@ class WideMatrix(Matrices):
         energy = float(np.square(rest).mean())
         inside = float(torch.linalg.vector_norm(self._inside)) ** 2
         self._total = self._short * self._long * energy + inside
-        # The first half is right by now. What is guessed of the others must not exceed
-        # what is left: else more components would seem to leave no rest.
+        # The first half of the components is accurate by now. The estimates for the
+        # others must not exceed the remaining energy, or else more components would
+        # seem to leave no residual.
         known = min(self._inside.shape[1] // 2, self._most)
         squares, guessed = self._squares[0], self._guessed[0]
         guessed[:known] = squares[:known]
@@ -346,7 +354,7 @@ class WideMatrix(Matrices):
         self._rest_errors = errors / np.exp2(2.0 * _SIZES)
 
     def _chosen(self, squares: Floats, step: float) -> NDArray[np.int64]:
-        """Choose the number of components that costs least together with the rest."""
+        """Return the rank that minimizes the combined cost of factors and residual."""
         squares = squares[0] / step**2
         counts = np.arange(1, len(squares) + 1)
         own_bits = self._bits_of(squares).cumsum() + _HEAD_BITS
@@ -359,7 +367,7 @@ class WideMatrix(Matrices):
         return found
 
     def _cost_of_rest(self, sent: Floats, step: float) -> tuple[Floats, Floats]:
-        """Estimate bits and squared error of what is left beside such squared norms."""
+        """Estimate the residual's bits and squared error, given the energy sent."""
         entries = self._short * self._long
         left = (self._total / step**2 - sent).clip(sys.float_info.min)
         sizes = np.log2(left / entries) / 2.0
@@ -367,20 +375,20 @@ class WideMatrix(Matrices):
         return bits, left * np.interp(sizes, _SIZES, self._rest_errors)
 
     def _bits_by_components(self, squares: Floats, step: float) -> float:
-        """Add the bits of entries of the rest."""
+        """Estimate the bits of the factors plus those of the residual entries."""
         rest_bits, _ = self._cost_of_rest(squares.sum(keepdims=True), step)
         return super()._bits_by_components(squares, step) + float(rest_bits[0])
 
     def _look_for(self, count: int) -> None:
-        """Widen the basis by columns, and by what the matrix makes of them."""
+        """Extend the basis by random columns, and by one Krylov iteration on them."""
         half = count // 2
         self._widen(_mixed(self._wide, count - half))
         self._widen(self._inside[:, self._inside.shape[1] - half :])
 
     def rest(self, long: Tensor, short: Tensor) -> Iterator[Tensor]:
-        """Give what rounded rows leave of the matrix, flattened, in pieces.
+        """Yield the residual of the quantized factors as flat chunks.
 
-        Each is valid until the next one is asked for.
+        The chunks share one buffer, so each is valid only until the next is requested.
         """
         norms = torch.linalg.vector_norm(long, dim=1, keepdim=True)
         long = long / norms.clamp_min_(1.0)
@@ -390,7 +398,7 @@ class WideMatrix(Matrices):
             x.to(self._wide) for x in ((long, short) if m > n else (short, long))
         )
         height = max(_TOGETHER // n, 1)
-        # One room for all: what is kept of each would lie between rooms of their own.
+        # Reuse one buffer, since separate buffers would fragment the heap.
         room = self._wide.new_empty(height, n)
         for top in range(0, m, height):
             part = matrix[top : top + height]
@@ -399,7 +407,7 @@ class WideMatrix(Matrices):
 
 
 def matrices_of(pieces: Sequence[Piece]) -> list[Matrices]:
-    """Look for the components of matrices, small ones by their shape."""
+    """Compute the initial components of all matrices, batching small ones by shape."""
     alike = dict[tuple[int, ...], list[Piece]]()
     for piece in pieces:
         short, long = sorted(piece.entries.shape)
@@ -413,7 +421,7 @@ def matrices_of(pieces: Sequence[Piece]) -> list[Matrices]:
 
 @lru_cache(maxsize=8)
 def _signs(rows: int, columns: int) -> Tensor:
-    """Give orthonormal columns, of random signs at places that no others have."""
+    """Return orthonormal columns of random signs with disjoint supports."""
     signs = torch.zeros(rows, columns, dtype=torch.float64)
     places = torch.arange(rows)
     signs[places, places % columns] = Rng(0).bits32(rows).sign().to(signs)
@@ -423,9 +431,10 @@ def _signs(rows: int, columns: int) -> Tensor:
 
 @lru_cache(maxsize=32)
 def _points(m: int, n: int) -> Floats:
-    """Give points of the normal distribution for both sides of a component.
+    """Return normal quantiles that model the two singular vectors of a component.
 
-    Each side has the norm of 1, and points by its length.
+    Each vector has unit norm, and gets a share of the quantiles proportional to its
+    length.
     """
     sides = list[Floats]()
     for side in (m, n):
@@ -436,7 +445,7 @@ def _points(m: int, n: int) -> Floats:
 
 
 def _mixed(x: Tensor, count: int) -> Tensor:
-    """Add up the rows of each matrix by random signs, to so many sums."""
+    """Sketch the rows of each matrix into ``count`` sums with random signs."""
     short = x.shape[1]
     signs = Rng(count).bits32(short).sign().to(x)[:, None]
     sums = x[:, :count] * signs[:count]
@@ -447,19 +456,19 @@ def _mixed(x: Tensor, count: int) -> Tensor:
 
 
 def most_components(m: int, n: int) -> int:
-    """Components that an m x n matrix can have with fewer numbers than entries."""
+    """Return the largest rank whose factors are smaller than an m x n matrix."""
     return min(m, n, (m * n - 1) // (m + n)) if m * n else 0
 
 
 def costs_of_entries(samples: Floats, near: float = 0.5) -> tuple[Floats, Floats]:
-    """Estimate bits and squared error of an entry of each array.
+    """Estimate the bits and squared error per entry of quantizing each array.
 
     Parameters
     ----------
     samples : ndarray
-        Some entries of each, in steps, (arrays, entries).
+        Sampled entries in units of the step, of shape (arrays, entries).
     near : float
-        Steps that entries must reach to be sent.
+        Minimum magnitude, in steps, of an entry that is sent.
     """
     number, size = samples.shape
     if not size:
@@ -467,7 +476,7 @@ def costs_of_entries(samples: Floats, near: float = 0.5) -> tuple[Floats, Floats
     levels = np.rint(samples)
     if near > 0.5:
         levels[np.abs(samples) < near] = 0.0
-    # No product of vectors, for which NumPy may start threads.
+    # Avoid a dot product, for which NumPy may start threads.
     errors = np.square(samples - levels).mean(axis=1)
     return bits_of_levels(levels), errors
 
@@ -485,7 +494,7 @@ def bits_of_levels(sampled_levels: Floats) -> Floats:
         repeated = (
             _repeated(size.bit_length())[counts].reshape(number, width).sum(axis=1)
         )
-    else:  # mostly different ones
+    else:  # most levels are distinct
         found, counts = np.unique(levels, return_counts=True)
         saved = _repeated(size.bit_length())[counts]
         repeated = np.bincount(found // width, saved, number)
@@ -495,13 +504,13 @@ def bits_of_levels(sampled_levels: Floats) -> Floats:
 
 @lru_cache(maxsize=32)
 def _repeated(digits: int) -> Floats:
-    """Give the bits that n numbers save by being equal, ``n log2(n)``, by binary n."""
+    """Return a table of ``n log2(n)`` for all counts n below ``2^digits``."""
     counts = np.arange(1 << digits)
     found: Floats = counts * np.log2(counts.clip(1))
     return found
 
 
 def sample_of(flat: Tensor) -> Floats:
-    """Give entries of a vector that stand for all of them."""
+    """Return a representative sample of a vector as a NumPy array."""
     found: Floats = sampled(flat, _SAMPLE).cpu().numpy()
     return found

@@ -1,11 +1,12 @@
-"""One quantisation step for all tensors: `Waterfill`.
+"""`Waterfill`: rate-distortion optimized compression with one step for all tensors.
 
-Independent Gaussian numbers of different variances are sent with the least squared
-error if each that is above a common level is off by that level, and the others are not
-sent at all (*reverse water-filling*; T. Cover, J. Thomas, "Elements of Information
-Theory", theorem 13.3.3). Entropy-coded levels of one common step do that by themselves.
-So tensors with little to say cost little; and so do clients and rounds, if all of them
-share the step.
+For independent Gaussian values with different variances, the squared error at a given
+size is minimal if all values with a variance above a common level are sent with that
+level as their distortion, and the others are not sent at all (*reverse water-filling*;
+T. Cover, J. Thomas, "Elements of Information Theory", theorem 13.3.3). Entropy-coded
+quantization with one shared step achieves this allocation automatically. Tensors with
+small updates therefore cost few bytes, and so do clients and rounds with small updates
+if they all share the step.
 """
 
 from __future__ import annotations
@@ -39,78 +40,94 @@ from . import joint_payload
 from .joint_payload import JOINT
 from .joint_quantizer import JointQuantizer, relative_payload
 
-#: In the state: the last one that was found.
+#: State key of the most recent quantization step.
 STEP = "step"
-#: Of what a ratio gives. Flower sends a message with ten requests, whose heads take as
-#: much each, so that fewer save nothing; and a small model would hardly train.
+#: Minimum size that ``ratio`` can request. Flower transfers a message in ten requests,
+#: each with about this much header data, so smaller messages save nothing; a small
+#: model would also hardly train.
 LEAST_BYTES = 1000
-#: Error for whose sake a message may be larger than `Waterfill.most`.
+#: If the NMSE would exceed this, a message may grow even beyond `Waterfill.most`.
 MODERATE = 0.5
-_LARGEST = 1.99  # magnitudes: a step of two would lose the largest entry
-_NEAR, _AIM = 0.95, 0.975  # of the asked size: near enough, and aimed at
-_CLOSE, _TOWARDS = 0.8, 0.9  # the same of the asked error
-_ALIKE = 1.1  # steps in this ratio have nearly the same error
-_ENOUGH = 0.75  # of it, not to search anew
-_SAME = 1.005  # steps, or sizes, in this ratio are one
+_LARGEST = 1.99  # coarsest step in peaks; at 2 the largest entry would round to zero
+_NEAR, _AIM = 0.95, 0.975  # accepted and targeted fraction of the requested size
+_CLOSE, _TOWARDS = 0.8, 0.9  # accepted and targeted fraction of the requested error
+_ALIKE = 1.1  # steps within this factor have nearly the same error
+_ENOUGH = 0.75  # below this fraction of the requested size, restart the search
+_SAME = 1.005  # steps or sizes within this factor are treated as equal
 _TRIALS = 10
-#: Root mean squares. It loses a billionth of the squares, as much as a small change of
-#: a float32 model has lost by itself.
+#: Finest step used to fill a size, in root mean squares. Its NMSE of 1e-9 matches the
+#: rounding error already present in a small update of a float32 model.
 _LEAST_STEP = 1e-4
-_LEAST_POWER = -0.25  # of a step in the size that it gives: others lead too far away
-#: Beside a step, messages may be this many times larger or smaller than asked, so that
-#: two of them differ by less than 1.5 times. Others aim at a little less, in few tries
-#: and by steps not far away: an update of one component has no more to say.
+_LEAST_POWER = -0.25  # cap on the slope of log size against log step, to limit jumps
+#: With both ``overall`` and ``bytes``: a message may be larger or smaller than
+#: requested by the first factor, so any two differ by less than 1.5 times. Otherwise
+#: the step is adjusted to aim for the second factor, in a few tries and by at most the
+#: last factor, since an update of rank 1 cannot fill a larger message at any step.
 _STEADY, _STEADIED, _TRIES, _FAR = 1.2, 1.15, 4, 4.0
-#: Bytes of entries over those of factors, of which estimates are right. Entries of an
-#: embedding cluster in rows, which saves half of their bytes.
+#: Size estimates are trusted only if the entries take less than this fraction of the
+#: factors' bytes. The entries of an embedding cluster in rows, which halves their size.
 _ROUGH = 0.25
-#: Bytes of a message of which half says that it is one; estimates are of the rest.
+#: Below this size, about half of a message is framing, which the estimates do not
+#: cover.
 _SHORT = 100
 
 
 @dataclass(frozen=True)
 class Waterfill(Compressor):
-    """Low rank where it pays, entries elsewhere, all rounded by one step.
+    """Low-rank plus sparse compression with one quantization step for all tensors.
 
-    A matrix is sent by its singular vectors, scaled by their singular values, as far as
-    each saves more error than its bits are worth at this step; other tensors are sent
-    entry by entry. Under a rule of a whole model all its tensors share the step.
+    A matrix is sent as its leading singular vectors, scaled by their singular values,
+    for as many components as remove more error than their bits are worth at this step.
+    Other tensors, and matrices for which it is cheaper, are quantized entrywise, so
+    entries below half a step are dropped. The result is entropy coded. In a per-model
+    rule, all matching tensors share the step.
 
-    Guarantee: ``Contractive(1 - nmse)`` in every message for which the step is searched
-    by ``nmse``; else none, since what is below half a step is not sent, but nothing
-    grows. By ``ratio`` or ``bytes`` the largest entry always is sent.
-    Wire cost: as asked or up to 5% less, but for what the largest entries alone need,
-    or an error of at most ``nmse``. Less where hardly more than rounding errors are
-    left, as of a sparse change. By ``step`` what the tensors need.
+    Set exactly one of ``ratio``, ``bytes``, ``nmse``, ``step``, ``overall`` and
+    ``relative``. Alternatively, combine ``nmse`` (and optionally ``most``) with
+    ``ratio`` or ``bytes``, or combine ``overall`` with ``bytes``.
+
+    Guarantee: with ``nmse``, ``Contractive(1 - nmse)`` for every message; with
+    ``most``, the error bound is ``max(nmse, 0.5)``. Otherwise there is no guarantee,
+    since values below half a step are dropped, but the error never exceeds the input.
+    With ``ratio`` or ``bytes``, the largest entry is always sent.
+
+    Wire cost: the requested size, or up to 5% less. A message is larger if the largest
+    entries alone need more, or if ``nmse`` requires it. It is smaller if little but
+    rounding error is left to send, as for a sparse update. With ``step``, the size
+    depends on the tensors.
 
     Parameters
     ----------
     ratio : float, optional
-        Bytes of a message, over those of its tensors, in (0, 1]: 0.01 for a hundredth.
-        Small models get 1,000 bytes in any case.
+        Message size divided by the uncompressed size (the inverse of the compression
+        ratio), in (0, 1]: 0.01 means 100x compression. Small models get at least 1,000
+        bytes.
     bytes : int, optional
-        Bytes of a message.
+        Message size in bytes.
     nmse : float, optional
-        Largest normalised squared error ``|x - C(x)|^2 / |x|^2``, in [1e-6, 1). Beside
-        ``ratio`` or ``bytes`` the finer step of both counts: a message is larger than
-        asked where it would lose more than this.
+        Maximum normalized squared error ``|x - C(x)|^2 / |x|^2``, in [1e-6, 1). With
+        ``ratio`` or ``bytes``, the finer of the two steps is used, so a message exceeds
+        the requested size if that is needed to meet the error target.
     most : int, optional
-        Beside these: bytes up to which a message may grow for the sake of an ``nmse``
-        below 0.5.
+        Size in bytes up to which a message may grow to meet ``nmse``. It grows further
+        only to keep the error at or below ``max(nmse, 0.5)``. Requires ``nmse``, and
+        ``ratio`` or ``bytes``.
     step : float, optional
-        Distance of levels, in the units of the tensors.
+        Quantization step, in the units of the tensors.
     overall : float, optional
-        Distance of levels over the root mean square of all tensors together. Beside
-        ``bytes`` it is changed where a message would be a fifth larger or smaller.
+        Quantization step relative to the root mean square of all tensors together. With
+        ``bytes``, the step is adjusted if the message would be more than 1.2 times
+        larger or smaller than that size.
     relative : float, optional
-        Distance of levels over the root mean square of each tensor, for tensors of
-        which none counts more than another, as first moments of Adam.
+        Quantization step relative to the root mean square of each tensor. Use this if
+        all tensors matter equally regardless of scale, as Adam's first moments do.
 
     Notes
     -----
-    By ``ratio``, ``bytes`` or ``nmse`` a client has to search for the step.
-    `Compressed` and `CompressedGrid` tell all clients one as ``overall``, so that
-    messages have the asked size or error in the mean of clients and rounds.
+    With ``ratio``, ``bytes`` or ``nmse``, the encoder has to search for the step.
+    `Compressed` and `CompressedGrid` instead choose one step on the server and send it
+    to all clients as ``overall``, so messages meet the requested size or error on
+    average over clients and rounds.
 
     Examples
     --------
@@ -140,11 +157,17 @@ class Waterfill(Compressor):
         is_alone = len(given) == 1 and self.most is None
         if not is_alone and set(given) not in pairs:
             found = " and ".join(f"{k}={v}" for k, v in given.items()) or "none"
-            msg = (
-                f"{self.name}: expected one of ratio, bytes, nmse, step, overall and "
-                "relative, or bytes beside overall, or nmse beside ratio or bytes, to "
-                f"which most may be added, found {found}; write waterfill(ratio=0.01)"
-            )
+            if self.most is None:
+                msg = (
+                    f"{self.name}: expected one of ratio, bytes, nmse, step, overall "
+                    "and relative, or one of the pairs ratio and nmse, bytes and nmse, "
+                    f"bytes and overall; found {found}; write waterfill(ratio=0.01)"
+                )
+            else:
+                msg = (
+                    f"{self.name}: most requires nmse, and ratio or bytes; found "
+                    f"{found}; write waterfill(ratio=0.01, nmse=0.1, most=7000)"
+                )
             raise SettingError(msg)
         if self.nmse is not None and not LEAST_ERROR <= self.nmse < 1.0:
             msg = (
@@ -170,16 +193,16 @@ class Waterfill(Compressor):
 
     @property
     def searches(self) -> bool:
-        """Whether the step is to be found that gives a size or an error."""
+        """Whether the encoder searches for a step that meets a size or error target."""
         return self.overall is None and {self.ratio, self.bytes, self.nmse} != {None}
 
     def asked_bytes(self, num_bytes: int) -> float:
-        """Give the size that is asked for by ``ratio`` or ``bytes``; 0 for none.
+        """Return the size that ``ratio`` or ``bytes`` requests; 0 if neither is set.
 
         Parameters
         ----------
         num_bytes : int
-            Of the tensors.
+            Uncompressed size of the tensors.
         """
         if self.ratio is not None:
             return max(self.ratio * num_bytes, LEAST_BYTES)
@@ -187,33 +210,36 @@ class Waterfill(Compressor):
 
     @property
     def bearable(self) -> float:
-        """The error that no message exceeds, whatever its size."""
+        """The maximum tolerable NMSE, which a message meets even beyond ``most``."""
         return max(self.nmse or 0.0, MODERATE)
 
     def guarantee(self, shape: Shape) -> Guarantee:
-        """Bound the error by ``nmse``, if the step is searched for by it."""
+        """Return the error bound that ``nmse`` sets, or no guarantee without it."""
         del shape
         if self.nmse is not None:
             return Contractive(
                 1.0 - (self.nmse if self.most is None else self.bearable)
             )
-        return NoGuarantee("entries below half a step are lost, which may be all")
+        return NoGuarantee(
+            "entries below half a quantization step are dropped, which may be all "
+            "entries"
+        )
 
     def init(self, shape: Shape) -> State:
-        """Where a step is searched for, or changed, the last one, or 0."""
+        """Return the state for the last step (initially 0), if the step can vary."""
         del shape
         if not self.searches and self.bytes is None:
             return {}
         return _state(0.0)
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
-        """Round one tensor."""
+        """Encode a single tensor."""
         return self.encode_all([x], state, rng)
 
     def encode_all(
         self, tensors: Sequence[Tensor], state: State, rng: Rng
     ) -> tuple[Payload, State]:
-        """Round all tensors by the same step."""
+        """Encode several tensors in one payload, with a shared quantization step."""
         del rng
         if self.relative is not None:
             return relative_payload(tensors, self.relative), state
@@ -222,7 +248,7 @@ class Waterfill(Compressor):
             return quantizer.payload(self.step), state
         limit = self.asked_bytes(quantizer.num_bytes)
         if limit >= quantizer.num_bytes and quantizer.peak > 0.0:
-            step = _finest(quantizer)  # at which most searches would end
+            step = _finest(quantizer)  # most searches would end at this step
             finest = quantizer.payload(step)
             if self.overall or len(payloads.pack(finest)) <= limit:
                 return finest, _state(step)
@@ -248,22 +274,23 @@ class Waterfill(Compressor):
             step, payload = self._fitted(quantizer, limit, last)
         if self.nmse is not None:
             step, payload = _within(quantizer, self.nmse, step, payload)
-        assert payload is not None  # a size or an error is asked for
+        assert payload is not None  # a size or an error target is set
         return payload, _state(step)
 
     def _fitted(
         self, quantizer: JointQuantizer, limit: float, last: float
     ) -> tuple[float, Payload]:
-        """Search for the step with the largest message that is not too large.
+        """Search for the step that gives the largest message within ``limit`` bytes.
 
-        If it would be empty, the largest entries are sent.
+        If that message would be empty, the largest entries are sent regardless of size.
         """
         size, step, payload = 0, 0.0, None
         finest, coarsest = _finest(quantizer), quantizer.steps[1]
         if last:
             size, step, payload = _searched(quantizer, limit, max(last, finest))
-        # A matrix that changes from entries to components may become far smaller by a
-        # finer step. So the search begins anew, as if no matrix had a low rank.
+        # Size is not monotonic in the step: a matrix that switches from entrywise to
+        # low-rank coding may become far smaller at a finer step. So restart the search
+        # from the step estimated for purely entrywise coding.
         if size < _ENOUGH * limit and step != finest:
             entries = partial(quantizer.estimated_bytes, low_rank=False)
             start = _step_of(entries, limit, quantizer.peak, finest, coarsest)
@@ -271,7 +298,7 @@ class Waterfill(Compressor):
             start = _step_of(quantizer.estimated_bytes, aim, start, finest, coarsest)
             found = _searched(quantizer, limit, start)
             size, step, payload = max(found, (size, step, payload), key=itemgetter(0))
-            # The largest message may be one before the change.
+            # The largest message may be at a step just before that switch.
             if (
                 payload is not None
                 and size < _ENOUGH * limit
@@ -297,22 +324,23 @@ def _state(step: float) -> State:
 
 
 def _finest(quantizer: JointQuantizer) -> float:
-    """Give the finest step for the sake of a size: others send rounding errors."""
+    """Return the finest step for filling a size; finer ones send rounding noise."""
     return max(quantizer.steps[0], _LEAST_STEP * quantizer.rms)
 
 
 def _steady(
     quantizer: JointQuantizer, asked: int, step: float
 ) -> tuple[float, Payload]:
-    """Give a step and its message, or the next step whose size is near the asked.
+    """Encode with ``step``, adjusting it if the size is too far from ``asked``.
 
-    Where a matrix changes from entries to components, sizes between may be missing.
-    Then the message is smaller.
+    Returns the step used and the payload. The size jumps when a matrix switches from
+    entrywise to low-rank coding; if no step gives an acceptable size, the message is
+    smaller than requested.
     """
     best: tuple[float, Payload] | None = None
     largest = 0
     room, fine, coarse = None, step / _FAR, step * _FAR
-    factor, more = 1.0, 0.0  # correct estimates by the last message
+    factor, more = 1.0, 0.0  # calibrated with the last actual message size
 
     def expected(step: float) -> float:
         return factor * quantizer.estimated_bytes(step) + more
@@ -325,7 +353,7 @@ def _steady(
             if not asked / _STEADY <= size <= asked * _STEADY:
                 room = asked * _STEADIED if size > asked else asked / _STEADIED
                 step = _step_of(expected, room, step, fine, coarse)
-            is_foreseen = quantizer.find(step)  # which makes estimates better
+            is_foreseen = quantizer.find(step)  # more components improve the estimate
         payload = quantizer.payload(step, room=room)
         found, size = (step, payload), len(payloads.pack(payload))
         if largest < size <= asked * _STEADY:
@@ -343,9 +371,10 @@ def _steady(
 def _searched(
     quantizer: JointQuantizer, limit: float, step: float
 ) -> tuple[int, float, Payload | None]:
-    """Give the largest message below a limit near a step: its size, step and payload.
+    """Return the size, step and payload of the largest message within ``limit``.
 
-    Steps are found by estimated sizes, which are corrected by those of real messages.
+    The search starts at ``step``. It selects steps by estimated sizes, and calibrates
+    the estimates with the sizes of actual messages.
     """
     finest = fine = _finest(quantizer)
     coarse = quantizer.steps[1]
@@ -353,7 +382,7 @@ def _searched(
     aim = _AIM * limit
     for _ in range(_TRIALS):
         while quantizer.find(step):
-            # More may be worth sending now, also at coarser steps.
+            # With the new components, more may be worth sending, even at coarser steps.
             coarse = quantizer.steps[1]
             step = _step_of(quantizer.estimated_bytes, aim, step, fine, coarse)
         payload = quantizer.payload(step, room=_AIM * limit)
@@ -362,7 +391,8 @@ def _searched(
             fine = step
         else:
             coarse, best = step, max(best, (size, step, payload), key=itemgetter(0))
-        # Where entries appear all at once, as rounding errors do, sizes are missing.
+        # The size jumps where many entries cross the threshold at once, as rounding
+        # errors do.
         least = _ALIKE if best[0] < _ENOUGH * limit else _SAME
         if _NEAR * limit <= size <= limit or coarse < least * fine:
             break
@@ -370,22 +400,23 @@ def _searched(
         step = _step_of(quantizer.estimated_bytes, aim, step, fine, coarse)
         is_between = best[0] and fine > finest
         if is_between and not _SAME * fine < step < coarse / _SAME:
-            step = _mean(fine, coarse)  # not again an end that was tried
+            step = _mean(fine, coarse)  # do not retry an end of the bracket
     return best
 
 
 def _within(
     quantizer: JointQuantizer, nmse: float, step: float, payload: Payload | None
 ) -> tuple[float, Payload]:
-    """Give the coarsest step near another one whose message has at most this error.
+    """Search from ``step`` for the coarsest step whose error is at most ``nmse``.
 
-    If ``payload`` is given, it is the message of that step, and stays if it has.
+    If ``payload`` is given, it is the message for ``step``, and is returned unchanged
+    if it already meets the target.
     """
     if payload is not None and quantizer.error(payload) <= nmse:
         return step, payload
     fine, coarse = quantizer.steps
     best: tuple[float, Payload] | None = None
-    # What this many root mean squares leave of noise is near the asked error.
+    # Start from the step at which quantized noise would have the target error.
     step = step or min(math.sqrt(12.0 * nmse), 2.0) * quantizer.rms
     for _ in range(_TRIALS):
         payload = quantizer.payload(step)
@@ -394,10 +425,10 @@ def _within(
             coarse = step
         else:
             fine, best = step, (step, payload)
-        # Where a matrix changes from entries to components, errors between are missing.
+        # The error jumps when a matrix switches from entrywise to low-rank coding.
         if _CLOSE * nmse <= error <= nmse or (best and coarse < _ALIKE * fine):
             break
-        # Errors grow with the square of a fine step, and more slowly with a coarse one.
+        # The error is quadratic in a fine step, and grows more slowly for a coarse one.
         step *= math.sqrt(_TOWARDS * nmse / max(error, LEAST_ERROR))
         if not fine < step < coarse:
             step = _mean(fine, coarse)
@@ -407,9 +438,10 @@ def _within(
 def _step_of(
     size: Callable[[float], float], aim: float, step: float, fine: float, coarse: float
 ) -> float:
-    """Find a step near another one, and between two, that gives nearly a size.
+    """Find a step between ``fine`` and ``coarse`` whose size is close to ``aim``.
 
-    A size changes nearly by a power of the step, which two of them tell.
+    The size is roughly a power of the step, so this is the secant method on logarithms,
+    starting from ``step``.
     """
     power, before, aim = -1.0, None, max(aim, 1.0)
     while coarse > _SAME * fine:
@@ -428,7 +460,7 @@ def _step_of(
 
 
 def _mean(low: float, high: float) -> float:
-    """Give the geometric mean, also where the product is 0 or infinite in float64."""
+    """Return the geometric mean, even if the product underflows or overflows."""
     product = low * high
     if 0.0 < product < math.inf:
         return math.sqrt(product)

@@ -22,7 +22,7 @@ from .waterfill import Waterfill
 
 METHODS = ("dither", "topk", "lowrank", "best")
 #: The search for k stops when it is within this fraction of the largest k that fits.
-_NEAR = 0.01
+_TOLERANCE = 0.01
 
 
 @dataclass(frozen=True)
@@ -107,17 +107,17 @@ class Budget(Compressor):
                 return payload, state
         first, *others = tensors
         x = torch.cat([x.reshape(-1) for x in tensors]) if others else first
-        return self._of_largest(x, rng), state
+        return self._encode_largest(x, rng), state
 
     @property
     def _waterfill(self) -> Waterfill:
         return Waterfill(bytes=self.bytes)
 
-    def _of_largest(self, x: Tensor, rng: Rng) -> Payload:
+    def _encode_largest(self, x: Tensor, rng: Rng) -> Payload:
         """Encode as many of the largest entries as fit in the byte limit."""
         best, low, high = None, 0, max(x.numel(), 1) + 1
         k = min(self.bytes, high - 1)  # each entry takes about one byte
-        while high - low > max(1.0, _NEAR * low):
+        while high - low > max(1.0, _TOLERANCE * low):
             payload, _ = Then(TopK(k=k), Natural()).encode(x, {}, rng)
             size = len(payloads.pack(payload))
             if size <= self.bytes:

@@ -36,13 +36,13 @@ JOINT = Kind(
     hasty=True,
 )
 #: Largest exponent of a unit, in powers of sqrt(2); such units are finite in float64.
-MOST_UNIT = 2000
-_NUMBERS = 4  # per matrix: gap since the previous one, rows, columns, rank
+MAX_UNIT_EXPONENT = 2000
+_MATRIX_HEADER_LENGTH = 4  # per matrix: gap since the previous one, rows, columns, rank
 
 
 def decode(payload: Payload) -> Tensor:
     """Reconstruct the vector."""
-    found, _ = _read(payload)
+    found, _ = _read_parts(payload)
     work = working_dtype(payload.dtype)
     flat = found.entries.values.new_zeros(payload.numel, dtype=work)
     Sparse.add_many([(found.entries, 1.0)], flat)
@@ -67,21 +67,21 @@ def addend(payload: Payload) -> Addend:
     WireError
         If the fields of the payload contradict each other.
     """
-    found, most = _read(payload)
+    found, most = _read_parts(payload)
     if most > torch.finfo(payload.dtype).max:  # decode densely to clip overflows
         return Dense(decode(payload))
     return found
 
 
-def _read(payload: Payload) -> tuple[Patched, float]:
+def _read_parts(payload: Payload) -> tuple[Patched, float]:
     """Parse the payload; also return a bound on the magnitudes in its matrices."""
-    units, factors = _units(payload), payload.fields["factors"].value
+    units, factors = _read_units(payload), payload.fields["factors"].value
     if not isinstance(factors, Payload) or factors.kind != LEVELS:
         raise fault(payload, "the factors are not quantized levels")
     scales = [*factors.tensor("scale").tolist(), *payload.tensor("scale").tolist()]
     need(len(scales) == 2, payload, f"{len(scales)} scales")
     levels = factors.tensor("levels").to(torch.float64)
-    matrices, most = _matrices(payload, levels, scales[0], units)
+    matrices, most = _read_matrices(payload, levels, scales[0], units)
     indices, count = payload.tensor("indices").cpu(), payload.count("levels")
     need(indices.numel() == count, payload, f"{count} levels of entries")
     work = working_dtype(payload.dtype)
@@ -104,14 +104,18 @@ def _read(payload: Payload) -> tuple[Patched, float]:
     return Patched(tuple(matrices), entries), most
 
 
-def _matrices(
+def _read_matrices(
     payload: Payload, levels: Tensor, scale: float, units: _Units | None
 ) -> tuple[list[tuple[int, Factors]], float]:
     """Return the offset and factors of each matrix, and a bound on their entries."""
     numbers = payload.tensor("matrices")
-    need(numbers.numel() % _NUMBERS == 0, payload, f"{numbers.numel()} header values")
+    need(
+        numbers.numel() % _MATRIX_HEADER_LENGTH == 0,
+        payload,
+        f"{numbers.numel()} header values",
+    )
     sides, begins, end = list[tuple[int, int, int]](), list[int](), 0
-    for gap, m, n, rank in numbers.reshape(-1, _NUMBERS).tolist():
+    for gap, m, n, rank in numbers.reshape(-1, _MATRIX_HEADER_LENGTH).tolist():
         begins.append(end + gap)
         end += gap + m * n
         fits = min(gap, m - 1, n - 1, rank - 1) >= 0 and rank * (m + n) < m * n
@@ -149,7 +153,7 @@ class _Units:
         return self.values[torch.searchsorted(self.ends, places, right=True)]
 
 
-def _units(payload: Payload) -> _Units | None:
+def _read_units(payload: Payload) -> _Units | None:
     """Read the units of the segments; None if all units are 1."""
     numbers = payload.tensor("units")
     if not numbers.numel():
@@ -158,6 +162,8 @@ def _units(payload: Payload) -> _Units | None:
     sizes, units = numbers.view(-1, 2).T
     whole = int(sizes.min()) >= 0 and sum(sizes.tolist()) == payload.numel
     need(
-        whole and int(units.abs().max()) <= MOST_UNIT, payload, "invalid segment units"
+        whole and int(units.abs().max()) <= MAX_UNIT_EXPONENT,
+        payload,
+        "invalid segment units",
     )
     return _Units(sizes.cumsum(0), powers_of_two(units, 2))

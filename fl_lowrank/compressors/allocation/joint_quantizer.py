@@ -54,15 +54,15 @@ from .matrix_components import (
 _FACTORS = replace(LEVELS, hasty=True)
 #: Minimum magnitude, in steps, of the residual entries used to fill a byte budget. At
 #: equal message sizes, the error hardly changes between 0.7 and 1.1.
-_LEAST_NEAR = 0.7
+_MIN_RESIDUAL_THRESHOLD = 0.7
 #: Number of corrections to the count of residual entries, and the exponent with which
 #: the count grows with their bytes. It exceeds 1 because denser indices cost fewer
 #: bits.
 _CORRECTIONS, _GROWTH = 2, 1.2
-_LEAST_STEP = 2.0**-23  # relative to the largest entry, unless the dtype is coarser
-_NEAR = 0.500001  # in steps; just above half, so that no sent level is zero
+_MIN_STEP = 2.0**-23  # relative to the largest entry, unless the dtype is coarser
+_ENTRY_THRESHOLD = 0.500001  # in steps; just above half, so that no sent level is zero
 _LARGEST_FACTOR = 1e30  # largest factor that is safe to apply in float32
-_LEAST_PEAK = 2.0**-30  # squares of such values, and of their steps, fit float32
+_MIN_PEAK = 2.0**-30  # squares of such values, and of their steps, fit float32
 
 
 class JointQuantizer:
@@ -94,7 +94,9 @@ class JointQuantizer:
         self._shape = tuple(first.shape) if len(tensors) == 1 else (self._count,)
         self._dtype, self.num_bytes = first.dtype, self._count * first.itemsize
         # Skip empty tensors, so that every piece has a distinct offset.
-        parts = list(_parts([x for x in tensors if x.numel()] or tensors[:1]))
+        parts = list(
+            _split_into_pieces([x for x in tensors if x.numel()] or tensors[:1])
+        )
         top = torch.stack([largest_magnitude(x) for x in parts]).max()
         self.peak = float(top)
         if not (first.is_floating_point() and math.isfinite(self.peak)):
@@ -102,9 +104,9 @@ class JointQuantizer:
                 check_input("waterfill", x)
         top = top.to(working_dtype(first.dtype))
         parts = [x.to(top.dtype) for x in parts]
-        self._nothing, self._unit = parts[0].reshape(-1)[:0], 1.0
+        self._empty, self._unit = parts[0].reshape(-1)[:0], 1.0
         # Normalize only if squares could underflow or overflow, to avoid a copy.
-        if self.peak > 0.0 and not _LEAST_PEAK < self.peak < 1.0 / _LEAST_PEAK:
+        if self.peak > 0.0 and not _MIN_PEAK < self.peak < 1.0 / _MIN_PEAK:
             # Divide by a tensor: for a Python float, CUDA multiplies by the reciprocal,
             # which is infinite for subnormal values.
             parts, self._unit = [x / top for x in parts], self.peak
@@ -123,7 +125,7 @@ class JointQuantizer:
         The factors of a matrix may be larger than its entries, but are no more precise.
         """
         info = torch.finfo(self._dtype)
-        finest = max(info.eps, _LEAST_STEP) * self.peak
+        finest = max(info.eps, _MIN_STEP) * self.peak
         coarsest = 2.0 * math.sqrt(self._count) * self.peak
         smallest = info.smallest_normal * info.eps  # smallest positive value
         return max(finest, smallest), min(coarsest, sys.float_info.max)
@@ -171,21 +173,23 @@ class JointQuantizer:
         step = self._internal_step(step)
         sent = [x for matrices in self._matrices for x in matrices.factors(step)]
         sent.sort(key=lambda x: x.piece.begin)
-        exact = torch.cat([self._nothing, *(x.short.reshape(-1) for x in sent)])
+        exact = torch.cat([self._empty, *(x.short.reshape(-1) for x in sent)])
         rounded = exact.round()
-        scale = _gain(exact, rounded) * step
+        scale = _least_squares_gain(exact, rounded) * step
         rows = torch.cat([*(x.long.reshape(-1) for x in sent), rounded])
-        levels = _levels(rows, scale * self._unit)
-        near = REST_NEAR if room is None else _LEAST_NEAR
-        places, entries = self._entries(sent, scale, step, near)
+        levels = _level_fields(rows, scale * self._unit)
+        near = REST_NEAR if room is None else _MIN_RESIDUAL_THRESHOLD
+        places, entries = self._select_entries(sent, scale, step, near)
         if not any(x.source.leaves_rest for x in sent):
-            return self._joint(units, step, sent, levels, places, entries)
-        first = self._joint(units, step, sent, levels, places[:0], self._nothing)
-        rest_of = partial(self._joint, units, step, (), _levels(self._nothing, 0.0))
+            return self._build_payload(units, step, sent, levels, places, entries)
+        first = self._build_payload(units, step, sent, levels, places[:0], self._empty)
+        residual_payload = partial(
+            self._build_payload, units, step, (), _level_fields(self._empty, 0.0)
+        )
         if room is not None:
             room -= len(payloads.pack(first))
-            places, entries = _filling(room, rest_of, places, entries)
-        parts = first, rest_of(places, entries)
+            places, entries = _select_to_fill(room, residual_payload, places, entries)
+        parts = first, residual_payload(places, entries)
         # Send factors and residual as a sum of two payloads, which every release can
         # read.
         fields = {
@@ -194,7 +198,7 @@ class JointQuantizer:
         }
         return Payload(INDUCED, self._shape, self._dtype, fields)
 
-    def _joint(
+    def _build_payload(
         self,
         units: Sequence[int],
         step: float,
@@ -209,36 +213,38 @@ class JointQuantizer:
             numbers += [piece.begin - end, *piece.entries.shape, len(long)]
             end = piece.end
         count = factors["levels"].tensor.numel()
-        inner = Payload(_FACTORS, (count,), self._nothing.dtype, factors)
+        inner = Payload(_FACTORS, (count,), self._empty.dtype, factors)
         levels = entries.round()
         # The scale is a mean of x_i / k_i, so it exceeds the peak only by rounding.
-        scale = min(_gain(entries, levels) * step * self._unit, self.peak)
+        scale = min(_least_squares_gain(entries, levels) * step * self._unit, self.peak)
         fields = {
             "matrices": Field(Coding.VARINTS, torch.tensor(numbers, dtype=torch.int64)),
             "units": Field(Coding.VARINTS, torch.tensor(units, dtype=torch.int64)),
             "factors": Field(Coding.NESTED, inner),
             "indices": Field(Coding.INDICES, places),
-            **_levels(levels, scale),
+            **_level_fields(levels, scale),
         }
         return Payload(JOINT, self._shape, self._dtype, fields)
 
-    def _entries(
-        self, sent: Sequence[Sent], scale: float, step: float, rest_near: float
+    def _select_entries(
+        self, sent: Sequence[Sent], scale: float, step: float, residual_threshold: float
     ) -> tuple[Tensor, Tensor]:
         """Select the entries to send outside the matrices, and from their residuals.
 
         Returns their indices, and their values in units of the step. Residual entries
-        are selected if their magnitude is at least ``rest_near`` steps.
+        are selected if their magnitude is at least ``residual_threshold`` steps.
         """
-        all_places, all_found = [self._nothing.to(torch.int64)], [self._nothing]
-        for begin, piece, near in self._rest(sent, scale, rest_near):
+        all_places, all_found = [self._empty.to(torch.int64)], [self._empty]
+        for begin, piece, near in self._sparse_segments(
+            sent, scale, residual_threshold
+        ):
             places, found = reaching(piece, piece.new_tensor(near * step))
             all_places.append(places + begin)
             all_found.append(found)
         return torch.cat(all_places), torch.cat(all_found).div_(step)
 
-    def _rest(
-        self, sent: Sequence[Sent], scale: float, rest_near: float
+    def _sparse_segments(
+        self, sent: Sequence[Sent], scale: float, residual_threshold: float
     ) -> Iterator[tuple[int, Tensor, float]]:
         """Yield the segments not sent as factors, and the residuals of wide matrices.
 
@@ -259,13 +265,13 @@ class JointQuantizer:
             parts = list(same)
             found = sent_of.get(parts[0].begin)
             if found is None:
-                yield begin, _joined([x.entries for x in parts]), _NEAR
+                yield begin, _concatenate([x.entries for x in parts]), _ENTRY_THRESHOLD
             elif isinstance(found.source, WideMatrix):
                 at = begin
                 for part in found.source.rest(
                     found.long, found.short.round().mul_(scale)
                 ):
-                    yield at, part, rest_near
+                    yield at, part, residual_threshold
                     at += len(part)
             begin += sum(x.entries.numel() for x in parts)
 
@@ -281,7 +287,7 @@ class JointQuantizer:
         for same in self._matrices:
             more = same.bits(step) if low_rank else (0.0, same.bits_of_entries(step))
             by_factors, by_entries = by_factors + more[0], by_entries + more[1]
-        count, sample = self._beside
+        count, sample = self._vector_entries
         (each,), _ = costs_of_entries(sample[None] / step)
         return by_factors / 8.0, (by_entries + count * float(each)) / 8.0
 
@@ -292,30 +298,30 @@ class JointQuantizer:
         return any(found)
 
     @cached_property
-    def _beside(self) -> tuple[int, Floats]:
+    def _vector_entries(self) -> tuple[int, Floats]:
         """The number of entries outside all matrices, and a sample of them."""
         matrices = {x.begin for same in self._matrices for x in same.pieces}
         others = [x.entries for x in self._pieces if x.begin not in matrices]
-        beside = _joined(others or [self._nothing])
+        beside = _concatenate(others or [self._empty])
         return len(beside), sample_of(beside)
 
 
-def _parts(tensors: Sequence[Tensor]) -> Iterator[Tensor]:
+def _split_into_pieces(tensors: Sequence[Tensor]) -> Iterator[Tensor]:
     """Yield each factorizable matrix, and the tensors between them as one vector."""
     between = list[Tensor]()
     for x in map(Tensor.detach, tensors):
         if x.dim() > 1 and most_components(len(x), x.numel() // max(len(x), 1)) > 0:
             if between:
-                yield _joined(between)
+                yield _concatenate(between)
             yield x.reshape(len(x), -1)
             between = []
         else:
             between.append(x)
     if between:
-        yield _joined(between)
+        yield _concatenate(between)
 
 
-def _joined(tensors: Sequence[Tensor]) -> Tensor:
+def _concatenate(tensors: Sequence[Tensor]) -> Tensor:
     """Concatenate tensors into one vector; a single tensor is not copied."""
     parts = [x.reshape(-1) for x in tensors]
     return parts[0] if len(parts) == 1 else torch.cat(parts)
@@ -340,7 +346,7 @@ def relative_payload(tensors: Sequence[Tensor], step: float) -> Payload:
     return JointQuantizer(scaled).payload(step, pieces)
 
 
-def _levels(levels: Tensor, scale: float) -> dict[str, Field]:
+def _level_fields(levels: Tensor, scale: float) -> dict[str, Field]:
     """Build the payload fields for integer levels and their scale."""
     most = int(largest_magnitude(levels))
     integers = levels.to(integers_up_to(most))  # narrow dtypes are encoded faster
@@ -350,7 +356,7 @@ def _levels(levels: Tensor, scale: float) -> dict[str, Field]:
     }
 
 
-def _filling(
+def _select_to_fill(
     room: float,
     message: Callable[[Tensor, Tensor], Payload],
     places: Tensor,
@@ -370,7 +376,7 @@ def _filling(
     return chosen
 
 
-def _gain(x: Tensor, levels: Tensor) -> float:
+def _least_squares_gain(x: Tensor, levels: Tensor) -> float:
     """Return the least-squares factor that maps ``levels`` to ``x``."""
     wide = levels.to(torch.float64)
     cross, energy = torch.stack((wide.dot(x.to(wide)), wide.dot(wide))).tolist()

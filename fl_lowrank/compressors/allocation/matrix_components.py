@@ -29,19 +29,21 @@ from ...sampling import spread
 Floats = NDArray[np.float64]
 
 #: The Lagrange multiplier: the squared error, in squared steps, that one bit is worth.
-_PRICE = 0.15
+_ERROR_PER_BIT = 0.15
 #: An entropy-coded value of variance v, in squared steps, takes about
 #: ``log2(1 + 12 v) / 2`` bits, so a vector of n values with squared norm s takes
 #: ``n log(1 + 12 s / n) / log(4)``.
 _SPREAD = 12.0
-_HEAD_BITS = 48.0  # for the offset, shape and rank of a matrix
+_HEADER_BITS = 48.0  # for the offset, shape and rank of a matrix
 #: Columns of the initial random-sign basis, and the number of block Krylov iterations.
 #: With less, components of real updates are missed or inaccurate; more hardly helps.
-_BLOCK, _WIDENED = 16, 2
+_BLOCK, _KRYLOV_ITERATIONS = 16, 2
 #: Compute more components than are sent, since the last ones computed are inaccurate.
-_LEAST_SURPLUS, _OVERSAMPLING = 1.15, 8
-_FOUND = 0.75  # fraction of a squared singular value found if many are similar
-_POINTS = 80  # normal quantiles that model the values of a component
+_MIN_SURPLUS, _OVERSAMPLING = 1.15, 8
+_CAPTURED_FRACTION = (
+    0.75  # fraction of a squared singular value found if many are similar
+)
+_NUM_QUANTILES = 80  # normal quantiles that model the values of a component
 #: Ridge term that keeps the least-squares system solvable if rounded rows are parallel.
 _RIDGE = 1e-4
 _SAMPLE = 1 << 11  # entries sampled to estimate the cost of all entries
@@ -49,13 +51,15 @@ _SAMPLE = 1 << 11  # entries sampled to estimate the cost of all entries
 #: sparse, so the indices of smaller ones would cost more than they save.
 REST_NEAR = 0.9
 #: Fraction of the factors' rounding error that remains after the least-squares refit.
-_UNREPAIRED = 0.5
+_ERROR_AFTER_REFIT = 0.5
 _WIDE = 1 << 10  # a matrix is wide if its shorter side exceeds this
-_SHARE = 10  # a wide matrix sends at most one in this many of its components
-_TOGETHER = 1 << 20  # entries of the residual computed at a time
+_WIDE_RANK_DIVISOR = (
+    10  # a wide matrix sends at most one in this many of its components
+)
+_RESIDUAL_CHUNK = 1 << 20  # entries of the residual computed at a time
 ALONE = 1 << 18  # tensors larger than this are not copied into a batch
 #: Grid of log2 root mean squares, in steps, on which the residual's cost is estimated.
-_SIZES = np.arange(-6.0, 12.5, 0.5)
+_LOG_RMS_GRID = np.arange(-6.0, 12.5, 0.5)
 
 
 class Piece(NamedTuple):
@@ -70,7 +74,7 @@ class Piece(NamedTuple):
         return self.begin + self.entries.numel()
 
 
-class Choice(NamedTuple):
+class RankChoice(NamedTuple):
     """The components selected for a batch of matrices at one step.
 
     Attributes
@@ -107,7 +111,7 @@ class Matrices:
 
     leaves_rest: ClassVar[bool] = False
     _surplus: ClassVar[float] = 1.5
-    _widened: ClassVar[int] = _WIDENED
+    _krylov_iterations: ClassVar[int] = _KRYLOV_ITERATIONS
 
     def __init__(self, pieces: Sequence[Piece]) -> None:
         self.pieces = pieces
@@ -117,29 +121,29 @@ class Matrices:
         found = torch.stack(lying) if len(lying) > 1 else lying[0][None]
         self._wide = found.to(product_dtype(found))
         _, self._short, self._long = found.shape
-        self._most = most_components(self._short, self._long)
+        self._max_rank = most_components(self._short, self._long)
         norms = torch.linalg.vector_norm(found, dim=(1, 2))
         self._energies = norms.to("cpu", torch.float64).square().numpy()
         sampled = np.divmod(spread(self._short * self._long, _SAMPLE), self._long)
         i, j = self._sampled = [torch.from_numpy(x) for x in sampled]
         self._samples = found[:, i, j].to("cpu", torch.float64).numpy()
         self._costs = dict[float, tuple[Floats, Floats]]()
-        self._choices = dict[float, Choice]()  # valid for the current components
+        self._choices = dict[float, RankChoice]()  # valid for the current components
         # Small matrices use the size estimate of release 0.3, so that runs started with
         # that release resume with the same steps.
         self._normal: Floats | None = None
-        if self._short > (1 + _WIDENED) * _BLOCK:
-            self._normal = _points(self._short, self._long)
-            signs = _signs(self._short, _BLOCK).to(self._wide)
+        if self._short > (1 + _KRYLOV_ITERATIONS) * _BLOCK:
+            self._normal = _normal_quantiles(self._short, self._long)
+            signs = _initial_basis(self._short, _BLOCK).to(self._wide)
             self._basis = signs.expand(len(pieces), -1, -1)
-            self._inside = self._basis.mT @ self._wide
-            for _ in range(self._widened):
-                self._widen(self._inside[:, -_BLOCK:])
+            self._projected = self._basis.mT @ self._wide
+            for _ in range(self._krylov_iterations):
+                self._krylov_step(self._projected[:, -_BLOCK:])
         else:
-            self._inside = self._wide
+            self._projected = self._wide
         self._decompose()
 
-    def _widen(self, start: Tensor) -> None:
+    def _krylov_step(self, start: Tensor) -> None:
         """Extend the basis of the search subspace by one block Krylov iteration.
 
         Multiplying the matrix by the rows in ``start`` amplifies its leading
@@ -150,7 +154,7 @@ class Matrices:
         found = orthonormal(torch.cat([self._basis, led], dim=2))
         found = found[:, :, -start.shape[1] :]
         self._basis = torch.cat([self._basis, found], dim=2)
-        self._inside = torch.cat([self._inside, found.mT @ self._wide], dim=1)
+        self._projected = torch.cat([self._projected, found.mT @ self._wide], dim=1)
 
     def _decompose(self) -> None:
         """Compute the components within the basis, and estimate the remaining spectrum.
@@ -163,49 +167,49 @@ class Matrices:
         quadrature: G. Golub, J. Welsch, "Calculation of Gauss Quadrature Rules", Math.
         Comp. 1969).
         """
-        squares, vectors = torch.linalg.eigh(self._inside @ self._inside.mT)
+        squares, vectors = torch.linalg.eigh(self._projected @ self._projected.mT)
         self._vectors = vectors.flip(2)
         self._choices.clear()
         shares = self._vectors[:, :_BLOCK].square().sum(dim=1)
         both = torch.stack([squares.flip(1).clamp_min_(0.0), shares])
         found, counts = both.to("cpu", torch.float64).numpy()
-        self._squares = self._guessed = found[:, : self._most]
+        self._squares = self._estimated_squares = found[:, : self._max_rank]
         if found.shape[1] < self._short:
             counts *= self._short / _BLOCK
             are_many = counts >= 2.0
             counts[~are_many] = 1.0  # an isolated singular value
             middles = np.log(np.cumsum(counts, axis=1) - counts / 2.0)
-            known = np.where(are_many, _FOUND, 1.0) * found
+            known = np.where(are_many, _CAPTURED_FRACTION, 1.0) * found
             known = np.minimum.accumulate(known, axis=1)
             logs = np.log(known.clip(sys.float_info.min))
-            ranks = np.log(np.arange(0.5, self._most))
+            ranks = np.log(np.arange(0.5, self._max_rank))
             guessed = [np.interp(ranks, *x) for x in zip(middles, logs, strict=True)]
-            self._guessed = np.exp(guessed)
+            self._estimated_squares = np.exp(guessed)
 
     def find(self, step: float) -> bool:
         """Compute more components if this step needs them; return True if so."""
-        choice = self._choice(step)
+        choice = self._cached_choice(step)
         if choice.is_known:
             return False
         count = int(choice.counts.max())
         columns = math.ceil(self._surplus * count) + _OVERSAMPLING
         if columns < self._short:
-            self._look_for(columns - self._inside.shape[1])
+            self._extend_basis(columns - self._projected.shape[1])
         else:
-            self._inside = self._wide  # use the full space
+            self._projected = self._wide  # use the full space
         self._decompose()
         return True
 
-    def _look_for(self, count: int) -> None:
+    def _extend_basis(self, count: int) -> None:
         """Extend the basis by ``count`` columns."""
-        self._widen(_mixed(self._wide, count))
+        self._krylov_step(_sketch_rows(self._wide, count))
 
     def bits(self, step: float) -> tuple[float, float]:
         """Estimate the bits of the factorized matrices, and of the entrywise ones.
 
         Components that have not been computed yet are extrapolated.
         """
-        squares, counts, _ = self._choice(step)
+        squares, counts, _ = self._cached_choice(step)
         by_components = sum(
             self._bits_by_components(own[:count] / step**2, step)
             for own, count in zip(squares, counts, strict=True)
@@ -219,44 +223,48 @@ class Matrices:
         """Estimate a factorized matrix's bits from its squared singular values."""
         del step
         if self._normal is None:
-            return float(self._bits_of(squares).sum()) + _HEAD_BITS
+            return float(self._component_bits(squares).sum()) + _HEADER_BITS
         # All values of the factors share one entropy code.
         numbers = np.sqrt(squares)[:, None] * self._normal
         bits = bits_of_levels(np.rint(numbers, out=numbers).reshape(1, -1))
         return len(squares) * (self._short + self._long) * float(bits[0])
 
-    def _choice(self, step: float) -> Choice:
+    def _cached_choice(self, step: float) -> RankChoice:
         """Select how many components of each matrix to send, given those computed."""
         if step not in self._choices:
-            squares = self._guessed
-            counts = self._chosen(squares, step)
+            squares = self._estimated_squares
+            counts = self._select_ranks(squares, step)
             # The last computed components are inaccurate, so require a surplus.
-            needed = _LEAST_SURPLUS * int(counts.max()) + _OVERSAMPLING
-            is_known = self._inside.shape[1] >= min(needed, self._short)
+            needed = _MIN_SURPLUS * int(counts.max()) + _OVERSAMPLING
+            is_known = self._projected.shape[1] >= min(needed, self._short)
             if is_known and squares is not self._squares:
                 squares = self._squares
-                counts = self._chosen(squares, step)
-            self._choices[step] = Choice(squares, counts, is_known)
+                counts = self._select_ranks(squares, step)
+            self._choices[step] = RankChoice(squares, counts, is_known)
         return self._choices[step]
 
-    def _chosen(self, squares: Floats, step: float) -> NDArray[np.int64]:
+    def _select_ranks(self, squares: Floats, step: float) -> NDArray[np.int64]:
         """Return the rank to send for each matrix, given its squared singular values.
 
         The rank is 0 for a matrix that is cheaper to send entrywise.
         """
         squares = squares / step**2
-        bits = self._bits_of(squares)
-        are_sent = squares > _PRICE * bits
+        bits = self._component_bits(squares)
+        are_sent = squares > _ERROR_PER_BIT * bits
         counts = are_sent.sum(axis=1)
-        own_bits = (bits * are_sent).sum(axis=1) + _HEAD_BITS
+        own_bits = (bits * are_sent).sum(axis=1) + _HEADER_BITS
         errors = self._energies / step**2 - (squares * are_sent).sum(axis=1)
         errors += counts * (self._short + self._long) / 12.0
         entry_bits, entry_errors = self._costs_of_entries(step)
-        by_entries = self._short * self._long * (entry_errors + _PRICE * entry_bits)
-        found: NDArray[np.int64] = counts * (errors + _PRICE * own_bits < by_entries)
+        by_entries = (
+            self._short * self._long * (entry_errors + _ERROR_PER_BIT * entry_bits)
+        )
+        found: NDArray[np.int64] = counts * (
+            errors + _ERROR_PER_BIT * own_bits < by_entries
+        )
         return found
 
-    def _bits_of(self, squares: Floats) -> Floats:
+    def _component_bits(self, squares: Floats) -> Floats:
         """Estimate each component's bits from its squared singular value in steps."""
         sides = np.array([self._short, self._long]).reshape(-1, *[1] * squares.ndim)
         bits = sides / math.log(4.0) * np.log1p(_SPREAD * squares / sides)
@@ -277,11 +285,11 @@ class Matrices:
         """Yield the quantized factors of the matrices that are not sent entrywise."""
         while self.find(step):
             pass
-        counts = self._choice(step).counts
+        counts = self._cached_choice(step).counts
         most = int(counts.max())
         if not most:
             return
-        rows = (self._vectors[:, :, :most].mT @ self._inside).div_(step).round_()
+        rows = (self._vectors[:, :, :most].mT @ self._projected).div_(step).round_()
         if counts.min() < most:
             are_sent = np.arange(most) < counts[:, None]
             rows *= torch.from_numpy(are_sent).to(rows)[:, :, None]
@@ -327,63 +335,65 @@ class WideMatrix(Matrices):
 
     leaves_rest: ClassVar[bool] = True
     _surplus: ClassVar[float] = 1.7
-    _widened: ClassVar[int] = 3
+    _krylov_iterations: ClassVar[int] = 3
 
     def _decompose(self) -> None:
         """Compute the components within the basis, and the cost of the residual."""
-        self._most = min(self._most, self._short // _SHARE)
+        self._max_rank = min(self._max_rank, self._short // _WIDE_RANK_DIVISOR)
         super()._decompose()
         i, j = self._sampled
-        found = (self._basis[0, i] * self._inside[0, :, j].T).sum(dim=1)
+        found = (self._basis[0, i] * self._projected[0, :, j].T).sum(dim=1)
         rest = self._samples[0] - found.to("cpu", torch.float64).numpy()
         energy = float(np.square(rest).mean())
-        inside = float(torch.linalg.vector_norm(self._inside)) ** 2
+        inside = float(torch.linalg.vector_norm(self._projected)) ** 2
         self._total = self._short * self._long * energy + inside
         # The first half of the components is accurate by now. The estimates for the
         # others must not exceed the remaining energy, or else more components would
         # seem to leave no residual.
-        known = min(self._inside.shape[1] // 2, self._most)
-        squares, guessed = self._squares[0], self._guessed[0]
+        known = min(self._projected.shape[1] // 2, self._max_rank)
+        squares, guessed = self._squares[0], self._estimated_squares[0]
         guessed[:known] = squares[:known]
         others, left = guessed[known:], self._total - squares[:known].sum()
         if others.sum() > left:
             others *= max(left, 0.0) / others.sum()
         rest = rest / math.sqrt(energy) if energy else np.ones_like(rest)
-        sizes = np.exp2(_SIZES)[:, None]
-        self._rest_bits, errors = costs_of_entries(sizes * rest, REST_NEAR)
-        self._rest_errors = errors / np.exp2(2.0 * _SIZES)
+        sizes = np.exp2(_LOG_RMS_GRID)[:, None]
+        self._residual_bits, errors = costs_of_entries(sizes * rest, REST_NEAR)
+        self._residual_errors = errors / np.exp2(2.0 * _LOG_RMS_GRID)
 
-    def _chosen(self, squares: Floats, step: float) -> NDArray[np.int64]:
+    def _select_ranks(self, squares: Floats, step: float) -> NDArray[np.int64]:
         """Return the rank that minimizes the combined cost of factors and residual."""
         squares = squares[0] / step**2
         counts = np.arange(1, len(squares) + 1)
-        own_bits = self._bits_of(squares).cumsum() + _HEAD_BITS
-        rest_bits, errors = self._cost_of_rest(squares.cumsum(), step)
-        errors += _UNREPAIRED * counts * (self._short + self._long) / 12.0
-        costs = errors + _PRICE * (own_bits + rest_bits)
+        own_bits = self._component_bits(squares).cumsum() + _HEADER_BITS
+        rest_bits, errors = self._residual_cost(squares.cumsum(), step)
+        errors += _ERROR_AFTER_REFIT * counts * (self._short + self._long) / 12.0
+        costs = errors + _ERROR_PER_BIT * (own_bits + rest_bits)
         entry_bits, entry_errors = self._costs_of_entries(step)
-        by_entries = self._short * self._long * (entry_errors + _PRICE * entry_bits)
+        by_entries = (
+            self._short * self._long * (entry_errors + _ERROR_PER_BIT * entry_bits)
+        )
         found: NDArray[np.int64] = (costs.argmin() + 1) * (costs.min() < by_entries)
         return found
 
-    def _cost_of_rest(self, sent: Floats, step: float) -> tuple[Floats, Floats]:
+    def _residual_cost(self, sent: Floats, step: float) -> tuple[Floats, Floats]:
         """Estimate the residual's bits and squared error, given the energy sent."""
         entries = self._short * self._long
         left = (self._total / step**2 - sent).clip(sys.float_info.min)
         sizes = np.log2(left / entries) / 2.0
-        bits: Floats = entries * np.interp(sizes, _SIZES, self._rest_bits)
-        return bits, left * np.interp(sizes, _SIZES, self._rest_errors)
+        bits: Floats = entries * np.interp(sizes, _LOG_RMS_GRID, self._residual_bits)
+        return bits, left * np.interp(sizes, _LOG_RMS_GRID, self._residual_errors)
 
     def _bits_by_components(self, squares: Floats, step: float) -> float:
         """Estimate the bits of the factors plus those of the residual entries."""
-        rest_bits, _ = self._cost_of_rest(squares.sum(keepdims=True), step)
+        rest_bits, _ = self._residual_cost(squares.sum(keepdims=True), step)
         return super()._bits_by_components(squares, step) + float(rest_bits[0])
 
-    def _look_for(self, count: int) -> None:
+    def _extend_basis(self, count: int) -> None:
         """Extend the basis by random columns, and by one Krylov iteration on them."""
         half = count // 2
-        self._widen(_mixed(self._wide, count - half))
-        self._widen(self._inside[:, self._inside.shape[1] - half :])
+        self._krylov_step(_sketch_rows(self._wide, count - half))
+        self._krylov_step(self._projected[:, self._projected.shape[1] - half :])
 
     def rest(self, long: Tensor, short: Tensor) -> Iterator[Tensor]:
         """Yield the residual of the quantized factors as flat chunks.
@@ -397,7 +407,7 @@ class WideMatrix(Matrices):
         left, right = (
             x.to(self._wide) for x in ((long, short) if m > n else (short, long))
         )
-        height = max(_TOGETHER // n, 1)
+        height = max(_RESIDUAL_CHUNK // n, 1)
         # Reuse one buffer, since separate buffers would fragment the heap.
         room = self._wide.new_empty(height, n)
         for top in range(0, m, height):
@@ -420,7 +430,7 @@ def matrices_of(pieces: Sequence[Piece]) -> list[Matrices]:
 
 
 @lru_cache(maxsize=8)
-def _signs(rows: int, columns: int) -> Tensor:
+def _initial_basis(rows: int, columns: int) -> Tensor:
     """Return orthonormal columns of random signs with disjoint supports."""
     signs = torch.zeros(rows, columns, dtype=torch.float64)
     places = torch.arange(rows)
@@ -430,7 +440,7 @@ def _signs(rows: int, columns: int) -> Tensor:
 
 
 @lru_cache(maxsize=32)
-def _points(m: int, n: int) -> Floats:
+def _normal_quantiles(m: int, n: int) -> Floats:
     """Return normal quantiles that model the two singular vectors of a component.
 
     Each vector has unit norm, and gets a share of the quantiles proportional to its
@@ -438,13 +448,13 @@ def _points(m: int, n: int) -> Floats:
     """
     sides = list[Floats]()
     for side in (m, n):
-        count = math.ceil(_POINTS * side / (m + n))
+        count = math.ceil(_NUM_QUANTILES * side / (m + n))
         shares = (torch.arange(count, dtype=torch.float64) + 0.5) / count
         sides.append(torch.special.ndtri(shares).numpy() / math.sqrt(side))
     return np.concatenate(sides)
 
 
-def _mixed(x: Tensor, count: int) -> Tensor:
+def _sketch_rows(x: Tensor, count: int) -> Tensor:
     """Sketch the rows of each matrix into ``count`` sums with random signs."""
     short = x.shape[1]
     signs = Rng(count).bits32(short).sign().to(x)[:, None]
@@ -492,18 +502,18 @@ def bits_of_levels(sampled_levels: Floats) -> Floats:
     if width < size:
         counts = np.bincount(levels.ravel(), minlength=number * width)
         repeated = (
-            _repeated(size.bit_length())[counts].reshape(number, width).sum(axis=1)
+            _n_log_n_table(size.bit_length())[counts].reshape(number, width).sum(axis=1)
         )
     else:  # most levels are distinct
         found, counts = np.unique(levels, return_counts=True)
-        saved = _repeated(size.bit_length())[counts]
+        saved = _n_log_n_table(size.bit_length())[counts]
         repeated = np.bincount(found // width, saved, number)
     bits: Floats = math.log2(size) - repeated / size
     return bits
 
 
 @lru_cache(maxsize=32)
-def _repeated(digits: int) -> Floats:
+def _n_log_n_table(digits: int) -> Floats:
     """Return a table of ``n log2(n)`` for all counts n below ``2^digits``."""
     counts = np.arange(1 << digits)
     found: Floats = counts * np.log2(counts.clip(1))

@@ -48,28 +48,36 @@ STEP = "step"
 LEAST_BYTES = 1000
 #: If the NMSE would exceed this, a message may grow even beyond `Waterfill.most`.
 MODERATE = 0.5
-_LARGEST = 1.99  # coarsest step in peaks; at 2 the largest entry would round to zero
-_NEAR, _AIM = 0.95, 0.975  # accepted and targeted fraction of the requested size
-_CLOSE, _TOWARDS = 0.8, 0.9  # accepted and targeted fraction of the requested error
-_ALIKE = 1.1  # steps within this factor have nearly the same error
-_ENOUGH = 0.75  # below this fraction of the requested size, restart the search
-_SAME = 1.005  # steps or sizes within this factor are treated as equal
+_MAX_STEP_IN_PEAKS = (
+    1.99  # coarsest step in peaks; at 2 the largest entry would round to zero
+)
+_SIZE_ACCEPTED, _SIZE_TARGET = (
+    0.95,
+    0.975,
+)  # accepted and targeted fraction of the requested size
+_ERROR_ACCEPTED, _ERROR_TARGET = (
+    0.8,
+    0.9,
+)  # accepted and targeted fraction of the requested error
+_SIMILAR_RATIO = 1.1  # steps within this factor have nearly the same error
+_SIZE_SUFFICIENT = 0.75  # below this fraction of the requested size, restart the search
+_EQUAL_RATIO = 1.005  # steps or sizes within this factor are treated as equal
 _TRIALS = 10
 #: Finest step used to fill a size, in root mean squares. Its NMSE of 1e-9 matches the
 #: rounding error already present in a small update of a float32 model.
-_LEAST_STEP = 1e-4
-_LEAST_POWER = -0.25  # cap on the slope of log size against log step, to limit jumps
+_MIN_STEP_IN_RMS = 1e-4
+_MAX_SLOPE = -0.25  # cap on the slope of log size against log step, to limit jumps
 #: With both ``overall`` and ``bytes``: a message may be larger or smaller than
 #: requested by the first factor, so any two differ by less than 1.5 times. Otherwise
 #: the step is adjusted to aim for the second factor, in a few tries and by at most the
 #: last factor, since an update of rank 1 cannot fill a larger message at any step.
-_STEADY, _STEADIED, _TRIES, _FAR = 1.2, 1.15, 4, 4.0
+_BAND, _BAND_TARGET, _BAND_TRIALS, _MAX_STEP_CHANGE = 1.2, 1.15, 4, 4.0
 #: Size estimates are trusted only if the entries take less than this fraction of the
 #: factors' bytes. The entries of an embedding cluster in rows, which halves their size.
-_ROUGH = 0.25
+_MAX_ENTRY_SHARE = 0.25
 #: Below this size, about half of a message is framing, which the estimates do not
 #: cover.
-_SHORT = 100
+_SHORT_MESSAGE_BYTES = 100
 
 
 @dataclass(frozen=True)
@@ -230,7 +238,7 @@ class Waterfill(Compressor):
         del shape
         if not self.searches and self.bytes is None:
             return {}
-        return _state(0.0)
+        return _step_state(0.0)
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
         """Encode a single tensor."""
@@ -248,36 +256,36 @@ class Waterfill(Compressor):
             return quantizer.payload(self.step), state
         limit = self.asked_bytes(quantizer.num_bytes)
         if limit >= quantizer.num_bytes and quantizer.peak > 0.0:
-            step = _finest(quantizer)  # most searches would end at this step
+            step = _finest_step(quantizer)  # most searches would end at this step
             finest = quantizer.payload(step)
             if self.overall or len(payloads.pack(finest)) <= limit:
-                return finest, _state(step)
+                return finest, _step_state(step)
         if self.overall is not None:
             step = self.overall * quantizer.rms
             if self.bytes is None:
                 return quantizer.payload(step), state
             if step > 0.0:
-                step, near = _steady(quantizer, self.bytes, step)
-                return near, _state(step)
-            return quantizer.payload(step), _state(0.0)
+                step, near = _encode_near_size(quantizer, self.bytes, step)
+                return near, _step_state(step)
+            return quantizer.payload(step), _step_state(0.0)
         known = state.get(STEP)
         last = 0.0 if known is None or known.numel() != 1 else float(known)
         if not quantizer.peak > 0.0:
-            return quantizer.payload(1.0), _state(last)
+            return quantizer.payload(1.0), _step_state(last)
         if self.nmse is not None and self.most is not None:
-            largest = self._fitted(quantizer, max(limit, self.most), last)
+            largest = self._encode_to_size(quantizer, max(limit, self.most), last)
             if quantizer.error(largest[1]) > self.nmse:
-                step, found = _within(quantizer, self.bearable, *largest)
-                return found, _state(step)
+                step, found = _encode_to_error(quantizer, self.bearable, *largest)
+                return found, _step_state(step)
         step, payload = last, None
         if limit:
-            step, payload = self._fitted(quantizer, limit, last)
+            step, payload = self._encode_to_size(quantizer, limit, last)
         if self.nmse is not None:
-            step, payload = _within(quantizer, self.nmse, step, payload)
+            step, payload = _encode_to_error(quantizer, self.nmse, step, payload)
         assert payload is not None  # a size or an error target is set
-        return payload, _state(step)
+        return payload, _step_state(step)
 
-    def _fitted(
+    def _encode_to_size(
         self, quantizer: JointQuantizer, limit: float, last: float
     ) -> tuple[float, Payload]:
         """Search for the step that gives the largest message within ``limit`` bytes.
@@ -285,33 +293,35 @@ class Waterfill(Compressor):
         If that message would be empty, the largest entries are sent regardless of size.
         """
         size, step, payload = 0, 0.0, None
-        finest, coarsest = _finest(quantizer), quantizer.steps[1]
+        finest, coarsest = _finest_step(quantizer), quantizer.steps[1]
         if last:
-            size, step, payload = _searched(quantizer, limit, max(last, finest))
+            size, step, payload = _search_size(quantizer, limit, max(last, finest))
         # Size is not monotonic in the step: a matrix that switches from entrywise to
         # low-rank coding may become far smaller at a finer step. So restart the search
         # from the step estimated for purely entrywise coding.
-        if size < _ENOUGH * limit and step != finest:
+        if size < _SIZE_SUFFICIENT * limit and step != finest:
             entries = partial(quantizer.estimated_bytes, low_rank=False)
-            start = _step_of(entries, limit, quantizer.peak, finest, coarsest)
-            aim = _AIM * limit
-            start = _step_of(quantizer.estimated_bytes, aim, start, finest, coarsest)
-            found = _searched(quantizer, limit, start)
+            start = _solve_for_step(entries, limit, quantizer.peak, finest, coarsest)
+            aim = _SIZE_TARGET * limit
+            start = _solve_for_step(
+                quantizer.estimated_bytes, aim, start, finest, coarsest
+            )
+            found = _search_size(quantizer, limit, start)
             size, step, payload = max(found, (size, step, payload), key=itemgetter(0))
             # The largest message may be at a step just before that switch.
             if (
                 payload is not None
-                and size < _ENOUGH * limit
+                and size < _SIZE_SUFFICIENT * limit
                 and quantizer.error(payload) > LEAST_ERROR
             ):
-                aim = _ENOUGH * limit
-                start = _step_of(entries, aim, quantizer.peak, finest, coarsest)
-                found = _searched(quantizer, limit, start)
+                aim = _SIZE_SUFFICIENT * limit
+                start = _solve_for_step(entries, aim, quantizer.peak, finest, coarsest)
+                found = _search_size(quantizer, limit, start)
                 size, step, payload = max(
                     found, (size, step, payload), key=itemgetter(0)
                 )
         if payload is None or joint_payload.is_empty(payload):
-            step = _LARGEST * quantizer.peak
+            step = _MAX_STEP_IN_PEAKS * quantizer.peak
             payload = quantizer.payload(step)
         return step, payload
 
@@ -319,16 +329,16 @@ class Waterfill(Compressor):
     addend = staticmethod(joint_payload.addend)
 
 
-def _state(step: float) -> State:
+def _step_state(step: float) -> State:
     return {STEP: torch.tensor([step], dtype=torch.float64)}
 
 
-def _finest(quantizer: JointQuantizer) -> float:
+def _finest_step(quantizer: JointQuantizer) -> float:
     """Return the finest step for filling a size; finer ones send rounding noise."""
-    return max(quantizer.steps[0], _LEAST_STEP * quantizer.rms)
+    return max(quantizer.steps[0], _MIN_STEP_IN_RMS * quantizer.rms)
 
 
-def _steady(
+def _encode_near_size(
     quantizer: JointQuantizer, asked: int, step: float
 ) -> tuple[float, Payload]:
     """Encode with ``step``, adjusting it if the size is too far from ``asked``.
@@ -339,36 +349,38 @@ def _steady(
     """
     best: tuple[float, Payload] | None = None
     largest = 0
-    room, fine, coarse = None, step / _FAR, step * _FAR
+    room, fine, coarse = None, step / _MAX_STEP_CHANGE, step * _MAX_STEP_CHANGE
     factor, more = 1.0, 0.0  # calibrated with the last actual message size
 
     def expected(step: float) -> float:
         return factor * quantizer.estimated_bytes(step) + more
 
     by_factors, by_entries = quantizer.estimated_parts(step)
-    is_foreseen = by_entries < _ROUGH * by_factors
-    for _ in range(_TRIES):
-        while is_foreseen:
+    trust_estimate = by_entries < _MAX_ENTRY_SHARE * by_factors
+    for _ in range(_BAND_TRIALS):
+        while trust_estimate:
             size = expected(step)
-            if not asked / _STEADY <= size <= asked * _STEADY:
-                room = asked * _STEADIED if size > asked else asked / _STEADIED
-                step = _step_of(expected, room, step, fine, coarse)
-            is_foreseen = quantizer.find(step)  # more components improve the estimate
+            if not asked / _BAND <= size <= asked * _BAND:
+                room = asked * _BAND_TARGET if size > asked else asked / _BAND_TARGET
+                step = _solve_for_step(expected, room, step, fine, coarse)
+            trust_estimate = quantizer.find(
+                step
+            )  # more components improve the estimate
         payload = quantizer.payload(step, room=room)
         found, size = (step, payload), len(payloads.pack(payload))
-        if largest < size <= asked * _STEADY:
+        if largest < size <= asked * _BAND:
             largest, best = size, found
-        if asked / _STEADY <= size <= asked * _STEADY:
+        if asked / _BAND <= size <= asked * _BAND:
             break
         estimated = quantizer.estimated_bytes(step)
-        is_short = min(size, estimated) < _SHORT
+        is_short = min(size, estimated) < _SHORT_MESSAGE_BYTES
         factor = 1.0 if is_short else size / estimated
         more = size - estimated if is_short else 0.0
-        is_foreseen = True
+        trust_estimate = True
     return found if best is None else best
 
 
-def _searched(
+def _search_size(
     quantizer: JointQuantizer, limit: float, step: float
 ) -> tuple[int, float, Payload | None]:
     """Return the size, step and payload of the largest message within ``limit``.
@@ -376,16 +388,16 @@ def _searched(
     The search starts at ``step``. It selects steps by estimated sizes, and calibrates
     the estimates with the sizes of actual messages.
     """
-    finest = fine = _finest(quantizer)
+    finest = fine = _finest_step(quantizer)
     coarse = quantizer.steps[1]
     best: tuple[int, float, Payload | None] = 0, 0.0, None
-    aim = _AIM * limit
+    aim = _SIZE_TARGET * limit
     for _ in range(_TRIALS):
         while quantizer.find(step):
             # With the new components, more may be worth sending, even at coarser steps.
             coarse = quantizer.steps[1]
-            step = _step_of(quantizer.estimated_bytes, aim, step, fine, coarse)
-        payload = quantizer.payload(step, room=_AIM * limit)
+            step = _solve_for_step(quantizer.estimated_bytes, aim, step, fine, coarse)
+        payload = quantizer.payload(step, room=_SIZE_TARGET * limit)
         size = len(payloads.pack(payload))
         if size > limit:
             fine = step
@@ -393,18 +405,18 @@ def _searched(
             coarse, best = step, max(best, (size, step, payload), key=itemgetter(0))
         # The size jumps where many entries cross the threshold at once, as rounding
         # errors do.
-        least = _ALIKE if best[0] < _ENOUGH * limit else _SAME
-        if _NEAR * limit <= size <= limit or coarse < least * fine:
+        least = _SIMILAR_RATIO if best[0] < _SIZE_SUFFICIENT * limit else _EQUAL_RATIO
+        if _SIZE_ACCEPTED * limit <= size <= limit or coarse < least * fine:
             break
-        aim = _AIM * limit * quantizer.estimated_bytes(step) / size
-        step = _step_of(quantizer.estimated_bytes, aim, step, fine, coarse)
+        aim = _SIZE_TARGET * limit * quantizer.estimated_bytes(step) / size
+        step = _solve_for_step(quantizer.estimated_bytes, aim, step, fine, coarse)
         is_between = best[0] and fine > finest
-        if is_between and not _SAME * fine < step < coarse / _SAME:
-            step = _mean(fine, coarse)  # do not retry an end of the bracket
+        if is_between and not _EQUAL_RATIO * fine < step < coarse / _EQUAL_RATIO:
+            step = _geometric_mean(fine, coarse)  # do not retry an end of the bracket
     return best
 
 
-def _within(
+def _encode_to_error(
     quantizer: JointQuantizer, nmse: float, step: float, payload: Payload | None
 ) -> tuple[float, Payload]:
     """Search from ``step`` for the coarsest step whose error is at most ``nmse``.
@@ -426,16 +438,18 @@ def _within(
         else:
             fine, best = step, (step, payload)
         # The error jumps when a matrix switches from entrywise to low-rank coding.
-        if _CLOSE * nmse <= error <= nmse or (best and coarse < _ALIKE * fine):
+        if _ERROR_ACCEPTED * nmse <= error <= nmse or (
+            best and coarse < _SIMILAR_RATIO * fine
+        ):
             break
         # The error is quadratic in a fine step, and grows more slowly for a coarse one.
-        step *= math.sqrt(_TOWARDS * nmse / max(error, LEAST_ERROR))
+        step *= math.sqrt(_ERROR_TARGET * nmse / max(error, LEAST_ERROR))
         if not fine < step < coarse:
-            step = _mean(fine, coarse)
+            step = _geometric_mean(fine, coarse)
     return best or (fine, quantizer.payload(fine))
 
 
-def _step_of(
+def _solve_for_step(
     size: Callable[[float], float], aim: float, step: float, fine: float, coarse: float
 ) -> float:
     """Find a step between ``fine`` and ``coarse`` whose size is close to ``aim``.
@@ -444,22 +458,22 @@ def _step_of(
     starting from ``step``.
     """
     power, before, aim = -1.0, None, max(aim, 1.0)
-    while coarse > _SAME * fine:
+    while coarse > _EQUAL_RATIO * fine:
         found = max(size(step), 1.0)
-        if aim / _SAME < found < aim * _SAME:
+        if aim / _EQUAL_RATIO < found < aim * _EQUAL_RATIO:
             break
         fine, coarse = (fine, step) if found < aim else (step, coarse)
         if before is not None:
             power = math.log(found / before[1]) / math.log(step / before[0])
         before = step, found
-        power = min(power, _LEAST_POWER)
+        power = min(power, _MAX_SLOPE)
         step *= (aim / found) ** (1.0 / power)
         if not fine < step < coarse:
-            step = _mean(fine, coarse)
+            step = _geometric_mean(fine, coarse)
     return step
 
 
-def _mean(low: float, high: float) -> float:
+def _geometric_mean(low: float, high: float) -> float:
     """Return the geometric mean, even if the product underflows or overflows."""
     product = low * high
     if 0.0 < product < math.inf:

@@ -65,7 +65,7 @@ def test_too_few_bytes_say_how_many_are_needed() -> None:
         assert size(Budget(9 + int(more)), x) <= 9 + int(more), name
 
 
-def test_guarantees_hold_where_least_is_sent() -> None:
+def test_guarantees_hold_at_the_smallest_budget() -> None:
     """All magnitudes equal, and room for hardly one entry."""
     for d in (2, 7, 300, 5000):
         x = signs(d)
@@ -77,7 +77,7 @@ def test_guarantees_hold_where_least_is_sent() -> None:
             assert error(x, send(c, x)) <= 1 - delta
 
 
-def test_impossible_settings() -> None:
+def test_invalid_settings_are_rejected() -> None:
     for bad in (0, -3, 10**30):
         with pytest.raises(SettingError, match=r"budget: expected bytes in \[1, 2\^62"):
             Budget(bad)

@@ -71,7 +71,7 @@ def test_noise_beside_a_low_rank_gets_the_bytes_that_were_asked_for() -> None:
 
 
 @pytest.mark.slow
-def test_entries_are_sent_of_what_the_components_of_a_wide_matrix_leave() -> None:
+def test_residual_of_a_wide_matrix_is_sent_entrywise() -> None:
     """Half of the noise would be lost, or take hundreds of components."""
     draw = RNG.child("wide")
     x = draw.child("l").normal(1100, 8) @ draw.child("r").normal(8, 2048)
@@ -100,7 +100,7 @@ def test_entries_are_sent_of_what_the_components_of_a_wide_matrix_leave() -> Non
     assert len(again) == pytest.approx(len(data), rel=0.1)
 
 
-def test_a_small_error_may_take_so_many_bytes() -> None:
+def test_most_limits_the_bytes_spent_on_a_small_nmse() -> None:
     """And one that can be borne takes what it needs."""
     x = RNG.child("most").normal(20_000)
     found = {}
@@ -127,14 +127,14 @@ def tried(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     return steps
 
 
-def test_a_step_is_found_by_few_messages(tried: list[float]) -> None:
+def test_step_search_encodes_few_messages(tried: list[float]) -> None:
     for x in (low_rank(200, 300, 4), RNG.normal(60_000), RNG.normal(250, 240) ** 5):
         tried.clear()
         Waterfill(ratio=0.05).encode(x, {}, RNG)
         assert len(tried) <= 4
 
 
-def test_a_message_with_little_to_say_is_found_at_once(tried: list[float]) -> None:
+def test_step_search_ends_at_once_for_a_small_update(tried: list[float]) -> None:
     """A model has moved by two components; all else are rounding errors."""
     model = RNG.child("model").normal(60, 50)
     x = model + RNG.child("left").normal(60, 2) @ RNG.child("right").normal(2, 50)
@@ -163,7 +163,7 @@ def test_factors_are_as_exact_as_their_step() -> None:
     assert error(x, fll.decode(payload)) < 2.0**-40
 
 
-def test_matrices_of_low_rank_are_sent_as_such() -> None:
+def test_low_rank_matrices_are_sent_as_factors() -> None:
     x = low_rank(200, 300, 4)
     payload, _ = Waterfill(ratio=0.005).encode(x, {}, RNG)
     assert ranks(payload) == [4]
@@ -187,7 +187,7 @@ def test_a_few_columns_of_zeros_do_not_hide_a_low_rank() -> None:
     assert ranks(payload) == [4]
 
 
-def test_matrices_with_few_entries_are_sent_by_these() -> None:
+def test_sparse_matrices_are_sent_entrywise() -> None:
     x = torch.zeros(300, 400)
     x.view(-1)[:: 12_345 // 10] = 1.0 + RNG.uniform(98)
     payload, _ = Waterfill(ratio=0.002).encode(x, {}, RNG)
@@ -226,7 +226,7 @@ def test_a_model_that_is_followed_for_long_gets_the_asked_bytes() -> None:
     assert error(model, reference) < 0.01
 
 
-def test_an_end_that_needs_no_equal_bits_decodes_nearly_the_same() -> None:
+def test_fast_inexact_decoding_is_close_to_exact_decoding() -> None:
     update = model()
     for compressor in (Waterfill(ratio=0.05), fll.Svd(rank=2), fll.TopK(k=30)):
         data, _ = ModelCodec(compressor).encode(update, {}, RNG)
@@ -237,7 +237,7 @@ def test_an_end_that_needs_no_equal_bits_decodes_nearly_the_same() -> None:
             assert torch.allclose(alone[name], x, rtol=1e-4, atol=1e-5)
 
 
-def test_clients_that_share_a_step_send_as_much_as_they_have_to_tell() -> None:
+def test_message_size_follows_update_size_with_a_shared_step() -> None:
     codec = ModelCodec(Waterfill(step=0.2))
     sizes = [
         len(codec.encode({k: s * x for k, x in model().items()}, {}, RNG)[0])
@@ -274,7 +274,7 @@ def test_messages_have_the_error_that_was_asked_for(nmse: float) -> None:
         assert 0.6 * nmse < error(2.0 * x, fll.decode(again)) <= nmse
 
 
-def test_of_a_size_and_an_error_the_finer_step_counts() -> None:
+def test_finer_step_wins_between_size_and_error_targets() -> None:
     x = low_rank(200, 300, 4)
     by_size = send("waterfill(ratio=0.01)", x)
     assert 0.001 < error(x, by_size) < 0.01
@@ -296,7 +296,7 @@ def test_a_coarser_step_sends_less() -> None:
 @pytest.mark.parametrize(
     "compressor", [Waterfill(step=0.7), Waterfill(overall=0.7), Waterfill(nmse=0.1)]
 )
-def test_laws(compressor: Waterfill) -> None:
+def test_waterfill_satisfies_the_compressor_contract(compressor: Waterfill) -> None:
     by_step = [checks.check_scaling_equivariant] if compressor.step else []
     checks.check_all(compressor, dtypes=[torch.float32], except_laws=by_step)
 
@@ -309,7 +309,7 @@ def test_an_entry_that_is_not_finite_is_found_by_its_tensor() -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64])
-def test_other_precisions(dtype: torch.dtype) -> None:
+def test_waterfill_supports_other_dtypes(dtype: torch.dtype) -> None:
     x = low_rank(80, 90, 2).to(dtype)
     y = send(Waterfill(step=0.3), x)
     assert y.dtype == dtype
@@ -319,7 +319,7 @@ def test_other_precisions(dtype: torch.dtype) -> None:
 @pytest.mark.parametrize(
     ("dtype", "scale"), [(torch.float16, 5e3), (torch.float64, 1e300)]
 )
-def test_numbers_near_the_largest_of_all(dtype: torch.dtype, scale: float) -> None:
+def test_values_near_the_dtype_maximum(dtype: torch.dtype, scale: float) -> None:
     x = (scale * low_rank(80, 90, 2).to(torch.float64)).to(dtype)
     for settings in ({"nmse": 0.1}, {"ratio": 0.05}, {"bytes": 900, "overall": 1.0}):
         y = send(Waterfill(**settings), x)

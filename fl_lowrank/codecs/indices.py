@@ -37,12 +37,10 @@ from .symbols import decode_symbols, plan_stream
 
 _MANY_GAPS = 4096  # limit on the distinct gaps that a table can hold
 _FREQUENT_GAPS = 64  # in small sets, longer gaps rarely get a separate table entry
-_MAX_RICE_SIZE_RATIO = (
-    1.005  # allowed size of the fast format, relative to the shortest
-)
-_MAX_TABLE_SIZE_RATIO = (
-    0.9  # with reduced patience, a table must be below this relative size
-)
+#: Allowed size of the fast format, relative to the shortest.
+_MAX_RICE_SIZE_RATIO = 1.005
+#: With reduced patience, a table must be below this relative size.
+_MAX_TABLE_SIZE_RATIO = 0.9
 _NOTHING, _EVERYTHING, _BITMAP, _RANDOM, _STREAM, _COMPLEMENT, _RICE = range(7)
 
 

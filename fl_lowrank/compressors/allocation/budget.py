@@ -69,7 +69,7 @@ class Budget(Compressor):
     def __post_init__(self) -> None:
         if self.method not in METHODS:
             msg = (
-                f"{self.name}: unknown method {self.method!r}; expected one of "
+                f"{self.name}: there is no method {self.method!r}; expected one of "
                 f"{', '.join(METHODS)}"
             )
             raise SettingError(msg)

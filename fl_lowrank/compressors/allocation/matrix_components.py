@@ -40,9 +40,8 @@ _HEADER_BITS = 48.0  # for the offset, shape and rank of a matrix
 _BLOCK, _KRYLOV_ITERATIONS = 16, 2
 #: Compute more components than are sent, since the last ones computed are inaccurate.
 _MIN_SURPLUS, _OVERSAMPLING = 1.15, 8
-_CAPTURED_FRACTION = (
-    0.75  # fraction of a squared singular value found if many are similar
-)
+#: Fraction of a squared singular value found if many are similar.
+_CAPTURED_FRACTION = 0.75
 _NUM_QUANTILES = 80  # normal quantiles that model the values of a component
 #: Ridge term that keeps the least-squares system solvable if rounded rows are parallel.
 _RIDGE = 1e-4
@@ -53,9 +52,8 @@ REST_NEAR = 0.9
 #: Fraction of the factors' rounding error that remains after the least-squares refit.
 _ERROR_AFTER_REFIT = 0.5
 _WIDE = 1 << 10  # a matrix is wide if its shorter side exceeds this
-_WIDE_RANK_DIVISOR = (
-    10  # a wide matrix sends at most one in this many of its components
-)
+#: A wide matrix sends at most one in this many of its components.
+_WIDE_RANK_DIVISOR = 10
 _RESIDUAL_CHUNK = 1 << 20  # entries of the residual computed at a time
 ALONE = 1 << 18  # tensors larger than this are not copied into a batch
 #: Grid of log2 root mean squares, in steps, on which the residual's cost is estimated.

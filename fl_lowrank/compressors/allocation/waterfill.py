@@ -48,17 +48,12 @@ STEP = "step"
 LEAST_BYTES = 1000
 #: If the NMSE would exceed this, a message may grow even beyond `Waterfill.most`.
 MODERATE = 0.5
-_MAX_STEP_IN_PEAKS = (
-    1.99  # coarsest step in peaks; at 2 the largest entry would round to zero
-)
-_SIZE_ACCEPTED, _SIZE_TARGET = (
-    0.95,
-    0.975,
-)  # accepted and targeted fraction of the requested size
-_ERROR_ACCEPTED, _ERROR_TARGET = (
-    0.8,
-    0.9,
-)  # accepted and targeted fraction of the requested error
+#: Coarsest step in peaks; at 2 the largest entry would round to zero.
+_MAX_STEP_IN_PEAKS = 1.99
+#: Accepted and targeted fraction of the requested size.
+_SIZE_ACCEPTED, _SIZE_TARGET = 0.95, 0.975
+#: Accepted and targeted fraction of the requested error.
+_ERROR_ACCEPTED, _ERROR_TARGET = 0.8, 0.9
 _SIMILAR_RATIO = 1.1  # steps within this factor have nearly the same error
 _SIZE_SUFFICIENT = 0.75  # below this fraction of the requested size, restart the search
 _EQUAL_RATIO = 1.005  # steps or sizes within this factor are treated as equal
@@ -363,9 +358,8 @@ def _encode_near_size(
             if not asked / _BAND <= size <= asked * _BAND:
                 room = asked * _BAND_TARGET if size > asked else asked / _BAND_TARGET
                 step = _solve_for_step(expected, room, step, fine, coarse)
-            trust_estimate = quantizer.find(
-                step
-            )  # more components improve the estimate
+            # More components improve the estimate.
+            trust_estimate = quantizer.find(step)
         payload = quantizer.payload(step, room=room)
         found, size = (step, payload), len(payloads.pack(payload))
         if largest < size <= asked * _BAND:

@@ -139,9 +139,8 @@ def peel(edges: Edges, cells: Tensor) -> Peeling:
         rounds += 1
         rows = index_sums[alone]
         number = torch.arange(rows.numel(), dtype=revealed_by.dtype, device=rows.device)
-        revealed_by[rows] = (
-            number  # deduplicate entries that are alone in several cells
-        )
+        # Deduplicate entries that are alone in several cells.
+        revealed_by[rows] = number
         once = revealed_by[rows] == number
         rows, alone = rows[once], alone[once]
         taken = edges.rows(rows)

@@ -81,7 +81,7 @@ def test_invalid_settings_are_rejected() -> None:
     for bad in (0, -3, 10**30):
         with pytest.raises(SettingError, match=r"budget: expected bytes in \[1, 2\^62"):
             Budget(bad)
-    with pytest.raises(SettingError, match="no method 'magic'; there are dither, topk"):
+    with pytest.raises(SettingError, match="no method 'magic'; expected one of dither"):
         Budget(99, "magic")
     with pytest.raises(InputError, match="expected finite"):
         Budget(99).encode(torch.tensor([1.0, math.nan]), {}, RNG)

@@ -1,4 +1,4 @@
-"""The moments of a torch optimizer, for the training function of a client.
+"""Load and export a PyTorch optimizer's moments in a client's training function.
 
 ::
 
@@ -22,30 +22,30 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.moments import FIRST, KEY, SECOND, STEPS
 from fl_lowrank.numerics.entries import working_dtype
 
-#: Names that torch adds where it has wrapped a module: to compile it, to shard it, to
-#: save activations.
+#: Name components added by torch.compile, FSDP and activation checkpointing.
 _WRAPPED = ("_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module")
 _PARALLEL = (nn.DataParallel, nn.parallel.DistributedDataParallel)
 
 
 def load_moments(optimizer: Optimizer, model: nn.Module, content: RecordDict) -> None:
-    """Let an optimizer continue from the mean moments of all clients.
+    """Initialize an optimizer's state with the moments averaged over all clients.
 
-    If the message has no moments, as in the first round, nothing changes.
+    If the message has no moments, as in the first round, the optimizer is unchanged.
 
     Parameters
     ----------
     optimizer : Optimizer
-        A new one for the parameters of ``model``: Adam, AdamW, or SGD with momentum.
+        A new optimizer for the parameters of ``model``: Adam, AdamW, or SGD with
+        momentum.
     model : Module
-        Gives the parameters their names.
+        The model, which provides the names of the parameters.
     content : RecordDict
         Content of the received message.
 
     Raises
     ------
     SettingError
-        If the optimizer is of another kind, or has parameters of another model.
+        If the optimizer is not supported, or has parameters that are not in ``model``.
     """
     record = content.array_records.get(KEY)
     if record is None:
@@ -55,10 +55,11 @@ def load_moments(optimizer: Optimizer, model: nn.Module, content: RecordDict) ->
     betas = {i: g.get("betas") for g in groups for i in g["params"]}
     state: dict[int, dict[str, Tensor]] = {}
     for i, (name, here, parameter) in enumerate(_named(optimizer, model)):
-        known = name if STEPS + name in record else here  # as the last release named it
+        # Older releases kept wrapper prefixes.
+        known = name if STEPS + name in record else here
         names = [STEPS + known, *(prefix + known for prefix in keys)]
         if not all(n in record for n in names):
-            continue  # one moment without the other would make steps explode
+            continue  # loading only one of the moments would diverge
         steps, *values = (torch.from_numpy(record[n].numpy()) for n in names)
         if not float(steps) or _is_half(values[0], parameter):
             continue
@@ -73,7 +74,7 @@ def load_moments(optimizer: Optimizer, model: nn.Module, content: RecordDict) ->
 
 
 def moments_of(optimizer: Optimizer, model: nn.Module) -> ArrayRecord:
-    """Give an optimizer's moments, to be sent beside the arrays of the model.
+    """Return an optimizer's moments, to be sent along with the model.
 
     Parameters
     ----------
@@ -83,12 +84,12 @@ def moments_of(optimizer: Optimizer, model: nn.Module) -> ArrayRecord:
     Returns
     -------
     ArrayRecord
-        Put it into the reply under the key ``"moments"``.
+        The moments; add them to the reply under the key ``"moments"``.
 
     Raises
     ------
     SettingError
-        If the optimizer is of another kind, or has parameters of another model.
+        If the optimizer is not supported, or has parameters that are not in ``model``.
     """
     keys = _keys(optimizer)
     arrays = {}
@@ -106,7 +107,7 @@ def moments_of(optimizer: Optimizer, model: nn.Module) -> ArrayRecord:
 
 
 def _keys(optimizer: Optimizer) -> dict[str, str]:
-    """Map the kinds of moments to their names in the optimizer's state."""
+    """Map each kind of moment to its key in the optimizer's state."""
     groups = optimizer.param_groups
     if isinstance(optimizer, Adam | AdamW) and not any(g["amsgrad"] for g in groups):
         return {FIRST: "exp_avg", SECOND: "exp_avg_sq"}
@@ -114,18 +115,19 @@ def _keys(optimizer: Optimizer) -> dict[str, str]:
         return {FIRST: "momentum_buffer"}
     msg = (
         "moments: expected torch.optim.AdamW or Adam without amsgrad, or SGD with "
-        f"momentum, in all groups, found {type(optimizer).__name__}"
-        f"({optimizer.defaults}); leave load_moments and moments_of out"
+        "momentum, in all parameter groups, found "
+        f"{type(optimizer).__name__}({optimizer.defaults}); remove the calls to "
+        "load_moments and moments_of"
     )
     raise SettingError(msg)
 
 
 def _least_second(first: Tensor, betas: tuple[float, float]) -> Tensor:
-    """Give the least second moments that Adam can have beside these first moments.
+    """Return the smallest second moments that Adam allows for these first moments.
 
-    They follow from the Cauchy-Schwarz inequality. Compression, or a mean over clients,
-    may have made second moments smaller; steps would then be longer than Adam ever
-    takes.
+    The bound follows from the Cauchy-Schwarz inequality. Compression or averaging over
+    clients can push second moments below it, which would cause larger steps than Adam
+    ever takes.
     """
     one, two = map(float, betas)
     if not 0.0 < one**2 < two < 1.0:
@@ -134,7 +136,7 @@ def _least_second(first: Tensor, betas: tuple[float, float]) -> Tensor:
 
 
 def _positive(second: Tensor, dtype: torch.dtype) -> Tensor:
-    """Raise positive numbers that ``dtype`` would round to zero to its least number."""
+    """Clamp positive values so that they do not underflow to zero in ``dtype``."""
     limits = torch.finfo(dtype.to_real())
     return torch.where(second > 0, second.clamp(limits.tiny * limits.eps), second)
 
@@ -142,10 +144,10 @@ def _positive(second: Tensor, dtype: torch.dtype) -> Tensor:
 def _named(
     optimizer: Optimizer, model: nn.Module
 ) -> list[tuple[str, str, nn.Parameter]]:
-    """Give the optimizer's parameters in its order, each with two names.
+    """Return the optimizer's parameters in order, each with two names.
 
-    The first name is the same on all clients. The second one is that on this machine,
-    where the model may be compiled, or lie on several GPUs.
+    The first name is the same on all clients. The second is the local name, which has
+    extra components if the model is compiled or distributed over several GPUs.
     """
     names = {parameter: name for name, parameter in model.named_parameters()}
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
@@ -153,14 +155,14 @@ def _named(
     if strange:
         msg = (
             f"moments: {strange} of {len(parameters)} parameters of the optimizer are "
-            "not in the model; give the model whose parameters it trains"
+            "not in the model; pass the model that the optimizer trains"
         )
         raise SettingError(msg)
     return [(_unwrapped(names[p], model), names[p], p) for p in parameters]
 
 
 def _unwrapped(name: str, model: nn.Module) -> str:
-    """Remove from a parameter's name the parts that wrappers have added."""
+    """Strip the components that wrappers have added to a parameter name."""
     kept, module = [], model
     for part in name.split("."):
         is_parallel = isinstance(module, _PARALLEL) and part == "module"
@@ -171,28 +173,29 @@ def _unwrapped(name: str, model: nn.Module) -> str:
 
 
 def _as_real(x: Tensor) -> Tensor:
-    """Give complex numbers as pairs of real ones, as models are sent."""
+    """View complex values as pairs of real values, as for models."""
     return torch.view_as_real(x) if x.is_complex() else x
 
 
 def _is_half(moment: Tensor, parameter: Tensor) -> bool:
-    """Whether a complex moment lacks its imaginary parts, as in the last release."""
+    """Return whether a moment lacks its imaginary part, as in older releases."""
     return parameter.is_complex() and moment.shape == parameter.shape
 
 
 def _plain(x: Tensor) -> np.ndarray[Any, np.dtype[Any]]:
-    """Give a tensor as an array; bfloat16, which arrays do not know, as float32."""
+    """Convert a tensor to NumPy; bfloat16, which NumPy lacks, becomes float32."""
     real = _as_real(x.detach())
     return real.to("cpu", working_dtype(real.dtype)).numpy()
 
 
 def _fitted(x: Tensor, parameter: Tensor, name: str) -> Tensor:
-    """Convert a received moment to its parameter's dtype; refuse another shape."""
+    """Check a received moment's shape, and convert it to its parameter's dtype."""
     wanted = _as_real(parameter)
     if x.shape != wanted.shape:
         msg = (
             f"moments: expected {name!r} to have the shape {tuple(x.shape)}, as on "
-            f"other clients, found {tuple(wanted.shape)}; train one model on all"
+            f"other clients, found {tuple(wanted.shape)}; all clients must train the "
+            "same model"
         )
         raise SettingError(msg)
     moment = x.to(wanted.dtype)

@@ -1,4 +1,4 @@
-"""Old name of `fl_lowrank.wire.requests`, for programs that import it."""
+"""Former location of `fl_lowrank.wire.requests`, kept for compatibility."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ __all__ = [
 
 
 def sealed(body: bytes) -> bytes:
-    """Add the checksum to a head that has its magic bytes and version."""
+    """Append the checksum to a header that starts with magic bytes and version."""
     return body + checksum(body)
 
 
 def checked(data: bytes, magic: bytes, least: int, most: int) -> bytes:
-    """Check a sealed head; gives it without its checksum, or raises `WireError`."""
+    """Verify a header and return it without its checksum, or raise `WireError`."""
     open_sealed(data, magic, VERSION)
     body = data[:-CHECKSUM_SIZE]
     if not least <= len(body) <= most:
-        msg = f"wire: expected {least} to {most} bytes in a head, found {len(body)}"
+        msg = f"wire: expected {least} to {most} bytes in a header, found {len(body)}"
         raise WireError(msg)
     return body

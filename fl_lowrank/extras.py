@@ -1,4 +1,4 @@
-"""Packages that only some users need, and which extra of fl-lowrank installs them."""
+"""Import of optional dependencies, with an error that names the extra to install."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from .errors import MissingPackageError
 
 
 def load(package: str, extra: str, who: str) -> Any:
-    """Import an optional package at the place that needs it.
+    """Import an optional package when it is first needed.
 
     Raises
     ------

@@ -1,8 +1,8 @@
-"""Runs a function for several items at once, if the program has cores for it.
+"""An order-preserving parallel map that uses threads if CPU cores are available.
 
-The coders, NumPy and torch release Python's lock while they work. The number of cores
-is the one that torch was told or has found: one inside Ray's clients, which share their
-cores.
+The entropy coders, NumPy and PyTorch release the GIL while they work. The number of
+threads is ``torch.get_num_threads()``, which is 1 in Ray's simulated clients, since
+they share their cores.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import TypeVar
 
 import torch
 
-_AHEAD_BYTES = 2**28  # most memory of results that nobody has taken yet
+_AHEAD_BYTES = 2**28  # RAM limit for results that are not yet consumed
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -28,11 +28,11 @@ def in_threads(
     Parameters
     ----------
     function : callable
-        Its result must not depend on other items.
+        The function to apply; its result must not depend on other items.
     items : iterable
-        Arguments; each is taken only when it is needed.
+        The arguments, which are consumed lazily.
     num_bytes : int
-        Memory of one result: fewer large ones are computed at once.
+        Approximate size of one result; larger results allow fewer threads.
     """
     threads = torch.get_num_threads()
     count = min(threads, _AHEAD_BYTES // max(num_bytes, 1))
@@ -40,7 +40,7 @@ def in_threads(
         yield from map(function, items)
         return
     ahead: deque[Future[Result]] = deque()
-    share = (threads // count,)  # of torch's own threads, for each worker
+    share = (threads // count,)  # PyTorch threads for each worker
     try:
         with ThreadPoolExecutor(
             count, initializer=torch.set_num_threads, initargs=share
@@ -52,4 +52,4 @@ def in_threads(
             while ahead:
                 yield ahead.popleft().result()
     finally:
-        torch.set_num_threads(threads)  # new threads take over the last number set
+        torch.set_num_threads(threads)  # new threads inherit the last value set

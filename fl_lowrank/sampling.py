@@ -1,4 +1,4 @@
-"""Some entries that stand for all of an array."""
+"""Deterministic subsampling of an array's entries, for cheap statistics."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from numpy.typing import NDArray
 Entries: TypeAlias = NDArray[np.float64]
 Arrays: TypeAlias = Mapping[str, NDArray[Any]]
 
-_GOLDEN = (math.sqrt(5.0) - 1.0) / 2.0  # whose multiples are spread evenly modulo 1
+_GOLDEN = (math.sqrt(5.0) - 1.0) / 2.0  # its multiples are equidistributed modulo 1
 
 
-# Cached, since a model's arrays come again in every message.
+# Cached, because the same array sizes occur in every message.
 @lru_cache(maxsize=128)
 def spread(size: int, most: int) -> NDArray[np.int64]:
-    """Give increasing places that stand for all ``size``, or all if they are few.
+    """Return up to ``most`` increasing indices, spread over ``range(size)``.
 
-    Equal distances are often whole rows of a matrix, and would show one column alone.
-    The array is shared, and not to be written into.
+    The indices are jittered, because a fixed stride often equals the row length of a
+    matrix and would sample a single column. The result is shared; do not modify it.
     """
     numbers = np.arange(min(size, most))
     strides = size / max(len(numbers), 1)
@@ -30,5 +30,5 @@ def spread(size: int, most: int) -> NDArray[np.int64]:
 
 
 def sample(x: NDArray[Any], most: int = 256) -> Entries:
-    """Give some entries of an array, evenly spread."""
+    """Return up to ``most`` evenly spread entries of an array, as float64."""
     return x.reshape(-1)[spread(x.size, most)].astype(np.float64)

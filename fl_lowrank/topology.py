@@ -1,7 +1,7 @@
-"""Undirected graphs on 0 to n - 1: who talks to whom in decentralised training.
+"""Communication graphs for decentralized training, with vertices 0 to n - 1.
 
-Any graph of networkx, or any list of edges, can be used; the constructors here are
-those of the literature on consensus. Vertices are the clients' partition ids.
+Any undirected networkx graph or edge list can be used; the constructors here cover the
+graphs common in the consensus literature. Vertices are the clients' partition IDs.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Edge = tuple[int, int]
 
 
 def networkx() -> Any:
-    """Import networkx only for graphs: it takes a tenth of a client's start."""
+    """Import networkx lazily, since it would add 10% to a client's startup time."""
     return extras.load("networkx", "decentralised", "decentralised training")
 
 
@@ -45,7 +45,7 @@ class Topology:
     Raises
     ------
     SettingError
-        If there is no vertex, an edge is a loop or not between two of the vertices, or
+        If there are no vertices, an edge is a self-loop or has an unknown endpoint, or
         the graph is not connected.
     """
 
@@ -70,47 +70,47 @@ class Topology:
         if len(pieces) > 1:
             msg = (
                 f"topology: the graph of {self.num_nodes} vertices and "
-                f"{len(self.edges)} edges is not connected; no consensus can be "
-                f"reached between vertices {pieces[0][:5]} and {pieces[1][:5]}: join "
-                f"its {len(pieces)} pieces by edges, or train each by itself"
+                f"{len(self.edges)} edges is not connected, so vertices "
+                f"{pieces[0][:5]} and {pieces[1][:5]} cannot reach consensus; add "
+                f"edges between its {len(pieces)} components, or train each separately"
             )
             raise SettingError(msg)
 
     def to_networkx(self) -> nx.Graph:
-        """Convert the graph to one of networkx."""
+        """Convert the topology to a networkx graph."""
         graph = networkx().Graph()
         graph.add_nodes_from(range(self.num_nodes))
         graph.add_edges_from(self.edges)
         return graph
 
     def ends(self, device: torch.device | str = "cpu") -> tuple[Tensor, Tensor]:
-        """Give both ends of all edges, each of shape (edges,), int64."""
+        """Return the first and second endpoints of all edges, as int64 vectors."""
         pairs = torch.tensor(self.edges, dtype=torch.int64, device=device).reshape(
             -1, 2
         )
         return pairs[:, 0], pairs[:, 1]
 
     def vertices_at(self, edges: Tensor) -> Tensor:
-        """Give the vertices at edges of some positions, int64, each once, in order."""
+        """Return the sorted, distinct endpoints of the edges with these indices."""
         here = torch.zeros(self.num_nodes, dtype=torch.bool, device="cpu")
         here[torch.cat([ends[edges] for ends in self.ends()])] = True
         return here.nonzero().reshape(-1)
 
     def degrees(self) -> Tensor:
-        """Give the number of neighbours, shape (n,), int64."""
+        """Return the degree of each vertex, shape (n,), int64."""
         return torch.bincount(torch.cat(self.ends()), minlength=self.num_nodes)
 
     def neighbours(self, node: int) -> tuple[int, ...]:
-        """Give the neighbours of a vertex, in increasing order."""
+        """Return the neighbors of a vertex, in increasing order."""
         ends = ((j if i == node else i) for i, j in self.edges if node in (i, j))
         return tuple(sorted(ends))
 
     @cached_property
     def matchings(self) -> tuple[Tensor, ...]:
-        """Classes of edges without a common end, int64 positions in `edges`.
+        """A partition of the edges into matchings, as int64 indices into `edges`.
 
-        Each edge is in one of at most 2 d - 1 classes, d the largest degree (greedy).
-        The edges of one class can mix at the same time.
+        A greedy edge coloring yields at most ``2 d - 1`` matchings, where d is the
+        maximum degree. The edges of one matching can mix simultaneously.
         """
         classes: list[tuple[list[int], set[int]]] = []
         for number, ends in enumerate(self.edges):
@@ -124,7 +124,7 @@ class Topology:
         return tuple(torch.tensor(chosen, device="cpu") for chosen, _ in classes)
 
     def laplacian(self, weights: Tensor | None = None) -> Tensor:
-        """Give ``sum_e w_e (e_i - e_j)(e_i - e_j)^T``, shape (n, n), float64.
+        """Return ``sum_e w_e (e_i - e_j)(e_i - e_j)^T``, shape (n, n), float64.
 
         Parameters
         ----------
@@ -142,17 +142,17 @@ class Topology:
         return out
 
     def algebraic_connectivity(self) -> float:
-        """Give the second smallest eigenvalue of the Laplacian (Fiedler)."""
+        """Return the second smallest eigenvalue of the Laplacian (Fiedler value)."""
         if self.num_nodes == 1:
             return 0.0
         return float(torch.linalg.eigvalsh(self.laplacian())[1])
 
 
 def from_networkx(graph: nx.Graph) -> Topology:
-    """Convert a graph of networkx.
+    """Create a topology from a networkx graph.
 
-    Vertices 0 to n - 1 keep their numbers; others are numbered in networkx's order.
-    Parallel edges become one. Loops are dropped, since they mix nothing.
+    Vertices labeled 0 to n - 1 keep their numbers; other labels are numbered in
+    networkx's order. Parallel edges are merged, and self-loops are dropped.
 
     Raises
     ------
@@ -163,17 +163,17 @@ def from_networkx(graph: nx.Graph) -> Topology:
     for a, b in graph.edges():
         if not graph.has_edge(b, a):
             msg = (
-                f"topology: expected edges of both directions, found one from {a!r} to "
-                f"{b!r} and none back; both ends of an edge mix: "
+                f"topology: expected undirected edges, found one from {a!r} to {b!r} "
+                "and none back; mixing is symmetric, so use "
                 "from_networkx(graph.to_undirected())"
             )
             raise SettingError(msg)
     weights = [w for a, b, w in graph.edges(data="weight", default=1) if a != b]
     if any(w != weights[0] for w in weights):
         msg = (
-            f"topology: expected edges of equal weight, found {weights[:5]}; leave "
-            "weights out, from_networkx(nx.Graph(graph.edges())), and give them to "
-            "Mixing(topology, weights)"
+            f"topology: expected edges of equal weight, found {weights[:5]}; remove "
+            "the weights with from_networkx(nx.Graph(graph.edges())), and pass them "
+            "to Mixing(topology, weights)"
         )
         raise SettingError(msg)
     nodes = list(graph.nodes)
@@ -185,20 +185,20 @@ def from_networkx(graph: nx.Graph) -> Topology:
 
 
 def from_edges(edges: Iterable[Edge], num_nodes: int | None = None) -> Topology:
-    """Make a graph from edges in any order and direction.
+    """Create a topology from edges in any order and direction.
 
     Parameters
     ----------
     edges : iterable of (int, int)
-        Pairs of vertices; loops and repetitions are dropped.
+        Pairs of vertices; self-loops and duplicates are dropped.
     num_nodes : int, optional
         Number of vertices; by default the largest vertex plus one.
 
     Raises
     ------
     SettingError
-        If an edge is not a pair of integers, or leaves the vertices, or if the graph is
-        not connected.
+        If an edge is not a pair of integers or has an endpoint out of range, or if the
+        graph is not connected.
     """
     ends = [_ends(edge) for edge in edges]
     pairs = sorted({(min(e), max(e)) for e in ends if e[0] != e[1]})
@@ -208,15 +208,15 @@ def from_edges(edges: Iterable[Edge], num_nodes: int | None = None) -> Topology:
     beyond = [e for e in pairs if not 0 <= e[0] <= e[1] < num_nodes]
     if beyond and num_nodes >= 1:
         msg = (
-            f"topology: the edge {beyond[0]} leaves the {num_nodes} vertices, which "
-            f"are 0 to {num_nodes - 1}"
+            f"topology: the edge {beyond[0]} has an endpoint outside the {num_nodes} "
+            f"vertices, which are 0 to {num_nodes - 1}"
         )
         raise SettingError(msg)
     return Topology(num_nodes, tuple(pairs))
 
 
 def _ends(edge: Sequence[int]) -> Edge:
-    """Convert an edge of any integers, such as numpy's or torch's, to ints."""
+    """Convert an edge of NumPy, PyTorch or Python integers to a pair of ints."""
     try:
         first, second = map(operator.index, edge)
     except (TypeError, ValueError):
@@ -226,7 +226,7 @@ def _ends(edge: Sequence[int]) -> Edge:
 
 
 def cycle(num_nodes: int, chords: Sequence[int] = ()) -> Topology:
-    """Join i to i + 1, and to i + c for each chord c, modulo n."""
+    """Create a ring: connect i to i + 1, and to i + c for each chord c, modulo n."""
     return from_edges(
         ((i, (i + c) % num_nodes) for c in (1, *chords) for i in range(num_nodes)),
         num_nodes,
@@ -234,22 +234,22 @@ def cycle(num_nodes: int, chords: Sequence[int] = ()) -> Topology:
 
 
 def torus(rows: int, columns: int) -> Topology:
-    """Join each vertex of a grid that wraps around to its four neighbours."""
+    """Create a 2D grid that wraps around, so each vertex has four neighbors."""
     return from_networkx(networkx().grid_2d_graph(rows, columns, periodic=True))
 
 
 def complete(num_nodes: int) -> Topology:
-    """Join every vertex to all others."""
+    """Create a complete graph, which connects every vertex to all others."""
     return from_networkx(networkx().complete_graph(num_nodes))
 
 
 def star(num_nodes: int) -> Topology:
-    """Join vertex 0 to all others."""
+    """Create a star, which connects vertex 0 to all others."""
     return from_edges(((0, i) for i in range(1, num_nodes)), num_nodes)
 
 
 def exponential(num_nodes: int) -> Topology:
-    """Join i to i + 1, i + 2, i + 4, ... modulo n.
+    """Create an exponential graph: connect i to i + 1, i + 2, i + 4, ... modulo n.
 
     B. Ying, K. Yuan, Y. Chen, H. Hu, P. Pan, W. Yin, "Exponential Graph is Provably
     Efficient for Decentralized Deep Training", NeurIPS 2021, arXiv 2110.13363; here
@@ -260,12 +260,12 @@ def exponential(num_nodes: int) -> Topology:
 
 
 def margulis(side: int) -> Topology:
-    """Make the Margulis-Gabber-Galil expander on side^2 vertices."""
+    """Create the Margulis-Gabber-Galil expander on ``side**2`` vertices."""
     return from_networkx(networkx().margulis_gabber_galil_graph(side))
 
 
 def chordal_cycle(prime: int) -> Topology:
-    """Join i to i + 1 and to its inverse modulo a prime, an expander."""
+    """Create an expander: connect i to i + 1 and to its inverse modulo a prime."""
     divisors = range(2, math.isqrt(max(prime, 0)) + 1)
     if prime < 2 or any(prime % k == 0 for k in divisors):
         msg = f"topology: expected a prime number of vertices, found {prime}"
@@ -274,26 +274,26 @@ def chordal_cycle(prime: int) -> Topology:
 
 
 def random_regular(num_nodes: int, degree: int, seed: int) -> Topology:
-    """Draw a graph whose vertices all have one degree, an expander with high chance."""
+    """Sample a random regular graph, which is an expander with high probability."""
     return _drawn("random_regular_graph", degree, num_nodes, seed=seed)
 
 
 def random_edges(num_nodes: int, num_edges: int, seed: int) -> Topology:
-    """Draw a graph with ``num_edges`` edges, all such graphs being equally likely."""
+    """Sample uniformly among the graphs with ``num_edges`` edges (Erdos-Renyi)."""
     return _drawn("gnm_random_graph", num_nodes, num_edges, seed=seed)
 
 
 def small_world(num_nodes: int, degree: int, probability: float, seed: int) -> Topology:
-    """Draw a connected graph of Watts and Strogatz (1998)."""
+    """Sample a connected small-world graph (Watts and Strogatz, 1998)."""
     kind = "connected_watts_strogatz_graph"
     return _drawn(kind, num_nodes, degree, probability, seed=seed)
 
 
 def _drawn(kind: str, *settings: float, seed: int) -> Topology:
-    """Let networkx draw a graph; `SettingError` if there is none of the kind."""
+    """Call a networkx generator; raise `SettingError` if no such graph exists."""
     try:
         graph = getattr(networkx(), kind)(*settings, seed=seed)
     except networkx().NetworkXException as error:
-        msg = f"topology: no such graph can be drawn: {error}"
+        msg = f"topology: cannot generate such a graph: {error}"
         raise SettingError(msg) from None
     return from_networkx(graph)

@@ -1,4 +1,4 @@
-"""`AsynchronousGossip`: every node trains and calls a neighbour by its own clock."""
+"""`AsynchronousGossip`: each node trains and contacts a neighbor at its own pace."""
 
 from __future__ import annotations
 
@@ -24,36 +24,37 @@ from .decentralised.base import Decentralised
 
 
 class AsynchronousGossip(Decentralised):
-    """Gossip as a sequence of events, for nodes that do not wait for each other.
+    """Asynchronous gossip (AD-PSGD), in which nodes do not wait for each other.
 
     >>> from fl_lowrank import topology
     >>> strategy = AsynchronousGossip(topology.cycle(4), speeds=[1.0, 1.0, 2.0, 4.0])
 
-    When a node's clock ticks, the node takes a local step and calls a random neighbour;
-    both take the mean of their models, and all others go on undisturbed. The clocks are
-    simulated Poisson processes. An event is one round of Flower, with messages to two
-    nodes; ``time`` in its metrics says when it happens. Meant for the loopback grid:
-    over a network each event would cost a round trip.
+    When a node's clock ticks, the node takes a local step and contacts a random
+    neighbor. The two average their models, and all other nodes are unaffected. The
+    clocks are simulated Poisson processes. Each event is one Flower round with messages
+    to two nodes, and its metric ``time`` is the simulated time of the event. The
+    strategy is intended for the loopback grid, because over a network each event would
+    cost a round trip.
 
     S. Boyd, A. Ghosh, B. Prabhakar, D. Shah, "Randomized Gossip Algorithms", IEEE
     Transactions on Information Theory 52, 2006 (the asynchronous time model); X. Lian,
     W. Zhang, C. Zhang, J. Liu, "Asynchronous Decentralized Parallel Stochastic Gradient
-    Descent", ICML 2018, arXiv 1710.06952: algorithm 1. Difference: a node takes its
-    step at the tick, from its newest model and not from an older one.
+    Descent", ICML 2018, arXiv 1710.06952: algorithm 1. Unlike in that paper, a node
+    computes its step at the tick, from its latest model instead of a stale one.
 
     Parameters
     ----------
     topology : Topology
-        The graph.
+        The communication graph.
     speeds : sequence of float, optional
-        Local steps of each node in a unit of time; 1 by default.
+        Expected number of local steps of each node per unit of time; 1 by default.
     evaluate_every, exact, seed, node_timeout, checkpoint
-        See `strategies.decentralised.Decentralised`; local steps come with the ticks.
+        See `fl_lowrank.strategies.decentralised.base.Decentralised`.
 
     Raises
     ------
     SettingError
-        If there is not one speed above 0 for each node, or no edge.
+        If there is not one positive speed per node, or the graph has no edges.
     """
 
     def __init__(
@@ -81,21 +82,21 @@ class AsynchronousGossip(Decentralised):
         usable = all(0.0 < speed < math.inf for speed in self.speeds)
         if len(self.speeds) != n or not usable or n < 2:
             msg = (
-                f"AsynchronousGossip: expected {n} speeds above 0 of at least 2 nodes, "
-                f"found {list(self.speeds)}"
+                f"AsynchronousGossip: expected at least 2 nodes and {n} speeds above "
+                f"0, one per node, found {list(self.speeds)}"
             )
             raise SettingError(msg)
         self._ticks = [0] * n
         self._time = 0.0
 
     def summary(self) -> None:
-        """Log the size of the graph, and the speed of all clocks together."""
+        """Log the size of the graph, and the total speed of all nodes."""
         n, edges = self.topology.num_nodes, len(self.topology.edges)
-        text = "\t├──> AsynchronousGossip: %s nodes, %s edges, speeds %s together"
+        text = "\t├──> AsynchronousGossip: %s nodes, %s edges, total speed %s"
         log(INFO, text, n, edges, sum(self.speeds))
 
     def flows(self, rows: Rows) -> Flows:
-        """Average the two ends of an edge; this also resets all clocks."""
+        """Return the rule that averages both endpoints, and reset all clocks."""
         del rows
         self._ticks = [0] * self.topology.num_nodes
         self._time = 0.0
@@ -111,21 +112,21 @@ class AsynchronousGossip(Decentralised):
         self._ticks, self._time = clock["ticks"], clock["time"]
 
     def tick_at(self, step: int) -> Tick:
-        """Draw the event of a step, from 0."""
+        """Sample the event of a step; steps are counted from 0."""
         return draw_tick(self.topology, self.speeds, self.draws.child(step))
 
     def edges_at(self, step: int) -> Tensor:
-        """Give the one edge of the event."""
+        """Return the single edge of the step's event."""
         return torch.tensor([self.tick_at(step).edge])
 
     def steps_due(self, vertex: int, round_: int) -> tuple[int, int]:
-        """Give the node whose clock has ticked one local step, and others none."""
+        """Assign one local step to the node whose clock ticked, and none to others."""
         return self._ticks[vertex], int(vertex == self.tick_at(round_ - 1).vertex)
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> list[Message]:
-        """Ask both ends of the event's edge for their models."""
+        """Request the models of both endpoints of the event's edge."""
         messages = super().configure_train(server_round, arrays, config, grid)
         tick = self.tick_at(server_round - 1)
         self._ticks[tick.vertex] += 1
@@ -135,7 +136,7 @@ class AsynchronousGossip(Decentralised):
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[None, MetricRecord]:
-        """Average the models of both ends."""
+        """Average the models of both endpoints."""
         _, metrics = super().aggregate_train(server_round, replies)
         metrics["time"] = self._time
         return None, metrics

@@ -1,4 +1,4 @@
-"""`Consensus`: neighbours mix their models along the edges of a graph."""
+"""`Consensus`: decentralized training by averaging with neighbors in a graph."""
 
 from __future__ import annotations
 
@@ -29,50 +29,54 @@ from fl_lowrank.types import Compressor
 
 from .decentralised.base import Decentralised
 
-#: A computed rho above this may in truth be 1, as eigenvalues have rounding errors.
+#: Eigenvalues have rounding errors, so a computed rho above this may really be 1.
 _LARGEST_RHO = 1.0 - 1e-12
 
 
 class Consensus(Decentralised):
-    """Local training, and regular mixing with the neighbours in a graph.
+    """Decentralized SGD: local training with periodic averaging between neighbors.
 
     >>> from fl_lowrank import mixing, topology
     >>> strategy = Consensus(mixing.metropolis(topology.cycle(4)), periods=5)
 
-    and, in the ClientApp, ``mods=[ConsensusMod()]``. An edge mixes in a round if both
-    its ends are due, so that the mean of the models is kept. Unequal nodes can have
-    periods of their own; their shares of the data should then match their speed.
+    The ClientApp needs ``mods=[ConsensusMod()]``. An edge mixes in a round only if both
+    of its endpoints are due, which preserves the average of the models. Nodes of
+    different speeds can have different periods; each node's share of the data should
+    then be proportional to its speed.
 
-    Flower has no links between nodes, so the server passes messages on. It holds the
-    copy of each node's model that neighbours have: it averages nothing for them, but
-    can read the copies. ``relay.edges`` counts bytes as if nodes had direct links.
-    Flower's own messages are larger, since corrections come to the nodes in float64.
+    Flower has no node-to-node links, so the server relays the messages. It holds the
+    public copy of each node's model, which its neighbors use: the server computes no
+    global model, but it can read these copies. ``relay.edges`` counts bytes as if the
+    nodes had direct links. The actual Flower messages are larger, because corrections
+    are sent to the nodes in float64.
 
-    S. Tikhonkov, "Research and Application of Consensus Algorithms for Distributed
-    Training of Neural Networks" (thesis, St Petersburg State University, 2021, in
-    Russian): algorithms 1 and 2; there one end of an edge may mix without the other,
-    which moves the mean. Compressed: `fl_lowrank.consensus.Choco`.
+    Based on algorithms 1 and 2 of S. Tikhonkov, "Research and Application of Consensus
+    Algorithms for Distributed Training of Neural Networks" (thesis, St Petersburg State
+    University, 2021, in Russian). There, one endpoint of an edge may mix without the
+    other, which shifts the average. For the compressed variant, see
+    `fl_lowrank.consensus.Choco`.
 
     Parameters
     ----------
     mixing : Mixing
-        The graph and its weights.
+        The communication graph and its mixing weights.
     periods : int or sequence of int
-        Rounds from one mixing to the next: one number for all nodes, or one for each.
+        Number of rounds between two mixings: one value for all nodes, or one per node.
     compressor : str or Compressor, optional
-        A compressor or rules, for the differences between a node's model and its public
-        copy; unbiased compressors are shrunk. By default nodes send their models.
+        A compressor or rules, applied to the difference between a node's model and its
+        public copy. Unbiased compressors are scaled down to make them contractive. By
+        default, nodes send their models uncompressed.
     gamma : float, optional
-        Step size of compressed consensus; by default found on random vectors before
-        training.
+        Consensus step size when a compressor is used. By default it is tuned on random
+        vectors before training.
     train_periods, evaluate_every, exact, seed, node_timeout, checkpoint
-        See `strategies.decentralised.Decentralised`.
+        See `fl_lowrank.strategies.decentralised.base.Decentralised`.
 
     Raises
     ------
     SpecError, SettingError
-        If a setting cannot be understood, or ``mixing.rho`` is not below 1; from
-        ``start``, if it does not go with the model, or no gamma is stable.
+        If a setting is invalid, or ``mixing.rho`` is not below 1. ``start`` raises them
+        if a setting does not match the model, or no gamma is stable.
     """
 
     def __init__(
@@ -93,8 +97,8 @@ class Consensus(Decentralised):
         if not mixing.rho < _LARGEST_RHO:
             msg = (
                 f"Consensus: with these weights rho is {mixing.rho:.6g} and must be "
-                "below 1, or nodes never agree; take metropolis, best_constant or "
-                "fastest weights"
+                "below 1, or the nodes never reach consensus; use metropolis, "
+                "best_constant or fastest weights"
             )
             raise SettingError(msg)
         super().__init__(
@@ -117,15 +121,16 @@ class Consensus(Decentralised):
         if gamma is not None and (self.compressor is None or not 0.0 < gamma <= 1.0):
             msg = (
                 "Consensus: expected gamma in (0, 1] and a compressor, found gamma "
-                f"{gamma} and compressor {compressor!r}; without gamma it is tuned"
+                f"{gamma} and compressor {compressor!r}; omit gamma to tune it "
+                "automatically"
             )
             raise SettingError(msg)
-        #: Step size in use; found at each start if ``gamma`` is not given.
+        #: The step size in use; tuned at each start unless ``gamma`` is given.
         self.tuned_gamma = gamma
         self._codec = super().codec()
 
     def summary(self) -> None:
-        """Log the graph and the messages; warn of nodes that never mix again."""
+        """Log the graph and the compressor; warn if some nodes stop mixing."""
         n, edges = self.topology.num_nodes, len(self.topology.edges)
         text = "\t├──> Consensus: %s nodes, %s edges, rho %.4f"
         log(INFO, text, n, edges, self.mixing.rho)
@@ -134,13 +139,13 @@ class Consensus(Decentralised):
         log(INFO, text, self._codec, gamma)
         if not connects(self.topology, self.periods, self._last_round):
             text = (
-                "Consensus: some nodes do not mix again in %s rounds with the periods "
-                "%s; take smaller ones, or ones that divide each other"
+                "Consensus: some nodes do not mix again in %s rounds with the "
+                "periods %s; use shorter periods, or periods that divide each other"
             )
             log(WARNING, text, self._last_round, sorted(set(self.periods)))
 
     def flows(self, rows: Rows) -> Flows:
-        """Choose exact or compressed consensus."""
+        """Return the mixing rule for exact or compressed consensus."""
         # Metropolis weights are never negative, so variances stay positive.
         statistics = metropolis(self.topology)
         if self.compressor is None:
@@ -151,8 +156,8 @@ class Consensus(Decentralised):
         gamma = self.gamma
         if gamma is None:
             text = (
-                "Consensus: looking for the fastest step with %s, which may take a "
-                "minute; gamma=... spares it the next time"
+                "Consensus: tuning the step size gamma for %s, which may take a "
+                "minute; pass gamma=... to skip this next time"
             )
             log(INFO, text, codec)
             source = self.draws.child("tuning")
@@ -165,5 +170,5 @@ class Consensus(Decentralised):
         return self._codec
 
     def edges_at(self, step: int) -> Tensor:
-        """Give the edges with both ends due."""
+        """Return the edges whose endpoints are both due."""
         return due(self.topology, step, self.periods).nonzero().reshape(-1)

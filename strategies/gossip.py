@@ -1,4 +1,4 @@
-"""`Gossip`: random edges mix; both ends of an edge take their mean."""
+"""`Gossip`: decentralized training by pairwise averaging over random edges."""
 
 from __future__ import annotations
 
@@ -19,36 +19,37 @@ from .decentralised.base import Decentralised
 
 
 class Gossip(Decentralised):
-    """Local training, and regular averaging over some random edges of a graph.
+    """Randomized gossip: local training with periodic averaging over random edges.
 
     >>> from fl_lowrank import topology
     >>> strategy = Gossip(topology.torus(6, 6), num_edges=4)
 
-    and, in the ClientApp, ``mods=[ConsensusMod()]``. The server passes messages on, and
-    bytes are counted, as with `Consensus`.
+    The ClientApp needs ``mods=[ConsensusMod()]``. As with `Consensus`, the server
+    relays the messages and counts their bytes.
 
-    S. Tikhonkov, "Research and Application of Consensus Algorithms for Distributed
-    Training of Neural Networks" (thesis, St Petersburg State University, 2021, in
-    Russian): algorithm 3. Both ends of an edge take the mean, as its text has it.
+    Based on algorithm 3 of S. Tikhonkov, "Research and Application of Consensus
+    Algorithms for Distributed Training of Neural Networks" (thesis, St Petersburg State
+    University, 2021, in Russian). Both endpoints of an edge take the average, as
+    described in the text of the thesis.
 
     Parameters
     ----------
     topology : Topology
-        The graph.
+        The communication graph.
     num_edges : int
-        Number of edges that are drawn for each mixing.
+        Number of edges sampled for each mixing.
     matching : bool
-        Draw edges without a common end, as many as fit. By default edges are drawn with
-        replacement, and average one after the other.
+        Sample edges that share no endpoint, as many as possible up to ``num_edges``. By
+        default, edges are sampled with replacement and averaged sequentially.
     period : int
-        Rounds from one mixing to the next.
+        Number of rounds between two mixings.
     train_periods, evaluate_every, exact, seed, node_timeout, checkpoint
-        See `strategies.decentralised.Decentralised`.
+        See `fl_lowrank.strategies.decentralised.base.Decentralised`.
 
     Raises
     ------
     SettingError
-        If a number is not at least 1.
+        If ``num_edges`` or a period is below 1, or the graph has no edges.
     """
 
     def __init__(
@@ -75,26 +76,29 @@ class Gossip(Decentralised):
             checkpoint=checkpoint,
         )
         if not topology.edges:
-            msg = "Gossip: expected a graph with edges, found none; take two nodes"
+            msg = (
+                "Gossip: expected a graph with edges, found none; use at least two "
+                "nodes"
+            )
             raise SettingError(msg)
         self.num_edges = self.whole("num_edges", num_edges)
         self.matching = values.truth(self.name, "matching", matching)
         self.period = self.whole("period", period)
 
     def summary(self) -> None:
-        """Log the graph, and how edges are drawn."""
+        """Log the graph, and how edges are sampled."""
         n, edges = self.topology.num_nodes, len(self.topology.edges)
         how = "as a matching" if self.matching else "one after the other"
         text = "\t├──> Gossip: %s nodes, %s of %s edges every %s rounds, %s"
         log(INFO, text, n, self.num_edges, edges, self.period, how)
 
     def flows(self, rows: Rows) -> Flows:
-        """Average the two ends of each edge."""
+        """Return the rule that averages the two endpoints of each edge."""
         del rows
         return Pairs(self.topology)
 
     def edges_at(self, step: int) -> Tensor:
-        """Draw the edges of a step; none between two mixings."""
+        """Sample the edges of a step; steps between two mixings have none."""
         if step % self.period:
             return torch.zeros(0, dtype=torch.int64)
         draw = draw_matching if self.matching else draw_edges

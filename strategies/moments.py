@@ -1,8 +1,9 @@
-"""The moments of clients' optimizers: the server averages them, and sends the means.
+"""Server side of exchanging optimizer state: averaging the clients' moments.
 
-They are a second group of arrays in the messages that hold the model, with a request, a
-memory and a reply of their own, as the model has. Clients begin a round with the means
-of the last one and keep no moments, so a client may be new, or away for any time.
+Moments are a second group of arrays in the messages that carry the model. Like the
+model, they have their own request, protocol state and reply. Clients start each round
+from the means of the previous one and need not store moments, so they can join late or
+be absent for any number of rounds.
 """
 
 from __future__ import annotations
@@ -43,26 +44,30 @@ from .ledger import Ledger
 from .matching import Asked
 from .replies import Answer
 
-#: Most entries of a client's moments: for each byte of the model, and for small models.
+#: Limit on the entries of a client's moments: per byte of the model, and the minimum
+#: limit for small models.
 _MOST_PER_BYTE = 2
 _MOST = 1 << 20
-_ANEW = "; its optimizer begins anew in every round. "
+_ANEW = "; its optimizer restarts from scratch in every round. "
 _MISSING = (
-    f"%s: %s sends no moments{_ANEW}Write "
-    'content["moments"] = moments_of(optimizer, model) in its training function'
+    f'%s: %s sends no moments{_ANEW}Add content["moments"] = moments_of(optimizer, '
+    "model) to its training function"
 )
-_OLD = f"%s: %s runs a release that knows no moments{_ANEW}Install this one there"
+_OLD = (
+    f"%s: %s runs a release that cannot exchange moments{_ANEW}Upgrade fl-lowrank on "
+    "that client"
+)
 
 
 def read_moments(
     who: str, given: bool | Moments | None, uplink: object
 ) -> Moments | None:
-    """Read the setting ``moments``; True stands for few bytes, None for no moments.
+    """Parse the setting ``moments``: True selects `COMPACT`, and None disables it.
 
     Raises
     ------
     SettingError
-        If there is no uplink: then clients are asked for nothing.
+        If moments are enabled without an uplink, so that clients get no requests.
     """
     if not isinstance(given, Moments):
         is_on = values.optional(values.truth, who, "moments", given)
@@ -78,7 +83,7 @@ def read_moments(
 
 @dataclass(frozen=True)
 class _Means:
-    """Mean moments as they are sent to clients, and what these decode them to."""
+    """The mean moments as sent to clients, and the tensors that clients decode."""
 
     layout: Layout = field(default_factory=dict)
     payload: bytes = b""
@@ -97,12 +102,12 @@ class _Answer:
     sent: _Means
 
     def decoded(self, usual: Layout) -> dict[str, Tensor] | CompressionError:
-        """Decode them, or give the error if they are damaged, or of another layout.
+        """Decode the moments; return the error if they are corrupted or mismatched.
 
-        First ones were sent as differences to the received means.
+        First moments were sent as differences from the means that the client received.
         """
         if self.layout != usual:
-            return WireError("they are of other parameters than those of most")
+            return WireError("their names or shapes differ from those of most clients")
         first, others = moments.split_layout(self.layout)
         try:
             firsts = {
@@ -117,30 +122,30 @@ class _Answer:
 
 @dataclass
 class MomentAverage:
-    """Averages the moments of clients, and sends them the means.
+    """Average the clients' optimizer moments, and send the means back to them.
 
     Attributes
     ----------
     advice : Advice
-        What the log tells the user of the settings.
+        Logs warnings about the user's settings.
     settings : Moments
         How moments are compressed, and how often they are averaged.
     max_norm : float, optional
-        See `NormLimit`; each kind of moments has a limit of its own.
+        See `NormLimit`; each kind of moment has its own limit.
     seed : int
-        Seed of the compressors' random numbers.
+        Random seed for the compressors.
     memories : Memories
-        Turns of first moments, separate from those of the model. What compression drops
-        of them is not remembered: they are sent as differences to the received means,
-        which lack it, and after some steps of training little of it would still be
-        true.
+        Protocol state for first moments, separate from that of the model. It uses no
+        error feedback: first moments are sent as differences from the received means,
+        which already reflects earlier compression error, and a residual would be stale
+        after a few optimizer steps.
     tensors : dict
-        The last mean moments; empty before the first.
+        The latest mean moments; empty before the first averaging.
     averaged : dict
-        Round of the last mean, by kind of moments.
+        Round of the latest averaging, by kind of moment.
     trained : dict
-        Last round in which each client took part. If a mean was made before that round,
-        the client has it already.
+        Last round in which each client participated. A client already has the means
+        that were computed before that round.
     """
 
     advice: Advice
@@ -160,7 +165,7 @@ class MomentAverage:
     _limits: dict[str, NormLimit] = field(default_factory=dict)
 
     def plain(self) -> dict[str, Any]:
-        """Give the state that must survive a restart."""
+        """Return the state for a checkpoint."""
         return {
             "feedback": str(self.memories.feedback),
             "memories": self.memories.plain(),
@@ -170,9 +175,9 @@ class MomentAverage:
         }
 
     def resume(self, plain: Mapping[str, Any]) -> None:
-        """Continue from what `plain` gave.
+        """Restore the state from a checkpoint.
 
-        Clients of trainings that were begun up to release 0.3 hold errors.
+        In runs started with release 0.3 or earlier, clients keep residuals of moments.
         """
         feedback, fid = named(plain.get("feedback", EF.name)), self.memories.fid
         self.memories = replace(Memories.resumed(feedback, plain["memories"]), fid=fid)
@@ -187,17 +192,17 @@ class MomentAverage:
         shared: Request,
         ledger: Ledger,
     ) -> None:
-        """Add the means to messages for training, and requests for new moments.
+        """Add the mean moments and a request for new ones to training messages.
 
         Parameters
         ----------
         messages, asked : Mapping
-            Messages, and what is known of them, by client key. Clients of releases that
-            know no moments get none.
+            The messages and their pending requests, by client key. Clients of releases
+            without support for moments get none.
         shared : Request
-            What is asked of all arrays in the messages.
+            The request fields that the model and the moments share.
         ledger : Ledger
-            Counts the bytes.
+            Records the bytes.
 
         Raises
         ------
@@ -205,7 +210,8 @@ class MomentAverage:
             If the strategy uses a record of the same name.
         """
         about = next(iter(asked.values()))
-        if about.round != self._round:  # in a loop nobody says that one has ended
+        # A custom loop does not signal the end of a round.
+        if about.round != self._round:
             self.average(ledger)
         self._round, self._model_bytes = about.round, about.sent.num_bytes
         draws = stream(self.seed, "moments", self._round)
@@ -220,8 +226,8 @@ class MomentAverage:
             if KEY in message.content:
                 who = self.advice.who
                 msg = (
-                    f"{who}: expected no record {KEY!r} of the app itself, where "
-                    "moments stand; rename it, or leave moments= out"
+                    f"{who}: the app sends its own record {KEY!r}, a name that is "
+                    "reserved for optimizer moments; rename it, or remove moments="
                 )
                 raise SettingError(msg)
             last = self.trained.get(client, 0)
@@ -250,18 +256,18 @@ class MomentAverage:
     def _compressed(
         self, settings: Moments, reads: int, kinds: tuple[str, ...], draws: Rng
     ) -> _Means:
-        """Compress the means of some kinds of moments for clients that read this."""
+        """Compress the means of the given kinds for one protocol version."""
         wanted = {n: x for n, x in self.tensors.items() if n.startswith(kinds)}
         if not wanted:
             return _Means()
         layout = layout_of(wanted)
         codec = ModelCodec(settings.down(self._round), reads=reads)
         payload, _ = codec.encode(wanted, {}, draws, moments.lossless(codec, wanted))
-        # The server computes with the numbers that clients decode.
+        # Decode again, so that the server uses the same values as the clients.
         return _Means(layout, payload, ModelCodec.decode(payload, layout))
 
     def take(self, about: Asked, reply: Message, ledger: Ledger) -> None:
-        """Take the moments out of a reply, which then holds only a model."""
+        """Move the moments out of a reply, leaving only the model in it."""
         records = reply.content.array_records
         record = records.get(KEY, ArrayRecord())
         if REQUEST_KEY in record and len(records) > 1:
@@ -270,13 +276,13 @@ class MomentAverage:
             del reply.content[KEY]
 
     def deliver(self, answer: Answer, ledger: Ledger) -> None:
-        """Count a client's moments in the next means, since its model was delivered."""
+        """Queue a client's moments for averaging, once its update is accepted."""
         client, num_examples = answer.asked.client, answer.num_examples
         data, asked = self._heard.pop(client, None), self._asked.pop(client, None)
         self.trained[client] = self._round if asked is None else asked[0]
         kinds = self.settings.averaged(self._round)
-        # Clients keep no averaged moments: without a new mean they need the last one
-        # again.
+        # Clients do not store averaged moments, so if no new mean is computed they must
+        # be sent the previous one again.
         self.averaged |= dict.fromkeys(self.averaged.keys() & kinds, self._round)
         if asked is None or not num_examples or not kinds:
             return
@@ -297,7 +303,7 @@ class MomentAverage:
         self._answers.append(_Answer(client, reply, layout, num_examples, weight, sent))
 
     def average(self, ledger: Ledger) -> None:
-        """Make new means of the moments that have come since the last ones, if any."""
+        """Average the moments received since the last call, if there are any."""
         answers, self._answers = self._answers, []
         if not answers:
             return
@@ -333,10 +339,10 @@ class MomentAverage:
     def _norms(
         self, answer: _Answer, tensors: dict[str, Tensor] | CompressionError
     ) -> list[Norm]:
-        """Give the norm of each kind of moments; its root for second ones and steps.
+        """Return the norm of each kind of moment, for outlier detection.
 
-        Second moments are squares of gradients, and numbers of steps may be very
-        unequal.
+        For second moments and step counts the square root of the norm is used, because
+        second moments are squared gradients and step counts can vary widely.
         """
         if isinstance(tensors, CompressionError):
             return []
@@ -355,15 +361,18 @@ class MomentAverage:
         ]
 
     def _leave_out(self, client: str, error: CompressionError) -> None:
-        text = "%s: left out the moments of %s: %s"
+        text = "%s: discarded the moments of %s: %s"
         log(WARNING, text, self.advice.who, client, error)
 
 
 def _check(layout: Layout, model_bytes: int) -> None:
-    """Refuse moments with more entries than any optimizer has for the model."""
+    """Reject arrays that cannot be the optimizer moments of this model."""
     numel = sum(t.numel for t in layout.values())
     most = max(_MOST_PER_BYTE * model_bytes, _MOST)
     usable = all(t.dtype in (torch.float32, torch.float64) for t in layout.values())
     if not moments.are_moments(layout) or not usable or numel > most:
-        msg = f"they hold {len(layout)} arrays of {numel} entries, at most {most}"
+        msg = (
+            f"expected float32 or float64 moments with at most {most} entries, found "
+            f"{len(layout)} arrays of {numel} entries"
+        )
         raise WireError(msg)

@@ -1,13 +1,13 @@
-"""Decentralised training: which edges mix at a step, and what their ends gain.
+"""Consensus algorithms for decentralized training: edge selection and mixing rules.
 
-Parameters of all clients are one tensor of shape (n, d). The edges that mix at a step
-are `due`, if unequal clients have periods of their own, or drawn by `draw_edges` or
-`draw_matching` (gossip). `Averaging`, `Tracking` or `Pairs` compute what each vertex
-gains; `rounding_residual` adds it so that the mean is kept. `Choco` mixes compressed
-messages.
+The parameters of all clients form one tensor of shape (n, d). The edges that mix at a
+step are selected by `due`, if clients have individual periods, or sampled by
+`draw_edges` or `draw_matching` (gossip). `Averaging`, `Tracking` and `Pairs` compute
+each vertex's correction, and `rounding_residual` applies it so that the average of the
+models is preserved. `Choco` implements CHOCO-Gossip, which mixes compressed messages.
 
-Over a network, where messages may be lost, `Relay` mixes for vertices that are clients;
-`client_memory` is the clients' side.
+Over a network, where messages can be lost, `Relay` is the server side of the protocol
+and `client_memory` the client side.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Which edges mix at a step: those with both ends due, drawn ones, or by clocks."""
+"""Selection of the edges that mix at a step: periodic, random or asynchronous."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from ..topology import Topology, networkx
 def periods_of(
     who: str, topology: Topology, periods: int | str | Sequence[int]
 ) -> tuple[int, ...]:
-    """Give each vertex its period: a common one, or its own.
+    """Return one period per vertex, from a shared value or a list.
 
     Raises
     ------
@@ -37,15 +37,15 @@ def periods_of(
     whole = [whole_number(period, 1) for period in found]
     if len(whole) != n or None in whole:
         msg = (
-            f"{who}: expected {n} periods, integers of at least 1, one for each "
-            f"vertex, found {found}"
+            f"{who}: expected {n} periods (integers of at least 1, one for each "
+            f"vertex), found {found}"
         )
         raise SettingError(msg)
     return tuple(period for period in whole if period is not None)
 
 
 def whole_number(value: object, least: int) -> int | None:
-    """Read an integer of any type, such as numpy's, or a text; None if too small."""
+    """Parse an integer, also from NumPy or a string; None if invalid or too small."""
     try:
         if isinstance(value, str):
             number = numbers.whole(value)
@@ -57,12 +57,12 @@ def whole_number(value: object, least: int) -> int | None:
 
 
 def due(topology: Topology, step: int, periods: Sequence[int]) -> Tensor:
-    """Tell which edges mix at a step: those with both ends due.
+    """Return a mask of the edges whose endpoints are both due at a step.
 
-    A vertex is due at the multiples of its period. If one end mixed without the other,
-    the mean would change: on a cycle of 6 with periods 1, 1, 2, 2, 4, 4 and weights
-    1/3, the values 0 to 5 would agree on 3.5 if steps are counted from 1, or on 3.0 if
-    from 0, not on their mean 2.5.
+    A vertex is due at the multiples of its period. If one endpoint mixed without the
+    other, the average would drift. For example, on a cycle of 6 with periods 1, 1, 2,
+    2, 4, 4 and weights 1/3, the values 0 to 5 would converge to 3.5 if steps are
+    counted from 1, or to 3.0 if from 0, instead of their average 2.5.
 
     Parameters
     ----------
@@ -90,11 +90,11 @@ def due(topology: Topology, step: int, periods: Sequence[int]) -> Tensor:
 
 
 def connects(topology: Topology, periods: Sequence[int], num_steps: int) -> bool:
-    """Tell whether the edges that mix again after step 0 join all vertices.
+    """Return whether the edges that mix again after step 0 connect all vertices.
 
-    At step 0 all models are equal, so mixing gains nothing. Without later mixing
-    clients train alone: with periods 7, 11, 13 and 17 on a cycle no edge mixes again
-    for 77 steps.
+    Mixing at step 0 has no effect, because all models are still equal. Without later
+    mixing, clients train in isolation: with periods 7, 11, 13 and 17 on a cycle, no
+    edge mixes again for 77 steps.
     """
     often = [
         (i, j)
@@ -107,18 +107,18 @@ def connects(topology: Topology, periods: Sequence[int], num_steps: int) -> bool
 
 
 def draw_edges(topology: Topology, count: int, rng: Rng) -> Tensor:
-    """Draw edges uniformly, with replacement.
+    """Sample edges uniformly, with replacement.
 
-    If the two ends of each drawn edge are averaged, one edge after the other, every
-    edge reduces the expected squared distance to the mean by a factor of at most ``1 -
-    l_2 / (2 |E|)``, l_2 the algebraic connectivity: S. Boyd, A. Ghosh, B. Prabhakar, D.
-    Shah, "Randomized Gossip Algorithms", IEEE Transactions on Information Theory 52,
-    2006, here for a uniform choice of edges.
+    If the endpoints of the sampled edges are averaged sequentially, each edge
+    multiplies the expected squared distance to the average by at most
+    ``1 - l_2 / (2 |E|)``, where ``l_2`` is the algebraic connectivity. See S. Boyd, A.
+    Ghosh, B. Prabhakar, D. Shah, "Randomized Gossip Algorithms", IEEE Transactions on
+    Information Theory 52, 2006, here specialized to a uniform choice of edges.
 
     Returns
     -------
     Tensor
-        Positions in ``topology.edges``, int64, shape (count,).
+        Indices into ``topology.edges``, int64, shape (count,).
 
     Raises
     ------
@@ -126,21 +126,22 @@ def draw_edges(topology: Topology, count: int, rng: Rng) -> Tensor:
         If the graph has no edges.
     """
     if not topology.edges:
-        msg = "gossip: expected a graph with edges, found none; take two nodes or more"
+        msg = "gossip: expected a graph with edges, found none; use at least two nodes"
         raise SettingError(msg)
     bits = rng.bits32(count).to(torch.int64) & 0xFFFFFFFF
     return (bits * len(topology.edges)) >> 32
 
 
 def draw_matching(topology: Topology, count: int, rng: Rng) -> Tensor:
-    """Draw up to ``count`` edges without a common end.
+    """Sample a matching: up to ``count`` edges that share no endpoint.
 
-    Goes through all edges in random order, and takes each whose ends are both free.
+    The edges are visited in random order, and each is taken if both endpoints are free.
 
     Returns
     -------
     Tensor
-        Positions in ``topology.edges``, int64. Fewer than ``count`` if no more fit.
+        Indices into ``topology.edges``, int64. Fewer than ``count`` if the matching
+        cannot be extended.
     """
     order = rng.bits32(len(topology.edges)).argsort(stable=True).tolist()
     taken: set[int] = set()
@@ -162,8 +163,8 @@ class Tick:
     vertex : int
         The vertex whose clock has ticked.
     edge : int
-        Position in ``topology.edges`` of the edge to the neighbour that the vertex
-        calls.
+        Index into ``topology.edges`` of the edge to the neighbor that the vertex
+        contacts.
     wait : float
         Time since the last event.
     """
@@ -174,18 +175,19 @@ class Tick:
 
 
 def draw_tick(topology: Topology, speeds: Sequence[float], rng: Rng) -> Tick:
-    """Draw the next event of gossip where every vertex has a Poisson clock.
+    """Sample the next event of gossip in which every vertex has a Poisson clock.
 
-    The time until the next tick of any clock is exponential, with the sum of the speeds
-    as rate. The tick is a vertex's with probability speed / sum. This is the
-    asynchronous time model of Boyd, Ghosh, Prabhakar and Shah, see `draw_edges`.
+    The time until the next tick of any clock is exponentially distributed, with the sum
+    of the speeds as its rate. The tick belongs to a vertex with probability
+    proportional to its speed. This is the asynchronous time model of Boyd, Ghosh,
+    Prabhakar and Shah; see `draw_edges`.
 
     Parameters
     ----------
     topology : Topology
         The graph, of at least two vertices.
     speeds : sequence of float
-        Ticks of each vertex in a unit of time, above 0.
+        Expected ticks of each vertex per unit of time; positive.
     rng : Rng
         Random numbers for this event.
     """

@@ -1,10 +1,10 @@
-"""Consensus over compressed messages: CHOCO.
+"""CHOCO-Gossip: consensus with compressed messages.
 
-Each vertex i has a public copy h_i, which its neighbours hold too. At a step::
+Each vertex i has a public copy h_i, which its neighbors also hold. One step is::
 
-    q_i = C(x_i - h_i)                         sent to all neighbours
-    h_i <- h_i + q_i                           at i and at its neighbours
-    x_i <- x_i + gamma sum_j w_ij (h_j - h_i)  the mean of x is kept, whatever C does
+    q_i = C(x_i - h_i)                         sent to all neighbors
+    h_i <- h_i + q_i                           at i and at its neighbors
+    x_i <- x_i + gamma sum_j w_ij (h_j - h_i)  preserves the mean of x for any C
 
 References
 ----------
@@ -12,11 +12,10 @@ A. Koloskova, S. Stich, M. Jaggi, "Decentralized Stochastic Optimization and Gos
 Algorithms with Compressed Communication", ICML 2019, arXiv 1902.00340: algorithms 1
 (CHOCO-Gossip) and 2 (CHOCO-SGD).
 
-Differences: the public copies start from the initial parameters, which all vertices
-have in common, and not from zero. A vertex keeps each neighbour's copy, not their
-weighted sum, so that edges may be left out of a step (in float32 the sum also let the
-mean drift by 6e-5 in 10^4 steps). The rounding residual of x is kept, see
-`rounding_residual`.
+Differences from the paper: the public copies start from the shared initial parameters
+instead of zero. A vertex stores each neighbor's copy instead of their weighted sum, so
+that a step can skip edges (in float32, the sum also let the mean drift by 6e-5 in 10^4
+steps). The rounding residual of x is stored; see `rounding_residual`.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ class ChocoState:
     memories : tuple of State
         State of each vertex's compressor.
     rest : Tensor
-        Rounding residual of x, shape (n, d): the mean of x + rest is kept.
+        Rounding residual of x, shape (n, d); the mean of ``x + rest`` is preserved.
     """
 
     public: Tensor
@@ -58,10 +57,10 @@ class ChocoState:
 
 @dataclass(frozen=True, eq=False)
 class Choco:
-    """Compressed consensus among all vertices of a graph.
+    """CHOCO-Gossip, simulated for all vertices of a graph in one process.
 
-    Wire cost: a vertex that mixes sends ``len(data)`` bytes over each of its edges,
-    resting ones too, so that all neighbours hold the same public copy.
+    Communication cost: a vertex that mixes sends its message over all of its edges,
+    including inactive ones, so that all neighbors hold the same public copy.
 
     Attributes
     ----------
@@ -70,9 +69,9 @@ class Choco:
     codec : ModelCodec
         Compresses the messages; see `contractive`.
     layout : Layout
-        Tensors that make up a row of x, in this order; d entries in all.
+        The tensors that make up a row of x, in order; d entries in total.
     gamma : float
-        Step size towards the neighbours' public copies, see `tune_gamma`.
+        Step size towards the neighbors' public copies; see `tune_gamma`.
     """
 
     mixing: Mixing
@@ -81,7 +80,7 @@ class Choco:
     gamma: float
 
     def init(self, x: Tensor) -> ChocoState:
-        """Start from equal rows of x, or zeros, which all vertices know already."""
+        """Return the initial state; the rows of x must be equal, and known to all."""
         memory = self.codec.init(self.layout)
         nothing = torch.zeros_like(x, dtype=rest.DTYPE)
         return ChocoState(x.clone(), (memory,) * len(x), nothing)
@@ -98,7 +97,7 @@ class Choco:
         state : ChocoState
             From `init` or the last step.
         rng : Rng
-            For this step; each vertex draws from a child stream.
+            Random stream for this step; each vertex uses a child stream.
         active : Tensor, optional
             Booleans, shape (edges,): the edges that mix; all by default. Vertices
             without an active edge send nothing.
@@ -106,8 +105,8 @@ class Choco:
         Returns
         -------
         tuple of Tensor, ChocoState and Tensor
-            x and the state afterwards, and the bytes of each vertex's message, int64,
-            shape (n,).
+            The new x, the new state, and the size in bytes of each vertex's message
+            (int64, shape (n,)).
         """
         first, second = self.mixing.topology.ends()
         ends = torch.cat((first, second))
@@ -133,7 +132,7 @@ class Choco:
 
 
 def rows_as_tensors(row: Tensor, layout: Layout) -> dict[str, Tensor]:
-    """Cut a vector of d entries into the tensors of a layout, as views in its dtype."""
+    """Split a flat vector into views with the names and shapes of a layout."""
     parts = torch.split(row, [t.numel for t in layout.values()])
     return {
         name: part.view(tensor.shape)
@@ -142,12 +141,12 @@ def rows_as_tensors(row: Tensor, layout: Layout) -> dict[str, Tensor]:
 
 
 def contractive(codec: ModelCodec, layout: Layout) -> ModelCodec:
-    """Make a codec contractive: unbiased compressors are shrunk, others are checked.
+    """Make a codec contractive, by wrapping its unbiased compressors in `Shrunk`.
 
     Raises
     ------
     SettingError
-        If a compressor has no guarantee for the tensors that it gets.
+        If a compressor has no error guarantee for its tensors.
     """
     unbiased = set()
     for group in codec.groups(layout):
@@ -157,9 +156,9 @@ def contractive(codec: ModelCodec, layout: Layout) -> ModelCodec:
             unbiased.add(used)
         elif not isinstance(found, Exact | Contractive):
             msg = (
-                f"CHOCO: expected a contractive or an unbiased compressor for "
-                f"{group.names[0]!r}, found {group.compressor} with {found}; without a "
-                "bound of its error clients may drift apart"
+                "CHOCO: expected a contractive or an unbiased compressor for "
+                f"{group.names[0]!r}, found {group.compressor} with {found}; without "
+                "an error bound, the clients' models may drift apart"
             )
             raise SettingError(msg)
 
@@ -176,14 +175,14 @@ def contractive(codec: ModelCodec, layout: Layout) -> ModelCodec:
 
 
 def _chosen(compressor: Compressor, shape: Shape) -> Compressor:
-    """Give the compressor that is used for tensors of a shape."""
+    """Resolve `BySize` to the compressor that is used for this shape."""
     while isinstance(compressor, BySize):
         compressor = compressor.choose(shape)
     return compressor
 
 
 def _shrunk(compressor: Compressor) -> Compressor:
-    # A Shrunk around flat() would keep tensors from being joined.
+    # Wrap inside flat(): a Shrunk around it would prevent concatenating the tensors.
     if isinstance(compressor, Flat):
         return Flat(inner=Shrunk(compressor.inner))
     return Shrunk(compressor)

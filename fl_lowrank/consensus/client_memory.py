@@ -1,15 +1,15 @@
-"""A client's own model between the relay's messages, as pure functions.
+"""Client state in decentralized training, updated by pure functions.
 
-The memory's tensors are:
+The state holds these tensors:
 
-- ``model/NAME``: the array that is trained, in its own dtype. Integers are not mixed;
-  they are stored in float64.
-- ``rest/NAME``: its rounding residual (`rounding_residual`), so that thousands of
-  corrections do not move the mean.
-- ``public/NAME``: the public copy, if the client sends differences to it.
+- ``model/NAME``: the trained array, in its own dtype. Integer arrays are not mixed, and
+  are stored as float64.
+- ``rest/NAME``: its rounding residual (see `rounding_residual`), which keeps thousands
+  of corrections from shifting the average.
+- ``public/NAME``: the public copy, if the client sends differences from it.
 
-The memory's ``epoch`` is the id of the last correction that the model contains, its
-``base`` the id of the public copy.
+The state's ``epoch`` is the ID of the last correction that the model includes, and its
+``base`` is the ID of the public copy.
 """
 
 from __future__ import annotations
@@ -39,20 +39,20 @@ _LARGEST = 2**53
 def receive(
     memory: Memory | None, request: Request, relay_message: RelayMessage, rows: Rows
 ) -> Memory | None:
-    """Settle the last message, and add the pending correction to the model, once.
+    """Commit or roll back the last message, and apply a pending correction once.
 
     Returns
     -------
     Memory or None
-        None if the memory is lost, or does not fit the relay's public copy, and the
-        relay message holds no model to restart from.
+        The new state. None if the state is lost or does not match the relay's public
+        copy, and the relay message has no model to restart from.
 
     Raises
     ------
     ProtocolError
-        If the request is old or repeated; nothing changes then.
+        If the request is stale or a duplicate; the state is then unchanged.
     WireError
-        If the relay message is damaged.
+        If the relay message is corrupted.
     """
     memory = memory_protocol.admit(memory, request)
     pending = memory.pending
@@ -62,7 +62,7 @@ def receive(
         try:
             tensors = settle(rows, memory.tensors, pending[1])
             memory = replace(memory, tensors=tensors, base=pending[0])
-        except WireError as error:  # an older version has written it
+        except WireError as error:  # written by an older version
             memory_protocol.tell_loss("ConsensusMod", error)
             memory = replace(memory, base=0)
     if memory.base != request.applied:
@@ -87,12 +87,13 @@ def receive(
 def speak(
     memory: Memory, request: Request, rows: Rows
 ) -> tuple[Memory, int, bytes, bytes]:
-    """Write this client's message to its neighbours.
+    """Encode this client's message to its neighbors, and mark it as pending.
 
     Returns
     -------
     tuple of Memory, int, bytes and bytes
-        The memory to save, the message's id, its parameters and its statistics.
+        The state to save, the message ID, the encoded parameters and the encoded
+        statistics.
     """
     lossy, exact, state = message(
         rows,
@@ -107,7 +108,7 @@ def speak(
 
 
 def begin(rows: Rows, model: Mapping[str, Tensor], *, tracks: bool) -> State:
-    """Start the client's tensors from a public copy.
+    """Initialize the client's state tensors from a public copy.
 
     Parameters
     ----------
@@ -116,7 +117,7 @@ def begin(rows: Rows, model: Mapping[str, Tensor], *, tracks: bool) -> State:
     model : Mapping[str, Tensor]
         All arrays of ``rows.whole``.
     tracks : bool
-        Whether the client will send differences to the copy.
+        Whether the client will send differences from the public copy.
     """
     state = {_MODEL + n: _exactly(n, model[n]) for n in rows.others}
     for name in rows.mixed:
@@ -127,7 +128,7 @@ def begin(rows: Rows, model: Mapping[str, Tensor], *, tracks: bool) -> State:
 
 
 def fits(rows: Rows, state: State) -> bool:
-    """Whether ``state`` holds a model of this layout."""
+    """Return whether ``state`` holds a model of this layout."""
     wanted = {_MODEL + n: (t.shape, torch.float64) for n, t in rows.others.items()}
     for name, tensor in rows.mixed.items():
         wanted[_MODEL + name] = tensor.shape, rows.layout[name].dtype
@@ -137,12 +138,12 @@ def fits(rows: Rows, state: State) -> bool:
 
 
 def model_of(rows: Rows, state: State) -> dict[str, Tensor]:
-    """Give the model, in its own dtypes."""
+    """Return the model, in its original dtypes."""
     return {n: state[_MODEL + n].to(t.dtype) for n, t in rows.layout.items()}
 
 
 def gain(state: State, flow: Mapping[str, Tensor]) -> State:
-    """Add a correction; variances stay at least 0, even if it comes late."""
+    """Add a correction, clamping running variances that a late one makes negative."""
     after = dict(state)
     for name, x in flow.items():
         moved = _total(state, name) + x
@@ -155,9 +156,9 @@ def gain(state: State, flow: Mapping[str, Tensor]) -> State:
 def train(
     state: State, before: Mapping[str, Tensor], after: Mapping[str, Tensor]
 ) -> State:
-    """Replace the model ``before`` by the trained one.
+    """Replace the model ``before`` with the trained model ``after``.
 
-    Corrections that came in meanwhile stay in the model, and so do rounding residuals.
+    Corrections that arrived during training are preserved, as are rounding residuals.
     """
     new = dict(state)
     for name, x in after.items():
@@ -175,7 +176,7 @@ def train(
 def message(
     rows: Rows, state: State, codec: ModelCodec, memory: State, rng: Rng
 ) -> tuple[bytes, bytes, State]:
-    """Encode the model for the neighbours.
+    """Encode the model for the neighbors.
 
     Parameters
     ----------
@@ -184,7 +185,7 @@ def message(
     state : State
         The client's tensors.
     codec : ModelCodec
-        Compresses the parameters, or their difference to the public copy.
+        Compresses the parameters, or their difference from the public copy.
     memory : State
         State of the codec.
     rng : Rng
@@ -193,8 +194,8 @@ def message(
     Returns
     -------
     tuple of bytes, bytes and State
-        The parameters, the statistics (exact; empty if there are none), and the codec's
-        new state.
+        The encoded parameters, the losslessly encoded statistics (empty if there are
+        none), and the codec's new state.
     """
     update = {n: state[_MODEL + n].to(t.dtype) for n, t in rows.parameters.items()}
     if any(_PUBLIC + name in state for name in update):
@@ -213,12 +214,12 @@ def settle(rows: Rows, state: State, data: bytes) -> State:
 
 
 def _exactly(name: str, x: Tensor) -> Tensor:
-    """Convert integers to float64; `InputError` if it cannot hold them."""
+    """Convert integers to float64; raise `InputError` if that is not exact."""
     wide = x.to(torch.float64)
     if x.numel() and wide.abs().max() >= _LARGEST:
         msg = (
             f"consensus: expected integers below 2^53 in {name!r}, found larger ones; "
-            "leave the array out of the model"
+            "remove the array from the model"
         )
         raise InputError(msg)
     return wide

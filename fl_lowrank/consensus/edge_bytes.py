@@ -1,4 +1,4 @@
-"""Counts the bytes over each edge, as if neighbours had direct links."""
+"""Per-edge communication cost, counted as if neighbors had direct links."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ..topology import Topology
 
 @dataclass
 class EdgeBytes:
-    """Counts the messages that vertices send to their neighbours.
+    """Counters of the messages and bytes that vertices send to their neighbors.
 
     Attributes
     ----------
@@ -31,7 +31,7 @@ class EdgeBytes:
         self.bytes = torch.zeros_like(self.messages)
 
     def add(self, vertex: int, num_bytes: int, edges: Tensor) -> None:
-        """Count a message that a vertex sends over its own edges among ``edges``.
+        """Count a message that a vertex sends over each of its edges in ``edges``.
 
         Parameters
         ----------
@@ -40,7 +40,7 @@ class EdgeBytes:
         num_bytes : int
             Size of the message.
         edges : Tensor
-            Positions in ``topology.edges``; an edge that occurs twice counts twice.
+            Indices into ``topology.edges``; a repeated edge is counted repeatedly.
         """
         first, second = (ends[edges] for ends in self.topology.ends())
         own = edges[(first == vertex) | (second == vertex)]
@@ -49,7 +49,7 @@ class EdgeBytes:
         self.bytes += num_bytes * counts
 
     def totals(self) -> dict[str, int | float]:
-        """Give the totals, and the mean and largest number of bytes over an edge."""
+        """Return the totals, and the mean and maximum bytes per edge."""
         total = int(self.bytes.sum())
         return {
             "messages": int(self.messages.sum()),

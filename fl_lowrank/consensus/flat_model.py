@@ -1,7 +1,7 @@
-"""A model as one row of numbers, which neighbours mix.
+"""A model flattened to one vector (a row), the form in which neighbors mix it.
 
-Parameters come first, then the statistics of normalisation layers and other arrays that
-travel exactly. Integers are not part of the row: each vertex keeps its own.
+Parameters come first, followed by BatchNorm running statistics and other lossless
+arrays. Integer arrays are not part of the row; each vertex keeps its own.
 """
 
 from __future__ import annotations
@@ -17,22 +17,22 @@ from .choco import rows_as_tensors
 
 
 class Rows:
-    """Converts models of one layout to rows and back.
+    """Convert between models of one layout and flat rows.
 
     Parameters
     ----------
     layout : Layout
         All arrays of the model, in order.
     patterns : iterable of str
-        Patterns of further arrays that travel exactly.
+        Name patterns of additional arrays to send losslessly.
 
     Attributes
     ----------
     parameters, statistics : Layout
-        Arrays that make up a row. Parameters have the dtype in which they are sent:
-        float16 as float32.
+        The arrays that make up a row. Parameters have the dtype in which they are sent,
+        which is float32 for float16 arrays.
     others : Layout
-        Integers, which are not mixed.
+        Integer arrays, which are not mixed.
     dtype : torch.dtype
         Dtype of rows: float64 if an array has it, else float32.
     """
@@ -63,19 +63,19 @@ class Rows:
 
     @property
     def num_parameters(self) -> int:
-        """Entries of a row that are parameters."""
+        """Number of entries of a row that are parameters."""
         return sum(t.numel for t in self.parameters.values())
 
     @property
     def size(self) -> int:
-        """Entries of a row."""
+        """Number of entries of a row."""
         return sum(t.numel for t in self.mixed.values())
 
     def join(self, tensors: Mapping[str, Tensor]) -> Tensor:
-        """Join the arrays of a model to a row, shape (size,)."""
+        """Flatten the arrays of a model to a row of shape (size,)."""
         parts = [tensors[name].reshape(-1).to(self.dtype) for name in self.mixed]
         return torch.cat(parts) if parts else torch.zeros(0, dtype=self.dtype)
 
     def cut(self, row: Tensor) -> dict[str, Tensor]:
-        """Cut a row into the tensors of a model, as views in its dtype."""
+        """Split a row into views with the names and shapes of the model's arrays."""
         return rows_as_tensors(row, self.mixed)

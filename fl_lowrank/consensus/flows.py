@@ -1,9 +1,9 @@
-"""Rules of mixing: the correction of each vertex, computed from public copies alone.
+"""Mixing rules, which compute each vertex's correction from the public copies.
 
-A correction is what a vertex's model gains from its neighbours; in code it is a *flow*.
-An edge moves ``f_ij = gamma w_ij (h_j - h_i)`` from j to i, h the public copies. All
-corrections of a round sum to zero, up to the rounding of float64, so one that arrives
-late does not move the mean.
+A correction, called a *flow* in the code, is the change that mixing makes to a vertex's
+model. An edge transfers ``f_ij = gamma w_ij (h_j - h_i)`` from j to i, where h are the
+public copies. The corrections of a round sum to zero, up to float64 rounding, so
+delivering one late does not shift the average.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ..topology import Topology
 
 
 class Flows(Protocol):
-    """A rule of mixing, such as `Averaging`."""
+    """Interface of a mixing rule, such as `Averaging`."""
 
     @property
     def topology(self) -> Topology:
@@ -29,21 +29,21 @@ class Flows(Protocol):
 
     @property
     def tracks(self) -> bool:
-        """Whether vertices send differences to public copies, not their models."""
+        """Whether vertices send differences from their public copies, not models."""
         ...
 
     def of(self, public: Tensor, num_parameters: int, edges: Tensor) -> Tensor:
-        """Give the correction of every vertex.
+        """Return the correction of every vertex.
 
         Parameters
         ----------
         public : Tensor
-            Public copies, shape (n, d): parameters, then statistics of normalisation
-            layers.
+            Public copies, shape (n, d): parameters, followed by normalization
+            statistics.
         num_parameters : int
             Number of parameters among the d entries.
         edges : Tensor
-            Positions in ``topology.edges``, int64, in the order in which they mix.
+            Indices into ``topology.edges``, int64, in mixing order.
 
         Returns
         -------
@@ -55,12 +55,12 @@ class Flows(Protocol):
 
 @dataclass(frozen=True)
 class Averaging:
-    """Mixes models along all given edges at once.
+    """Gossip averaging of uncompressed models, along all given edges at once.
 
     Attributes
     ----------
     mixing, statistics_mixing : Mixing
-        Weights for parameters, and for statistics; the latter should not be negative.
+        Weights for parameters and for statistics; the latter should be non-negative.
     """
 
     mixing: Mixing
@@ -79,12 +79,12 @@ class Averaging:
 
 @dataclass(frozen=True)
 class Tracking:
-    """Mixes like CHOCO, by differences of public copies.
+    """CHOCO mixing, in which compressed differences update the public copies.
 
     Attributes
     ----------
     mixing, statistics_mixing : Mixing
-        As for `Averaging`; statistics are sent and mixed exactly.
+        As for `Averaging`; statistics are sent and mixed without compression.
     gamma : float
         Step size, see `choco.Choco`.
     """
@@ -106,7 +106,7 @@ class Tracking:
 
 @dataclass(frozen=True)
 class Pairs:
-    """Gossip: takes one edge after the other, and both ends get their mean."""
+    """Pairwise gossip: average the two endpoints of each edge, sequentially."""
 
     topology: Topology
     tracks = False
@@ -115,7 +115,7 @@ class Pairs:
         """See `Flows.of`."""
         del num_parameters
         flows = torch.zeros_like(public, dtype=torch.float64)
-        if len(edges):  # compute only for the few vertices at these edges
+        if len(edges):  # compute only for the endpoints of these edges
             ends = torch.cat([ends[edges] for ends in self.topology.ends()])
             here = self.topology.vertices_at(edges)
             first, second = torch.searchsorted(here, ends).chunk(2)

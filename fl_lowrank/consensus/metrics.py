@@ -1,4 +1,4 @@
-"""How far the models of vertices are from each other, and their mean."""
+"""The average of the vertices' models, and their consensus distance."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .flat_model import Rows
 
 
 def average(models: Sequence[Tensors]) -> dict[str, Tensor]:
-    """Give the mean of models, in their dtypes; integers are rounded."""
+    """Return the average of models, in their dtypes; integers are rounded."""
     out = {}
     for name, first in models[0].items():
         total = torch.zeros(first.shape, dtype=torch.float64)
@@ -27,9 +27,9 @@ def average(models: Sequence[Tensors]) -> dict[str, Tensor]:
 
 
 def consensus_distance(rows: Rows, models: Sequence[Tensors], mean: Tensors) -> float:
-    """Give the root mean square distance of models to their mean, over the mean's norm.
+    """Return the RMS distance of the models from their mean, relative to its norm.
 
-    Only parameters count; the result is 0 for a mean of 0.
+    Only parameters are included. The result is 0 if the mean is 0.
     """
     names = list(rows.parameters)
     norm = math.hypot(*(_norm(mean[name]) for name in names))

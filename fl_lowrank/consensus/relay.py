@@ -1,26 +1,28 @@
-"""The relay: the server passes on neighbours' messages, as Flower has no direct links.
+"""The relay, which forwards messages between neighbors through the Flower server.
 
-The relay sends nobody a mean of all models. It holds a public copy of every vertex's
-model, and can read it. In each round it mixes the edges of which both ends' messages
-have arrived, and keeps the correction for each end until it is delivered. A correction
-is delivered exactly once, late if need be: the mean of all models plus their pending
-corrections stays the same, whatever messages are lost.
+Flower has no client-to-client links. The relay never sends a global model, but it
+holds, and can read, a public copy of every vertex's model. In each round it mixes the
+edges for which both endpoints' messages have arrived, and stores each endpoint's
+correction until it is delivered. Every correction is applied exactly once, possibly
+late, so the average of all models plus their pending corrections is preserved whichever
+messages are lost.
 
-Every message of a vertex has a random id, as in the protocol of memories:
+As in the error-feedback protocol, every message of a vertex has a random ID:
 
 ==========  ========================================================================
-request     ``applied``: id of the last message that the public copy contains;
-            ``epoch``: id of the correction that the relay message carries
-reply       ``base``: id of the public copy that the vertex knows of, 0 if it has lost
-            its model; ``epoch``: id of the last correction that its model contains
+request     ``applied``: ID of the last message that the public copy contains;
+            ``epoch``: ID of the correction that the relay message carries
+reply       ``base``: ID of the public copy that the vertex knows of, 0 if it has lost
+            its model; ``epoch``: ID of the last correction that its model contains
 ==========  ========================================================================
 
-A correction is sent again and again until a message of the vertex that contains it has
-arrived. So a vertex that has lost its model restarts from its public copy and the
-pending correction; what it has trained since then is lost.
+A correction is resent until the vertex sends a message that includes it. A vertex that
+has lost its model therefore restarts from its public copy plus the pending correction,
+and loses only the training done since its last message.
 
-`memory.server.Memories` is of no use here: its epochs name resets of all memories, and
-a vertex's message changes a model that the server holds, not a sum.
+The server state of error feedback (`memory.server`) cannot be reused here: its epochs
+identify global resets, and it accumulates a sum, whereas a message to the relay updates
+one vertex's public copy.
 """
 
 from __future__ import annotations
@@ -45,30 +47,29 @@ from .flat_model import Rows
 from .flows import Flows
 from .relay_message import RelayMessage, lossless_bytes
 
-#: Values of ``Request.feedback``: vertices send models, or differences to public
-#: copies.
+#: Values of ``Request.feedback``: vertices send models, or differences from their
+#: public copies.
 EXACT, TRACKED = "consensus", "choco"
-#: Largest entry of a public copy; corrections are finite then.
+#: Maximum magnitude of an entry of a public copy, which keeps corrections finite.
 LARGEST = 2.0**63
 
 
 @dataclass
 class RelayedClient:
-    """The relay's notes on one vertex, besides its public copy.
+    """The relay's protocol state for one vertex, apart from its public copy.
 
     Attributes
     ----------
     applied : int
-        Id of the last message that the public copy contains.
+        ID of the last message that the public copy includes.
     known : bool
-        The vertex has confirmed that its model fits this public copy.
+        The vertex has confirmed that its state matches this public copy.
     ticket : Ticket, optional
-        Ticket of the open request.
+        ID of the outstanding request.
     flow_id : int
-        Id of the last correction; 0 before the first.
+        ID of the last correction; 0 before the first.
     flow : Tensor, optional
-        The pending correction, float64, shape (d,); None once it is certainly
-        delivered.
+        The pending correction, float64, shape (d,); None once it is acknowledged.
     """
 
     applied: int
@@ -79,16 +80,16 @@ class RelayedClient:
 
 
 class Relay:
-    """All public copies and pending corrections of one training.
+    """The public copies and pending corrections of all vertices in one run.
 
     Parameters
     ----------
     flows : Flows
-        Rule by which edges mix.
+        The mixing rule.
     initial : Mapping[str, Tensor]
         The model that all vertices start from.
     patterns : sequence of str
-        Patterns of arrays that travel exactly, besides statistics.
+        Name patterns of arrays to send losslessly, in addition to statistics.
 
     Attributes
     ----------
@@ -97,11 +98,11 @@ class Relay:
     public : Tensor
         The public copies, shape (n, d).
     clients : list of RelayedClient
-        By vertex.
+        Protocol state, by vertex.
     edges : EdgeBytes
         Counts bytes and messages over each edge.
     held : dict of int to int
-        Vertices whose message of this round has arrived, and its size in bytes.
+        Size in bytes of each message that has arrived in this round, by vertex.
     """
 
     def __init__(
@@ -132,18 +133,18 @@ class Relay:
         codec: str = "",
         draws: int = 0,
     ) -> tuple[Request, RelayMessage]:
-        """Write a request to a vertex; its older request is closed.
+        """Create a request to a vertex, which supersedes any outstanding one.
 
         Parameters
         ----------
         vertex : int
-            The vertex that is asked.
+            The recipient.
         purpose : int
             `TRAIN` or `EVALUATE`, as in `wire.requests.Request`.
         deadline : float
-            Seconds since 1970 after which the reply is of no use.
+            Unix time after which the reply is no longer used.
         codec : str
-            Compressor of the vertex's message; empty if it is to send none.
+            Spec string for the vertex's message; empty if it should send none.
         draws : int
             Seed of the vertex's random numbers.
         """
@@ -171,7 +172,7 @@ class Relay:
         return request, RelayMessage(self.rows.layout, flow, model)
 
     def claim(self, vertex: int, data: bytes) -> Reply | None:
-        """Accept a reply to the open request, once, and close the request.
+        """Accept the reply to the outstanding request, at most once.
 
         Returns
         -------
@@ -182,13 +183,13 @@ class Relay:
         Raises
         ------
         WireError, ProtocolError
-            If the reply does not answer the open request.
+            If the reply does not answer the outstanding request.
         """
         reply, client = Reply.unpack(data), self.clients[vertex]
         if (reply.fid, reply.ticket) != (self.fid, client.ticket):
             msg = (
-                f"partition-{vertex}: expected an answer to request {client.ticket}, "
-                f"found one to {reply.ticket}; it came late or twice"
+                f"partition-{vertex}: expected a reply to request {client.ticket}, "
+                f"found one to {reply.ticket}; it is late or a duplicate"
             )
             raise ProtocolError(msg)
         client.ticket = None
@@ -196,19 +197,19 @@ class Relay:
         return reply if client.known else None
 
     def enter(self, vertex: int, reply: Reply) -> None:
-        """Add a vertex's message to its public copy, and count it for this round.
+        """Apply a vertex's message to its public copy, and register it for mixing.
 
         Raises
         ------
         WireError, ProtocolError
-            If the message is of another model, lacks the correction that was sent, or
-            makes the public copy one that cannot be mixed.
+            If the message belongs to a different model, does not include the correction
+            that was sent, or would put non-finite or huge values into the public copy.
         """
         client = self.clients[vertex]
         if client.flow is not None and reply.epoch != client.flow_id:
             msg = (
-                f"partition-{vertex}: expected flow {client.flow_id}, "
-                f"found {reply.epoch}; both ends need the same version of fl-lowrank"
+                f"partition-{vertex}: expected correction {client.flow_id}, found "
+                f"{reply.epoch}; both ends need the same version of fl-lowrank"
             )
             raise ProtocolError(msg)
         parts = ModelCodec.decode(reply.lossy, self.rows.parameters)
@@ -219,14 +220,14 @@ class Relay:
             parts |= ModelCodec.decode(reply.exact, self.rows.statistics)
         elif reply.exact:
             size = len(reply.exact)
-            msg = f"partition-{vertex}: {size} bytes that nobody has asked for"
+            msg = f"partition-{vertex}: expected no statistics, found {size} bytes"
             raise WireError(msg)
         row = self.rows.join(parts)
         if not bool((row.abs() <= LARGEST).all()):
             msg = (
-                f"partition-{vertex}: expected a public copy of numbers up to "
-                f"{LARGEST:.0e}, found NaN, infinite or larger ones; it has diverged, "
-                "lower its learning rate"
+                f"partition-{vertex}: expected a public copy with values up to "
+                f"{LARGEST:.0e}, found NaN, infinite or larger ones; the node has "
+                "diverged, lower its learning rate"
             )
             raise WireError(msg)
         self.public[vertex] = row
@@ -234,21 +235,21 @@ class Relay:
         self.held[vertex] = len(reply.lossy) + len(reply.exact)
 
     def mix(self, edges: Tensor) -> Tensor:
-        """Mix the edges of which both ends' messages have arrived, and end the round.
+        """Mix the edges whose endpoints have both sent a message; end the round.
 
         Parameters
         ----------
         edges : Tensor
-            Positions in ``topology.edges`` in the order in which they mix, int64.
+            Indices into ``topology.edges``, int64, in mixing order.
 
         Returns
         -------
         Tensor
-            Positions of the edges that have mixed.
+            Indices of the edges that were mixed.
         """
         topology = self.flows.topology
         for vertex, size in self.held.items():
-            # All neighbours must know a public copy, even those at an edge that rests.
+            # With CHOCO, neighbors on inactive edges need the message too.
             every = torch.arange(len(topology.edges))
             self.edges.add(vertex, size, every if self.flows.tracks else edges)
         here = torch.zeros(topology.num_nodes, dtype=torch.bool)
@@ -264,7 +265,7 @@ class Relay:
         return mixing
 
     def plain(self) -> dict[str, Any]:
-        """Give what must survive a restart between two rounds; tickets need not."""
+        """Return the state for a checkpoint between rounds, without open requests."""
         return {
             "fid": self.fid.hex(),
             "start": self._start,
@@ -278,10 +279,10 @@ class Relay:
         }
 
     def resume(self, plain: Mapping[str, Any]) -> None:
-        """Continue from what `plain` gave; new tickets are newer than all before.
+        """Restore the state from a checkpoint; request IDs continue to increase.
 
-        Every vertex is sent its public copy once, since those of a simulation have lost
-        theirs.
+        Every vertex is then sent its public copy once, because simulated clients lose
+        their state in a restart.
         """
         self.fid = bytes.fromhex(plain["fid"])
         self._start = max(plain["start"] + 1, self._start)
@@ -293,11 +294,11 @@ class Relay:
         self.edges.messages, self.edges.bytes = plain["messages"], plain["bytes"]
 
     def model(self, reply: Reply) -> dict[str, Tensor]:
-        """Read a vertex's whole model from a reply that carries it."""
+        """Decode the complete model that a vertex sent for evaluation."""
         return ModelCodec.decode(reply.lossy, self.rows.layout)
 
     def copy_of(self, vertex: int) -> dict[str, Tensor]:
-        """Give the public copy of a vertex, with integers from the initial model."""
+        """Return a vertex's public copy, with the initial model's integer arrays."""
         cut = self.rows.cut(self.public[vertex])
         cut = {n: x.to(self.rows.whole[n].dtype) for n, x in cut.items()}
         return cut | self._others

@@ -1,11 +1,11 @@
-"""The relay's message to a vertex: its pending correction, and perhaps its model.
+"""Wire format of the relay's message: a pending correction and optionally a model.
 
-Inside `framing.seal` stand, for a model of T arrays::
+For a model of T arrays, the body inside `framing.seal` is::
 
     varint     T
     T times    varint length and UTF-8 name, byte dtype, varint dimensions, varints
     varint     length of the correction, then the correction; 0 for none
-    rest       the public copy, whole; empty for none
+    rest       the complete public copy; empty for none
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from ..wire.payloads import MAX_DIMENSIONS, MAX_ENTRIES, Layout, TensorLayout
 
 #: Key of the request in the config of the relay's message.
 CONSENSUS_KEY = "fl-lowrank-consensus"
-#: Keys in the config of a request to train: how many local steps are due (the app
-#: decides what a step is), and the number of the first one, from 0.
+#: Config keys of a training request: the number of local steps that are due (the app
+#: defines what a step is), and the zero-based index of the first one.
 STEPS_KEY, FIRST_STEP_KEY = "local-steps", "first-local-step"
 
 _MAX_NAME = 4096
@@ -42,9 +42,10 @@ class RelayMessage:
     layout : Layout
         Names, shapes and dtypes of the model, in order.
     flow : bytes
-        Pending correction in float64, an update of `model.ModelCodec`; empty for none.
+        The pending correction in float64, encoded by `ModelCodec`; empty for none.
     model : bytes
-        The vertex's public copy, if its own model may be lost or not fit; else empty.
+        The vertex's public copy, if its own model may be lost or out of sync; otherwise
+        empty.
     """
 
     layout: Layout
@@ -52,7 +53,7 @@ class RelayMessage:
     model: bytes = b""
 
     def pack(self) -> bytes:
-        """Give the message's bytes."""
+        """Serialize the message."""
         parts = [write_varint(len(self.layout))]
         for name, tensor in self.layout.items():
             text = name.encode()
@@ -63,19 +64,19 @@ class RelayMessage:
 
     @staticmethod
     def unpack(data: bytes) -> RelayMessage:
-        """Read a relay message; `WireError` if the bytes are anything else."""
+        """Parse a relay message; raise `WireError` if it is malformed."""
         reader = open_sealed(data)
         count = reader.varint(MAX_TENSORS, "number of arrays")
         layout = dict(_read_entry(reader) for _ in range(count))
         if len(layout) != count:
             msg = f"relay message: expected {count} arrays, found {len(layout)} names"
             raise WireError(msg)
-        flow = reader.take(reader.varint(reader.left, "length of the flow"))
+        flow = reader.take(reader.varint(reader.left, "the length of the correction"))
         return RelayMessage(layout, flow, reader.take())
 
 
 def lossless_bytes(tensors: Mapping[str, Tensor]) -> bytes:
-    """Encode tensors without loss; empty bytes for no tensors."""
+    """Encode tensors losslessly; return empty bytes if there are none."""
     return _EXACT.encode(tensors, {}, Rng(0))[0] if tensors else b""
 
 

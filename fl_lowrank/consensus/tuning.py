@@ -1,6 +1,6 @@
-"""The step size of compressed consensus, found on random vectors before training.
+"""Tuning of CHOCO's step size gamma on random vectors, before training.
 
-The step size for which convergence is proven is some hundred times too small.
+The step size for which convergence is proven is hundreds of times too small.
 """
 
 from __future__ import annotations
@@ -21,37 +21,36 @@ from ..rng import Rng
 from ..types import Contractive, Guarantee, Shape
 from ..wire.payloads import Layout
 
-#: Step sizes to try, from large to small: the less a compressor keeps, the smaller the
-#: fastest one.
+#: Candidate step sizes, in decreasing order. Stronger compression needs smaller ones.
 GAMMAS = tuple(0.8 / 2**k for k in range(12))
-#: Larger products of step size and messages until public copies follow were never the
-#: fastest.
+#: Upper limit on the step size times the tracking time (see `_steps_to_follow`); larger
+#: products were never the fastest.
 _LARGEST = 20.0
-#: A public copy follows when this part of the squared distance is left.
+#: A public copy counts as tracking once this fraction of the squared distance remains.
 _FOLLOWS = 0.01
-#: Steps for each step size: this many times those until copies follow, in these bounds.
+#: Steps per candidate: this multiple of the tracking time, within these bounds.
 _TIMES, _LEAST, _MOST = 6, 60, 3000
-#: The search ends after this many slower step sizes in a row.
+#: The search stops after this many consecutive slower candidates.
 _SLOWER = 2
-#: Parts of the first distance at which a run counts as unstable, or ends: float32 would
-#: only round below the second.
+#: Multiples of the initial distance at which a trial counts as unstable, or as
+#: converged; below the latter, float32 rounding dominates.
 _UNSTABLE, _AGREED = 30.0, 1e-4
-#: A larger tensor is tuned on a part of this many entries, if the guarantee is the
-#: same.
+#: Larger tensors are cut down to this many entries for tuning, if that does not change
+#: the compressor's guarantee.
 _ENOUGH = 1 << 16
 
 
 @dataclass(frozen=True)
 class Tuning:
-    """The step size that was found, and the rates of all tried step sizes.
+    """The best step size, and the convergence rate of every candidate tried.
 
     Attributes
     ----------
     gamma : float
-        The step size of the fastest consensus.
+        The step size with the fastest convergence.
     rates : dict of float to float
-        Factor of one step on the distance to consensus, for each step size tried; at
-        least 1, or infinite, if it is unstable.
+        For each step size tried, the factor by which one step multiplies the consensus
+        distance; at least 1, or infinite, if the step size is unstable.
     """
 
     gamma: float
@@ -68,16 +67,16 @@ def tune_gamma(
     steps: int | None = None,
     device: torch.device | str = "cpu",
 ) -> Tuning:
-    """Run consensus without training on normal vectors, and take the fastest step size.
+    """Find the step size with which CHOCO converges fastest on Gaussian vectors.
 
-    The squared distance is that of the vectors to their mean plus that of the public
-    copies to the vectors. Its factor is measured over the second half of the steps,
-    since copies that start from zero have to follow first: the less a compressor keeps,
-    the longer that takes, and the smaller the step size must be. A run ends early when
-    only rounding would be left of the distance.
+    The squared distance is that of the vectors from their mean, plus that of the public
+    copies from the vectors. Its rate of decay is measured over the second half of the
+    steps, because the public copies start from zero and must catch up first. Stronger
+    compression makes that take longer, and requires a smaller step size. A trial ends
+    early when the distance reaches the level of rounding errors.
 
-    To be quick, no message is written, and of a large tensor only a part is used, as
-    small as the compressor still guarantees the same.
+    For speed, messages are not serialized, and large tensors are cut down as far as the
+    compressor's guarantee stays the same.
 
     Parameters
     ----------
@@ -86,14 +85,15 @@ def tune_gamma(
     codec : ModelCodec
         See `contractive`.
     layout : Layout
-        Layout of the model: compressors depend on shapes.
+        Layout of the model, since compressors depend on shapes.
     rng : Rng
         Random numbers for vectors and compressors.
     gammas : sequence of float, optional
-        Step sizes to try, until two in a row are slower than the fastest stable one. By
-        default `GAMMAS`, without those that are too large for the compressor.
+        Step sizes to try, until two in a row are slower than the fastest stable one.
+        The default is `GAMMAS`, without values that are too large for the compressor.
     steps : int, optional
-        Most steps for each step size; by default as public copies need to follow.
+        Maximum number of steps per candidate. The default depends on how long the
+        public copies take to catch up.
     device : torch.device or str
         Where to compute.
 
@@ -123,16 +123,16 @@ def tune_gamma(
             break
     if not rates[best] < 1.0:
         msg = (
-            f"CHOCO: no step size of {list(gammas)} is stable with {codec}, the "
-            f"distance grows by {rates[best]:.3g} a step; give a smaller gamma, or a "
-            "compressor that keeps more"
+            f"CHOCO: no step size of {list(gammas)} is stable with {codec}: the "
+            f"distance grows by a factor of {rates[best]:.3g} per step; pass a "
+            "smaller gamma, or compress less"
         )
         raise SettingError(msg)
     return Tuning(best, rates)
 
 
 def _rate(squares: Sequence[Iterator[float]], steps: int) -> float:
-    """Give the factor of one step on the distance over all groups of tensors."""
+    """Return the per-step factor of the distance, over all groups of tensors."""
     distances: list[float] = []
     for parts in itertools.islice(zip(*squares, strict=True), steps + 1):
         distances.append(math.sqrt(sum(parts)))
@@ -148,7 +148,7 @@ def _rate(squares: Sequence[Iterator[float]], steps: int) -> float:
 def _squares(
     mixing: Mixing, group: Group, gamma: float, rng: Rng, device: torch.device | str
 ) -> Iterator[float]:
-    """Yield the squared distance before each step of `choco`, without end."""
+    """Simulate CHOCO indefinitely, yielding the squared distance before each step."""
     n, shape, compressor = mixing.topology.num_nodes, _part(group), group.compressor
     source = rng.child(group.names[0])
     x = source.child("vectors").normal(n, math.prod(shape), device=device)
@@ -165,7 +165,7 @@ def _squares(
 
 
 def _steps_to_follow(group: Group, rng: Rng, device: torch.device | str) -> int:
-    """Count the messages until a public copy is close to a vector that stays."""
+    """Return the tracking time: messages until a copy is near a constant vector."""
     shape, compressor = _part(group), group.compressor
     source = rng.child("follow", group.names[0])
     left = source.normal(math.prod(shape), device=device).reshape(shape)
@@ -179,7 +179,7 @@ def _steps_to_follow(group: Group, rng: Rng, device: torch.device | str) -> int:
 
 
 def _part(group: Group) -> Shape:
-    """Halve the longest side while the tensor is large and its guarantee the same."""
+    """Halve the longest side while the tensor is large and its guarantee holds."""
     part, wanted = group.layout.shape, group.compressor.guarantee(group.layout.shape)
     while math.prod(part) > _ENOUGH:
         i = part.index(max(part))

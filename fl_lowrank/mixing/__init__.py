@@ -1,4 +1,4 @@
-"""The weights with which neighbours in a graph mix, and the exchange along edges."""
+"""Mixing weights for gossip averaging on a graph, and the averaging step itself."""
 
 from __future__ import annotations
 

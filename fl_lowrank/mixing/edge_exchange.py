@@ -1,18 +1,18 @@
-"""Exchange along edges: one end gains exactly as much as the other loses.
+"""Sum-preserving averaging along edges: one endpoint gains what the other loses.
 
-An edge moves ``f = w (x_j - x_i)`` from j to i. Rounding ``x_i + f`` changes the sum of
-all vertices, always in the same direction if their numbers are alike. So j loses not f
-but what i has gained after rounding, ``fl(x_i + f) - x_i``. This difference is exact
-(T. J. Dekker, "A Floating-Point Technique for Extending the Available Precision",
-1971). Subtracting it from x_j is exact too if both numbers have the same exponent: the
-sum is then kept to the last bit. In float32, 10^4 steps with local noise on the
-complete graph of 4 moved the mean by 1e-7 of its norm, against 2e-6 if each end rounds
-for itself.
+An edge transfers ``f = w (x_j - x_i)`` from j to i. Rounding ``x_i + f`` changes the
+sum over all vertices, and does so systematically if their values are similar. Therefore
+j subtracts not f but what i actually gained after rounding, ``fl(x_i + f) - x_i``. This
+difference is exact (T. J. Dekker, "A Floating-Point Technique for Extending the
+Available Precision", 1971). Subtracting it from ``x_j`` is also exact if both values
+have the same exponent, and the sum is then preserved to the last bit. In float32, 10^4
+steps with local noise on the complete graph of 4 vertices shifted the mean by 1e-7 of
+its norm, compared with 2e-6 if each endpoint rounds independently.
 
-If the exponents differ, a step gains or loses some 1e-8 of the norm. Over random steps
-that wanders (to 1e-6 in 10^4 large ones); under a constant pull it adds up. Training
-therefore computes a `flow` in float64 and keeps the rounding residual, see
-`consensus.rounding_residual`.
+If the exponents differ, a step changes the sum by about 1e-8 of the norm. Over random
+steps this is a random walk (reaching 1e-6 in 10^4 large steps), but under a constant
+pull it accumulates. Training therefore computes a `flow` in float64 and keeps the
+rounding residual; see `consensus.rounding_residual`.
 """
 
 from __future__ import annotations
@@ -23,22 +23,22 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-#: Columns at a time on a CPU: few calls, and two rows of them stay in its cache.
+#: Columns per chunk on a CPU: few calls, while two rows still fit in the cache.
 _COLUMNS = 16384
-#: Entries at a time of float64 results on a CPU: a MiB.
+#: Entries per chunk of float64 results on a CPU (1 MiB).
 _ENTRIES = 1 << 17
 
 
 @dataclass(frozen=True, eq=False)
 class Matching:
-    """Edges without a common end, which can exchange at the same time.
+    """Edges that share no endpoint, and can therefore mix simultaneously.
 
     Attributes
     ----------
     first, second : Tensor
-        The two ends of each edge, int64, shape (edges,).
+        The two endpoints of each edge, int64, shape (edges,).
     weights : Tensor
-        Shape (edges, 1), with the device and dtype of the exchanged numbers.
+        Shape (edges, 1), with the device and dtype of the mixed values.
     """
 
     first: Tensor
@@ -47,22 +47,22 @@ class Matching:
 
 
 def exchange(x: Tensor, matchings: Sequence[Matching], known: Tensor | None) -> Tensor:
-    """Exchange along edges, one matching after the other.
+    """Mix values along edges, one matching after the other.
 
     Parameters
     ----------
     x : Tensor
-        Numbers of the vertices, shape (n, d).
+        Values of the vertices, shape (n, d).
     matchings : sequence of Matching
         The edges, with their weights.
     known : Tensor, optional
-        Numbers like x, whose differences are exchanged. By default those of x itself,
-        after the matchings before.
+        Values of the same shape as x, from which the differences are computed. By
+        default, x itself as updated by the preceding matchings.
 
     Returns
     -------
     Tensor
-        Like x. The order of additions does not depend on the device.
+        The mixed values. The order of additions does not depend on the device.
     """
     out = x.clone()
     along = _exchange_at_once if x.is_cuda else _exchange_in_turn
@@ -71,7 +71,7 @@ def exchange(x: Tensor, matchings: Sequence[Matching], known: Tensor | None) -> 
 
 
 def _exchange_at_once(new: Tensor, matchings: Sequence[Matching], old: Tensor) -> None:
-    """Exchange in place with few calls, each for a whole matching."""
+    """Mix in place, vectorized over each matching, which suits a GPU."""
     for edges in matchings:
         i, j = edges.first, edges.second
         moved = old.index_select(0, j).sub_(old.index_select(0, i))
@@ -83,7 +83,7 @@ def _exchange_at_once(new: Tensor, matchings: Sequence[Matching], old: Tensor) -
 
 
 def _exchange_in_turn(new: Tensor, matchings: Sequence[Matching], old: Tensor) -> None:
-    """Exchange in place, edge by edge: gathers no rows, so moves less memory."""
+    """Mix in place, edge by edge, which avoids gathering rows on a CPU."""
     ends = [
         (int(i), int(j), float(weight))
         for edges in matchings
@@ -102,14 +102,14 @@ def _exchange_in_turn(new: Tensor, matchings: Sequence[Matching], old: Tensor) -
 
 
 def flow(known: Tensor, matchings: Sequence[Matching]) -> Tensor:
-    """Give what all rows would gain from each other; the rows stay as they are.
+    """Return the change that mixing would make to each row, without applying it.
 
     Parameters
     ----------
     known : Tensor
-        Numbers of the vertices, shape (n, d).
+        Values of the vertices, shape (n, d).
     matchings : sequence of Matching
-        The edges, which all exchange at once, with float64 weights.
+        The edges, with float64 weights; all of them mix simultaneously.
 
     Returns
     -------
@@ -128,9 +128,9 @@ def flow(known: Tensor, matchings: Sequence[Matching]) -> Tensor:
 
 
 def slices(x: Tensor) -> list[slice]:
-    """Cut the columns of x so that float64 copies of a part stay in a CPU's cache.
+    """Split the columns of x into chunks whose float64 copies fit in a CPU cache.
 
-    On a GPU all columns are one part.
+    On a GPU, all columns form one chunk.
     """
     n, d = x.shape
     width = d if x.is_cuda else _ENTRIES // max(n, 1)
@@ -139,20 +139,21 @@ def slices(x: Tensor) -> list[slice]:
 
 
 def average_pairs(x: Tensor, first: Tensor, second: Tensor) -> Tensor:
-    """Replace both ends of an edge by their mean, one edge after the other.
+    """Replace both endpoints of each edge with their average, sequentially.
 
     Parameters
     ----------
     x : Tensor
         Shape (n, d), any floating-point dtype and device.
     first, second : Tensor
-        The ends of each edge, int64, shape (b,), in the order in which the edges mix;
-        an edge may occur again.
+        The endpoints of each edge, int64, shape (b,), in mixing order. Edges may
+        repeat.
 
     Returns
     -------
     Tensor
-        Like x. The two ends then agree up to one rounding, and the sum is kept.
+        The mixed values. The endpoints of an edge agree up to one rounding, and the sum
+        is preserved.
     """
     half = torch.full((1, 1), 0.5, dtype=x.dtype, device=x.device)
     ends = torch.stack((first, second), dim=1).to(x.device)

@@ -1,9 +1,9 @@
-"""Weights of edges: how much of a neighbour's vector a vertex takes in one step.
+"""Mixing weights, which set how far a vertex moves towards each neighbor per step.
 
-One mixing step is ``x_i <- x_i + sum_j w_ij (x_j - x_i)``. Its matrix ``W = I - L(w)``
-is symmetric with rows that sum to 1, so the mean is kept. ``rho`` is the spectral norm
-of ``W - J``, J the matrix that takes the mean: each step shrinks the distance to the
-mean by this factor. Weights may be negative.
+One mixing step is ``x_i <- x_i + sum_j w_ij (x_j - x_i)``. The mixing matrix
+``W = I - L(w)`` is symmetric and its rows sum to 1, so the average is preserved.
+``rho`` is the spectral norm of ``W - J``, where J is the averaging matrix; each step
+multiplies the distance from the average by at most ``rho``. Weights may be negative.
 
 References
 ----------
@@ -68,7 +68,7 @@ class Mixing:
 
     @cached_property
     def rho(self) -> float:
-        """Factor of one mixing step on the distance to the mean; below 1 converges."""
+        """Contraction factor of one mixing step; consensus requires ``rho < 1``."""
         n = self.topology.num_nodes
         mean = torch.full((n, n), 1.0 / n, dtype=torch.float64, device="cpu")
         return float(torch.linalg.eigvalsh(self.matrix - mean).abs().max())
@@ -79,27 +79,28 @@ class Mixing:
         return 1.0 - self.rho
 
     def step(self, x: Tensor, active: Tensor | None = None) -> Tensor:
-        """Mix once along the edges; the mean is kept.
+        """Apply one mixing step, which preserves the average.
 
         Parameters
         ----------
         x : Tensor
-            Numbers of the vertices, shape (n, d), any floating-point dtype and device.
+            Values of the vertices, shape (n, d), of any floating-point dtype and
+            device.
         active : Tensor, optional
             Booleans, shape (edges,): the edges that mix; all by default.
 
         Returns
         -------
         Tensor
-            Like x. One end of an edge loses exactly what the other has gained after
-            rounding, so the sum changes only if the exponents of both numbers differ.
+            The mixed values. One endpoint of an edge loses exactly what the other
+            gained after rounding, so the sum changes only if their exponents differ.
         """
         return exchange(x, self._matchings(x, active, 1.0, x.dtype), x)
 
     def flow(
         self, public: Tensor, active: Tensor | None = None, rate: float = 1.0
     ) -> Tensor:
-        """Give what each vertex gains: its row of ``rate (W - I) public``.
+        """Return each vertex's correction, its row of ``rate (W - I) public``.
 
         Parameters
         ----------
@@ -108,13 +109,13 @@ class Mixing:
         active : Tensor, optional
             See `step`.
         rate : float
-            Factor of the weights: gamma of CHOCO.
+            Factor applied to the weights, such as CHOCO's gamma.
 
         Returns
         -------
         Tensor
-            float64, shape (n, d), on the device of ``public``. All rows sum to 0, up to
-            the rounding of float64.
+            float64, shape (n, d), on the device of ``public``. The rows sum to 0, up to
+            float64 rounding.
         """
         return flow(public, self._matchings(public, active, rate, torch.float64))
 
@@ -140,7 +141,7 @@ def max_degree(topology: Topology) -> Mixing:
 
 
 def metropolis(topology: Topology) -> Mixing:
-    """Weight an edge by ``1 / (1 + larger degree of its ends)``, known to both ends."""
+    """Use Metropolis weights, ``1 / (1 + larger degree of the two endpoints)``."""
     _check(topology)
     degrees = topology.degrees()
     first, second = topology.ends()
@@ -149,7 +150,7 @@ def metropolis(topology: Topology) -> Mixing:
 
 
 def best_constant(topology: Topology) -> Mixing:
-    """Weight all edges by the constant of smallest rho, ``2 / (l_max + l_2)``."""
+    """Weight all edges by the constant that minimizes rho, ``2 / (l_max + l_2)``."""
     _check(topology)
     if topology.num_nodes == 1:
         return _constant(topology, 0.0)
@@ -158,10 +159,10 @@ def best_constant(topology: Topology) -> Mixing:
 
 
 def fastest(topology: Topology) -> Mixing:
-    """Find the weights of smallest rho by a semidefinite program.
+    """Find the weights that minimize rho, by solving a semidefinite program.
 
-    Needs cvxpy, ``pip install "fl-lowrank[fdla]"``. Some weights may be negative. On
-    graphs whose edges all look alike `best_constant` gives the same.
+    Requires cvxpy: ``pip install "fl-lowrank[fdla]"``. Some weights may be negative. On
+    edge-transitive graphs, `best_constant` returns the same weights.
 
     Raises
     ------
@@ -205,7 +206,7 @@ def _constant(topology: Topology, weight: float) -> Mixing:
     return Mixing(topology, weights)
 
 
-#: Rules for weights, by name.
+#: Functions that compute mixing weights, by name.
 RULES = {
     "max_degree": max_degree,
     "metropolis": metropolis,

@@ -1,4 +1,4 @@
-"""The moments of an optimizer as a group of arrays: names, compressors, a message."""
+"""Exchange of optimizer state (moments): array names, compressors and messages."""
 
 from __future__ import annotations
 

@@ -1,13 +1,14 @@
-"""The moments of an optimizer as arrays: their names, their compressors, a message.
+"""Optimizer moments as named arrays, with their compressors and message format.
 
 ======================  ============================================================
 ``first/<parameter>``   the first moment: ``exp_avg`` of Adam, or a momentum
-``second/<parameter>``  the second moment, ``exp_avg_sq``, by whose root Adam divides
-``steps/<parameter>``   how many steps both have behind them
+``second/<parameter>``  the second moment: ``exp_avg_sq`` of Adam
+``steps/<parameter>``   the number of optimizer steps taken so far
 ======================  ============================================================
 
-Second moments must stay positive: if they are lost and first moments are not, steps
-explode. So only their roots are compressed, see `Marginals` and `Root`.
+Adam divides by the square root of the second moments. If compression zeroes them while
+the first moments remain, the optimizer steps explode. Second moments are therefore
+compressed only through their square roots; see `Marginals` and `Root`.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from ..types import Compressor
 from ..wire.framing import Buffer
 from ..wire.manifest import Manifest
 
-#: Key of the record that holds moments, in a message's content.
+#: Key of the record that holds the moments in a message's content.
 KEY = "moments"
 FIRST, SECOND, STEPS = "first/", "second/", "steps/"
 
@@ -33,35 +34,36 @@ _MAX_REQUEST = 1 << 16
 
 
 def is_first(name: str) -> bool:
-    """Whether an array is a first moment."""
+    """Return whether an array name denotes a first moment."""
     return name.startswith(FIRST)
 
 
 def are_moments(names: Iterable[str]) -> bool:
-    """Whether all names are those of moments."""
+    """Return whether all names denote moments or step counts."""
     return all(name.startswith((FIRST, SECOND, STEPS)) for name in names)
 
 
 def check_second(codec: ModelCodec) -> None:
-    """Refuse compressors that would make zeros of second moments.
+    """Reject compressors that could round second moments to zero.
 
     Raises
     ------
     SettingError
-        With the reason, and what to write.
+        If a compressor is unsuitable; the message suggests alternatives.
     """
     for compressor in chain.from_iterable(map(_by_size, codec.compressors)):
         if not isinstance(compressor, Marginals | Root | Identity):
             msg = (
-                f"moments: {compressor} would make second moments too small, by whose "
-                "roots Adam divides, so that steps explode; write marginals(), or "
-                "compress the roots: root(svd(rank=4) >> uniform(bits=8))"
+                f"moments: {compressor} would make second moments too small, and "
+                "Adam, which divides by their square roots, would diverge; write "
+                "marginals(), or compress the roots: root(svd(rank=4) >> "
+                "uniform(bits=8))"
             )
             raise SettingError(msg)
 
 
 def _by_size(compressor: Compressor) -> Iterator[Compressor]:
-    """Give the compressors that a rule uses for tensors of all sizes."""
+    """Yield the compressors inside any nested `BySize`, or the compressor itself."""
     if isinstance(compressor, BySize):
         yield from _by_size(compressor.small)
         yield from _by_size(compressor.large)
@@ -70,7 +72,7 @@ def _by_size(compressor: Compressor) -> Iterator[Compressor]:
 
 
 def rules(first: str, second: str) -> str:
-    """Join the rules for first and second moments; patterns name parameters."""
+    """Combine the spec strings for first and second moments into one rule list."""
     parts = [f"{STEPS}*: identity()"]
     for prefix, text in ((FIRST, first), (SECOND, second)):
         found = ModelCodec(text).rules
@@ -82,9 +84,10 @@ def rules(first: str, second: str) -> str:
 
 
 def lossless(codec: ModelCodec, tensors: Mapping[str, Tensor]) -> list[str]:
-    """Name vectors that must not be compressed to low rank, as biases of large layers.
+    """Return the vectors, such as large biases, that must not be made low-rank.
 
-    Folded to matrices they are far from rank 1, and steps would be much too long.
+    Reshaped to matrices they are far from rank 1, so the approximation would make
+    optimizer steps much too large.
     """
     return [
         group.names[0]
@@ -109,16 +112,16 @@ def split_layout(layout: Layout) -> tuple[Layout, Layout]:
 
 @dataclass(frozen=True)
 class MomentsMessage:
-    """A message to a client: the moments to begin with, and the request for its own.
+    """The moments that a client starts from, and the request for its new moments.
 
     Attributes
     ----------
     request : bytes
-        A `Request` of its own, since moments have a memory of their own.
+        A separate `Request`, because moments have their own protocol state.
     layout : Layout
         Layouts of the moments; empty in the first round.
     payload : Buffer
-        All moments, as `ModelCodec` writes them.
+        All moments, encoded by `ModelCodec`.
     """
 
     request: bytes
@@ -126,26 +129,30 @@ class MomentsMessage:
     payload: Buffer = b""
 
     def pack(self) -> bytes:
-        """Write the parts, each with a checksum of its own."""
+        """Serialize the message; each part has its own checksum."""
         size = len(self.request).to_bytes(4, "little")
         described = Manifest(new=self.layout).framed()
         return b"".join((size, self.request, described, self.payload))
 
     @staticmethod
     def unpack(data: bytes) -> MomentsMessage:
-        """Read what `pack` wrote; `WireError` if it is anything else."""
+        """Parse the output of `pack`; raise `WireError` if it is malformed."""
         end = 4 + int.from_bytes(data[:4], "little")
         if not 4 < end <= min(len(data), _MAX_REQUEST):
-            msg = f"moments: a message of {len(data)} bytes holds no request; damaged"
+            msg = (
+                f"moments: a message of {len(data)} bytes holds no request; it is "
+                "corrupted"
+            )
             raise WireError(msg)
         manifest, payload = Manifest.split(memoryview(data)[end:])
         return MomentsMessage(data[4:end], manifest.new, payload)
 
     def tensors(self) -> dict[str, Tensor]:
-        """Decode the moments; `WireError` if the payload is not exactly these.
+        """Decode the moments; raise `WireError` if they do not match the layout.
 
-        Their last bits may differ from those that the server computes with: what a
-        client answers is compressed by far more, and no error lasts for longer.
+        The result may differ from the server's copy in the last bits. That is harmless:
+        the compression error of the client's reply is far larger, and the difference
+        does not accumulate.
         """
         if not self.layout:
             return {}

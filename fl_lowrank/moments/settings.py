@@ -1,4 +1,4 @@
-"""How moments are compressed, and how often they are averaged: `Moments`."""
+"""`Moments`: how optimizer moments are compressed, and how often they are averaged."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ..parsing.scheduled import Scheduled, parse_scheduled
 from . import message as moments
 from .message import FIRST, SECOND, STEPS
 
-#: Compressors that all releases know; clients of older ones do not know ``_NEW``.
+#: Defaults that all releases support; older clients lack the compressors in ``_NEW``.
 _FIRST = "by_size(threshold=1024, small=f16(), large=ecsq(nmse={}))"
 _SECOND = (
     "by_size(threshold=1024, small=root(f16(), floor=0), "
@@ -21,28 +21,28 @@ _NEW = ("waterfill", "marginals")
 
 @dataclass(frozen=True)
 class Moments:
-    """How the moments of the clients' optimizers travel.
+    """Settings for exchanging the clients' optimizer state, such as Adam's moments.
 
-    The first four settings are compressors, or rules by names of parameters, and may be
-    schedules. ``"identity()"`` compresses nothing. Periods count rounds: 1 for every
-    round, 0 for never. Moments that are not exchanged in a round stay with the clients,
-    which store them beside their memories.
+    The first four settings are spec strings: a compressor or rules by parameter name,
+    which may contain schedules. ``"identity()"`` disables compression. Periods are in
+    rounds: 1 means every round, and 0 never. Moments that are not exchanged in a round
+    stay on the clients, which store them with their error-feedback state.
 
     Parameters
     ----------
     first, second : str
-        Compressors of what clients send: differences of first moments, and second
-        moments, which only `Marginals` and `Root` may compress.
+        Uplink compressors. First moments are sent as differences from the received
+        ones. Second moments accept only `Marginals`, `Root` and `Identity`.
     down_first, down_second : str
-        Compressors of both moments on their way to the clients.
+        Downlink compressors for first and second moments.
     first_period, second_period : int
-        Rounds from one mean to the next.
+        Number of rounds between two averagings of each moment.
 
     Raises
     ------
     SpecError, SettingError
-        If a text is not understood or would make second moments too small, or if a
-        period is no whole number of at least 0.
+        If a spec string is invalid or would make second moments too small, or if a
+        period is not a non-negative integer.
 
     Examples
     --------
@@ -66,10 +66,10 @@ class Moments:
                 moments.check_second(ModelCodec(one))
         for name in ("first_period", "second_period"):
             value = values.whole("Moments", name, getattr(self, name), least=0)
-            object.__setattr__(self, name, value)  # 3 for "3"
+            object.__setattr__(self, name, value)  # converts "3" to 3
 
     def for_old_clients(self) -> Moments:
-        """Give settings that clients of the last release understand."""
+        """Return settings that clients without ``waterfill`` can understand."""
         usual = Moments()
         known = {
             name: getattr(usual, name)
@@ -79,24 +79,24 @@ class Moments:
         return replace(self, **known)
 
     def up(self, round_: int) -> str:
-        """Give the rules for what clients send in a round."""
+        """Return the uplink rules for a round."""
         return _rules(parse_scheduled(self.first), parse_scheduled(self.second), round_)
 
     def down(self, round_: int) -> str:
-        """Give the rules for what clients are sent in a round."""
+        """Return the downlink rules for a round."""
         first, second = self.down_first, self.down_second
         return _rules(parse_scheduled(first), parse_scheduled(second), round_)
 
     def averaged(self, round_: int) -> tuple[str, ...]:
-        """Name the kinds of moments that are averaged in a round; steps go with any."""
+        """Return the prefixes of the moments averaged in a round, with step counts."""
         periods = {FIRST: self.first_period, SECOND: self.second_period}
         kinds = [kind for kind, n in periods.items() if n and round_ % n == 0]
         return (*kinds, STEPS) if kinds else ()
 
 
-#: Settings for ``moments=True``: two thirds of the bytes of the default `Moments`. With
-#: ``relative=2`` for what clients send, trainings lose half the gain of exchanged
-#: moments.
+#: Settings for ``moments=True``, which need two thirds of the bytes of the default
+#: `Moments`. With ``relative=2`` on the uplink, runs lose half the benefit of
+#: exchanging moments.
 COMPACT = Moments(
     "waterfill(relative=1)", "marginals()", "waterfill(relative=1)", "marginals()"
 )

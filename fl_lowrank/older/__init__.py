@@ -1,1 +1,1 @@
-"""What only trainings, clients and files of earlier releases need."""
+"""Backward compatibility with runs, clients and files of earlier releases."""

@@ -1,8 +1,8 @@
-"""The common step as the release before `CommonStep` has steered it.
+"""Rate control of the shared quantization step, as it was before `CommonStep`.
 
-Its step is in the units of updates of weight 1, and only their sizes count, without the
-envelopes around them. A training that began with that release goes on with it, so that
-it ends with the same model.
+The step is in the units of an update of weight 1, and only payload sizes count, without
+headers. A run that was started with that release keeps this controller when it is
+resumed, so that it ends with the same model.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from ..model.common_step import CommonStep
 from ..wire.manifest import Manifest
 from ..wire.requests import Request
 
-_POWER = 2.5  # of the step, with which sizes are taken to fall
-_MOST_CHANGE = 2.0  # factor of the step from one round to the next
-_REPAID = 0.25  # part of the excess or lack of bytes that each round makes up for
-_MOST_DUE = 4.0  # messages
-_LEAST_SIZE = 0.2  # of the requested size, however much was sent before
+_POWER = 2.5  # sizes are assumed to fall with this power of the step
+_MOST_CHANGE = 2.0  # largest factor by which the step changes per round
+_REPAID = 0.25  # fraction of the byte surplus or deficit corrected per round
+_MOST_DUE = 4.0  # cap on the saved-up bytes, in messages
+_LEAST_SIZE = 0.2  # lower limit of the target, as a fraction of the requested size
 
 
 @dataclass
 class AbsoluteStep:
-    """Steers the step by the sizes of messages; see `CommonStep`."""
+    """Adjust the quantization step to the observed sizes; see `CommonStep`."""
 
     value: float = 0.0
     due: float = 0.0
@@ -36,19 +36,19 @@ class AbsoluteStep:
     def hear(
         self, request: Request, manifest: Manifest, size: float, largest: float = 0.0
     ) -> None:
-        """Learn from a message, whose size is ``size`` times the requested one."""
+        """Record a message that was ``size`` times as large as requested."""
         del largest
         step = request.step or manifest.step
         if step > 0.0 and size > 0.0:
             self._heard.append((step, size))
 
     def counts_heads_of(self, codec: ModelCodec) -> bool:
-        """Never: payloads alone count."""
+        """Return False: only payloads count towards the size, not headers."""
         del codec
         return False
 
     def options(self, codec: ModelCodec) -> dict[str, float]:
-        """Give the options of the next requests, which name the step."""
+        """Return the request options that carry the step for the next round."""
         del codec
         if self._heard:
             steps, sizes = (np.array(part) for part in zip(*self._heard, strict=True))
@@ -63,13 +63,13 @@ class AbsoluteStep:
         return {"step": self.value}
 
     def plain(self) -> dict[str, Any]:
-        """Give the state that must survive a restart."""
+        """Return the state for a checkpoint."""
         self.value = self.options(ModelCodec("identity()"))["step"]
         return {"value": self.value, "due": self.due}
 
 
 def resumed_step(plain: Mapping[str, Any] | None) -> CommonStep | AbsoluteStep:
-    """Continue from what ``plain`` of a common step gave; older checkpoints lack it."""
+    """Restore the step controller from a checkpoint; the oldest ones have none."""
     if plain is None:
         return CommonStep()
     if "found" not in plain:

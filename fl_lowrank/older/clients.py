@@ -1,4 +1,4 @@
-"""What clients of earlier releases call themselves, are asked, and answer."""
+"""Version names, settings and reply checks for clients of earlier releases."""
 
 from __future__ import annotations
 
@@ -8,30 +8,31 @@ from ..wire import levels
 from ..wire.requests import Reply
 
 _NEEDS_MEMORY = (
-    "the step of this round is 0, and its version of fl-lowrank cannot send an update "
-    "without its memory; it keeps both"
+    "the learning rate of this round is 0, and the client's version of fl-lowrank "
+    "cannot send an update without its residual; the client keeps both for a later "
+    "round"
 )
 
 
-#: What all releases before 0.5 call themselves, and which ones they are, by level.
-#: Clients of 0.3 and 0.4 tell level 3 if mods of others stand before ours.
+#: All releases before 0.5 report this version, so they are identified by protocol
+#: version. Clients of 0.3 and 0.4 report protocol version 3 if other mods precede ours.
 _UNNAMED = "0.1.0"
 _RELEASES = {1: "0.1", 3: "0.2 to 0.4", 4: "0.3", 5: "0.4"}
 
 
 def release_of(version: str, level: int) -> str:
-    """Name a client's release for the log."""
+    """Return the name of a client's release, for the log."""
     return _RELEASES.get(level, version) if version == _UNNAMED else version
 
 
 def moments_for(level: int, settings: Moments) -> Moments | None:
-    """Give settings for moments that a client understands, if there are any."""
+    """Return moment settings that a client supports, or None if there are none."""
     if level < levels.MOMENTS:
         return None
     return settings if level >= levels.WATERFILL else settings.for_old_clients()
 
 
 def check_zero_step(reply: Reply) -> None:
-    """Refuse an update to a step of 0 that was sent with the client's memory."""
+    """Reject an update that includes the residual although the learning rate is 0."""
     if not reply.manifest.zero_step:
         raise WireError(_NEEDS_MEMORY)

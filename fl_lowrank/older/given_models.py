@@ -1,9 +1,10 @@
-"""The model to which trainings that began with release 0.5 add updates.
+"""The base model for aggregation in runs that were started with release 0.5.
 
-Clients train a model that lacks what the downlink has left out, and who computes an
-array anew makes up for that by himself. There clients told how far training follows
-each array, and the server moved its own one towards what they were given, by the rest.
-Such a training goes on with what they told last.
+Clients train on a model that contains the downlink's compression error. If training
+recomputes an array from scratch, the client's update already compensates for that
+error. In release 0.5, clients reported for each array which fraction of a change
+survives training, and the server moved its own array towards the clients' copy by the
+remaining fraction. A resumed run keeps using the last reported fractions.
 """
 
 from __future__ import annotations
@@ -20,15 +21,15 @@ from ..model.exact_arrays import split_layout
 
 
 def towards_given(downlink: Downlink, sent: SentModel) -> SentModel:
-    """Move the last model towards what clients have restored of it."""
-    assert downlink.chain is not None  # something was sent
+    """Interpolate the server's model towards the copy that clients decoded."""
+    assert downlink.chain is not None  # a model has been sent
     given = downlink.chain.tensors
     layout, _ = split_layout(layout_of(given), downlink.exact)
     if downlink.rest:
         given = moved(given, downlink.rest, layout)
     found = copy(sent)
     found.arrays = {**sent.arrays}
-    found.__dict__.pop("views", None)  # of the other arrays
+    found.__dict__.pop("views", None)  # cached views of the old arrays
     for name, slope in downlink.slopes.items():
         if slope < 1.0 and name in layout and name in sent.arrays:
             own, array = torch.from_numpy(sent.views[name].copy("C")), sent.arrays[name]

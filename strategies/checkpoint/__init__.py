@@ -1,1 +1,1 @@
-"""Checkpoints: trainings as files."""
+"""Checkpoints, from which an interrupted run can be resumed."""

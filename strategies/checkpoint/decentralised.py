@@ -1,4 +1,4 @@
-"""Checkpoints of decentralised training: the relay's state in one file."""
+"""Checkpoints of decentralized training, which hold the relay's state in one file."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def save_relay(
     progress: TrainingProgress,
     clock: Mapping[str, Any],
 ) -> None:
-    """Replace a checkpoint, whole or not at all; see `write_checkpoint`.
+    """Write a checkpoint atomically; see `write_checkpoint`.
 
     Parameters
     ----------
@@ -33,9 +33,9 @@ def save_relay(
     path : Path
         Path of the checkpoint.
     relay, ledger, progress
-        State of the training between two rounds.
+        State of the run between two rounds.
     clock : Mapping[str, Any]
-        The strategy's state of local steps.
+        State of the strategy's local-step schedule.
     """
     state = {
         "strategy": who,
@@ -51,30 +51,32 @@ def save_relay(
 def resume_relay(
     who: str, path: Path, relay: Relay, initial: ArrayRecord
 ) -> tuple[Ledger, TrainingProgress, Mapping[str, Any]]:
-    """Restore the relay of a checkpoint.
+    """Restore the relay's state from a checkpoint.
 
     Returns
     -------
     tuple of Ledger, TrainingProgress and Mapping
-        The other values that `save_relay` got.
+        The other values that were passed to `save_relay`.
 
     Raises
     ------
     ProtocolError
-        If there is no such file, or if it is damaged or of another version.
+        If the file is missing, corrupted, or of an unsupported version.
     SettingError
-        If the checkpoint is of another model, graph or strategy.
+        If the checkpoint belongs to a different model, graph or strategy.
     """
     state = read_checkpoint(who, path, "room")
     progress = progress_in(who, path, state, initial)
     if state["strategy"] != who:
-        msg = f"{who}: {path} was written by {state['strategy']}; resume with that"
+        msg = (
+            f"{who}: {path} was written by {state['strategy']}; resume with that "
+            "strategy"
+        )
         raise SettingError(msg)
     if state["form"] != _form(relay):
         msg = (
-            f"{who}: {path} was written with another graph, another exact=, or with a "
-            "compressor where there is none now, or the other way round; resume with "
-            "the same settings"
+            f"{who}: {path} was written with another graph, another exact=, or with "
+            "compression switched on or off; resume with the same settings"
         )
         raise SettingError(msg)
     relay.resume(state["room"])
@@ -82,7 +84,7 @@ def resume_relay(
 
 
 def _form(relay: Relay) -> list[Any]:
-    """Give the settings on which public copies and memories depend."""
+    """Return the settings that the public copies and client states depend on."""
     topology = relay.flows.topology
     edges = [list(edge) for edge in topology.edges]
     return [topology.num_nodes, edges, list(relay.patterns), relay.flows.tracks]

@@ -1,1 +1,1 @@
-"""Decentralised training: no central model."""
+"""Decentralized training, in which nodes average with their neighbors in a graph."""

@@ -1,4 +1,4 @@
-"""The common base of the decentralised strategies."""
+"""The base class of the decentralized strategies."""
 
 from __future__ import annotations
 
@@ -51,43 +51,49 @@ from .evaluation import Evaluation
 from .exchange import RelayExchange
 from .loop import Clocked, run_clock
 
-#: How often nodes are asked after the last round if their answers are lost.
+#: Number of attempts to collect a node's model after the last round.
 _LAST_ATTEMPTS = 3
-#: Requests in a row without a usable reply that end a training: 3 for each node, and at
-#: least 24. Gossip asks two nodes a round, and good networks lose messages too.
+#: Consecutive requests without a usable reply after which a run is aborted: 3 per node,
+#: and at least 24. The limit counts requests because gossip contacts only two nodes per
+#: round, and even good networks lose messages.
 _MAX_EMPTY_REQUESTS = 3, 24
 
 
 class Decentralised(Clocked):
-    """Base of `Consensus` and `Gossip`: rounds are steps of a common clock.
+    """Base of `Consensus` and `Gossip`: nodes train locally and mix over a graph.
 
-    Round k is step k - 1 of the clock. The nodes at the ends of edges that mix are
-    asked for their message. Before they answer, they do all local steps that were due
-    since they were last asked. Corrections from neighbours come with a node's next
-    request. A node that is not connected, or does not answer in time, does not mix.
+    There is no global model. Nodes *mix*, that is, average their models with their
+    neighbors, and the server only relays messages. It keeps a *public copy* of each
+    node's model, which is the model as its neighbors know it.
+
+    Round k is step k - 1 of a shared clock. In each round, the server requests a
+    message from the endpoints of the edges that mix. Before replying, a node runs all
+    local steps that have become due since its last request. It receives the resulting
+    corrections with its next request. A node that is disconnected or replies too late
+    does not mix.
 
     Parameters
     ----------
     topology : Topology
-        Vertex i is the node whose ``partition-id`` is i.
+        The communication graph. Vertex i is the node whose ``partition-id`` is i.
     train_periods : int or sequence of int
-        Rounds from one local step to the next: one number for all nodes, or one for
-        each.
+        Number of rounds between two local steps: one value for all nodes, or one per
+        node.
     evaluate_every : int
-        Rounds from one evaluation of all nodes to the next; 0 evaluates only after the
-        last round. At an evaluation all nodes also send their models, exactly, to be
-        measured and averaged.
+        Number of rounds between two evaluations of all nodes; 0 evaluates only after
+        the last round. For an evaluation, all nodes also send their models losslessly,
+        so that the server can compare and average them.
     exact : str or sequence of str
-        Patterns of arrays that travel exactly, as running statistics always do. Like
-        these they are mixed with Metropolis weights, and do not count in the distance
-        to consensus.
+        Name patterns of arrays to send losslessly, in addition to BatchNorm running
+        statistics. Like those statistics, they are mixed with Metropolis weights and
+        are excluded from the consensus distance.
     seed : int
-        Seed of all random numbers.
+        Random seed.
     node_timeout : float
         Seconds to wait for all nodes before the first round.
     checkpoint : str or Path, optional
-        A file for ``start(resume=...)``, replaced after every round with messages. It
-        holds all public copies, and the pending corrections in float64.
+        Checkpoint file for ``start(resume=...)``, overwritten after every round with
+        messages. It holds all public copies, and the pending corrections in float64.
 
     Attributes
     ----------
@@ -97,8 +103,8 @@ class Decentralised(Clocked):
     Raises
     ------
     SettingError
-        If there is not one period of at least 1 for each vertex, or another setting is
-        of the wrong kind.
+        If ``train_periods`` does not define a period of at least 1 for each vertex, or
+        another setting has the wrong type.
     """
 
     def __init__(
@@ -132,55 +138,55 @@ class Decentralised(Clocked):
 
     @property
     def name(self) -> str:
-        """Name of the strategy, for messages to the user."""
+        """Name of the strategy, for log and error messages."""
         return type(self).__name__
 
     def whole(self, setting: str, value: int, *, least: int = 1) -> int:
-        """Give a setting that is an integer, or raise `SettingError`."""
+        """Parse an integer setting, or raise `SettingError`."""
         found = whole_number(value, least)
         if found is None:
             msg = (
-                f"{self.name}: expected {setting}, an integer of at least {least}, "
-                f"found {value!r}"
+                f"{self.name}: expected {setting} to be an integer of at least "
+                f"{least}, found {value!r}"
             )
             raise SettingError(msg)
         return found
 
     @property
     def draws(self) -> Rng:
-        """Source of all random numbers; each step has a child of it."""
+        """Root of all random streams; each step uses its own child stream."""
         return stream(self.seed, "mixing")
 
     @property
     def relay(self) -> Relay:
-        """The relay of the training that was started last."""
+        """The relay of the most recently started run."""
         return self._started()[0]
 
     @property
     def room(self) -> Relay:
-        """`relay`, by its name in the first release."""
+        """Former name of `relay`, kept for compatibility."""
         return self.relay
 
     @property
     def survey(self) -> Evaluation:
-        """`evaluation`, by its name in the first release."""
+        """Former name of `evaluation`, kept for compatibility."""
         return self.evaluation
 
     @property
     def ledger(self) -> Ledger:
-        """Bytes of Flower's messages; those over the edges are in ``relay.edges``."""
+        """Sizes of Flower's messages; ``relay.edges`` has the bytes per edge."""
         return self._started()[1].ledger
 
     @abstractmethod
     def flows(self, rows: Rows) -> Flows:
-        """Give the rule by which edges mix; called once, before the first round."""
+        """Return the mixing rule; called once, before the first round."""
 
     @abstractmethod
     def edges_at(self, step: int) -> Tensor:
-        """Give the positions of the edges that mix at a step, int64, in their order."""
+        """Return the int64 indices of the edges that mix at a step, in order."""
 
     def codec(self) -> str:
-        """Give the codec of the nodes' messages; called after `flows`."""
+        """Return the spec string for the nodes' messages; called after `flows`."""
         return "identity()"
 
     @cpu_by_default()
@@ -197,47 +203,47 @@ class Decentralised(Clocked):
         *,
         resume: str | Path | None = None,
     ) -> Result:
-        """Train; see ``flwr.serverapp.strategy.Strategy.start``.
+        """Run the training; see ``flwr.serverapp.strategy.Strategy.start``.
 
         Parameters
         ----------
         grid : Grid
             Connection to the nodes.
         initial_arrays : ArrayRecord
-            The model that all nodes start from; when resuming, only its names, shapes
-            and dtypes count.
+            The model that all nodes start from. When resuming, only its names, shapes
+            and dtypes are used.
         num_rounds : int
-            Number of the last round, those before a restart included.
+            Total number of rounds, including those before a restart.
         timeout : float
             Seconds to wait for the replies of a round.
         train_config, evaluate_config : ConfigRecord, optional
             Settings that are sent to the nodes.
         evaluate_fn : callable, optional
-            Evaluates the mean of all models on the server, after every evaluation.
+            Evaluates the average of all models on the server, after every evaluation.
         should_stop : callable, optional
-            Called after every round with its number and the result so far, which it
-            must not change. If it returns True, the training ends with an evaluation of
-            all nodes; local steps that were due since a node was last asked are not
-            done.
+            Called after every round with the round number and the result so far, which
+            it must not modify. If it returns True, the run ends with an evaluation of
+            all nodes; local steps that became due after a node's last request are
+            skipped.
         resume : str or Path, optional
-            A checkpoint to continue from. Nodes keep their models; a node that has lost
-            its model, or has answered since the checkpoint, restarts from its public
-            copy. An unfinished round is repeated, local steps included.
+            A checkpoint to resume from. Nodes keep their models; a node that has lost
+            its model, or has replied since the checkpoint, restarts from its public
+            copy. An unfinished round is repeated, including its local steps.
 
         Returns
         -------
         Result
-            Its arrays are the mean of the models that answered the last evaluation, or
-            of all public copies if none did.
+            Its arrays are the average of the models received in the last evaluation, or
+            of all public copies if no node replied.
 
         Raises
         ------
         ProtocolError
-            If not all nodes connect in time; if too many requests in a row have no
-            usable reply (three for each node, and at least 24); or if the checkpoint
-            cannot be read.
+            If not all nodes connect in time, if too many consecutive requests have no
+            usable reply (three per node, and at least 24), or if the checkpoint cannot
+            be read.
         SettingError
-            If the settings do not fit the model or the checkpoint.
+            If the settings do not match the model or the checkpoint.
         """
         check_initial(self.name, initial_arrays)
         tensors = tensors_of(initial_arrays)
@@ -278,8 +284,8 @@ class Decentralised(Clocked):
                 )
 
         self.summary()
-        save()  # no ticket may ever be given twice
-        if path is None:  # a resumed training goes on with the nodes that are connected
+        save()  # so that no request ID is reused after a restart
+        if path is None:  # a resumed run continues with whichever nodes are connected
             exchange.wait_for_all(grid)
         plan = Plan(
             coalescing(grid, exchange.registry),
@@ -294,7 +300,8 @@ class Decentralised(Clocked):
         log(INFO, "%s: %s", self.name, exchange.ledger.summary())
         if not result.arrays:
             text = (
-                "%s: no node has shown its model, so the mean is that of public copies"
+                "%s: no node sent its model for evaluation, so the result is the "
+                "average of the server's public copies"
             )
             log(WARNING, text, self.name)
             copies = [relay.copy_of(vertex) for vertex in range(len(relay.clients))]
@@ -302,20 +309,20 @@ class Decentralised(Clocked):
         return result
 
     def clock(self) -> dict[str, Any]:
-        """Give the state of local steps, for a checkpoint."""
+        """Return the state of the local-step schedule, for a checkpoint."""
         return {"trained": self._trained}
 
     def restore_clock(self, clock: Mapping[str, Any]) -> None:
-        """Continue from what `clock` gave."""
+        """Restore the state that `clock` returned."""
         self._trained = clock["trained"]
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> list[Message]:
-        """Ask the ends of this round's edges for their messages.
+        """Request messages from the endpoints of this round's edges.
 
-        Before an evaluation, other nodes with local steps to do are asked to do these;
-        they send no message for neighbours.
+        Before an evaluation, all other nodes are asked to run their outstanding local
+        steps, without sending a message to their neighbors.
         """
         del arrays
         _, exchange = self._started()
@@ -347,8 +354,8 @@ class Decentralised(Clocked):
                 draws=draws.child(vertex).key,
             )
         if senders and not connected:
-            # Finding that out takes the whole wait for nodes, so it is repeated only
-            # thrice.
+            # Each such round has waited the full node timeout, so allow only three of
+            # them.
             third = -(-self._patience.most // 3)
             self._patience.count(usable=False, number=third)
         self._num_asked = len(requests)
@@ -357,9 +364,9 @@ class Decentralised(Clocked):
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[None, MetricRecord]:
-        """Add messages to the public copies, and keep the corrections for both ends.
+        """Update the public copies, and queue the corrections for each edge.
 
-        There is no central model: no arrays are given back.
+        There is no global model, so no arrays are returned.
         """
         relay, exchange = self._started()
         valid, errors = exchange.match(server_round, replies, TRAIN)
@@ -381,7 +388,8 @@ class Decentralised(Clocked):
             errors=errors,
             number=self._num_asked,
         )
-        trained = [numbers for numbers in found if numbers]  # not those that only mixed
+        # Skip nodes that only mixed.
+        trained = [numbers for numbers in found if numbers]
         metrics = MetricRecord({**means(trained), **relay.edges.totals()})
         metrics["num_replies"], metrics["num_mixed"] = len(found), len(mixed)
         return None, metrics
@@ -389,7 +397,7 @@ class Decentralised(Clocked):
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> list[Message]:
-        """Ask all nodes that have not yet answered after this round."""
+        """Request an evaluation from the nodes that have not yet sent one."""
         del arrays
         _, exchange = self._started()
         if self.evaluation.round != server_round:
@@ -409,7 +417,7 @@ class Decentralised(Clocked):
     def aggregate_evaluate(
         self, server_round: int, replies: Iterable[Message]
     ) -> MetricRecord | None:
-        """Measure the models of nodes that have answered after this round."""
+        """Aggregate the metrics and models of this round's evaluation."""
         relay, exchange = self._started()
         valid, _ = exchange.match(server_round, replies, EVALUATE)
         for vertex, message in valid.items():
@@ -424,13 +432,13 @@ class Decentralised(Clocked):
         return self.evaluation.metrics(relay)
 
     def steps_due(self, vertex: int, round_: int) -> tuple[int, int]:
-        """Give the first local step due in a round, and the number of steps due."""
+        """Return the index of a node's first due local step, and how many are due."""
         period = self.train_periods[vertex]
         first, end = (-(-k // period) for k in (self._trained[vertex], round_))
         return first, end - first
 
     def attempts_after(self, round_: int) -> int:
-        """Give how often nodes are asked for models after a round; 0 for never."""
+        """Return the number of evaluation attempts after a round; 0 for none."""
         if round_ == self._last_round:
             return _LAST_ATTEMPTS
         return int(bool(self.evaluate_every) and round_ % self.evaluate_every == 0)
@@ -442,7 +450,7 @@ class Decentralised(Clocked):
 
     def _started(self) -> tuple[Relay, RelayExchange]:
         if self._parts is None:
-            msg = f"{self.name}: its start() was not called"
+            msg = f"{self.name}: no run has been started; call start() first"
             raise ProtocolError(msg)
         return self._parts
 
@@ -450,15 +458,15 @@ class Decentralised(Clocked):
 def _check_mixable(
     who: str, arrays: ArrayRecord, tensors: Mapping[str, Tensor]
 ) -> None:
-    """Refuse arrays that neighbours cannot average, before any training."""
+    """Reject arrays that cannot be averaged, before training starts."""
     for name, array in arrays.items():
         is_complex = array.dtype.startswith("complex")
         if is_complex or not all_finite(tensors[name]):
             what = "complex numbers" if is_complex else "NaN or infinite numbers"
             todo = (
-                "send them as pairs of real ones (torch.view_as_real)"
+                "send them as pairs of real numbers (torch.view_as_real)"
                 if is_complex
-                else "leave such a buffer out of what is sent (persistent=False)"
+                else "exclude this buffer from the state dict (persistent=False)"
             )
             msg = f"{who}: array {name!r} holds {what}, which cannot be mixed; {todo}"
             raise SettingError(msg)

@@ -1,4 +1,4 @@
-"""Averages the metrics of many nodes, each of which measures its own model."""
+"""Aggregation of metrics over nodes, each of which evaluates its own model."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from flwr.app import Message, MetricRecord
 
 
 def numbers_in(message: Message) -> dict[str, float]:
-    """Give the metrics of a reply that are single numbers."""
+    """Return the scalar metrics of a reply."""
     return {
         key: float(value)
         for record in message.content.metric_records.values()
@@ -20,22 +20,22 @@ def numbers_in(message: Message) -> dict[str, float]:
 
 
 def means(found: Iterable[Mapping[str, float]]) -> dict[str, float]:
-    """Average each metric that most nodes give, over the nodes that give it."""
+    """Average each metric that a majority reports, over the nodes that report it."""
     return {key: _mean(_given(v)) for key, v in _columns(found).items()}
 
 
 def spreads(found: Iterable[Mapping[str, float]]) -> MetricRecord:
-    """Give mean, standard deviation and list of each metric that most nodes give.
+    """Return mean, standard deviation and per-node values of each common metric.
 
-    The list is by node, with NaN for nodes that lack the metric; mean and deviation are
-    over the others.
+    Only metrics that a majority of nodes reports are included. The list has NaN for
+    nodes without the metric, which do not enter the mean and the deviation.
     """
     record = MetricRecord()
     for key, values in _columns(found).items():
         given = _given(values)
         mean = _mean(given)
         record[key] = mean
-        # The squares of a node's numbers, which may be anything, could overflow.
+        # Use hypot, because squaring arbitrary client values could overflow.
         norm = math.hypot(*(value - mean for value in given))
         record[f"{key}_deviation"] = norm / math.sqrt(len(given))
         record[f"{key}_agents"] = [math.nan if v is None else v for v in values]

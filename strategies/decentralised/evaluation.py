@@ -16,12 +16,12 @@ from .client_metrics import numbers_in, spreads
 
 @dataclass
 class Evaluation:
-    """Answers of vertices to one evaluation.
+    """The replies of the nodes to one evaluation.
 
     Attributes
     ----------
     round : int
-        The round after which nodes were asked.
+        The round after which the evaluation was requested.
     models : dict
         Models by vertex.
     """
@@ -31,7 +31,7 @@ class Evaluation:
     _numbers: dict[int, dict[str, float]] = field(default_factory=dict)
 
     def add(self, relay: Relay, vertex: int, reply: Reply, message: Message) -> None:
-        """Add a vertex's answer; `WireError` if it holds no model."""
+        """Add the reply of a vertex; raise `WireError` if it contains no model."""
         self.models[vertex] = relay.model(reply)
         self._numbers[vertex] = numbers_in(message)
 
@@ -40,10 +40,11 @@ class Evaluation:
         return average([self.models[vertex] for vertex in sorted(self.models)])
 
     def metrics(self, relay: Relay) -> MetricRecord:
-        """Give metrics of all nodes, the distance to consensus, and bytes over edges.
+        """Return the nodes' metrics, the consensus distance and the edge traffic.
 
-        Each metric that most nodes have measured is given as its mean, as
-        ``..._deviation`` over the nodes, and as ``..._agents``, the list by vertex.
+        Each metric that a majority of nodes reports appears as its mean, as
+        ``..._deviation`` (the standard deviation over the nodes), and as ``..._agents``
+        (the list of values by vertex).
         """
         vertices = sorted(self.models)
         record = spreads(self._numbers[vertex] for vertex in vertices)

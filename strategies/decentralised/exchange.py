@@ -1,4 +1,4 @@
-"""The relay's requests and the nodes' replies, in Flower's messages."""
+"""Transport of the relay's requests and the nodes' replies in Flower messages."""
 
 from __future__ import annotations
 
@@ -34,16 +34,16 @@ _PARTITION = re.compile(r"partition-(0|[1-9][0-9]*)")
 
 
 class RelayExchange:
-    """Finds the node of each vertex, and matches replies with requests.
+    """Map vertices to Flower nodes, and match their replies to requests.
 
     Parameters
     ----------
     who : str
-        Name of the strategy, for messages to the user.
+        Name of the strategy, for log and error messages.
     relay : Relay
         The relay whose requests are sent.
     timeout : float
-        Seconds after which a reply is of no use.
+        Seconds after which a reply is no longer used.
     node_timeout : float
         Seconds to wait for all nodes before the first round.
     """
@@ -68,41 +68,41 @@ class RelayExchange:
         Raises
         ------
         ProtocolError
-            If they do not all connect in time.
+            If not all nodes connect in time.
         """
         num_vertices = len(self._relay.clients)
         found = self.wait_for(grid, num_vertices)
         if len(found) < num_vertices:
             msg = (
                 f"{self._who}: waited {self._node_timeout:.0f} s for nodes with "
-                f"partition-id 0 to {num_vertices - 1}, found none with "
-                f"{self._missing(found)}, and {len(self._strangers)} with another; "
-                "start more, give each its partition-id in its node config, or take a "
-                "smaller graph"
+                f"partition-id 0 to {num_vertices - 1}; missing: "
+                f"{self._missing(found)}; nodes with another partition-id: "
+                f"{len(self._strangers)}. Start the missing nodes, set partition-id "
+                "in each node config, or use a smaller graph"
             )
             raise ProtocolError(msg)
 
     def wait_for(self, grid: Grid, count: int) -> dict[int, int]:
-        """Give `vertices` once there are ``count``, or after the wait for nodes."""
+        """Wait for ``count`` vertices or the node timeout, and return `vertices`."""
         deadline = time.monotonic() + self._node_timeout
         told = None
         while len(found := self.vertices(grid)) < count:
             if time.monotonic() > deadline:
                 break
             if found.keys() != told:
-                text = "%s: %s of %s nodes are here, waiting up to %.0f s for %s"
+                text = "%s: %s of %s nodes are connected, waiting up to %.0f s for %s"
                 here, total = len(found), len(self._relay.clients)
                 wait = deadline - time.monotonic()
-                who = self._missing(found) if count == total else "one to come back"
+                who = self._missing(found) if count == total else "one to reconnect"
                 log(INFO, text, self._who, here, total, wait, who)
                 told = found.keys()
             time.sleep(_POLL_SECONDS)
         return found
 
     def vertices(self, grid: Grid) -> dict[int, int]:
-        """Give the connected vertices, in order, and their node ids."""
+        """Return the node ID of each connected vertex, sorted by vertex."""
         found, strangers = {}, list[str]()
-        # Only a part of the wait, so that one node that hangs does not use it up.
+        # Use a fraction of the timeout, so that one hanging node cannot exhaust it.
         wait = self._node_timeout / 4
         for node in self.registry.refresh(grid, self._relay.fid, wait):
             key = self.registry.key(node)
@@ -127,9 +127,9 @@ class RelayExchange:
         codec: str = "",
         draws: int = 0,
     ) -> Message:
-        """Write a message to a vertex, with the arguments of `Relay.write`.
+        """Create a message to a vertex; the arguments are those of `Relay.write`.
 
-        `sent` adds the request itself.
+        The request itself is attached later, by `sent`.
         """
         self._requests[vertex], relay_message = self._relay.write(
             vertex, purpose, deadline=0.0, codec=codec, draws=draws
@@ -146,10 +146,9 @@ class RelayExchange:
     def sent(
         self, round_: int, requests: Mapping[int, Message], purpose: int
     ) -> list[Message]:
-        """Add the requests to messages that are about to leave, and note them.
+        """Attach the requests to outgoing messages, and record their sizes.
 
-        Deadlines count from now, since writing the messages of a round may take
-        minutes.
+        Deadlines start now, because creating the messages of a round can take minutes.
         """
         self._sent = dict(requests)
         deadline = time.time() + self._timeout
@@ -163,7 +162,7 @@ class RelayExchange:
     def match(
         self, round_: int, replies: Iterable[Message], purpose: int
     ) -> tuple[dict[int, Message], list[Message]]:
-        """Give valid replies by vertex, in order, and the errors."""
+        """Return the valid replies, sorted by vertex, and the error replies."""
         asked = {m.metadata.message_id: v for v, m in self._sent.items()}
         found, errors = matched(self._who, asked, replies)
         for request, message in errors.items():
@@ -176,7 +175,7 @@ class RelayExchange:
         return dict(sorted(valid.items())), list(errors.values())
 
     def read(self, round_: int, vertex: int, message: Message) -> Reply | None:
-        """Read a vertex's reply; None if it cannot be used."""
+        """Parse the reply of a vertex; return None if it is unusable."""
         try:
             reply = self._relay.claim(vertex, _answer_in(message))
         except CompressionError as error:
@@ -190,12 +189,18 @@ class RelayExchange:
         return reply
 
     def leave_out(self, round_: int, vertex: int, error: CompressionError) -> None:
-        """Log and count a reply that cannot be used."""
-        log(WARNING, "%s: left out partition-%s: %s", self._who, vertex, error)
+        """Log and count a rejected reply."""
+        log(
+            WARNING,
+            "%s: rejected the reply of partition-%s: %s",
+            self._who,
+            vertex,
+            error,
+        )
         self.ledger.add_dropped(round_)
 
     def _missing(self, found: Mapping[int, int]) -> list[int]:
-        """Give up to ten vertices without a node."""
+        """Return up to ten vertices that have no node."""
         return sorted(set(range(len(self._relay.clients))) - found.keys())[:10]
 
     def _note(
@@ -212,7 +217,7 @@ class RelayExchange:
 
 
 def _answer_in(message: Message) -> bytes:
-    """Give the bytes of a vertex's answer; `WireError` if there are none."""
+    """Return the serialized reply in a message; raise `WireError` if it has none."""
     record = message.content.array_records.get(CONSENSUS_KEY, ArrayRecord())
     array = record.get(CONSENSUS_KEY)
     if array is None or array.stype != STYPE:

@@ -1,4 +1,4 @@
-"""The loop over the rounds of a decentralised training."""
+"""The round loop of decentralized training."""
 
 from __future__ import annotations
 
@@ -31,29 +31,29 @@ class Clocked(Strategy):
 
     @abstractmethod
     def attempts_after(self, round_: int) -> int:
-        """Give how often nodes are asked for models after a round; 0 for never."""
+        """Return the number of evaluation attempts after a round; 0 for none."""
 
 
 def run_clock(
     strategy: Clocked, plan: Plan, progress: TrainingProgress, save: Callable[[], None]
 ) -> Result:
-    """Train and evaluate round after round.
+    """Run the training and evaluation rounds of a decentralized strategy.
 
-    Unlike in `loop.run_rounds` there is no central model between rounds. A round
-    without requests takes no time.
+    Unlike in `loop.run_rounds`, there is no global model between rounds. Rounds without
+    requests are skipped.
 
     Parameters
     ----------
     strategy : Clocked
-        Writes the requests and aggregates the replies.
+        Creates the requests and aggregates the replies.
     plan : Plan
-        Settings of the training, up to and including round ``num_rounds``.
+        Settings of the run, which ends after round ``num_rounds``.
     progress : TrainingProgress
-        Updated after every round. Its arrays are the initial model, and later the mean
-        of the models that answered the last evaluation.
+        Updated after every round. Its arrays are the initial model at first, and then
+        the average of the models received in the last evaluation.
     save : callable
-        Writes a checkpoint. Called when a round has mixed, before any message tells a
-        node so, and at the end.
+        Writes a checkpoint. Called after each round's mixing, before any node learns of
+        it, and at the end of the run.
 
     Returns
     -------
@@ -87,7 +87,7 @@ def run_clock(
     if progress.round == 0:
         plan.evaluate(progress)
     elif progress.round not in result.evaluate_metrics_clientapp:
-        # The server ended before this round's evaluation.
+        # The server stopped before evaluating this round.
         look(strategy.attempts_after(progress.round))
     for number in plan.rounds_left(progress):
         replies = exchange(strategy.configure_train, number, plan.train_config)

@@ -1,1 +1,1 @@
-"""The strategy that `Compressed` wraps: its traits and its state."""
+"""Inspection and checkpointing of the inner strategy that `Compressed` wraps."""

@@ -1,1 +1,1 @@
-"""Uplink and downlink: the requests to clients, and their settings."""
+"""Server-side state of the uplink and the downlink, and the requests to clients."""

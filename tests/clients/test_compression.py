@@ -166,7 +166,10 @@ def test_moments_that_nobody_asks_for_are_not_sent(
         answer = client.serve(ticket=(1, seq), manifest=True)
         assert list(answer.content.array_records) == ["arrays"]
         assert reply_in(answer).manifest.records == ()
-    text = "CompressionMod: the server asks for no moments; none are sent"
+    text = (
+        "CompressionMod: the server does not request optimizer moments, so none are "
+        "sent; set moments=True on the server to exchange them"
+    )
     assert caplog.messages.count(text) == 1
 
 

@@ -108,7 +108,7 @@ def test_graphs_that_say_more_than_who_talks_to_whom() -> None:
         SettingError, match=r"equal weight, found \[0.25, 0.5\]; .*Mixin"
     ):
         from_networkx(weighted)
-    pieces = r"between vertices \[0, 1\] and \[2, 3\]: join its 2 pieces"
+    pieces = r"vertices \[0, 1\] and \[2, 3\] .* its 2 components"
     with pytest.raises(SettingError, match=pieces):
         from_networkx(nx.Graph([(0, 1), (2, 3), (3, 3)]))
 
@@ -128,7 +128,7 @@ def test_graphs_that_do_not_exist_are_refused() -> None:
         with pytest.raises(SettingError, match=f"a prime .* found {number}"):
             chordal_cycle(number)
     for draw in (lambda: random_regular(5, 3, 0), lambda: small_world(3, 4, 0.2, 0)):
-        with pytest.raises(SettingError, match="no such graph can be drawn"):
+        with pytest.raises(SettingError, match="cannot generate such a graph"):
             draw()
 
 
@@ -153,7 +153,7 @@ def test_others_are_refused(
 
 
 def test_a_list_of_edges_must_fit() -> None:
-    reason = r"edge \(0, 5\) leaves the 3 vertices, which are 0 to 2"
+    reason = r"edge \(0, 5\) .* outside the 3 vertices, .* 0 to 2"
     with pytest.raises(SettingError, match=reason):
         from_edges([(0, 1), (5, 0), (1, 2)], 3)
     with pytest.raises(SettingError, match=r"edge \(-1, 2\) leaves"):

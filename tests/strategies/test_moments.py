@@ -318,13 +318,13 @@ def test_clients_whose_moments_are_of_no_use_still_count() -> None:
     strategy = plain(moments=True)
     with logged() as lines:
         federation.run(strategy, federation.app(mods), num_rounds=2)
-    left_out = [line for line in lines if "left out the moments of" in line]
+    left_out = [line for line in lines if "discarded the moments of" in line]
     assert sum("partition-1" in line for line in left_out) == 2
     assert sum("partition-2" in line for line in left_out) == 2
     assert [r["num_replies"] for r in strategy.ledger.rounds()] == [4, 4]
     with logged() as lines:
         federation.run(plain(moments=True), federation.app([FirstRelease()]))
-    assert sum("knows no moments" in line for line in lines) == 1
+    assert sum("cannot exchange moments" in line for line in lines) == 1
 
 
 def replace_data(array: Array, data: bytes) -> Array:

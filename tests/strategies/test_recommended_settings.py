@@ -356,7 +356,7 @@ CALLS: list[tuple[Callable[[], object], str, Callable[[], object]]] = [
     ),
     (
         lambda: from_networkx(WEIGHTED),
-        "leave weights out, from_networkx(nx.Graph(graph.edges()))",
+        "remove the weights with from_networkx(nx.Graph(graph.edges()))",
         lambda: from_networkx(nx.Graph(WEIGHTED.edges())),
     ),
 ]

@@ -184,7 +184,10 @@ def test_clients_of_the_first_release_train_with_a_new_server(
             evaluate_fn=lambda _, arrays: models.append(arrays["w"].numpy()),
         )
     assert models[3].tolist() == models[2].tolist()
-    assert sum("the step of this round is 0" in line for line in lines) == NUM_NODES
+    assert (
+        sum("the learning rate of this round is 0" in line for line in lines)
+        == NUM_NODES
+    )
     expected = fedavg_by_hand(11, range(NUM_NODES))
     away = np.linalg.norm(result.arrays["w"].numpy() - expected)
     assert away < 0.1 * np.linalg.norm(expected)

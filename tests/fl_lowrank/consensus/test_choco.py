@@ -247,7 +247,7 @@ def test_an_unstable_step_size_is_told_from_a_stable_one() -> None:
     )
     assert found.gamma == 0.01
     assert found.rates[20.0] == math.inf
-    with pytest.raises(SettingError, match="give a smaller gamma, or a compressor"):
+    with pytest.raises(SettingError, match="pass a smaller gamma, or compress less"):
         tune_gamma(mixing, codec, LAYOUT, rng.stream(49), gammas=(20.0,), steps=20)
 
 

@@ -150,12 +150,12 @@ def answer(relay: Relay, vertex: int, **changes: object) -> Reply:
 def test_a_reply_is_claimed_once() -> None:
     relay = Relay(Averaging(MIXING, MIXING), MODEL)
     first, newer = answer(relay, 0), answer(relay, 0)
-    with pytest.raises(ProtocolError, match=r"partition-0.*came late or twice"):
+    with pytest.raises(ProtocolError, match=r"partition-0.*late or a duplicate"):
         relay.claim(0, first.pack())
     assert relay.claim(0, newer.pack()) == newer
-    with pytest.raises(ProtocolError, match="came late or twice"):
+    with pytest.raises(ProtocolError, match="late or a duplicate"):
         relay.claim(0, newer.pack())
-    with pytest.raises(ProtocolError, match="came late or twice"):
+    with pytest.raises(ProtocolError, match="late or a duplicate"):
         relay.claim(1, answer(relay, 0).pack())
     lost = answer(relay, 1, base=0)
     assert relay.claim(1, lost.pack()) is None
@@ -189,7 +189,7 @@ def test_a_flow_stays_until_a_message_contains_it() -> None:
     relay.mix(torch.arange(3))
     number = relay.clients[0].flow_id
     assert number
-    with pytest.raises(ProtocolError, match=f"expected flow {number}, found 1"):
+    with pytest.raises(ProtocolError, match=f"expected correction {number}, found 1"):
         relay.enter(0, answer(relay, 0, epoch=1))
     assert relay.clients[0].flow is not None
     relay.enter(0, answer(relay, 0))

@@ -150,7 +150,7 @@ def test_an_experiment_goes_on_where_it_was_stopped(
             "requires a --compressor, found 5",
         ),
         (["--topology", "chordal-cycle:9"], "expected a prime number of vertices"),
-        (["--topology", "random-regular:5,3,0"], "no such graph can be drawn"),
+        (["--topology", "random-regular:5,3,0"], "cannot generate such a graph"),
         (["--mix-every", "0"], "--mix-every must be at least 1, found 0"),
         (["--lr", "nan"], "--lr must be at least 0, found nan"),
         (["--num-jobs", "0"], "--num-jobs must be at least 1"),

@@ -398,7 +398,7 @@ def test_gamma_is_tuned_and_unbiased_compressors_are_shrunk(
     strategy = Consensus(MIXING, compressor="flat(inner=randk(fraction=0.5))")
     assert strategy.tuned_gamma is None
     train(strategy, App(), 1)
-    assert "looking for the fastest step with flat(" in caplog.text  # it may take long
+    assert "tuning the step size gamma for flat(" in caplog.text  # it may take long
     assert strategy.tuned_gamma in (0.1, 0.2, 0.4, 0.8)
     assert strategy.gamma is None  # another model is tuned anew
     assert strategy.codec() == "flat(inner=shrunk(inner=randk(fraction=0.5)))"
@@ -409,17 +409,17 @@ def test_settings_are_checked() -> None:
         Consensus(MIXING, (1, 2))
     with pytest.raises(SettingError, match="Gossip: expected num_edges"):
         Gossip(CYCLE, 0)
-    with pytest.raises(SettingError, match="expected 4 periods, integers"):
+    with pytest.raises(SettingError, match="expected 4 periods"):
         Gossip(CYCLE, train_periods=0)
     with pytest.raises(SettingError, match="Consensus: expected node_timeout of at"):
         Consensus(MIXING, node_timeout=-1.0)
-    with pytest.raises(ProtocolError, match=r"its start\(\) was not called"):
+    with pytest.raises(ProtocolError, match=r"call start\(\) first"):
         _ = Gossip(CYCLE).relay
 
 
 def test_missing_nodes_are_named() -> None:
     strategy = Consensus(max_degree(topology.cycle(5)), node_timeout=0.0)
-    with pytest.raises(ProtocolError, match=r"partition-id 0 to 4, found none.*\[4\]"):
+    with pytest.raises(ProtocolError, match=r"partition-id 0 to 4; missing: \[4\]"):
         train(strategy, App(), 1)
 
 
@@ -462,7 +462,7 @@ def test_a_hostile_message_costs_its_node_alone() -> None:
     grid.on_reply = spoil
     with logged() as lines:
         result, _ = train(strategy, app, 3, grid)
-    assert any("left out partition-1" in line for line in lines)
+    assert any("rejected the reply of partition-1" in line for line in lines)
     assert result.evaluate_metrics_clientapp[3]["num_nodes"] == 3
     assert result.train_metrics_clientapp[3]["num_mixed"] == 2
     assert strategy.ledger.round(3)["dropped"] >= 1

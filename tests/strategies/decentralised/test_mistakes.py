@@ -69,8 +69,11 @@ def test_numbers_that_cannot_be_mixed_are_left_out(name: str) -> None:
     strategy = STRATEGIES[name]()
     with logged() as lines:
         train(strategy, app, 12, grid)
-    assert any("left out partition-1: " in x and "has diverged" in x for x in lines)
-    assert not any("left out partition-0" in line for line in lines)
+    assert any(
+        "rejected the reply of partition-1: " in x and "has diverged" in x
+        for x in lines
+    )
+    assert not any("rejected the reply of partition-0" in line for line in lines)
     good = np.delete(models(strategy), BAD, axis=0)
     assert np.abs(good).max() < 10.0
 
@@ -126,7 +129,7 @@ def test_without_evaluations_the_result_is_what_neighbours_know() -> None:
     assert mean[0] > 2.0
     assert "Consensus: partition-0: " in lines[0]
     assert "evaluate" in lines[0]
-    assert "no node has shown its model" in lines[-1]
+    assert "no node sent its model" in lines[-1]
 
 
 def test_a_node_that_fails_is_named_each_time() -> None:

@@ -1,4 +1,4 @@
-"""Shows what ``budget(bytes=...)`` makes of an update, before anything is sent.
+"""Inspect how ``budget(bytes=...)`` allocates its bytes to the tensors of an update.
 
 >>> import torch
 >>> import fl_lowrank as fll
@@ -27,18 +27,18 @@ from .wire import payloads as wire
 
 @dataclass(frozen=True)
 class Allotment:
-    """The part of a budget that some tensors of an update get.
+    """The share of a byte budget that one group of tensors receives.
 
     Attributes
     ----------
     names : tuple[str, ...]
-        Tensors that travel together.
+        Names of the tensors that are encoded together.
     compressor : Compressor
-        Their compressor; several tensors travel as one vector.
+        Their compressor; several tensors are concatenated into one vector.
     num_bytes : float
-        Size of their body in the message; the message has some bytes more.
+        Size of their part of the message, excluding the message's framing.
     error : float
-        Squared error, in the units of the update squared.
+        Absolute squared error of the compressed tensors.
     """
 
     names: tuple[str, ...]
@@ -49,7 +49,7 @@ class Allotment:
 
 @dataclass(frozen=True)
 class Statistics:
-    """An update for `predicted`, which earlier releases had counted here.
+    """An update saved for `predicted`; kept for compatibility with older releases.
 
     Attributes
     ----------
@@ -73,28 +73,29 @@ def settings(
     method: str = "dither",
     rng: Rng | None = None,
 ) -> list[Allotment]:
-    """Measure the parts of a message of at most ``num_bytes`` bytes.
+    """Compress an update to at most ``num_bytes`` bytes, and measure each part.
 
     Parameters
     ----------
     update : Mapping[str, Tensor]
-        The tensors of the update; those that are not floating-point travel exactly.
+        The tensors of the update; those that are not floating-point are sent
+        losslessly.
     num_bytes : int
-        Most bytes of the whole message.
+        Maximum size of the whole message.
     method : str
         See `Budget`.
     rng : Rng, optional
-        Random numbers, if the method draws any.
+        Random stream, for stochastic methods.
 
     Returns
     -------
     list of Allotment
-        The settings, with measured sizes and errors.
+        The compressor chosen for each part, with its measured size and error.
 
     Raises
     ------
     InputError
-        If not even one entry fits, or a tensor is not finite.
+        If the budget is too small for a single entry, or a tensor is not finite.
     """
     codec = ModelCodec(Budget(bytes=num_bytes, method=method))
     found = []
@@ -110,12 +111,12 @@ def settings(
 
 @with_cpu_fallback
 def statistics(update: Mapping[str, Tensor], method: str = "dither") -> Statistics:
-    """Keep an update for `predicted`; `SettingError` if there is no such method."""
+    """Save an update for `predicted`; raise `SettingError` for an unknown method."""
     Budget(1, method)
     return Statistics(tuple(update), tuple(update.values()), method)
 
 
 def predicted(found: Statistics, num_bytes: int) -> list[Allotment]:
-    """Give `settings` for an update that `statistics` has kept."""
+    """Return `settings` for an update that `statistics` has saved."""
     update = dict(zip(found.names, found.parts, strict=True))
     return settings(update, num_bytes, found.method)

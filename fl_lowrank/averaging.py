@@ -1,14 +1,14 @@
-"""The mean over workers that send each other compressed updates, by any transport.
+"""Compressed all-reduce with error feedback, independent of the transport.
 
-Each worker has a `CompressedMean`. In every turn it sends one message to all workers,
-and decodes the messages of all::
+Each worker has a `CompressedMean`. In every step, called a *turn* in the API, it sends
+one message to all workers and decodes the messages of all workers::
 
     mean = CompressedMean(parameters, "topk(fraction=0.01) >> natural()", rank=rank)
     data = mean.encode(gradients)
-    gradients = mean.decode(messages)  # in the same order everywhere, its own included
+    gradients = mean.decode(messages)  # same order on all workers, own one included
 
-This is a `ModelCodec` with a feedback around it, and the receiver's side of that
-feedback. `ddp_comm_hooks` does the same inside PyTorch's ``DistributedDataParallel``.
+It combines a `ModelCodec` with both sides of an error-feedback method. `ddp_comm_hooks`
+uses it inside PyTorch's ``DistributedDataParallel``.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from .wire.payloads import layout_of
 
 @dataclass(frozen=True)
 class _Turn:
-    """A message of this worker, and what it will remember if the message counts."""
+    """A worker's pending message, and the state to commit once it is averaged."""
 
     data: bytes
     memory: dict[str, Tensor]
@@ -48,7 +48,7 @@ class _Turn:
 
 
 class CompressedMean:
-    """One worker's end of a mean over all workers, in which all weigh the same.
+    """One worker's side of an unweighted average of compressed updates.
 
     Workers that decode the same messages in the same order get the same mean.
 
@@ -58,30 +58,31 @@ class CompressedMean:
         Tensors with the names, shapes, dtypes and devices of the updates, such as the
         parameters of a model.
     compressor : str
-        A compressor, or rules by the names: ``"*.bias: f16(); *: powersgd(rank=4)"``.
-        Settings may be schedules, whose rounds are turns.
+        A spec string: a compressor, or rules by tensor name such as
+        ``"*.bias: f16(); *: powersgd(rank=4)"``. Settings may be schedules, in which
+        each turn counts as a round.
     feedback : str
-        The feedback around the compressor, see `fl_lowrank.feedback`. Updates in
-        float16 and bfloat16 are stored and sent in float32.
+        The error-feedback method; see `fl_lowrank.feedback`. Updates in float16 and
+        bfloat16 are stored and compressed in float32.
     rank : int
-        A number that no other worker has, so that each draws its own random numbers.
+        A number unique to this worker, which gives it an independent random stream.
     seed : int
-        Seed of the random numbers.
+        Random seed.
 
     Attributes
     ----------
     feedback : Feedback
-        The feedback with all its settings.
+        The error-feedback method, with defaults filled in.
     turn : int
-        Number of turns that have ended.
+        Number of completed turns.
 
     Raises
     ------
     SpecError
-        If the text of the compressor is not understood.
+        If the spec string is invalid.
     SettingError
-        If a setting is out of range, or if the compressor cannot be used with the
-        feedback for one of the tensors.
+        If a setting is out of range, or the compressor of some tensor is incompatible
+        with the error-feedback method.
 
     Examples
     --------
@@ -116,8 +117,8 @@ class CompressedMean:
         codecs = [ModelCodec(text) for text in self._scheduled.texts]
         if any(codec.importance(self.layout) for codec in codecs):
             msg = (
-                f"CompressedMean: cannot use {compressor}: there are no samples to "
-                "find importance weights with; use topk"
+                f"CompressedMean: cannot use {compressor}: it needs training samples "
+                "to compute importance weights; use topk"
             )
             raise SettingError(msg)
         self._codec = codecs[0]
@@ -125,16 +126,16 @@ class CompressedMean:
         self.turn = 0
         self._draws = stream(seed, rank)
         self._memory = self.feedback.init(zeros)
-        self._total: dict[str, Tensor] = {}  # all memories, as far as receivers know
+        self._total: dict[str, Tensor] = {}  # feedback state, summed over all workers
         self._compressors: State = {}
         self._sent: _Turn | None = None
 
     @cpu_by_default()
     def encode(self, update: Tensors) -> bytes:
-        """Give this worker's message of a turn.
+        """Compress an update, and return this worker's message for the turn.
 
-        The message counts once `decode` is called. If the turn is given up before that,
-        the next message replaces this one, and nothing of the update is stored.
+        The state is committed only by `decode`. If the turn is abandoned before that,
+        the next message replaces this one, and the update leaves no trace.
 
         Raises
         ------
@@ -153,24 +154,26 @@ class CompressedMean:
 
     @cpu_by_default()
     def decode(self, messages: Sequence[Buffer]) -> dict[str, Tensor]:
-        """Give the mean of all workers' updates in a turn, and end the turn.
+        """Return the mean of all workers' updates, and end the turn.
 
         Parameters
         ----------
         messages : sequence of bytes
-            Messages of all workers, this one included, in the same order everywhere.
+            The messages of all workers, including this one, in the same order on every
+            worker.
 
         Raises
         ------
         WireError
-            If a message is damaged or of another model. The turn can be repeated then.
+            If a message is corrupted or belongs to another model. The turn can then be
+            repeated.
         """
         turn, messages = self._sent, list(messages)
         if turn is None or turn.data not in messages:
             msg = (
-                "CompressedMean: expected the last message of this worker among the "
-                f"{len(messages)} of the turn, found it missing; encode first, and add "
-                "the new message to those of the others"
+                "CompressedMean: expected this worker's last message among the "
+                f"{len(messages)} messages, found it missing; call encode first, and "
+                "pass its message along with those of the other workers"
             )
             raise ProtocolError(msg)
         arrived, sent = self._summed(messages, messages.index(turn.data))
@@ -190,9 +193,9 @@ class CompressedMean:
         }
 
     def state_dict(self) -> dict[str, Any]:
-        """Give the state that this worker needs to continue; each worker saves its own.
+        """Return this worker's state for a checkpoint; each worker saves its own.
 
-        The tensors are those in use, and are never changed in place.
+        The tensors are not copied; they are never modified in place.
         """
         return {
             "feedback": str(self.feedback),
@@ -203,20 +206,20 @@ class CompressedMean:
         }
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Continue from what `state_dict` gave; the compressor may be another one.
+        """Restore the state from `state_dict`; the compressor may differ.
 
         Raises
         ------
         ProtocolError
-            If the state belongs to another feedback or model.
+            If the state belongs to a different error-feedback method or model.
         """
         memory, found = state_dict["memory"], state_dict["feedback"]
         shapes = {name: t.shape for name, t in self.layout.items()}
         if found != str(self.feedback) or not self.feedback.fits(memory, shapes):
             msg = (
                 f"CompressedMean: expected a state of feedback {self.feedback} for "
-                f"{len(shapes)} tensors, found one of {found} or of another model; let "
-                "all workers begin without a state"
+                f"{len(shapes)} tensors, found one of {found} or of another model; "
+                "start all workers without a saved state"
             )
             raise ProtocolError(msg)
         self.turn = state_dict["turn"]
@@ -226,13 +229,13 @@ class CompressedMean:
         self._sent = None
 
     def _own(self, name: str, x: Tensor | None) -> Tensor:
-        """Copy a tensor of the update, in the dtype in which it is stored."""
+        """Validate a tensor of the update, and copy it to the working dtype."""
         expected = self.layout[name]
         if x is None or tuple(x.shape) != expected.shape:
             msg = (
                 f"CompressedMean: tensor {name!r}: expected one of shape "
-                f"{expected.shape}, found {x if x is None else tuple(x.shape)}; begin "
-                "with the tensors that every update has"
+                f"{expected.shape}, found {x if x is None else tuple(x.shape)}; every "
+                "update must have the tensors that were passed as like="
             )
             raise InputError(msg)
         return move_off_mps(x).detach().to(expected.dtype, copy=True)
@@ -240,7 +243,7 @@ class CompressedMean:
     def _summed(
         self, messages: Sequence[Buffer], own: int
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """Sum messages in their order, in float64; also decode that of this worker."""
+        """Return the float64 sum of all messages, and this worker's decoded one."""
         exact = self.feedback.has_share
         total, alone = (UpdateSum(self.layout, exact=exact) for _ in range(2))
         with_layout = ((data, self.layout) for data in messages)

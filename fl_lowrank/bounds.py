@@ -1,13 +1,14 @@
-"""Formulas for the fewest possible bits, and for the bits that papers count.
+"""Rate-distortion lower bounds, and the bit counts stated in compression papers.
 
-Nothing here looks at a message: measured sizes are compared with these numbers. ``d``
-is the number of entries, ``alpha`` a relative squared error ``|C(x) - x|^2 / |x|^2``
-(the ``1 - delta`` of `Contractive`), bits are for a whole tensor.
+These are formulas against which measured message sizes are compared. ``d`` is the
+number of entries, and ``alpha`` the normalized squared error ``|C(x) - x|^2 / |x|^2``
+(the ``1 - delta`` of `Contractive`). Bit counts are for a whole tensor.
 
-Lower bounds: `uncertainty_bits` for any compressor, in the worst case;
-`gaussian_bits` in the mean over Gaussian data; `spherical_cap_bits` in the mean over
-directions. An unbiased compressor with variance omega needs as many bits as one with
-``alpha = omega / (1 + omega)``, since ``C / (1 + omega)`` has that error.
+There are three lower bounds: `uncertainty_bits` for any compressor in the worst case,
+`gaussian_bits` in expectation over Gaussian data, and `spherical_cap_bits` in
+expectation over directions. An unbiased compressor with variance omega needs as many
+bits as one with ``alpha = omega / (1 + omega)``, since ``C / (1 + omega)`` has that
+error.
 
 References
 ----------
@@ -35,7 +36,7 @@ from .errors import SettingError
 _LN2 = math.log(2.0)
 _FRACTION_STEPS = 10_000
 _FRACTION_FLOOR = 1e-300
-#: Bits of a float32 number in the papers' counts, and of one whose sign is known.
+#: Bits that papers count for a float32 value, and for one whose sign is known.
 FLOAT_BITS = 32.0
 NORM_BITS = 31.0
 
@@ -74,7 +75,8 @@ def gaussian_bits(variances: Iterable[float], alpha: float) -> float:
     goal = alpha * float(ordered.sum())
     if goal == 0.0:
         return 0.0
-    # If the i smallest entries are under water, the others share the rest of the error.
+    # If the i smallest variances are below the water level, the others share the
+    # remaining error equally.
     below = np.concatenate(([0.0], np.cumsum(ordered)[:-1]))
     levels = (goal - below) / np.arange(len(ordered), 0, -1)
     first = int(np.argmax(levels <= ordered))
@@ -82,7 +84,7 @@ def gaussian_bits(variances: Iterable[float], alpha: float) -> float:
 
 
 def spherical_cap_bits(d: int, alpha: float) -> float:
-    """``-log2 P(alpha, d)``: least mean bits for a random direction.
+    """``-log2 P(alpha, d)``: the minimum expected bits for a random direction.
 
     Albasyoni et al. (2020): each message covers at most a cap of probability P.
     """
@@ -90,7 +92,7 @@ def spherical_cap_bits(d: int, alpha: float) -> float:
 
 
 def efficiency(bits: float, d: int, nmse: float) -> float:
-    """Measured bits over `uncertainty_bits` at the measured error; 1 is perfect.
+    """Return ``bits`` over `uncertainty_bits` at the same error; 1 is optimal.
 
     Infinite for ``nmse >= 1``, where no bit is needed, and zero for an exact copy.
     """
@@ -137,8 +139,8 @@ def cap_mean_cosine(d: int, alpha: float) -> float:
 def log_beta_inc(a: float, b: float, x: float) -> float:
     """Natural logarithm of the regularised incomplete beta function I_x(a, b).
 
-    By its continued fraction, on the side where that converges quickly; only the
-    logarithm is formed, so values far below the smallest float are fine.
+    Evaluated by its continued fraction, on the side where that converges quickly. Only
+    the logarithm is computed, so the function works far below the smallest float.
     """
     if not (a > 0.0 and b > 0.0 and 0.0 < x < 1.0):
         msg = f"log_beta_inc: expected a, b > 0 and 0 < x < 1, found {a}, {b}, {x}"
@@ -171,7 +173,7 @@ def _away(value: float) -> float:
     return value if abs(value) > _FRACTION_FLOOR else _FRACTION_FLOOR
 
 
-# --- what the papers count -----------------------------------------------------------
+# --- bit counts stated in papers -----------------------------------------------------
 
 
 def index_set_bits(k: int, d: int) -> float:
@@ -181,7 +183,7 @@ def index_set_bits(k: int, d: int) -> float:
 
 
 def topk_bits(d: int, k: int) -> float:
-    """``32 k`` and the cheapest of a list, an enumeration and a bitmap of positions."""
+    """``32 k``, plus the cheapest of a list, enumeration or bitmap of positions."""
     listed = k * math.ceil(math.log2(d)) if d > 1 else 0
     return FLOAT_BITS * k + min(float(listed), index_set_bits(k, d), float(d))
 
@@ -218,14 +220,18 @@ def sparse_dithering_bits(d: int, nu: float) -> float:
 
 
 def sparse_dithering_unbiased_bits(d: int, omega: float) -> float:
-    """Mean of Albasyoni et al.: ``30 + log2 d + (log2 3 + 1 / (2 sqrt omega)) d``."""
+    """Return the expected bits of unbiased sparse dithering.
+
+    Albasyoni et al. (2020): ``30 + log2 d + (log2 3 + 1 / (2 sqrt omega)) d``.
+    """
     per_entry = math.log2(3.0) + 0.5 / math.sqrt(omega)
     return 30.0 + math.log2(max(d, 1)) + per_entry * d
 
 
 def spherical_bits(d: int, alpha: float, norm_bits: float = NORM_BITS) -> float:
-    """Mean of Albasyoni et al.: the norm and ``-log2 P(alpha, d) + 3`` bits.
+    """Return the expected bits of spherical compression, for one block.
 
-    Of one block; their Golomb-Rice code is within 1.56 bits of ``-log2 P``.
+    Albasyoni et al. (2020): the norm plus ``-log2 P(alpha, d) + 3`` bits. Their
+    Golomb-Rice code is within 1.56 bits of ``-log2 P``.
     """
     return norm_bits + spherical_cap_bits(d, alpha) + 3.0

@@ -1,4 +1,4 @@
-"""Reads, decodes and sums payloads, whichever compressor has made them."""
+"""Parsing, decoding and summation of the payloads of any compressor."""
 
 from __future__ import annotations
 
@@ -30,20 +30,20 @@ __all__ = [
 
 
 def received(compressor: Compressor, x: Tensor, state: State | None = None) -> Tensor:
-    """Give C(x): what the other end decodes from a message of ``x``."""
+    """Compress and decode ``x``, and return C(x) as the receiver would see it."""
     before = compressor.init(tuple(x.shape)) if state is None else state
     return decode(compressor.encode(x, before, stream(0))[0])
 
 
 def unpack(data: bytes, expect: TensorLayout | None = None) -> Payload:
-    """Read a message that `wire.pack` wrote.
+    """Parse a message that `wire.pack` serialized.
 
     Parameters
     ----------
     data : bytes
-        The message, from anyone: reading is strict and bounded.
+        The message. It may be untrusted, since parsing is strict and bounded.
     expect : TensorLayout, optional
-        Shape and dtype that the tensor must have. Without them the message may announce
+        Shape and dtype that the tensor must have. Without it, the message may declare
         up to 2^31 entries.
 
     Raises
@@ -59,14 +59,15 @@ def accumulate(
 ) -> None:
     """Add the weighted payloads to the dense sum ``out``, in place.
 
-    Sparse and low-rank payloads are added without a dense tensor for each, and sketches
-    are summed before they are decoded.
+    Sparse and low-rank payloads are added without building a dense tensor for each, and
+    sketches are summed before they are decoded.
 
     Raises
     ------
     WireError
-        If the fields of a payload contradict each other, or a sum of sketches cannot
-        be decoded; ``out`` is then as it was. If the sum overflows: ``out`` is spoilt.
+        If the fields of a payload are inconsistent, or a sum of sketches cannot be
+        decoded; ``out`` is then unchanged. Also if the sum overflows, which leaves
+        ``out`` invalid.
     """
     parts = zip(map(addend, payloads), weights, strict=True)
     total = move_off_mps(out)
@@ -76,24 +77,24 @@ def accumulate(
     if not all_finite(total):
         msg = (
             f"accumulate: the sum of {len(payloads)} payloads overflows {out.dtype}; "
-            "a sender is at fault, decode them one by one to find it"
+            "decode them one by one to find the faulty sender"
         )
         raise WireError(msg)
 
 
 def add(payloads: Sequence[Payload]) -> Payload:
-    """Sum payloads without decoding them; the sum is a payload again.
+    """Sum payloads in compressed form, and return the sum as a payload.
 
-    A relay may do so: it decodes no value, and the sum is packed like any other
-    payload.
+    This allows in-network aggregation: a relay decodes no values, and serializes the
+    sum like any other payload.
 
     Raises
     ------
     InputError
         If there are no payloads.
     WireError
-        If they differ in kind, shape, dtype or settings, if their kind is not
-        `Additive`, or if the sum does not fit.
+        If the payloads differ in kind, shape, dtype or settings, if their compressor is
+        not `Additive`, or if the sum cannot be represented.
     """
     if not payloads:
         msg = "add: expected at least one payload, found none"
@@ -108,7 +109,7 @@ def add(payloads: Sequence[Payload]) -> Payload:
             msg = (
                 f"add: payload 0 is a {first.kind.name} of {first.dtype}, "
                 f"{first.shape}, and payload {i} a {other.kind.name} of "
-                f"{other.dtype}, {other.shape}; leave it out"
+                f"{other.dtype}, {other.shape}; omit it from the sum"
             )
             raise WireError(msg)
     cls = DECODERS[first.kind]

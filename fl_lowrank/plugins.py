@@ -1,12 +1,13 @@
-"""Compressors of other packages, which texts can name like those of this package.
+"""Registration of third-party compressors, so that spec strings can name them.
 
-A package announces its compressors by an entry point. Every process that has the
-package installed finds them: servers, clients and tools::
+A package declares its compressors as entry points. Every process in which the package
+is installed then finds them, whether server, client or tool::
 
     [project.entry-points."fl_lowrank.compressors"]
     thirds = "my_package:Thirds"
 
-A compressor that is part of an app is registered where client and server import it::
+A compressor defined inside an app is registered in a module that both client and server
+import::
 
     fl_lowrank.register(Thirds)
 """
@@ -33,38 +34,41 @@ from .errors import SettingError, SpecError, log
 from .types import Compressor, Kind
 
 GROUP = "fl_lowrank.compressors"
-#: Environment variable: modules whose compressors this process and its children load.
+#: Environment variable that lists modules to load compressors from; child processes
+#: inherit it.
 MODULES = "FL_LOWRANK_IMPORT"
 
 _Class = TypeVar("_Class", bound=type[Compressor])
 _NAME = re.compile(r"[a-z][a-z0-9_]*")
-#: A compressor in a request: its name, and the package that has it.
+#: A plugin requirement in a request: the compressor's name and its package.
 _NEED = re.compile(r"([a-z][a-z0-9_]{0,99})=([\w.-]{1,100})")
 
 _builtin = frozenset(COMPRESSORS)
-#: Reentrant, since a package may read texts while it is imported.
+#: Reentrant, because a plugin may parse spec strings while it is being imported.
 _lock = RLock()
 _loaded = False
 
 
 def register(cls: _Class) -> _Class:
-    """Let texts name a compressor, and let its payloads be read; give the class back.
+    """Register a compressor class for spec strings and decoding, and return it.
 
     Raises
     ------
     SettingError
-        If another compressor has the same name, or its payloads the same number.
+        If another compressor has the same name or the same payload code.
     """
     name = getattr(cls, "name", None)
     if not isinstance(name, str) or not _NAME.fullmatch(name):
         msg = (
-            f"register: expected {cls.__name__}.name, a ClassVar of small letters, "
-            f"digits and underscores, found {name!r}"
+            f"register: expected {cls.__name__}.name, a ClassVar of lowercase "
+            f"letters, digits and underscores, found {name!r}"
         )
         raise SettingError(msg)
     there = COMPRESSORS.get(name, cls)
-    if _path(there) != _path(cls):  # a class that was loaded anew is no other one
-        msg = f"register: {_path(there)} is called {name!r}; rename {_path(cls)}"
+    if _path(there) != _path(cls):  # a reloaded class is not a conflict
+        msg = (
+            f"register: {_path(there)} is already called {name!r}; rename {_path(cls)}"
+        )
         raise SettingError(msg)
     if cls.kind is not None:
         _register_kind(cls.kind, cls)
@@ -73,15 +77,15 @@ def register(cls: _Class) -> _Class:
 
 
 def _register_kind(kind: Kind, cls: type[Compressor]) -> None:
-    """Let the class that defines a kind of payload decode it, and no subclass."""
+    """Register as decoder the class that defines a payload kind, not a subclass."""
     owner = next(base for base in cls.__mro__ if "kind" in vars(base))
     other = KINDS.known(kind.code)
     there = owner if other is None else DECODERS[other]
     if _path(there) != _path(owner):
         msg = (
-            f"register: payloads {kind.name!r} of {_path(cls)} have the number "
-            f"{kind.code}, which those of {(other or kind).name!r} have, decoded by "
-            f"{_path(there)}; take another name for the kind"
+            f"register: the payload kind {kind.name!r} of {_path(cls)} has the code "
+            f"{kind.code}, which is taken by {(other or kind).name!r} of "
+            f"{_path(there)}; choose another name for the kind"
         )
         raise SettingError(msg)
     DECODERS[kind] = owner
@@ -93,10 +97,10 @@ def _path(cls: type) -> str:
 
 
 def register_parts(compressor: Compressor, *, strict: bool = True) -> None:
-    """Register the class of a compressor, and those of its parts.
+    """Register the class of a compressor, and those of its nested compressors.
 
-    With ``strict=False`` a class that cannot be registered, such as one without a name,
-    stays unknown; its compressor then has no text.
+    With ``strict=False``, a class that cannot be registered, such as one without a
+    name, is skipped; spec strings then cannot refer to it.
     """
     for value in vars(compressor).values():
         if isinstance(value, Compressor):
@@ -131,8 +135,8 @@ def register_module(name: str) -> None:
     ]
     if not found:
         msg = (
-            f"{name}: expected a module with compressors of its own, found none; "
-            "import them in it"
+            f"{name}: expected a module with custom compressors, found none; define "
+            "or import them in that module"
         )
         raise SettingError(msg)
     for cls in found:
@@ -140,7 +144,7 @@ def register_module(name: str) -> None:
 
 
 def share_module(name: str) -> None:
-    """Register a module's compressors, here and in processes that are started later.
+    """Register a module's compressors here and in future child processes.
 
     Raises
     ------
@@ -162,7 +166,7 @@ def _add_to_environment(variable: str, text: str, separator: str) -> None:
 
 
 def load() -> None:
-    """Register the compressors of other packages, once in a process."""
+    """Register the compressors of installed plugins, once per process."""
     global _loaded
     with _lock:
         if _loaded:
@@ -181,9 +185,10 @@ def load() -> None:
 
 @lru_cache
 def needs(text: str) -> tuple[str, ...]:
-    """Name the compressors of other packages in a text, each with its package.
+    """List the third-party compressors in a spec string, as ``name=package``.
 
-    The text must have been read before, so that all its compressors are registered.
+    The spec string must have been parsed before, so that its compressors are
+    registered.
     """
     others = (name for name in COMPRESSORS if name not in _builtin)
     return tuple(
@@ -195,19 +200,19 @@ def needs(text: str) -> tuple[str, ...]:
 
 @cache
 def _package(cls: type) -> str:
-    """Name the package to install for a class, or its module if it is of an app."""
+    """Return the distribution that provides a class, or else the class's module."""
     top = cls.__module__.partition(".")[0]
     return packages_distributions().get(top, [cls.__module__])[0]
 
 
-@lru_cache  # known compressors stay known
+@lru_cache  # compressors are never unregistered
 def require(needed: tuple[str, ...]) -> None:
-    """Refuse compressors that `needs` has named if they are not known here.
+    """Check that the compressors listed by `needs` are available in this process.
 
     Raises
     ------
     SpecError
-        If one is not known; the message names the package to install.
+        If one is missing; the message names the package to install.
     """
     for found in filter(None, map(_NEED.fullmatch, needed)):
         name, package = found.groups()
@@ -215,18 +220,18 @@ def require(needed: tuple[str, ...]) -> None:
             load()
         if name not in COMPRESSORS:
             msg = (
-                f"the compressor {name!r} is asked for, and not known here; it is in "
-                f"{package}: install that where this client runs, or register it in "
-                "the ClientApp's module"
+                f"the server requests the compressor {name!r}, which is unknown here; "
+                f"it is in {package}: install that where this client runs, or "
+                "register it in the ClientApp's module"
             )
             raise SpecError(msg)
 
 
 class Kinds(dict[int, Kind]):
-    """Kinds of payload by their numbers; looks for unknown ones in other packages."""
+    """Payload kinds by code; an unknown code triggers loading the plugins."""
 
     def known(self, code: int) -> Kind | None:
-        """Give a kind if it is registered."""
+        """Return a registered kind or None, without loading plugins."""
         return dict.get(self, code)
 
     def __missing__(self, code: int) -> Kind:
@@ -239,5 +244,5 @@ class Kinds(dict[int, Kind]):
 DECODERS.update(
     {vars(cls)["kind"]: cls for cls in COMPRESSORS.values() if "kind" in vars(cls)}
 )
-#: All kinds that messages may have.
+#: All payload kinds that can be decoded.
 KINDS = Kinds((kind.code, kind) for kind in DECODERS)

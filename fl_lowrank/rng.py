@@ -1,13 +1,14 @@
-"""Randomness as an argument: keyed streams from a counter hash.
+"""Counter-based random numbers, passed explicitly as keyed streams.
 
-An `Rng` is a value, a 64-bit key. It holds no position: the same stream asked
-twice gives the same numbers, and independent draws come from `Rng.child`. So the
-order of clients, a retried message or the placement of a process change nothing.
+Like a JAX key, an `Rng` is an immutable 64-bit value without a position. Drawing twice
+from the same stream returns the same numbers; independent draws come from `Rng.child`.
+Results therefore do not depend on the order of clients, on retries, or on which process
+runs a client.
 
-The numbers are a hash of (key, counter): two rounds of the 32-bit mixer by C.
-Wellons ("lowbias32", 2018, public domain constants) in integer arithmetic alone,
-so they are the same on every device, thread count and release. That makes
-them fit for draws that both ends of a wire repeat. They are not for cryptography.
+Each number is a hash of (key, counter): two rounds of the 32-bit mixer by C. Wellons
+("lowbias32", 2018, public domain constants). It uses only integer arithmetic, so the
+numbers are identical on every device, thread count and release, and client and server
+can reproduce the same draws. They are not cryptographically secure.
 """
 
 from __future__ import annotations
@@ -22,18 +23,18 @@ from torch import Tensor
 
 from .errors import SettingError
 
-_CHUNK = 1 << 16  # entries hashed at a time on a CPU: the work stays in its cache
+_CHUNK = 1 << 16  # entries hashed at a time on a CPU, to stay in the cache
 _MIXER = ((16, 0x21F0AAAD), (15, 0xD35A2D97), (15, 1))  # shift right, then multiply
 
 
 def _signed(value: int) -> int:
-    """Give the 32-bit pattern ``value`` as the signed number that int32 holds."""
+    """Reinterpret a 32-bit pattern as a signed int32 value."""
     value &= 0xFFFFFFFF
     return value - (1 << 32) if value >= 1 << 31 else value
 
 
 def _hash_host(first: int, key: int, out: npt.NDArray[np.uint32]) -> None:
-    """Fill ``out`` with the hash of the counters from ``first`` on."""
+    """Fill ``out`` with the hashes of consecutive counters, starting at ``first``."""
     size = min(_CHUNK, out.size)
     scratch, counters = np.empty(size, np.uint32), np.arange(size, dtype=np.uint32)
     for begin in range(0, out.size, _CHUNK):
@@ -50,12 +51,12 @@ def _hash_host(first: int, key: int, out: npt.NDArray[np.uint32]) -> None:
 
 
 def _hash_device(first: int, key: int, count: int, device: torch.device) -> Tensor:
-    """Give the hash of ``count`` counters from ``first`` on, on a device."""
+    """Hash ``count`` consecutive counters, starting at ``first``, on a device."""
     return _mixed(torch.arange(first, first + count, device=device), key)
 
 
 def _mixed(counters: Tensor, key: int) -> Tensor:
-    """Hash counters with torch, whose int32 shifts keep the sign: hence the masks."""
+    """Hash counters with PyTorch; the masks undo its sign-extending int32 shifts."""
     h = counters.to(torch.int32, copy=True)
     for half in (key & 0xFFFFFFFF, key >> 32):
         h ^= _signed(half)
@@ -67,7 +68,7 @@ def _mixed(counters: Tensor, key: int) -> Tensor:
 
 @dataclass(frozen=True)
 class Rng:
-    """A stream of random numbers, given by its key alone.
+    """An immutable stream of random numbers, determined by its key.
 
     Attributes
     ----------
@@ -78,7 +79,7 @@ class Rng:
     key: int
 
     def child(self, *keys: int | str) -> Rng:
-        """Give the stream for ``keys``, independent of this one and its others."""
+        """Derive an independent stream, identified by ``keys``."""
         return stream(self.key, *keys)
 
     def bits32(
@@ -86,13 +87,13 @@ class Rng:
     ) -> Tensor:
         """Draw ``count`` int32 patterns, uniform over all 2^32.
 
-        ``start`` jumps: ``bits32(n, start=s)`` is ``bits32(s + n)[s:]``. The
-        counters, ``start + count``, end at 2^32 (`SettingError` beyond).
+        ``start`` skips ahead: ``bits32(n, start=s)`` equals ``bits32(s + n)[s:]``.
+        `SettingError` is raised if ``start + count`` exceeds 2^32.
         """
         if start + count > 1 << 32:
             msg = (
                 f"Rng.bits32: expected counters below 2^32, found {start + count}; "
-                "take a child stream for each block"
+                "use a child stream for each block"
             )
             raise SettingError(msg)
         device = torch.device(device)
@@ -103,24 +104,25 @@ class Rng:
         return torch.from_numpy(out.view(np.int32))
 
     def bits32_at(self, counters: Tensor) -> Tensor:
-        """Draw the patterns of some counters alone: ``bits32(n)[counters]``.
+        """Draw only the values at the given counters: ``bits32(n)[counters]``.
 
-        ``counters`` are int64 below 2^32, of any shape; the draws lie on their device.
+        ``counters`` are int64 values below 2^32, of any shape. The result is on the
+        same device.
         """
         return _mixed(counters, self.key)
 
     def uniform(
         self, count: int, device: torch.device | str = "cpu", start: int = 0
     ) -> Tensor:
-        """Draw float32 numbers in [0, 1), multiples of 2^-24; ``start`` jumps."""
+        """Draw float32 multiples of 2^-24 in [0, 1); ``start`` skips ahead."""
         bits = self.bits32(count, device, start)
         return ((bits >> 8) & 0xFFFFFF).to(torch.float32).mul_(2.0**-24)
 
     def normal(self, *shape: int, device: torch.device | str = "cpu") -> Tensor:
         """Draw float32 standard normal numbers (Box-Muller).
 
-        The logarithm and cosine may differ in the last bit between devices: use
-        it only where one end draws.
+        The logarithm and cosine may differ in the last bit between devices, so do not
+        use this for draws that client and server must both reproduce.
         """
         count = 1
         for n in shape:
@@ -135,8 +137,8 @@ class Rng:
     def subset(self, k: int, d: int, device: torch.device | str = "cpu") -> Tensor:
         """Draw ``k`` of ``d`` positions without replacement, in increasing order.
 
-        The ``k`` smallest of ``d`` distinct random numbers: uniform over all
-        subsets up to ties of 32 bits, which go to the smaller position.
+        Selects the ``k`` smallest of ``d`` random 32-bit values. This is uniform over
+        all subsets except for ties, which favor the smaller position.
         """
         draws = self.bits32(d, device).to(torch.int64)
         draws.mul_(1 << 31).add_(torch.arange(d, device=device))
@@ -145,10 +147,11 @@ class Rng:
 
 
 def stream(seed: int, *keys: int | str) -> Rng:
-    """Make the stream for a seed and any keys, such as (client, ticket, tensor).
+    """Create the stream for a seed and keys, such as (client, request, tensor).
 
-    Different keys give independent streams; ``stream(s, "a", 1)`` is the same in
-    every process. Never key by run or node ids of Flower, which are new in each run.
+    Different keys yield independent streams, and ``stream(s, "a", 1)`` is the same in
+    every process. Do not use Flower's run or node IDs as keys, because they change in
+    every run.
     """
     digest = hashlib.blake2b(digest_size=8)
     digest.update((seed & (2**64 - 1)).to_bytes(8, "little"))

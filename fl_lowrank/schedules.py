@@ -1,21 +1,21 @@
-"""Settings that change from round to round: pure functions of the round.
+"""Schedules: compressor settings that are a function of the round.
 
 ==============================================  ====================================
-``linear(start, end, rounds=n)``                equal steps from one round to the next
-``cosine(start, end, rounds=n)``                half a cosine: slow, fast, slow
-``exponential(start, end, rounds=n)``           equal factors
+``linear(start, end, rounds=n)``                linear interpolation
+``cosine(start, end, rounds=n)``                cosine annealing
+``exponential(start, end, rounds=n)``           geometric interpolation
 ``steps(value, at=r, then=other)``              ``other`` from round r on
 ==============================================  ====================================
 
-The first three give ``start`` up to round ``begin`` (1 by default), and ``end`` from
-round ``begin + n - 1`` on. ``steps`` takes any two settings: numbers, texts,
-compressors, or schedules, which count the same rounds as the one around them.
+The first three return ``start`` until round ``begin`` (1 by default), and ``end`` from
+round ``begin + n - 1`` on. ``steps`` switches between any two settings: numbers,
+strings, compressors or other schedules. Nested schedules use the same round numbers as
+the enclosing one.
 
-Cosine: I. Loshchilov, F. Hutter, "SGDR: Stochastic Gradient Descent with Warm
-Restarts", ICLR 2017, arXiv 1608.03983, equation 5, without restarts. Exponential: a
-sparsity that changes by a factor each epoch warms up the training in Y. Lin, S. Han,
-H. Mao, Y. Wang, W. J. Dally, "Deep Gradient Compression", ICLR 2018, arXiv 1712.01887,
-section 3.4.
+Cosine annealing follows I. Loshchilov, F. Hutter, "SGDR: Stochastic Gradient Descent
+with Warm Restarts", ICLR 2017, arXiv 1608.03983, equation 5, without restarts. An
+exponential warm-up of the sparsity is used in Y. Lin, S. Han, H. Mao, Y. Wang, W. J.
+Dally, "Deep Gradient Compression", ICLR 2018, arXiv 1712.01887, section 3.4.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from .types import format_setting
 
 #: The last round that a schedule may name.
 MAX_ROUND = 1 << 31
-#: A ramp is checked at this many steps, in place of all its rounds.
+#: A ramp is validated at this many intervals instead of at every round.
 _SAMPLES = 16
-_DIGITS = 12  # of numbers between the ends: 0.25 rather than 0.24999999999999997
+_DIGITS = 12  # significant digits: 0.25 rather than 0.24999999999999997
 
 
 class Schedule(ABC):
@@ -43,14 +43,14 @@ class Schedule(ABC):
 
     @abstractmethod
     def of(self, round_: int) -> object:
-        """Give the setting in a round: a value, or another schedule."""
+        """Return the setting for a round: a value, or another schedule."""
 
     @abstractmethod
     def turns(self) -> set[int]:
-        """Give rounds that show how the setting changes: ends, jumps, some between."""
+        """Return the rounds at which to validate: endpoints, jumps and samples."""
 
     def parts(self) -> tuple[object, ...]:
-        """Give the settings that it chooses from, which may be schedules too."""
+        """Return the nested settings, which may themselves be schedules."""
         return ()
 
     def __str__(self) -> str:
@@ -65,16 +65,16 @@ class Schedule(ABC):
 
 @dataclass(frozen=True)
 class Ramp(Schedule):
-    """A number that changes from one value to another over some rounds.
+    """Base class of schedules that interpolate between two numbers.
 
     Parameters
     ----------
     start, end : int or float
-        The first number and the last.
+        The initial and the final value.
     rounds : int
-        Rounds from the first to the last, both counted; at least 2.
+        Length of the ramp in rounds, including both endpoints; at least 2.
     begin : int
-        The round of the first number.
+        The round at which the ramp starts.
 
     Raises
     ------
@@ -94,7 +94,7 @@ class Ramp(Schedule):
         _check_round(self.name, "begin", self.begin, least=1)
 
     def of(self, round_: int) -> float:
-        """Give the number of a round; between the ends it is a float."""
+        """Return the value for a round; interpolated values are floats."""
         done = round_ - self.begin
         if done <= 0:
             return self.start
@@ -106,17 +106,17 @@ class Ramp(Schedule):
 
     @abstractmethod
     def _between(self, t: float) -> float:
-        """Give the number at t in (0, 1)."""
+        """Return the interpolated value at t in (0, 1)."""
 
     def turns(self) -> set[int]:
-        """Give both ends and some rounds between them."""
+        """Return both endpoints, and evenly spaced rounds between them."""
         gaps = min(self.rounds - 1, _SAMPLES)
         return {self.begin + i * (self.rounds - 1) // gaps for i in range(gaps + 1)}
 
 
 @dataclass(frozen=True)
 class Linear(Ramp):
-    """Equal steps from one round to the next; see `Ramp`."""
+    """Linear interpolation from ``start`` to ``end``; see `Ramp`."""
 
     name: ClassVar[str] = "linear"
 
@@ -126,7 +126,7 @@ class Linear(Ramp):
 
 @dataclass(frozen=True)
 class Cosine(Ramp):
-    """Half a cosine between the ends; see `Ramp`."""
+    """Cosine annealing from ``start`` to ``end``; see `Ramp`."""
 
     name: ClassVar[str] = "cosine"
 
@@ -137,7 +137,7 @@ class Cosine(Ramp):
 
 @dataclass(frozen=True)
 class Exponential(Ramp):
-    """Equal factors from one round to the next; see `Ramp`. Both ends are positive."""
+    """Geometric interpolation between two positive values; see `Ramp`."""
 
     name: ClassVar[str] = "exponential"
 
@@ -156,14 +156,14 @@ class Exponential(Ramp):
 
 @dataclass(frozen=True)
 class Steps(Schedule):
-    """One setting, and another from some round on.
+    """A schedule that switches from one setting to another at a given round.
 
     Parameters
     ----------
     value, then : object
-        Any settings, schedules included.
+        The settings before and after the switch; they may be schedules.
     at : int
-        The first round of ``then``.
+        The first round in which ``then`` applies.
 
     Raises
     ------
@@ -181,21 +181,21 @@ class Steps(Schedule):
         _check_round(self.name, "at", self.at, least=2)
 
     def of(self, round_: int) -> object:
-        """Give the setting of a round."""
+        """Return the setting for a round."""
         return self.value if round_ < self.at else self.then
 
     def turns(self) -> set[int]:
-        """Give the rounds before and after the jump."""
+        """Return the rounds just before and after the switch."""
         return {self.at - 1, self.at}
 
     def parts(self) -> tuple[object, ...]:
-        """Give both settings."""
+        """Return both settings."""
         return self.value, self.then
 
 
 def _check_number(who: str, value: float) -> None:
     ok = isinstance(value, int | float) and not isinstance(value, bool)
-    # An integer beyond the floats is not finite here either.
+    # The comparison also rejects integers too large for a float.
     if not ok or not abs(value) <= sys.float_info.max:
         msg = f"{who}: expected finite numbers for start and end, found {value}"
         raise SettingError(msg)
@@ -203,11 +203,11 @@ def _check_number(who: str, value: float) -> None:
 
 def _check_round(who: str, what: str, value: object, *, least: int) -> None:
     if type(value) is not int or not least <= value <= MAX_ROUND:
-        msg = f"{who}: expected {what} of {least} to {MAX_ROUND}, found {value}"
+        msg = f"{who}: expected {what} from {least} to {MAX_ROUND}, found {value}"
         raise SettingError(msg)
 
 
-#: Every schedule that a text may name.
+#: All schedules, by their name in spec strings.
 SCHEDULES: dict[str, type[Schedule]] = {
     cls.name: cls for cls in (Linear, Cosine, Exponential, Steps)
 }

@@ -1,9 +1,10 @@
-"""Step sizes for which convergence is proven, where the constants are known.
+"""Learning rates for which error-feedback methods provably converge.
 
-They hold in *gradient mode*: the update is one full local gradient, all clients take
-part, and the model moves by ``-step`` times the estimate. Local training with several
-steps, stochastic gradients and sampled clients are not covered. Such step sizes are
-safe and slow, often 10 to 50 times smaller than the best one: start there and raise.
+The theorems assume distributed gradient descent: each update is one full local
+gradient, all clients participate, and the model moves by ``-step`` times the server's
+estimate. Multiple local steps, stochastic gradients and partial participation are not
+covered. These learning rates are conservative, often 10 to 50 times smaller than the
+best one, so use them as a starting point for tuning.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ class Smoothness:
     Attributes
     ----------
     mean : float
-        L, the constant of the mean of all clients' functions.
+        L, the constant of the global objective, the mean of the clients' objectives.
     local : sequence of float
-        L_i, the constant of each client's own function.
+        L_i, the constant of each client's objective.
     """
 
     mean: float
@@ -34,29 +35,31 @@ class Smoothness:
 
     @property
     def root_mean_square(self) -> float:
-        """Root of the mean of all L_i^2."""
+        """Root mean square of the L_i."""
         return math.sqrt(sum(x * x for x in self.local) / len(self.local))
 
 
 def safe_step(
     feedback: Feedback, guarantee: Guarantee, smoothness: Smoothness
 ) -> float:
-    """Give the largest step that the method's theorem allows.
+    """Return the largest learning rate for which the method provably converges.
 
     Parameters
     ----------
     feedback : Feedback
-        The feedback.
+        The error-feedback method.
     guarantee : Guarantee
-        Of the compressor on the whole update, see `fl_lowrank.ModelCodec.guarantee`.
+        The compressor's guarantee for the whole update; see
+        `fl_lowrank.ModelCodec.guarantee`.
     smoothness : Smoothness
-        Constants of the clients' functions.
+        Smoothness constants of the clients' objectives.
 
     Returns
     -------
     float
-        With L the constant of the mean, R the root mean square and M the largest of the
-        local ones, omega the variance, delta the contraction and n the clients:
+        The learning rate. Below, L is the global smoothness constant, R the root mean
+        square and M the maximum of the local ones, omega the variance, delta the
+        contraction and n the number of clients:
 
         - ef21: ``1 / (L + R sqrt(beta / theta))``, theta = 1 - sqrt(1 - delta), beta =
           (1 - delta) / theta (Richtarik, Sokolov, Fatkhullin 2021, theorem 1);
@@ -70,8 +73,9 @@ def safe_step(
     Raises
     ------
     SettingError
-        If there is no such theorem: for ``plain`` and ``ef`` with different clients no
-        constant step leads to the minimum, and without a guarantee nothing is known.
+        If no theorem applies. With heterogeneous clients, ``plain`` and ``ef`` do not
+        reach the minimum at any constant learning rate, and without a guarantee nothing
+        can be proven.
     """
     match feedback, guarantee:
         case EF21SGDM(momentum), Contractive() | Exact():

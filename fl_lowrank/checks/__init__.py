@@ -1,8 +1,9 @@
-"""The contract of a compressor, as functions that anyone may call.
+"""Contract tests for compressors, including custom ones.
 
-Each law is a function ``check_<law>(compressor, shape, dtype, device)`` that returns
-nothing, or raises `AssertionError` with the compressor, the tensor and what is wrong.
-`check_all` runs all of them and reports every failure at once::
+Each property, called a *law* in the API, is tested by a function
+``check_<law>(compressor, shape, dtype, device)``. It returns nothing on success, and
+otherwise raises an `AssertionError` that names the compressor, the tensor and the
+violation. `check_all` runs all checks and reports all failures together::
 
     from fl_lowrank import checks
     checks.check_all(MyCompressor(bits=3))

@@ -1,4 +1,4 @@
-"""The law of payloads that are summed without being decoded."""
+"""Check for compressors whose payloads can be summed in compressed form."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ def check_add_equals_sum_of_decodes(
 ) -> None:
     """Check that a sum of `Additive` payloads decodes to the sum of their tensors.
 
-    The payloads are of x, -3x, x/4 and zero, since sums of other tensors may need more
-    room than a setting gives. The sum is packed and read like any message.
+    The inputs are x, -3x, x/4 and zero, because a sum of unrelated tensors could exceed
+    the capacity of a sketch. The sum is serialized and parsed like any message.
     """
     if not isinstance(compressor, Additive):
         return

@@ -1,4 +1,4 @@
-"""Laws of the inputs: zero, tensors of few entries, the ends of the dtype."""
+"""Checks of edge-case inputs: zeros, tiny tensors, and extreme or non-finite values."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def check_zero_maps_to_zero(
     dtype: torch.dtype = torch.float32,
     device: torch.device | str = "cpu",
 ) -> None:
-    """``C(0) = 0`` exactly, from a fresh state and from one that saw another input."""
+    """Check that ``C(0) = 0`` exactly, with both a fresh and a used state."""
     zero = torch.zeros(shape, dtype=dtype, device=device)
     _, warm = compressor.encode(
         gaussian(shape, dtype, device), fresh(compressor, zero), rng_for("warm")
@@ -36,7 +36,7 @@ def check_handles_scalar_empty_and_one(
     dtype: torch.dtype = torch.float32,
     device: torch.device | str = "cpu",
 ) -> None:
-    """Tensors with no entry or one survive, and so do those of ``shape``."""
+    """Check that tensors with no entry, one entry or this ``shape`` round-trip."""
     for small in {(), (0,), (0, 3), (3, 0), (1,), (1, 1), shape}:
         # Without entries all examples are equal.
         names = NAMES if math.prod(small) else NAMES[:1]
@@ -53,7 +53,7 @@ def check_rejects_nan_and_inf(
     dtype: torch.dtype = torch.float32,
     device: torch.device | str = "cpu",
 ) -> None:
-    """NaN and infinity raise `InputError`, with a message."""
+    """Check that NaN and infinity raise an `InputError` with a message."""
     for bad in (float("nan"), float("inf"), float("-inf")):
         x = gaussian(shape, dtype, device).reshape(-1)
         if not x.numel():
@@ -65,7 +65,12 @@ def check_rejects_nan_and_inf(
         except InputError as error:
             require(bool(str(error)), compressor, x, "InputError without a message")
         else:
-            require(False, compressor, x, f"takes {bad}; call types.check_input")
+            require(
+                False,
+                compressor,
+                x,
+                f"accepts {bad}; call fl_lowrank.check_input in encode",
+            )
 
 
 def check_large_and_tiny_numbers(
@@ -74,11 +79,10 @@ def check_large_and_tiny_numbers(
     dtype: torch.dtype = torch.float32,
     device: torch.device | str = "cpu",
 ) -> None:
-    """Numbers near both ends of the dtype are refused, or decode to finite ones.
+    """Check that extreme magnitudes are rejected or decode to finite values.
 
-    A tensor that cannot be decoded must not be sent: `encode` may only raise
-    `InputError`, and not for numbers 10,000 times smaller than the largest of the
-    dtype.
+    `encode` must never produce a message that cannot be decoded. It may raise only
+    `InputError`, and only for values within a factor of 10,000 of the dtype's maximum.
     """
     info = torch.finfo(dtype)
     names = ("normal", "all equal", "heavy tails", "rank one, zero columns")
@@ -91,7 +95,9 @@ def check_large_and_tiny_numbers(
                 payload, _ = compressor.encode(x, fresh(compressor, x), rng_for(name))
             except InputError:
                 refusable = magnitude > info.max / 1e4
-                require(refusable, compressor, x, f"{name}: {magnitude:.3g} is refused")
+                require(
+                    refusable, compressor, x, f"{name}: {magnitude:.3g} is rejected"
+                )
                 continue
             try:
                 decoders.decode(decoders.unpack(payloads.pack(payload)))

@@ -1,4 +1,4 @@
-"""The tensors on which laws are checked, and the rounding errors that are allowed."""
+"""Test tensors for the contract checks, and their rounding tolerances."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ..compressors.lowrank.matrix_shape import matrix_shape
 from ..rng import Rng, stream
 from ..types import Compressor, Shape, State
 
-#: Seed of all random numbers in this package, so that checks can be repeated.
+#: Seed of all random numbers in the checks, which makes them reproducible.
 SEED = 20103246
 SHAPES: tuple[Shape, ...] = (
     (),
@@ -45,7 +45,7 @@ NAMES = (
 
 
 def rng_for(*keys: int | str) -> Rng:
-    """Give the random numbers for one use in one law."""
+    """Return the random stream for one use in a check."""
     return stream(SEED, *keys)
 
 
@@ -68,7 +68,7 @@ def examples(
     device: torch.device | str,
     names: Iterable[str] = NAMES,
 ) -> dict[str, Tensor]:
-    """Give ordinary and adversarial tensors of one shape, by name.
+    """Return typical and adversarial tensors of one shape, by name.
 
     Magnitudes stay below 100, so that scaling by d/k fits float16.
     """
@@ -112,10 +112,10 @@ def relative(x: Tensor, *others: Tensor) -> tuple[Tensor, ...]:
 
 
 def rounding(x: Tensor) -> float:
-    """Give the error that the dtype of ``x`` may add, in units of the peak of ``x``.
+    """Return the rounding tolerance for ``x``, relative to its largest magnitude.
 
-    That is eight units in the last place of the norm, and for each entry one smallest
-    subnormal number of the dtype.
+    The tolerance is eight units in the last place of the norm, plus the dtype's
+    smallest subnormal number for each entry.
     """
     (unit,) = relative(x)
     info = torch.finfo(x.dtype)
@@ -127,7 +127,7 @@ def rounding(x: Tensor) -> float:
 def require(
     condition: bool, compressor: Compressor, x: Tensor | Shape, message: str
 ) -> None:
-    """Raise an `AssertionError` that names the compressor and the tensor."""
+    """Unless ``condition`` holds, fail with the compressor and the tensor named."""
     if not condition:
         what = (
             f"{x.dtype} tensor of shape {tuple(x.shape)} on {x.device}"
@@ -139,5 +139,5 @@ def require(
 
 
 def fresh(compressor: Compressor, x: Tensor) -> State:
-    """Give the state before the first message of a tensor like ``x``."""
+    """Return the compressor's initial state for a tensor like ``x``."""
     return compressor.init(tuple(x.shape))

@@ -1,4 +1,4 @@
-"""Laws of bytes, shapes, purity and texts, which hold for every single call."""
+"""Deterministic checks: serialization, shapes, purity and spec strings."""
 
 from __future__ import annotations
 
@@ -50,17 +50,17 @@ def check_decodes_from_bytes_alone(
     dtype: torch.dtype = torch.float32,
     device: torch.device | str = "cpu",
 ) -> None:
-    """Decode messages from their bytes alone, without instance, settings or memory.
+    """Check that messages decode from bytes alone, without settings or state.
 
-    ``decode`` must be static, the fields must come back bit for bit, and a message
-    must decode to the same tensor after another one has been encoded.
+    ``decode`` must be static, the fields must survive serialization bit for bit, and a
+    message must decode to the same tensor after another one has been encoded.
     """
     static = inspect.getattr_static(type(compressor), "decode")
     require(
         isinstance(static, staticmethod),
         compressor,
         shape,
-        "decode must be a staticmethod, so that it cannot reach settings",
+        "decode must be a staticmethod, so that it cannot depend on settings",
     )
     names = ("normal", "one hot", "heavy tails", "mostly zero")
     for name, x in examples(shape, dtype, device, names).items():
@@ -75,7 +75,7 @@ def check_decodes_from_bytes_alone(
             _same_values(payload, back),
             compressor,
             x,
-            f"{name}: the payload changes on its way through pack and unpack",
+            f"{name}: the payload changes in a round trip through pack and unpack",
         )
         far = decoders.decode(back)
         ok = x.numel() == 0 or _near(near, near, far)
@@ -88,7 +88,7 @@ def check_keeps_shape_and_dtype(
     dtype: torch.dtype = torch.float32,
     device: torch.device | str = "cpu",
 ) -> None:
-    """Keep the shape and dtype of the input, even of a strided one."""
+    """Check that decoding preserves shape and dtype, also for strided inputs."""
     x = gaussian(shape, dtype, device)
     backwards = gaussian(shape[::-1], dtype, device)
     strided = backwards.permute(tuple(reversed(range(len(shape)))))
@@ -103,13 +103,14 @@ def check_keeps_shape_and_dtype(
             f"{what}: decodes to {y.dtype} of shape {tuple(y.shape)}, "
             f"requires_grad={y.requires_grad}",
         )
-    # A strided tensor is the same tensor: its memory order must not show.
+    # The result must not depend on the memory layout of the input.
     plain, _ = compressor.encode(
         strided.contiguous(), fresh(compressor, x), rng_for("strided")
     )
     _, left, right = relative(x, decoders.decode(plain), y)
     off = float((left - right).norm())
-    # Sums in another order differ in the last places, a wrong order differs in all.
+    # A different summation order changes only the last digits; misplaced entries change
+    # far more.
     ok = off <= max(rounding(x), 1e-2 * float(left.norm()))
     require(ok, compressor, x, "a strided tensor is read in the wrong order")
 
@@ -120,7 +121,7 @@ def check_input_untouched(
     dtype: torch.dtype = torch.float32,
     device: torch.device | str = "cpu",
 ) -> None:
-    """Neither the input tensor nor the given state changes."""
+    """Check that encoding modifies neither the input tensor nor the given state."""
     x = gaussian(shape, dtype, device)
     before = x.clone()
     state = fresh(compressor, x)
@@ -142,7 +143,7 @@ def check_same_rng_same_bytes(
     dtype: torch.dtype = torch.float32,
     device: torch.device | str = "cpu",
 ) -> None:
-    """Bytes depend on the arguments alone, never on global random numbers."""
+    """Check that the output depends on the ``rng`` argument, not on global state."""
     x = gaussian(shape, dtype, device)
     state = fresh(compressor, x)
     first, after = compressor.encode(x, state, rng_for("same"))
@@ -157,10 +158,10 @@ def check_same_rng_same_bytes(
         wire.pack(first) == wire.pack(again),
         compressor,
         x,
-        "the same arguments give other bytes; draw from the rng argument alone",
+        "the same arguments produce different bytes; draw only from the rng argument",
     )
     same = all(torch.equal(after[k], after_again[k]) for k in after)
-    require(same, compressor, x, "the same arguments give another state")
+    require(same, compressor, x, "the same arguments produce a different state")
 
 
 def check_text_rebuilds_it(
@@ -169,7 +170,7 @@ def check_text_rebuilds_it(
     dtype: torch.dtype = torch.float32,
     device: torch.device | str = "cpu",
 ) -> None:
-    """``parse(str(c)) == c``: that is how settings reach the clients."""
+    """Check that ``parse(str(c)) == c``, which is how settings reach the clients."""
     del dtype, device
     text = str(compressor)
     back = parse(text)
@@ -177,7 +178,7 @@ def check_text_rebuilds_it(
         back == compressor and str(back) == text,
         compressor,
         shape,
-        f"its text {text!r} is read as {back!r}",
+        f"its spec string {text!r} is parsed as {back!r}",
     )
     require(
         hash(back) == hash(compressor), compressor, shape, "is not a frozen dataclass"
@@ -190,7 +191,7 @@ def check_guarantee_is_stated(
     dtype: torch.dtype = torch.float32,
     device: torch.device | str = "cpu",
 ) -> None:
-    """Declare possible constants; ``Exact`` is exact, ``NoGuarantee`` says why."""
+    """Check that the guarantee has valid constants or a reason, or is truly exact."""
     match compressor.guarantee(shape):
         case Unbiased(zeta):
             require(zeta >= 1.0, compressor, shape, f"zeta = {zeta} is below 1")
@@ -214,9 +215,10 @@ def check_accumulate_equals_sum_of_decodes(
     dtype: torch.dtype = torch.float32,
     device: torch.device | str = "cpu",
 ) -> None:
-    """Adding weighted messages to a dense sum adds the tensors that they decode to.
+    """Check that accumulating payloads equals summing their decoded tensors.
 
-    Both may differ by the rounding of the dtype: a sum need not round every message.
+    The two may differ by rounding, since accumulation need not round each message to
+    its dtype.
     """
     weights = (0.5, -2.0, 3.25)
     payloads = []

@@ -1,15 +1,15 @@
-"""Checks a compressor's guarantee on one tensor.
+"""Statistical tests of a compressor's guarantee on one tensor.
 
-If a compressor draws random numbers, means over `DRAWS` independent messages are
-compared with the declared constants at five standard errors. A law that holds fails
-with probability 3e-7 (one side) or 6e-7 (two sides) for each number compared, if the
-mean is nearly normal; for skewed draws, such as a few random entries, count 1e-4. Seeds
-are fixed: a law that has passed once passes again.
+For a stochastic compressor, means over `DRAWS` independent messages are compared with
+the declared constants, with a tolerance of five standard errors. If the mean is nearly
+normal, each comparison has a false-alarm probability of 3e-7 (one-sided) or 6e-7
+(two-sided); for skewed distributions, such as a few random entries, assume 1e-4. Seeds
+are fixed, so a check that passes once always passes.
 
-An upper bound needs only `EARLY_DRAWS` messages if their mean lies five standard errors
-below it. A law that is broken then passes with probability 4e-5 (Student's t with 19
-degrees of freedom), so nothing that `DRAWS` messages would find is lost; a rare outlier
-is found by neither.
+The test of an upper bound stops after `EARLY_DRAWS` messages if their mean is five
+standard errors below the bound. A violated bound then passes with probability 4e-5
+(Student's t with 19 degrees of freedom), so stopping early misses almost nothing that
+`DRAWS` messages would find. Neither detects rare outliers.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from .examples import fresh, gaussian, relative, require, rng_for, rounding
 
 DRAWS, EARLY_DRAWS = 100, 20
 SIGMAS = 5.0
-#: With fewer entries a random map may well be exact, or its mean not normal.
+#: With fewer entries, a random compressor may be exact, or its mean far from normal.
 FEW_ENTRIES = 64
 
 
 def sample(
     compressor: Compressor, x: Tensor, draws: int, first: int = 0
 ) -> tuple[Tensor, Tensor]:
-    """Decode messages from ``first`` on; give x and the results over the peak of x."""
+    """Return x and ``draws`` decoded messages, scaled by the largest entry of x."""
     state = fresh(compressor, x)
     rows = []
     for i in range(first, first + draws):
@@ -44,14 +44,14 @@ def sample(
 
 
 def is_random(compressor: Compressor, like: Tensor) -> bool:
-    """Whether two random streams decode to two tensors, for normal numbers."""
+    """Return whether two random streams give different results on Gaussian input."""
     x = gaussian(tuple(like.shape), like.dtype, like.device)
     _, pair = sample(compressor, x, 2)
     return not torch.equal(pair[0], pair[1])
 
 
 def mean_and_error(values: Tensor) -> tuple[float, float]:
-    """Give the mean of independent numbers, and its standard error."""
+    """Return the mean of independent samples, and its standard error."""
     return float(values.mean()), float(values.std()) / math.sqrt(values.numel())
 
 
@@ -62,10 +62,10 @@ def _bounded(
     size: Callable[[Tensor], Tensor],
     known: Tensor | None = None,
 ) -> tuple[bool, float]:
-    """Whether the mean of ``size(draws)`` is at most ``bound``; also give that mean.
+    """Test the mean of ``size(draws)`` against ``bound``; return verdict and mean.
 
-    Fewer messages are enough if they leave no doubt, see the module; ``known`` ones
-    need not be sent again.
+    The test stops early if the result is clear; see the module docstring. ``known``
+    holds decoded messages to reuse.
     """
     if known is not None:
         mean, error = mean_and_error(size(known))
@@ -90,7 +90,7 @@ def check_guarantee_on(compressor: Compressor, x: Tensor, name: str = "x") -> No
     x : Tensor
         Tensor of any shape and floating-point dtype, on any device.
     name : str
-        Name of the tensor in a failure.
+        Name of the tensor in failure messages.
 
     Raises
     ------
@@ -106,12 +106,12 @@ def check_guarantee_on(compressor: Compressor, x: Tensor, name: str = "x") -> No
 
 
 def check_mean_on(compressor: Compressor, x: Tensor, name: str) -> Tensor:
-    """``E C(x) = x``; give the decoded messages.
+    """Check that ``E C(x) = x``, and return the decoded messages.
 
-    The bias is tested along x, along the larger half of its magnitudes, and along three
-    random signs. For a bias in any other direction, the errors of independent pairs are
-    multiplied: the mean of their inner products is the squared length of the bias.
-    False alarms: 6 numbers, so 4e-6 (see the module).
+    The bias is tested along x, along the larger half of its entries, and along three
+    random sign vectors. Any other direction is covered by the inner products of the
+    errors of independent pairs, whose mean is the squared norm of the bias. With 6
+    comparisons, the false-alarm probability is 4e-6; see the module docstring.
     """
     unit, draws = sample(compressor, x, 2 * DRAWS)
     errors = draws - unit
@@ -145,7 +145,7 @@ def check_second_moment_on(
     zeta: float,
     draws: Tensor | None = None,
 ) -> None:
-    """``E|C(x)|^2 <= zeta |x|^2``. False alarms: one number, one side."""
+    """Check that ``E|C(x)|^2 <= zeta |x|^2``, by one one-sided comparison."""
     (unit,) = relative(x)
     largest = math.sqrt(zeta) * float(unit.norm()) + rounding(x)
     ok, mean = _bounded(compressor, x, largest**2, lambda y: y.square().sum(1), draws)
@@ -159,11 +159,11 @@ def check_second_moment_on(
 
 
 def check_error_on(compressor: Compressor, x: Tensor, name: str, delta: float) -> None:
-    """``E|C(x) - x|^2 <= (1 - delta) |x|^2``.
+    """Check that ``E|C(x) - x|^2 <= (1 - delta) |x|^2``.
 
-    The bound must hold for every message if nothing is random, and else in the mean.
-    Its root is widened by `rounding`: 8 units in the last place of the norm. False
-    alarms: one number, one side, for a random compressor.
+    The bound must hold for each message of a deterministic compressor, and in
+    expectation (one one-sided comparison) for a stochastic one. Its square root is
+    widened by `rounding`, 8 units in the last place of the norm.
     """
     (unit,) = relative(x)
     bound = (math.sqrt(1.0 - delta) * float(unit.norm()) + rounding(x)) ** 2

@@ -1,4 +1,4 @@
-"""Laws of the state that a compressor keeps between messages."""
+"""Checks of the state that a compressor keeps between messages."""
 
 from __future__ import annotations
 
@@ -19,16 +19,17 @@ def check_state_is_flat_and_stable_in_shape(
     dtype: torch.dtype = torch.float32,
     device: torch.device | str = "cpu",
 ) -> None:
-    """Keep a ``dict[str, Tensor]`` whose names, shapes and dtypes never change.
+    """Check that the state is a ``dict[str, Tensor]`` with a constant layout.
 
-    A client writes the state into flat records, and reads it back in another process.
+    Its keys, shapes and dtypes must never change, because a client stores the state in
+    flat records and reloads it in another process.
     """
     x = gaussian(shape, dtype, device)
     state = fresh(compressor, x)
     flat = type(state) is dict and all(
         type(k) is str and isinstance(v, torch.Tensor) for k, v in state.items()
     )
-    require(flat, compressor, x, f"its state is no dict of tensors: {state}")
+    require(flat, compressor, x, f"its state is not a dict of tensors: {state}")
     layout = _layout(state)
     for turn in range(5):
         x = gaussian(shape, dtype, device, key=turn)
@@ -49,9 +50,9 @@ def check_state_that_no_longer_fits_restarts(
     dtype: torch.dtype = torch.float32,
     device: torch.device | str = "cpu",
 ) -> None:
-    """Begin anew if the state is missing, unknown or of another shape.
+    """Check that a missing, unknown or misshapen state is reinitialized.
 
-    A schedule may change a rank between rounds, and a client may come back late.
+    This happens when a schedule changes a rank, or a client returns after an absence.
     """
     x = gaussian(shape, dtype, device)
     start = fresh(compressor, x)

@@ -1,7 +1,7 @@
-"""The law of size: the most bytes that a message may have, for each compressor.
+"""Upper bounds on the message size of each compressor, and the check against them.
 
-`byte_bound` holds the promises of the docstrings as formulas. Sizes themselves are
-always measured: ``len(pack(payload))``.
+`byte_bound` expresses the sizes stated in the compressors' docstrings as formulas.
+Actual sizes are always measured, as ``len(pack(payload))``.
 """
 
 from __future__ import annotations
@@ -67,10 +67,10 @@ def index_set_bytes(k: int, d: int) -> float:
 
 @singledispatch
 def byte_bound(compressor: Compressor, shape: Shape, dtype: torch.dtype) -> float:
-    """Give the largest size of a message, for any tensor of this shape.
+    """Return an upper bound on the message size for any tensor of this shape.
 
-    A compressor without a formula of its own must not need more bytes than the tensor.
-    Add a formula by ``@byte_bound.register``.
+    The default bound is the uncompressed size plus framing. Add a formula for a
+    compressor with ``@byte_bound.register``.
     """
     del compressor
     return math.prod(shape) * dtype.itemsize + FRAME_BYTES
@@ -85,7 +85,7 @@ def _(compressor: F16, shape: Shape, dtype: torch.dtype) -> float:
 @byte_bound.register(Natural)
 @byte_bound.register(NaturalStochastic)
 def _(compressor: Compressor, shape: Shape, dtype: torch.dtype) -> float:
-    """Count a sign and one of all exponents for each entry, subnormals and zero too."""
+    """Count a sign and an exponent per entry, including subnormals and zero."""
     del compressor
     info = torch.finfo(dtype)
     exponents = math.log2(info.max) - math.log2(info.tiny) - math.log2(info.eps) + 2
@@ -93,7 +93,7 @@ def _(compressor: Compressor, shape: Shape, dtype: torch.dtype) -> float:
 
 
 def _levels_bytes(symbols: float, block: int | None, shape: Shape) -> float:
-    """Most bytes for entries with this number of symbols, and for float32 scales."""
+    """Bound the bytes of entries from ``symbols`` levels, with float32 scales."""
     d = math.prod(shape)
     scales = 1 if block is None else -(-d // block)
     return d * math.log2(symbols) / 8.0 + 4.0 * scales + FRAME_BYTES
@@ -123,7 +123,7 @@ def _(compressor: TernGrad, shape: Shape, dtype: torch.dtype) -> float:
 
 @byte_bound.register
 def _(compressor: Qsgd, shape: Shape, dtype: torch.dtype) -> float:
-    """Whole bits for the levels of both signs and zero, as if they were packed."""
+    """Count a fixed-length code for the signed levels and zero."""
     del dtype
     bits = (2 * compressor.levels).bit_length()
     return _levels_bytes(2.0**bits, compressor.block, shape)
@@ -131,7 +131,7 @@ def _(compressor: Qsgd, shape: Shape, dtype: torch.dtype) -> float:
 
 @byte_bound.register
 def _(compressor: NaturalDithering, shape: Shape, dtype: torch.dtype) -> float:
-    """Whole bits for the levels of both signs and zero, as if they were packed."""
+    """Count a fixed-length code for the signed levels and zero."""
     del dtype
     bits = (2 * compressor.levels).bit_length()
     return _levels_bytes(2.0**bits, None, shape)
@@ -159,7 +159,7 @@ def _(
 ) -> float:
     """Count each block as the paper does, with 8 bits for its scale.
 
-    That is a mean. A few blocks may need more bits, hence the wider frame.
+    The paper's count is an expectation, so the framing allowance is doubled.
     """
     del dtype
     blocks = math.ceil(math.prod(shape) / compressor.block)
@@ -182,7 +182,7 @@ def _(compressor: Ecsq, shape: Shape, dtype: torch.dtype) -> float:
 @byte_bound.register(Dither)
 @byte_bound.register(DitherUnbiased)
 def _(compressor: Dither | DitherUnbiased, shape: Shape, dtype: torch.dtype) -> float:
-    """Levels are neighbours of x, with the probabilities of unbiased rounding."""
+    """Count as for unbiased sparse dithering, which also rounds to nearby levels."""
     del dtype
     omega = 3.0 * compressor.variance
     bits = bounds.sparse_dithering_unbiased_bits(math.prod(shape), omega)
@@ -198,7 +198,7 @@ def _(compressor: Dither | DitherUnbiased, shape: Shape, dtype: torch.dtype) -> 
 @byte_bound.register(Tucker)
 @byte_bound.register(TensorTrain)
 def _(compressor: Compressor, shape: Shape, dtype: torch.dtype) -> float:
-    """Positions, and the numbers that ``>>`` may hand on, in the tensor's dtype."""
+    """Count the positions, and the kept values in the tensor's dtype."""
     count = sum(math.prod(part) for part in compressor.inner_shapes(shape))
     return _positions(compressor, shape) + count * dtype.itemsize + FRAME_BYTES
 
@@ -217,7 +217,7 @@ def _(compressor: Shrunk, shape: Shape, dtype: torch.dtype) -> float:
 
 @byte_bound.register
 def _(compressor: Sketch, shape: Shape, dtype: torch.dtype) -> float:
-    """Cells hold five bits more than an entry: up to sixteen entries meet in one."""
+    """Allow five extra bits per cell, which sums up to sixteen entries."""
     del dtype
     d = math.prod(shape)
     cells = compressor.num_cells(d) * (compressor.bits + 5.0) / 8.0
@@ -228,7 +228,7 @@ def _(compressor: Sketch, shape: Shape, dtype: torch.dtype) -> float:
 
 @byte_bound.register
 def _(compressor: RotatedQuantizer, shape: Shape, dtype: torch.dtype) -> float:
-    """``bits`` for each entry, and a table if a fixed length is no whole number."""
+    """Count ``bits`` per entry, plus a table if the rate is fractional."""
     del dtype
     d = math.prod(shape)
     levels, fine = split_rate(compressor.bits, d)
@@ -267,7 +267,7 @@ def _(compressor: Budget, shape: Shape, dtype: torch.dtype) -> float:
 
 @byte_bound.register
 def _(compressor: Waterfill, shape: Shape, dtype: torch.dtype) -> float:
-    """Count the requested bytes or a bit an entry; with a step, the tensor's size."""
+    """Count the byte target or one bit per entry; without a target, the raw size."""
     d = math.prod(shape)
     dense = d * dtype.itemsize
     if not compressor.searches or compressor.nmse is not None:
@@ -281,7 +281,7 @@ def _(compressor: Flat, shape: Shape, dtype: torch.dtype) -> float:
 
 
 def _positions(compressor: Compressor, shape: Shape) -> float:
-    """Bytes for the positions of kept entries: within 1% and 16 of an ideal code."""
+    """Bound the bytes of the kept positions: an ideal code plus 1% and 16 bytes."""
     if not isinstance(compressor, TopK | ByImportance):
         return 16.0
     d = math.prod(shape)
@@ -295,16 +295,21 @@ def check_bytes_below_stated_bound(
     dtype: torch.dtype = torch.float32,
     device: torch.device | str = "cpu",
 ) -> None:
-    """Messages are at most as large as `byte_bound`, and most as the tensor itself.
+    """Check that messages are within `byte_bound` and, normally, the raw size.
 
-    Checked on all example tensors. The bound of `SparseDitheringUnbiased` is one for
-    the mean; its messages vary by far less than the allowed frame.
+    All example tensors are tested. The bound of `SparseDitheringUnbiased` holds in
+    expectation, but its message sizes vary by far less than the framing allowance.
     """
     bound = byte_bound(compressor, shape, dtype)
     for name, x in examples(shape, dtype, device).items():
         payload, _ = compressor.encode(x, fresh(compressor, x), rng_for(name))
         size = len(payloads.pack(payload))
-        require(size <= bound, compressor, x, f"{name}: {size} bytes, {bound:.0f} said")
+        require(
+            size <= bound,
+            compressor,
+            x,
+            f"{name}: {size} bytes, above the stated bound of {bound:.0f}",
+        )
         lossless = isinstance(compressor.guarantee(shape), Exact)
         dense = x.numel() * dtype.itemsize + 3.0 * FRAME_BYTES
         ok = lossless or size <= dense or bound > dense

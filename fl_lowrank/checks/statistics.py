@@ -1,6 +1,6 @@
-"""Laws of the guarantees on example tensors: bias, second moment, contraction.
+"""Checks of the guarantees on example tensors: bias, second moment and contraction.
 
-`guarantees` describes the comparisons, and how often they fail by chance.
+`guarantees` describes the statistical tests and their false-alarm rates.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def check_unbiased_within_5_sigma(
     dtype: torch.dtype = torch.float32,
     device: torch.device | str = "cpu",
 ) -> None:
-    """``E C(x) = x`` for compressors that declare `Unbiased`, on two examples."""
+    """Check that ``E C(x) = x`` on two examples, if `Unbiased` is declared."""
     if not isinstance(compressor.guarantee(shape), Unbiased):
         return
     for name, x in examples(shape, dtype, device, ("normal", "89% equal")).items():
@@ -40,11 +40,11 @@ def check_variance_is_not_zero_off_grid(
     dtype: torch.dtype = torch.float32,
     device: torch.device | str = "cpu",
 ) -> None:
-    """Check that a compressor loses something if it declares a loss.
+    """Check that a compressor that declares an error is really lossy.
 
-    Checked on normal numbers of at least 64 entries, in float32 or float64. `Unbiased`
-    with zeta > 1 must vary from draw to draw, `Contractive` with delta < 1 must have an
-    error.
+    The input is Gaussian, with at least 64 entries, in float32 or float64. `Unbiased`
+    with zeta > 1 must vary between draws, and `Contractive` with delta < 1 must have a
+    nonzero error.
     """
     few = math.prod(shape) < FEW_ENTRIES
     if few or dtype not in (torch.float32, torch.float64):
@@ -66,7 +66,7 @@ def check_second_moment_below_zeta(
     dtype: torch.dtype = torch.float32,
     device: torch.device | str = "cpu",
 ) -> None:
-    """``E|C(x)|^2 <= zeta |x|^2``, for `Unbiased`, on all examples."""
+    """Check that ``E|C(x)|^2 <= zeta |x|^2`` on all examples, for `Unbiased`."""
     guarantee = compressor.guarantee(shape)
     if not isinstance(guarantee, Unbiased):
         return
@@ -80,7 +80,7 @@ def check_contraction_below_1_minus_delta(
     dtype: torch.dtype = torch.float32,
     device: torch.device | str = "cpu",
 ) -> None:
-    """``E|C(x) - x|^2 <= (1 - delta) |x|^2``, for `Contractive`, on all examples."""
+    """Check ``E|C(x) - x|^2 <= (1 - delta) |x|^2`` on all examples, if declared."""
     guarantee = compressor.guarantee(shape)
     if not isinstance(guarantee, Contractive):
         return
@@ -94,7 +94,7 @@ def check_norm_nonincreasing(
     dtype: torch.dtype = torch.float32,
     device: torch.device | str = "cpu",
 ) -> None:
-    """``|C(x)| <= |x|`` for every message, if the compressor declares it."""
+    """Check that ``|C(x)| <= |x|`` for every message, if that is declared."""
     if not compressor.norm_nonincreasing:
         return
     for name, x in examples(shape, dtype, device).items():
@@ -110,10 +110,10 @@ def check_scaling_equivariant(
     dtype: torch.dtype = torch.float32,
     device: torch.device | str = "cpu",
 ) -> None:
-    """``C(16^i x) = 16^i C(x)`` for the same draws: units do not matter.
+    """Check scale equivariance: ``C(16^i x) = 16^i C(x)`` for the same draws.
 
-    Powers of sixteen are exact in every dtype, and so are their fourth roots, except
-    for the last bits of float16's smallest numbers, which are left out.
+    Scaling by a power of sixteen, or by its fourth root, is exact in every dtype. The
+    exception is the last bits of tiny float16 values, which are cleared first.
     """
     names = ("normal", "89% equal", "heavy tails")
     for name, drawn in examples(shape, dtype, device, names).items():

@@ -1,4 +1,4 @@
-"""All laws, the shapes and dtypes on which each is checked, and a way to run them."""
+"""The list of contract checks, their shapes and dtypes, and functions to run them."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ from .statistics import (
 
 Law = Callable[[Compressor, Shape, torch.dtype, torch.device | str], None]
 
-#: Laws of one shape and dtype, checked on all of them.
+#: Checks that run on every combination of shape and dtype.
 LAWS: tuple[Law, ...] = (
     check_text_rebuilds_it,
     check_guarantee_is_stated,
@@ -65,7 +65,7 @@ LAWS: tuple[Law, ...] = (
     check_variance_is_not_zero_off_grid,
 )
 SHAPELESS_LAWS = (check_text_rebuilds_it, check_handles_scalar_empty_and_one)
-#: Laws of means over many draws, checked on a few shapes.
+#: Checks that average over many draws, and so run on only a few shapes.
 STATISTICAL_LAWS: tuple[Law, ...] = (
     check_unbiased_within_5_sigma,
     check_second_moment_below_zeta,
@@ -76,12 +76,12 @@ STATISTICAL_LAWS: tuple[Law, ...] = (
 def grid(
     law: Law, shapes: Iterable[Shape] = SHAPES, dtypes: Iterable[torch.dtype] = DTYPES
 ) -> Iterator[tuple[Shape, torch.dtype]]:
-    """Give the shapes and dtypes on which a law is checked.
+    """Yield the shapes and dtypes on which a check runs.
 
-    Laws that ignore the shape, or use small ones of their own, are checked on one
-    shape. Statistical laws are checked where means are nearly normal: in float32 on the
-    first and last of such shapes, in other dtypes on the last. The ends of the dtype
-    are checked on these too, and on the first of all shapes.
+    Checks that ignore the shape, or choose their own, run on one shape. Statistical
+    checks use shapes large enough for means to be nearly normal: the first and last
+    such shape in float32, and the last in other dtypes. The check of extreme values
+    uses these two shapes and the first of all shapes.
     """
     shapes = list(shapes)
     many = [s for s in shapes if math.prod(s) >= FEW_ENTRIES]
@@ -106,7 +106,7 @@ def check_law(
     dtypes: Iterable[torch.dtype] = DTYPES,
     device: torch.device | str = "cpu",
 ) -> list[str]:
-    """Check one law on its shapes and dtypes; give a line for each failure."""
+    """Run one check on its shapes and dtypes, and return a line for each failure."""
     register_parts(compressor, strict=False)
     failures = []
     for shape, dtype in grid(law, shapes, dtypes):
@@ -124,7 +124,9 @@ def check_all(
     device: torch.device | str = "cpu",
     except_laws: Iterable[Law] = (),
 ) -> None:
-    """Check every law, and print how many hold; all failures are reported together.
+    """Run all contract checks on a compressor, and report all failures together.
+
+    On success, a confirmation is printed.
 
     Parameters
     ----------
@@ -133,13 +135,13 @@ def check_all(
     shapes, dtypes, device
         Shapes, dtypes and device of the tests.
     except_laws : iterable of functions
-        Laws that the compressor does not claim, such as `check_scaling_equivariant`
-        for one with an absolute threshold.
+        Checks to skip, such as `check_scaling_equivariant` for a compressor with an
+        absolute threshold.
 
     Raises
     ------
     AssertionError
-        If a law fails, with one line for each law, shape and dtype.
+        If any check fails, with one line for each check, shape and dtype.
     """
     skipped = set(except_laws)
     shapes, dtypes = list(shapes), list(dtypes)
@@ -152,4 +154,4 @@ def check_all(
     if failures:
         msg = f"{compressor} breaks its contract:\n" + "\n".join(failures)
         raise AssertionError(msg)
-    print(f"{compressor} keeps its contract: all {len(laws)} laws hold")
+    print(f"{compressor} keeps its contract: all {len(laws)} checks passed")

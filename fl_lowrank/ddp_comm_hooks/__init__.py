@@ -1,4 +1,4 @@
-"""Compressed gradients for PyTorch's ``DistributedDataParallel``.
+"""Gradient compression for PyTorch's ``DistributedDataParallel`` (DDP).
 
 `compression_hook` is a communication hook, like those in
 ``torch.distributed.algorithms.ddp_comm_hooks``::
@@ -7,12 +7,14 @@
     state = CompressionState(model, "topk(fraction=0.01) >> natural()")
     model.register_comm_hook(state, compression_hook)
 
-The gradients of a step wait for its last bucket. Each process then sends all of them in
-one message (`averaging`). So small tensors, budgets and ``flat(...)`` work as for any
-whole model, and memories do not depend on how DDP divides its buckets.
+The hook holds back the gradients of a step until its last bucket is ready. Each process
+then sends all of them in one message (see `averaging`). As a result, small tensors,
+byte budgets and ``flat(...)`` work as for any complete model, and the residuals do not
+depend on DDP's bucket assignment.
 
-If a process has gradients that are not finite, as happens with a ``GradScaler``, the
-whole step is sent uncompressed, and no memory changes.
+If any process has non-finite gradients, as happens with a ``GradScaler`` in
+mixed-precision training, that step is sent uncompressed and the residuals are
+unchanged.
 """
 
 from __future__ import annotations

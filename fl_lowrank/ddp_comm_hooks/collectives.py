@@ -1,4 +1,4 @@
-"""Exchanges data between processes, by collectives that gloo and nccl both have."""
+"""Collective communication, using only operations that both gloo and nccl support."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from torch.futures import Future
 
 
 class Collectives:
-    """The processes of a group, and the bytes that this one has sent to them.
+    """Collectives on one process group, with a count of the bytes sent.
 
     Attributes
     ----------
     rank, size : int
-        Number of this process, and number of all processes.
+        Rank of this process, and the world size.
     num_bytes : int
-        Bytes that this process has put into collectives.
+        Bytes that this process has passed to collectives.
     """
 
     def __init__(self, group: dist.ProcessGroup) -> None:
@@ -30,17 +30,17 @@ class Collectives:
         self._takes_cpu = "cpu:" in dist.get_backend_config(group)
 
     def average(self, x: Tensor) -> Future[Tensor]:
-        """Replace a tensor by its mean over all processes, as DDP itself does."""
+        """Average a tensor over all processes in place, as DDP does by default."""
         self.num_bytes += x.nbytes
         work = dist.all_reduce(x.div_(self.size), group=self._group, async_op=True)
-        assert work is not None  # or this process were not in the group
+        assert work is not None  # None only if this process is not in the group
         done: Future[Tensor] = work.get_future().then(lambda found: found.value()[0])
         return done
 
     def gather_numbers(
         self, own: Sequence[int], device: torch.device
     ) -> list[list[int]]:
-        """Give the integers of all processes, by rank; all send equally many.
+        """Gather equally long lists of integers from all processes, by rank.
 
         Parameters
         ----------
@@ -55,7 +55,7 @@ class Collectives:
     def gather_bytes(
         self, own: bytes, sizes: Sequence[int], device: torch.device
     ) -> list[memoryview]:
-        """Give the messages of all processes, whose sizes are known, by rank."""
+        """Gather messages of known sizes from all processes, by rank."""
         padded = torch.zeros(max(sizes), dtype=torch.uint8)
         padded[: len(own)] = torch.frombuffer(bytearray(own), dtype=torch.uint8)
         found = self._gather(padded, device)

@@ -1,4 +1,4 @@
-"""The communication hook, and its state from step to step."""
+"""The DDP communication hook and its state."""
 
 # Without `from __future__ import annotations`: DDP compares the annotations of a hook
 # with the types themselves.
@@ -19,13 +19,13 @@ from ..types import all_finite
 from ..wire.framing import checksum
 from .collectives import Collectives
 
-#: Sent in place of a message's size, if there is no message.
+#: Status codes that a process sends instead of a size if it has no message.
 _NOT_FINITE, _FAILED = -1, -2
 
 
 @dataclass(frozen=True)
 class _Bucket:
-    """Gradients that wait for the last bucket of their step."""
+    """A bucket of gradients, held back until the last bucket of its step is ready."""
 
     buffer: Tensor
     gradients: dict[str, Tensor]  # views of the buffer
@@ -33,40 +33,40 @@ class _Bucket:
 
 
 class CompressionState:
-    """Settings and memory of `compression_hook`, in one process.
+    """Settings and error-feedback state of `compression_hook` in one process.
 
     Parameters
     ----------
     model : DistributedDataParallel
         The model for which the hook will be registered.
     compressor : str
-        A compressor, or rules by the names of the parameters: ``"*.bias: f16(); *:
-        powersgd(rank=4)"``. Settings may be schedules, whose rounds are compressed
-        steps.
+        A spec string: a compressor, or rules by parameter name such as
+        ``"*.bias: f16(); *: powersgd(rank=4)"``. Settings may be schedules, in which
+        each compressed step counts as a round.
     feedback : str
-        The feedback around the compressor, see `fl_lowrank.feedback`.
+        The error-feedback method; see `fl_lowrank.feedback`.
     start_compression_iter : int
-        Number of first steps whose gradients are sent uncompressed.
+        Number of warm-up steps in which gradients are sent uncompressed.
     scaler : torch.amp.GradScaler, optional
-        The scaler of the loss, if there is one. Memories are stored without its scale,
-        which changes.
+        The loss scaler of mixed-precision training, if any. Residuals are stored
+        unscaled, because the scale changes over time.
     seed : int
-        Seed for compressors that draw random numbers.
+        Random seed for stochastic compressors.
 
     Attributes
     ----------
     iteration : int
-        Number of steps so far: backward passes that synchronise.
+        Number of steps so far, counting the backward passes that synchronize gradients.
     bytes_dense : int
-        Bytes that this process would have put into collectives without the hook.
+        Bytes that this process would have passed to collectives without the hook.
 
     Raises
     ------
     SpecError
-        If the text of the compressor is not understood.
+        If the spec string is invalid.
     SettingError
-        If a setting is out of range, or if the compressor cannot be used with the
-        feedback for one of the parameters.
+        If a setting is out of range, or the compressor of some parameter is
+        incompatible with the error-feedback method.
     """
 
     def __init__(
@@ -79,9 +79,7 @@ class CompressionState:
         scaler: torch.amp.GradScaler | None = None,
         seed: int = 0,
     ) -> None:
-        require_kind(
-            "CompressionState", model, DistributedDataParallel, "the model in it"
-        )
+        require_kind("CompressionState", model, DistributedDataParallel, "DDP(model)")
         require_at_least(
             "CompressionState", "start_compression_iter", start_compression_iter, 0
         )
@@ -107,11 +105,11 @@ class CompressionState:
 
     @property
     def bytes_sent(self) -> int:
-        """Bytes that this process has put into collectives."""
+        """Bytes that this process has passed to collectives."""
         return self._processes.num_bytes
 
     def state_dict(self) -> dict[str, Any]:
-        """Give the state that this process needs to continue; each saves its own."""
+        """Return this process's state for a checkpoint; each rank saves its own."""
         return {
             "rank": self._processes.rank,
             "world_size": self._processes.size,
@@ -120,23 +118,24 @@ class CompressionState:
         }
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Continue from what `state_dict` gave in the same process of an earlier run.
+        """Restore the `state_dict` that the same rank saved in an earlier run.
 
-        The compressor may be another one from now on.
+        The compressor may differ from that of the earlier run.
 
         Raises
         ------
         ProtocolError
-            If the state belongs to another process, feedback or model.
+            If the state belongs to a different rank, world size, error-feedback method
+            or model.
         """
         own = (self._processes.rank, self._processes.size)
         found = (state_dict["rank"], state_dict["world_size"])
         if found != own:
             msg = (
-                "CompressionState: expected the state of process {} of {}, found that "
-                "of process {} of {}; each process loads what it has saved itself. If "
-                "their number has changed, let all begin without a state: only their "
-                "memories are lost"
+                "CompressionState: expected the state of process {} of {}, found "
+                "that of process {} of {}; each process must load its own state. If "
+                "the world size has changed, start all processes without a saved "
+                "state, which loses only the residuals"
             ).format(*own, *found)
             raise ProtocolError(msg)
         self._mean.load_state_dict(state_dict["mean"])
@@ -146,14 +145,14 @@ class CompressionState:
     @cpu_by_default()
     def _reduce(
         self,
-        bucket: dist.GradBucket,  # type: ignore[name-defined]  # not in its types
+        bucket: dist.GradBucket,  # type: ignore[name-defined]  # missing from the stubs
     ) -> torch.futures.Future[Tensor]:
-        """Take a bucket; with the last one of a step all its gradients are averaged."""
+        """Queue a bucket; after the last one of a step, average all gradients."""
         buffer = bucket.buffer()
         if buffer.is_sparse:
             msg = (
-                "CompressionState: expected dense gradients, found sparse ones; make "
-                "embeddings without sparse=True"
+                "CompressionState: expected dense gradients, found sparse ones; "
+                "create embeddings without sparse=True"
             )
             raise SettingError(msg)
         if not self._agreed:
@@ -162,7 +161,7 @@ class CompressionState:
         if self.iteration < self.start_compression_iter:
             self.iteration += bucket.is_last()
             return self._processes.average(buffer)
-        if bucket.index() == 0:  # an earlier step may have been given up halfway
+        if bucket.index() == 0:  # an earlier step may have been aborted halfway
             self._waiting = []
         names = [self._names[parameter] for parameter in bucket.parameters()]
         gradients = dict(zip(names, bucket.gradients(), strict=True))
@@ -176,9 +175,9 @@ class CompressionState:
         return reduced
 
     def _agree(self, device: torch.device) -> None:
-        """Check once that all processes begin in the same state.
+        """Check once that all processes start from the same step and settings.
 
-        Otherwise some might wait for ever, in collectives that others never call.
+        Otherwise some could block forever in collectives that others never call.
         """
         settings = (
             f"{self._mean.feedback}, start_compression_iter="
@@ -190,10 +189,10 @@ class CompressionState:
             if found != own:
                 what = f"step {found[0]}" if found[0] != own[0] else "other settings"
                 msg = (
-                    f"CompressionState: expected all processes to begin at step "
+                    "CompressionState: expected all processes to begin at step "
                     f"{own[0]} with the same model, feedback and "
-                    f"start_compression_iter, found {what} in process {rank}; let all "
-                    "load states of the same step, or all begin without a state"
+                    f"start_compression_iter, found {what} in process {rank}; load "
+                    "states of the same step in all processes, or in none"
                 )
                 raise ProtocolError(msg)
         self._agreed = True
@@ -216,7 +215,7 @@ class CompressionState:
             bucket.reduced.set_result(bucket.buffer)
 
     def _encoded(self, buckets: Sequence[_Bucket]) -> tuple[bytes, list[int]]:
-        """Give this process's message, and the sizes of all processes' messages."""
+        """Encode this process's message; return it with all processes' sizes."""
         data, size, error = b"", _NOT_FINITE, None
         if all(all_finite(bucket.buffer) for bucket in buckets):
             gradients = _gradients(buckets)
@@ -226,7 +225,7 @@ class CompressionState:
             try:
                 data = self._mean.encode(gradients)
                 size = len(data)
-            except Exception as found:  # the others must not wait for this message
+            except Exception as found:  # notify the other processes before raising
                 size, error = _FAILED, found
         device = buckets[0].buffer.device
         sizes = [size for (size,) in self._processes.gather_numbers([size], device)]
@@ -235,7 +234,7 @@ class CompressionState:
         if _FAILED in sizes:
             msg = (
                 f"CompressionState: process {sizes.index(_FAILED)} could not compress "
-                "its gradients; its own error says why"
+                "its gradients; see the error raised in that process"
             )
             raise ProtocolError(msg)
         return data, sizes
@@ -243,11 +242,11 @@ class CompressionState:
 
 def compression_hook(
     state: CompressionState,
-    bucket: dist.GradBucket,  # type: ignore[name-defined]  # not in its types
+    bucket: dist.GradBucket,  # type: ignore[name-defined]  # missing from the stubs
 ) -> torch.futures.Future[Tensor]:
-    """Average the gradients of all processes through compressed messages.
+    """Average the gradients of all processes, using compressed messages.
 
-    Register it by ``model.register_comm_hook(state, compression_hook)``.
+    Register the hook with ``model.register_comm_hook(state, compression_hook)``.
     """
     return state._reduce(bucket)
 

@@ -126,7 +126,7 @@ def test_gradients_may_be_overwritten_afterwards(feedback: str) -> None:
 def test_what_is_missing_is_named() -> None:
     (end,) = workers(TOPK, count=1)
     for messages in [], [b"FL"]:
-        with pytest.raises(ProtocolError, match=f"{len(messages)} of the turn.*encode"):
+        with pytest.raises(ProtocolError, match=f"{len(messages)} messages.*encode"):
             end.decode(messages)
         end.encode(update(0))
     with pytest.raises(InputError, match=r"'bias'.*shape \(30,\), found None"):

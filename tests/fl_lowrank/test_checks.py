@@ -191,7 +191,7 @@ BROKEN: list[tuple[Compressor, checks.Law, str]] = [
     (AddsOne(), checks.check_zero_maps_to_zero, "zero does not decode"),
     (TakesNan(), checks.check_rejects_nan_and_inf, "takes nan"),
     (Overflows(), checks.check_large_and_tiny_numbers, "cannot be decoded"),
-    (Forgets(k=9), checks.check_text_rebuilds_it, "is read as TopK"),
+    (Forgets(k=9), checks.check_text_rebuilds_it, "is parsed as TopK"),
     (ClaimsTooMuch(k=9), checks.check_guarantee_is_stated, "delta = 1.5"),
     (GivesNoReason(k=9), checks.check_guarantee_is_stated, "needs a reason"),
     (NotExact(k=9), checks.check_guarantee_is_stated, "claims to be exact"),
@@ -326,7 +326,7 @@ def test_a_third_party_can_test_its_own(
     monkeypatch.setitem(COMPRESSORS, "halves", Halves)
     checks.check_all(Halves())
     count = len(checks.LAWS) + len(checks.STATISTICAL_LAWS)
-    told = f"halves() keeps its contract: all {count} laws hold\n"
+    told = f"halves() keeps its contract: all {count} checks passed\n"
     assert capsys.readouterr().out == told
     with pytest.raises(AssertionError) as found:
         checks.check_all(

@@ -109,7 +109,9 @@ def test_messages_are_read_by_a_process_that_was_told_nothing() -> None:
 
 @pytest.mark.usefixtures("folder")
 def test_who_does_not_have_it_is_told_the_package() -> None:
-    with pytest.raises(SpecError, match=r"'peaks' is asked for.* is in\s+my-package"):
+    with pytest.raises(
+        SpecError, match=r"'peaks', which is unknown.* is in\s+my-package"
+    ):
         plugins.require(("peaks=my-package",))
     payload, _ = module().Peaks().encode(torch.ones(3), {}, fll.rng.stream(0))
     with pytest.raises(WireError, match="and the compressor's package"):
@@ -134,7 +136,9 @@ def test_a_module_is_shared_with_processes(folder: Path) -> None:
     )
     assert done.stdout.strip() == "peaks()"
     assert os.environ["PYTHONPATH"].split(os.pathsep)[0] == str(folder)
-    with pytest.raises(SettingError, match="os: expected a module with compressors"):
+    with pytest.raises(
+        SettingError, match="os: expected a module with custom compressors"
+    ):
         plugins.share_module("os")
 
 
@@ -185,10 +189,12 @@ def test_names_are_taken_once() -> None:
     class Mine(fll.Identity):
         name: ClassVar[str] = "topk"
 
-    with pytest.raises(SettingError, match=r"TopK is called 'topk'; rename .*Mine"):
+    with pytest.raises(
+        SettingError, match=r"TopK is already called 'topk'; rename .*Mine"
+    ):
         fll.register(Mine)
     Mine.name = "Not-A-Name"
-    with pytest.raises(SettingError, match="small letters"):
+    with pytest.raises(SettingError, match="lowercase letters"):
         fll.register(Mine)
     Mine.name = "mine"
     assert fll.register(fll.register(Mine)) is Mine  # twice is no mistake
@@ -198,7 +204,7 @@ def test_names_are_taken_once() -> None:
         name: ClassVar[str] = "other"
         kind: ClassVar[fll.Kind] = fll.Kind(0, "other", ("x",), (fll.Coding.RAW,))
 
-    with pytest.raises(SettingError, match="have the number 0, which those of 'dense'"):
+    with pytest.raises(SettingError, match="has the code 0, which is taken by 'dense'"):
         fll.register(Other)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -161,7 +162,9 @@ def test_the_order_of_parameters_is_each_clients_own(periods: tuple[int, int]) -
     settings = replace(WHOLE, first_period=periods[0], second_period=periods[1])
     with logged() as lines:
         found = means_of(app, plain(0.5, moments=settings), 8)
-    assert not [line for line in lines if "left out" in line or "is lost" in line]
+    assert not [
+        line for line in lines if re.search("left out|rejected|discarded|lost", line)
+    ]
     assert found == {name: x.tolist() for name, x in (a | b).items()}
 
 

@@ -50,23 +50,25 @@ def load_moments(optimizer: Optimizer, model: nn.Module, content: RecordDict) ->
     record = content.array_records.get(KEY)
     if record is None:
         return
-    keys = _keys(optimizer)
+    keys = _state_keys(optimizer)
     groups = optimizer.state_dict()["param_groups"]
     betas = {i: g.get("betas") for g in groups for i in g["params"]}
     state: dict[int, dict[str, Tensor]] = {}
-    for i, (name, here, parameter) in enumerate(_named(optimizer, model)):
+    for i, (name, here, parameter) in enumerate(_named_parameters(optimizer, model)):
         # Older releases kept wrapper prefixes.
         known = name if STEPS + name in record else here
         names = [STEPS + known, *(prefix + known for prefix in keys)]
         if not all(n in record for n in names):
             continue  # loading only one of the moments would diverge
         steps, *values = (torch.from_numpy(record[n].numpy()) for n in names)
-        if not float(steps) or _is_half(values[0], parameter):
+        if not float(steps) or _lacks_imaginary_part(values[0], parameter):
             continue
         if len(values) == 2:
-            least = _least_second(values[0], betas[i])
-            values[1] = _positive(torch.maximum(values[1], least), parameter.dtype)
-        fitted = (_fitted(x, parameter, name) for x in values)
+            least = _min_second_moment(values[0], betas[i])
+            values[1] = _avoid_underflow(
+                torch.maximum(values[1], least), parameter.dtype
+            )
+        fitted = (_match_parameter(x, parameter, name) for x in values)
         state[i] = dict(zip(keys.values(), fitted, strict=True))
         if len(values) == 2:
             state[i]["step"] = steps.reshape(())
@@ -91,9 +93,9 @@ def moments_of(optimizer: Optimizer, model: nn.Module) -> ArrayRecord:
     SettingError
         If the optimizer is not supported, or has parameters that are not in ``model``.
     """
-    keys = _keys(optimizer)
+    keys = _state_keys(optimizer)
     arrays = {}
-    for name, _, parameter in _named(optimizer, model):
+    for name, _, parameter in _named_parameters(optimizer, model):
         if not parameter.requires_grad:
             continue
         state: dict[str, Any] = optimizer.state.get(parameter, {})
@@ -102,11 +104,11 @@ def moments_of(optimizer: Optimizer, model: nn.Module) -> ArrayRecord:
         arrays[STEPS + name] = Array(np.array(steps, np.float32))
         for prefix, key in keys.items():
             value = state[key] if known else torch.zeros_like(parameter)
-            arrays[prefix + name] = Array(_plain(value))
+            arrays[prefix + name] = Array(_to_numpy(value))
     return ArrayRecord(arrays)
 
 
-def _keys(optimizer: Optimizer) -> dict[str, str]:
+def _state_keys(optimizer: Optimizer) -> dict[str, str]:
     """Map each kind of moment to its key in the optimizer's state."""
     groups = optimizer.param_groups
     if isinstance(optimizer, Adam | AdamW) and not any(g["amsgrad"] for g in groups):
@@ -122,7 +124,7 @@ def _keys(optimizer: Optimizer) -> dict[str, str]:
     raise SettingError(msg)
 
 
-def _least_second(first: Tensor, betas: tuple[float, float]) -> Tensor:
+def _min_second_moment(first: Tensor, betas: tuple[float, float]) -> Tensor:
     """Return the smallest second moments that Adam allows for these first moments.
 
     The bound follows from the Cauchy-Schwarz inequality. Compression or averaging over
@@ -135,13 +137,13 @@ def _least_second(first: Tensor, betas: tuple[float, float]) -> Tensor:
     return first.square() * ((1.0 - two) * (1.0 - one**2 / two) / (1.0 - one) ** 2)
 
 
-def _positive(second: Tensor, dtype: torch.dtype) -> Tensor:
+def _avoid_underflow(second: Tensor, dtype: torch.dtype) -> Tensor:
     """Clamp positive values so that they do not underflow to zero in ``dtype``."""
     limits = torch.finfo(dtype.to_real())
     return torch.where(second > 0, second.clamp(limits.tiny * limits.eps), second)
 
 
-def _named(
+def _named_parameters(
     optimizer: Optimizer, model: nn.Module
 ) -> list[tuple[str, str, nn.Parameter]]:
     """Return the optimizer's parameters in order, each with two names.
@@ -151,11 +153,11 @@ def _named(
     """
     names = {parameter: name for name, parameter in model.named_parameters()}
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
-    strange = sum(p not in names for p in parameters)
-    if strange:
+    num_foreign = sum(p not in names for p in parameters)
+    if num_foreign:
         msg = (
-            f"moments: {strange} of {len(parameters)} parameters of the optimizer are "
-            "not in the model; pass the model that the optimizer trains"
+            f"moments: {num_foreign} of {len(parameters)} parameters of the optimizer "
+            "are not in the model; pass the model that the optimizer trains"
         )
         raise SettingError(msg)
     return [(_unwrapped(names[p], model), names[p], p) for p in parameters]
@@ -177,18 +179,18 @@ def _as_real(x: Tensor) -> Tensor:
     return torch.view_as_real(x) if x.is_complex() else x
 
 
-def _is_half(moment: Tensor, parameter: Tensor) -> bool:
+def _lacks_imaginary_part(moment: Tensor, parameter: Tensor) -> bool:
     """Return whether a moment lacks its imaginary part, as in older releases."""
     return parameter.is_complex() and moment.shape == parameter.shape
 
 
-def _plain(x: Tensor) -> np.ndarray[Any, np.dtype[Any]]:
+def _to_numpy(x: Tensor) -> np.ndarray[Any, np.dtype[Any]]:
     """Convert a tensor to NumPy; bfloat16, which NumPy lacks, becomes float32."""
     real = _as_real(x.detach())
     return real.to("cpu", working_dtype(real.dtype)).numpy()
 
 
-def _fitted(x: Tensor, parameter: Tensor, name: str) -> Tensor:
+def _match_parameter(x: Tensor, parameter: Tensor, name: str) -> Tensor:
     """Check a received moment's shape, and convert it to its parameter's dtype."""
     wanted = _as_real(parameter)
     if x.shape != wanted.shape:

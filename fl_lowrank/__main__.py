@@ -99,7 +99,7 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _methods(options: argparse.Namespace, every_rate: bool) -> list[str]:
+def _selected_specs(options: argparse.Namespace, every_rate: bool) -> list[str]:
     texts = [*(options.compressor or catalogue(every_rate)), *options.add]
     for text in texts:
         parse(text)  # report invalid spec strings before measuring anything
@@ -107,7 +107,7 @@ def _methods(options: argparse.Namespace, every_rate: bool) -> list[str]:
 
 
 def _show_shape(options: argparse.Namespace) -> Iterator[str]:
-    methods = _methods(options, every_rate=False)
+    methods = _selected_specs(options, every_rate=False)
     x = stream(0, "shape").normal(*options.shape)
     yield f"Gaussian tensor, float32, shape {options.shape}: {4 * x.numel():,} bytes\n"
     rows = (measure(c, x) for c in methods)
@@ -124,7 +124,7 @@ def _show_file(options: argparse.Namespace) -> Iterator[str]:
     if not bool(torch.isfinite(x).all()):
         msg = f"report: expected finite numbers in {name!r}, found NaN or infinity"
         raise InputError(msg)
-    methods = _methods(options, every_rate=True)
+    methods = _selected_specs(options, every_rate=True)
     with Progress(f"measuring {name}") as progress:
         rows = [measure(c, x, options.repeats) for c in progress.over(methods)]
     dtype = str(x.dtype).removeprefix("torch.")
@@ -154,7 +154,7 @@ def _show_model(options: argparse.Namespace) -> Iterator[str]:
     if options.gaussian:
         model = {**layout_of(tensors), **masks}
     if options.bandwidth:
-        methods = _methods(options, every_rate=False)
+        methods = _selected_specs(options, every_rate=False)
         with Progress("measuring") as progress:
             texts = progress.over(methods)
             rows = transfers(model, texts, options.bandwidth, options.repeats)
@@ -174,7 +174,7 @@ def _show_model(options: argparse.Namespace) -> Iterator[str]:
     yield "\n\n".join(parts)
 
 
-def _is_about_model(
+def _wants_model_report(
     parser: argparse.ArgumentParser, options: argparse.Namespace
 ) -> bool:
     """Return whether to report on a whole model; reject conflicting options."""
@@ -210,7 +210,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = _parser()
     options = parser.parse_args(command.flags(arguments))
     show = _show_file if options.file else _show_shape
-    if _is_about_model(parser, options):
+    if _wants_model_report(parser, options):
         show = _show_model
     try:
         for text in show(options):

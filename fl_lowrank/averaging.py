@@ -39,7 +39,7 @@ from .wire.payloads import layout_of
 
 
 @dataclass(frozen=True)
-class _Turn:
+class _PendingMessage:
     """A worker's pending message, and the state to commit once it is averaged."""
 
     data: bytes
@@ -128,7 +128,7 @@ class CompressedMean:
         self._memory = self.feedback.init(zeros)
         self._total: dict[str, Tensor] = {}  # feedback state, summed over all workers
         self._compressors: State = {}
-        self._sent: _Turn | None = None
+        self._sent: _PendingMessage | None = None
 
     @cpu_by_default()
     def encode(self, update: Tensors) -> bytes:
@@ -142,14 +142,14 @@ class CompressedMean:
         InputError
             If the update cannot be compressed, for instance because it is not finite.
         """
-        own = {name: self._own(name, update.get(name)) for name in self.layout}
+        own = {name: self._working_copy(name, update.get(name)) for name in self.layout}
         memory, to_send = self.feedback.prepare(self._memory, own)
         text = self._scheduled.at(self.turn + 1)
         if text != str(self._codec):
             self._codec = ModelCodec(text)
         draws = self._draws.child(self.turn)
         data, compressors = self._codec.encode(to_send, self._compressors, draws)
-        self._sent = _Turn(data, memory, compressors)
+        self._sent = _PendingMessage(data, memory, compressors)
         return data
 
     @cpu_by_default()
@@ -176,7 +176,7 @@ class CompressedMean:
                 "pass its message along with those of the other workers"
             )
             raise ProtocolError(msg)
-        arrived, sent = self._summed(messages, messages.index(turn.data))
+        arrived, sent = self._sum_messages(messages, messages.index(turn.data))
         count = len(messages)
         mean = self.feedback.estimate(self._total, arrived, count, count)
         self._memory = self.feedback.settle(turn.memory, sent, applied=True)
@@ -228,7 +228,7 @@ class CompressedMean:
         self._compressors = dict(state_dict["compressors"])
         self._sent = None
 
-    def _own(self, name: str, x: Tensor | None) -> Tensor:
+    def _working_copy(self, name: str, x: Tensor | None) -> Tensor:
         """Validate a tensor of the update, and copy it to the working dtype."""
         expected = self.layout[name]
         if x is None or tuple(x.shape) != expected.shape:
@@ -240,7 +240,7 @@ class CompressedMean:
             raise InputError(msg)
         return move_off_mps(x).detach().to(expected.dtype, copy=True)
 
-    def _summed(
+    def _sum_messages(
         self, messages: Sequence[Buffer], own: int
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Return the float64 sum of all messages, and this worker's decoded one."""

@@ -154,21 +154,21 @@ def _log_beta_tail(a: float, b: float, x: float) -> float:
     """``log I_x(a, b)`` by Lentz's algorithm, for x below about its mean."""
     log_front = a * math.log(x) + b * math.log1p(-x) - math.log(a)
     log_front += math.lgamma(a + b) - math.lgamma(a) - math.lgamma(b)
-    c, d = 1.0, 1.0 / _away(1.0 - (a + b) * x / (a + 1.0))
+    c, d = 1.0, 1.0 / _away_from_zero(1.0 - (a + b) * x / (a + 1.0))
     value = d
     for m in range(1, _FRACTION_STEPS):
         even = m * (b - m) * x / ((a + 2 * m - 1.0) * (a + 2 * m))
         odd = -(a + m) * (a + b + m) * x / ((a + 2 * m) * (a + 2 * m + 1.0))
         for term in (even, odd):
-            d = 1.0 / _away(1.0 + term * d)
-            c = _away(1.0 + term / c)
+            d = 1.0 / _away_from_zero(1.0 + term * d)
+            c = _away_from_zero(1.0 + term / c)
             value *= c * d
         if abs(c * d - 1.0) < 1e-15:
             break
     return log_front + math.log(value)
 
 
-def _away(value: float) -> float:
+def _away_from_zero(value: float) -> float:
     """Keep a denominator away from zero, as Lentz's algorithm needs."""
     return value if abs(value) > _FRACTION_FLOOR else _FRACTION_FLOOR
 

@@ -41,7 +41,7 @@ MODULES = "FL_LOWRANK_IMPORT"
 _Class = TypeVar("_Class", bound=type[Compressor])
 _NAME = re.compile(r"[a-z][a-z0-9_]*")
 #: A plugin requirement in a request: the compressor's name and its package.
-_NEED = re.compile(r"([a-z][a-z0-9_]{0,99})=([\w.-]{1,100})")
+_REQUIREMENT = re.compile(r"([a-z][a-z0-9_]{0,99})=([\w.-]{1,100})")
 
 _builtin = frozenset(COMPRESSORS)
 #: Reentrant, because a plugin may parse spec strings while it is being imported.
@@ -65,9 +65,10 @@ def register(cls: _Class) -> _Class:
         )
         raise SettingError(msg)
     there = COMPRESSORS.get(name, cls)
-    if _path(there) != _path(cls):  # a reloaded class is not a conflict
+    if _fullname(there) != _fullname(cls):  # a reloaded class is not a conflict
         msg = (
-            f"register: {_path(there)} is already called {name!r}; rename {_path(cls)}"
+            f"register: {_fullname(there)} is already called {name!r}; rename "
+            f"{_fullname(cls)}"
         )
         raise SettingError(msg)
     if cls.kind is not None:
@@ -81,18 +82,18 @@ def _register_kind(kind: Kind, cls: type[Compressor]) -> None:
     owner = next(base for base in cls.__mro__ if "kind" in vars(base))
     other = KINDS.known(kind.code)
     there = owner if other is None else DECODERS[other]
-    if _path(there) != _path(owner):
+    if _fullname(there) != _fullname(owner):
         msg = (
-            f"register: the payload kind {kind.name!r} of {_path(cls)} has the code "
-            f"{kind.code}, which is taken by {(other or kind).name!r} of "
-            f"{_path(there)}; choose another name for the kind"
+            f"register: the payload kind {kind.name!r} of {_fullname(cls)} has the "
+            f"code {kind.code}, which is taken by {(other or kind).name!r} of "
+            f"{_fullname(there)}; choose another name for the kind"
         )
         raise SettingError(msg)
     DECODERS[kind] = owner
     KINDS[kind.code] = kind
 
 
-def _path(cls: type) -> str:
+def _fullname(cls: type) -> str:
     return f"{cls.__module__}.{cls.__qualname__}"
 
 
@@ -214,7 +215,7 @@ def require(needed: tuple[str, ...]) -> None:
     SpecError
         If one is missing; the message names the package to install.
     """
-    for found in filter(None, map(_NEED.fullmatch, needed)):
+    for found in filter(None, map(_REQUIREMENT.fullmatch, needed)):
         name, package = found.groups()
         if name not in COMPRESSORS:
             load()

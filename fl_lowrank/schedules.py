@@ -100,12 +100,12 @@ class Ramp(Schedule):
             return self.start
         if done >= self.rounds - 1:
             return self.end
-        value = self._between(done / (self.rounds - 1))
+        value = self._interpolate(done / (self.rounds - 1))
         value = float(f"{value:.{_DIGITS}g}")
         return min(max(value, min(self.start, self.end)), max(self.start, self.end))
 
     @abstractmethod
-    def _between(self, t: float) -> float:
+    def _interpolate(self, t: float) -> float:
         """Return the interpolated value at t in (0, 1)."""
 
     def turns(self) -> set[int]:
@@ -120,7 +120,7 @@ class Linear(Ramp):
 
     name: ClassVar[str] = "linear"
 
-    def _between(self, t: float) -> float:
+    def _interpolate(self, t: float) -> float:
         return (1.0 - t) * self.start + t * self.end
 
 
@@ -130,7 +130,7 @@ class Cosine(Ramp):
 
     name: ClassVar[str] = "cosine"
 
-    def _between(self, t: float) -> float:
+    def _interpolate(self, t: float) -> float:
         left = 0.5 * (1.0 + math.cos(math.pi * t))
         return left * self.start + (1.0 - left) * self.end
 
@@ -150,7 +150,7 @@ class Exponential(Ramp):
             )
             raise SettingError(msg)
 
-    def _between(self, t: float) -> float:
+    def _interpolate(self, t: float) -> float:
         return math.exp((1.0 - t) * math.log(self.start) + t * math.log(self.end))
 
 

@@ -275,21 +275,21 @@ def chordal_cycle(prime: int) -> Topology:
 
 def random_regular(num_nodes: int, degree: int, seed: int) -> Topology:
     """Sample a random regular graph, which is an expander with high probability."""
-    return _drawn("random_regular_graph", degree, num_nodes, seed=seed)
+    return _random_graph("random_regular_graph", degree, num_nodes, seed=seed)
 
 
 def random_edges(num_nodes: int, num_edges: int, seed: int) -> Topology:
     """Sample uniformly among the graphs with ``num_edges`` edges (Erdos-Renyi)."""
-    return _drawn("gnm_random_graph", num_nodes, num_edges, seed=seed)
+    return _random_graph("gnm_random_graph", num_nodes, num_edges, seed=seed)
 
 
 def small_world(num_nodes: int, degree: int, probability: float, seed: int) -> Topology:
     """Sample a connected small-world graph (Watts and Strogatz, 1998)."""
     kind = "connected_watts_strogatz_graph"
-    return _drawn(kind, num_nodes, degree, probability, seed=seed)
+    return _random_graph(kind, num_nodes, degree, probability, seed=seed)
 
 
-def _drawn(kind: str, *settings: float, seed: int) -> Topology:
+def _random_graph(kind: str, *settings: float, seed: int) -> Topology:
     """Call a networkx generator; raise `SettingError` if no such graph exists."""
     try:
         graph = getattr(networkx(), kind)(*settings, seed=seed)

@@ -98,7 +98,7 @@ class PackedBits(Field):
 
 #: The largest valid `Kind.code`.
 MAX_KIND = 1 << 16
-_OTHER_KINDS = 1 << 10  # codes from here on are hashes of names
+_FIRST_PLUGIN_CODE = 1 << 10  # codes from here on are hashes of names
 
 
 @dataclass(frozen=True)
@@ -129,7 +129,9 @@ class Kind:
 
         The code is a hash of ``name``, so codes need no central assignment.
         """
-        code = _OTHER_KINDS + zlib.crc32(name.encode()) % (MAX_KIND - _OTHER_KINDS)
+        code = _FIRST_PLUGIN_CODE + zlib.crc32(name.encode()) % (
+            MAX_KIND - _FIRST_PLUGIN_CODE
+        )
         return cls(code, name, tuple(codings), tuple(codings.values()))
 
 

@@ -75,7 +75,7 @@ class Totals(NamedTuple):
     socket_down: int = 0
 
 
-_NONE = Totals()
+_ZERO_TOTALS = Totals()
 #: Fields of `Ledger` that have a value for each round.
 _TABLES = "seconds", "dropped", "gradients", "moments", "errors"
 
@@ -138,7 +138,7 @@ class Ledger:
         self.entries.append(entry)
         self.clients[entry.client] = None
         kind = entry.round, entry.direction, entry.purpose
-        old = self.totals.get(kind, _NONE)
+        old = self.totals.get(kind, _ZERO_TOTALS)
         # A reply without arrays would also be empty without compression.
         dense = entry.dense_bytes if entry.size_bytes else 0
         self.totals[kind] = Totals(
@@ -321,7 +321,7 @@ class Ledger:
         """
         times, moments = self.seconds.get(round_, {}), self.moments.get(round_, {})
         sums = {
-            (way, purpose): self.totals.get((round_, way, purpose), _NONE)
+            (way, purpose): self.totals.get((round_, way, purpose), _ZERO_TOTALS)
             for way in _DIRECTIONS
             for purpose in _PURPOSES
         }
@@ -359,15 +359,17 @@ class Ledger:
             sent.append(sum(t.size_bytes for t in sums))
             dense.append(sum(t.dense_bytes for t in sums) + sum(moments))
         text = (
-            f"{way} {_size(size)} instead of {_size(whole)} ({_ratio(size, whole)})"
+            f"{way} {_format_size(size)} instead of {_format_size(whole)} "
+            f"({_format_ratio(size, whole)})"
             for way, size, whole in zip(("sent", "received"), sent, dense, strict=True)
         )
         socket_up = sum(t.socket_up for t in self.totals.values())
         socket_down = sum(t.socket_down for t in self.totals.values())
         return (
             f"Clients {' and '.join(text)}; overall compression ratio "
-            f"{_ratio(sum(sent), sum(dense))}. Estimated traffic including Flower's "
-            f"overhead: {_size(socket_up)} up, {_size(socket_down)} down"
+            f"{_format_ratio(sum(sent), sum(dense))}. Estimated traffic including "
+            f"Flower's overhead: {_format_size(socket_up)} up, "
+            f"{_format_size(socket_down)} down"
         )
 
 
@@ -376,10 +378,10 @@ def for_log(metrics: Mapping[str, Any]) -> MetricRecord:
 
     All metrics remain available in the result and in `Ledger.rounds`.
     """
-    return MetricRecord({k: v for k, v in metrics.items() if k not in _DETAILS})
+    return MetricRecord({k: v for k, v in metrics.items() if k not in _UNLOGGED_KEYS})
 
 
-def _size(size: int) -> str:
+def _format_size(size: int) -> str:
     """Format a number of bytes with three significant digits."""
     if size < 1000:
         return f"{size} B"
@@ -391,14 +393,14 @@ def _size(size: int) -> str:
     return f"{value:.{3 - len(str(int(value)))}f} {unit}"
 
 
-def _ratio(size: int, whole: int) -> str:
+def _format_ratio(size: int, whole: int) -> str:
     """Format a compression ratio; below 1x, compression has added bytes."""
     ratio = whole / size if size else 1.0
     return f"{ratio:.{0 if ratio >= 9.95 else 1 if ratio >= 0.95 else 2}f}x"
 
 
 #: Keys of `Ledger.round` that are omitted from the log.
-_DETAILS = frozenset(
+_UNLOGGED_KEYS = frozenset(
     Ledger(moments={0: dict.fromkeys(_MOMENTS, 0)}, errors={0: (0.0, 1)}).round(0)
 ) - {
     "bytes_up",

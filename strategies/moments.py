@@ -46,16 +46,16 @@ from .replies import Answer
 
 #: Limit on the entries of a client's moments: per byte of the model, and the minimum
 #: limit for small models.
-_MOST_PER_BYTE = 2
-_MOST = 1 << 20
-_ANEW = "; its optimizer restarts from scratch in every round. "
+_MAX_ENTRIES_PER_BYTE = 2
+_MIN_ENTRY_LIMIT = 1 << 20
+_RESTARTS = "; its optimizer restarts from scratch in every round. "
 _MISSING = (
-    f'%s: %s sends no moments{_ANEW}Add content["moments"] = moments_of(optimizer, '
+    f'%s: %s sends no moments{_RESTARTS}Add content["moments"] = moments_of(optimizer, '
     "model) to its training function"
 )
 _OLD = (
-    f"%s: %s runs a release that cannot exchange moments{_ANEW}Upgrade fl-lowrank on "
-    "that client"
+    f"%s: %s runs a release that cannot exchange moments{_RESTARTS}Upgrade fl-lowrank "
+    "on that client"
 )
 
 
@@ -91,7 +91,7 @@ class _Means:
 
 
 @dataclass(frozen=True)
-class _Answer:
+class _ClientMoments:
     """The moments of one client, not yet decoded."""
 
     client: str
@@ -160,8 +160,8 @@ class MomentAverage:
     _model_bytes: int = 0
     #: Round, request and means of the last message to each client.
     _asked: dict[str, tuple[int, Request, _Means]] = field(default_factory=dict)
-    _heard: dict[str, bytes] = field(default_factory=dict)
-    _answers: list[_Answer] = field(default_factory=list)
+    _received: dict[str, bytes] = field(default_factory=dict)
+    _answers: list[_ClientMoments] = field(default_factory=list)
     _limits: dict[str, NormLimit] = field(default_factory=dict)
 
     def plain(self) -> dict[str, Any]:
@@ -234,7 +234,7 @@ class MomentAverage:
             kinds = tuple(k for k, made in self.averaged.items() if made >= last)
             way = settings, asked[client].reads.level, kinds
             if way not in written:
-                written[way] = self._compressed(*way, draws)
+                written[way] = self._compress_means(*way, draws)
             means, codec = written[way], settings.up(self._round)
             opened = self.memories.open(client, shared)
             request = replace(
@@ -253,7 +253,7 @@ class MomentAverage:
             contents = {**dict(message.content.items()), KEY: in_array(data)}
             message.content = RecordDict(contents)
 
-    def _compressed(
+    def _compress_means(
         self, settings: Moments, reads: int, kinds: tuple[str, ...], draws: Rng
     ) -> _Means:
         """Compress the means of the given kinds for one protocol version."""
@@ -271,14 +271,14 @@ class MomentAverage:
         records = reply.content.array_records
         record = records.get(KEY, ArrayRecord())
         if REQUEST_KEY in record and len(records) > 1:
-            data = self._heard[about.client] = record[REQUEST_KEY].data
+            data = self._received[about.client] = record[REQUEST_KEY].data
             ledger.add_moments(about.round, "up", len(data))
             del reply.content[KEY]
 
     def deliver(self, answer: Answer, ledger: Ledger) -> None:
         """Queue a client's moments for averaging, once its update is accepted."""
         client, num_examples = answer.asked.client, answer.num_examples
-        data, asked = self._heard.pop(client, None), self._asked.pop(client, None)
+        data, asked = self._received.pop(client, None), self._asked.pop(client, None)
         self.trained[client] = self._round if asked is None else asked[0]
         kinds = self.settings.averaged(self._round)
         # Clients do not store averaged moments, so if no new mean is computed they must
@@ -293,14 +293,16 @@ class MomentAverage:
         try:
             reply = Reply.unpack(data)
             layout = reply.manifest.new or sent.layout
-            _check(layout, self._model_bytes)
+            _check_layout(layout, self._model_bytes)
         except CompressionError as error:
-            self._leave_out(client, error)
+            self._log_discarded(client, error)
             return
         ledger.add_moments(self._round, "up", dense=num_bytes(layout))
         ledger.add_seconds(self._round, "encode", reply.encode_seconds)
         weight = request.weight_of(num_examples, weighed=reply.weighed)
-        self._answers.append(_Answer(client, reply, layout, num_examples, weight, sent))
+        self._answers.append(
+            _ClientMoments(client, reply, layout, num_examples, weight, sent)
+        )
 
     def average(self, ledger: Ledger) -> None:
         """Average the moments received since the last call, if there are any."""
@@ -320,7 +322,7 @@ class MomentAverage:
                     raise tensors
                 self.memories.claim(answer.client, answer.reply)
             except CompressionError as error:
-                self._leave_out(answer.client, error)
+                self._log_discarded(answer.client, error)
                 continue
             turn = Staged(answer.client, answer.reply.turn, answer.weight)
             self.memories.apply([turn], self._round)
@@ -337,7 +339,7 @@ class MomentAverage:
         ledger.add_seconds(self._round, "decode", time.perf_counter() - begin)
 
     def _norms(
-        self, answer: _Answer, tensors: dict[str, Tensor] | CompressionError
+        self, answer: _ClientMoments, tensors: dict[str, Tensor] | CompressionError
     ) -> list[Norm]:
         """Return the norm of each kind of moment, for outlier detection.
 
@@ -360,15 +362,15 @@ class MomentAverage:
             for kind, norm in norms.items()
         ]
 
-    def _leave_out(self, client: str, error: CompressionError) -> None:
+    def _log_discarded(self, client: str, error: CompressionError) -> None:
         text = "%s: discarded the moments of %s: %s"
         log(WARNING, text, self.advice.who, client, error)
 
 
-def _check(layout: Layout, model_bytes: int) -> None:
+def _check_layout(layout: Layout, model_bytes: int) -> None:
     """Reject arrays that cannot be the optimizer moments of this model."""
     numel = sum(t.numel for t in layout.values())
-    most = max(_MOST_PER_BYTE * model_bytes, _MOST)
+    most = max(_MAX_ENTRIES_PER_BYTE * model_bytes, _MIN_ENTRY_LIMIT)
     usable = all(t.dtype in (torch.float32, torch.float64) for t in layout.values())
     if not moments.are_moments(layout) or not usable or numel > most:
         msg = (

@@ -38,7 +38,7 @@ def _same_values(a: Payload, b: Payload) -> bool:
     return True
 
 
-def _near(x: Tensor, y: Tensor, z: Tensor) -> bool:
+def _agree_up_to_rounding(x: Tensor, y: Tensor, z: Tensor) -> bool:
     """Whether ``y`` and ``z`` agree up to rounding, in units of ``x``."""
     _, left, right = relative(x, y, z)
     return float((left - right).norm()) <= rounding(y) * float(left.abs().max())
@@ -78,7 +78,7 @@ def check_decodes_from_bytes_alone(
             f"{name}: the payload changes in a round trip through pack and unpack",
         )
         far = decoders.decode(back)
-        ok = x.numel() == 0 or _near(near, near, far)
+        ok = x.numel() == 0 or _agree_up_to_rounding(near, near, far)
         require(ok, compressor, x, f"{name}: bytes decode to another tensor")
 
 

@@ -55,7 +55,7 @@ def mean_and_error(values: Tensor) -> tuple[float, float]:
     return float(values.mean()), float(values.std()) / math.sqrt(values.numel())
 
 
-def _bounded(
+def _test_upper_bound(
     compressor: Compressor,
     x: Tensor,
     bound: float,
@@ -148,7 +148,9 @@ def check_second_moment_on(
     """Check that ``E|C(x)|^2 <= zeta |x|^2``, by one one-sided comparison."""
     (unit,) = relative(x)
     largest = math.sqrt(zeta) * float(unit.norm()) + rounding(x)
-    ok, mean = _bounded(compressor, x, largest**2, lambda y: y.square().sum(1), draws)
+    ok, mean = _test_upper_bound(
+        compressor, x, largest**2, lambda y: y.square().sum(1), draws
+    )
     require(
         ok,
         compressor,
@@ -172,7 +174,7 @@ def check_error_on(compressor: Compressor, x: Tensor, name: str, delta: float) -
         return (draws - unit).square().sum(1)
 
     if is_random(compressor, x):
-        ok, mean = _bounded(compressor, x, bound, lost)
+        ok, mean = _test_upper_bound(compressor, x, bound, lost)
     else:
         mean = float(lost(sample(compressor, x, 1)[1]))
         ok = mean <= bound

@@ -150,7 +150,7 @@ def contractive(codec: ModelCodec, layout: Layout) -> ModelCodec:
     """
     unbiased = set()
     for group in codec.groups(layout):
-        used = _chosen(group.compressor, group.layout.shape)
+        used = _resolve_by_size(group.compressor, group.layout.shape)
         found = used.guarantee(group.layout.shape)
         if isinstance(found, Unbiased):
             unbiased.add(used)
@@ -166,7 +166,7 @@ def contractive(codec: ModelCodec, layout: Layout) -> ModelCodec:
         if isinstance(compressor, BySize):
             small, large = fitted(compressor.small), fitted(compressor.large)
             return BySize(threshold=compressor.threshold, small=small, large=large)
-        return _shrunk(compressor) if compressor in unbiased else compressor
+        return _wrap_in_shrunk(compressor) if compressor in unbiased else compressor
 
     if isinstance(codec.rules, Compressor):
         return ModelCodec(fitted(codec.rules))
@@ -174,14 +174,14 @@ def contractive(codec: ModelCodec, layout: Layout) -> ModelCodec:
     return ModelCodec("; ".join(map(str, rules)))
 
 
-def _chosen(compressor: Compressor, shape: Shape) -> Compressor:
+def _resolve_by_size(compressor: Compressor, shape: Shape) -> Compressor:
     """Resolve `BySize` to the compressor that is used for this shape."""
     while isinstance(compressor, BySize):
         compressor = compressor.choose(shape)
     return compressor
 
 
-def _shrunk(compressor: Compressor) -> Compressor:
+def _wrap_in_shrunk(compressor: Compressor) -> Compressor:
     # Wrap inside flat(): a Shrunk around it would prevent concatenating the tensors.
     if isinstance(compressor, Flat):
         return Flat(inner=Shrunk(compressor.inner))

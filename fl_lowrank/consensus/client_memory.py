@@ -119,9 +119,9 @@ def begin(rows: Rows, model: Mapping[str, Tensor], *, tracks: bool) -> State:
     tracks : bool
         Whether the client will send differences from the public copy.
     """
-    state = {_MODEL + n: _exactly(n, model[n]) for n in rows.others}
+    state = {_MODEL + n: _integers_as_float64(n, model[n]) for n in rows.others}
     for name in rows.mixed:
-        _put(state, name, model[name].double(), rows.layout[name].dtype)
+        _store_rounded(state, name, model[name].double(), rows.layout[name].dtype)
     if tracks:
         state |= {_PUBLIC + name: model[name] for name in rows.parameters}
     return state
@@ -149,7 +149,7 @@ def gain(state: State, flow: Mapping[str, Tensor]) -> State:
         moved = _total(state, name) + x
         if name.endswith("running_var"):
             moved.clamp_(min=0.0)
-        _put(after, name, moved, state[_MODEL + name].dtype)
+        _store_rounded(after, name, moved, state[_MODEL + name].dtype)
     return after
 
 
@@ -164,12 +164,14 @@ def train(
     for name, x in after.items():
         now = state[_MODEL + name]
         if _REST + name not in state:
-            new[_MODEL + name] = _exactly(name, x) + (now - before[name].double())
+            new[_MODEL + name] = _integers_as_float64(name, x) + (
+                now - before[name].double()
+            )
         elif torch.equal(now, before[name]):
             new[_MODEL + name] = x
         else:
             moved = x.double() - before[name].double()
-            _put(new, name, _total(state, name) + moved, x.dtype)
+            _store_rounded(new, name, _total(state, name) + moved, x.dtype)
     return new
 
 
@@ -213,7 +215,7 @@ def settle(rows: Rows, state: State, data: bytes) -> State:
     return dict(state) | {_PUBLIC + n: state[_PUBLIC + n] + x for n, x in sent.items()}
 
 
-def _exactly(name: str, x: Tensor) -> Tensor:
+def _integers_as_float64(name: str, x: Tensor) -> Tensor:
     """Convert integers to float64; raise `InputError` if that is not exact."""
     wide = x.to(torch.float64)
     if x.numel() and wide.abs().max() >= _LARGEST:
@@ -229,7 +231,7 @@ def _total(state: State, name: str) -> Tensor:
     return rounding_residual.total(state[_MODEL + name], state[_REST + name])
 
 
-def _put(
+def _store_rounded(
     state: dict[str, Tensor], name: str, exact: Tensor, dtype: torch.dtype
 ) -> None:
     state[_MODEL + name], state[_REST + name] = rounding_residual.rounded(exact, dtype)

@@ -74,7 +74,7 @@ class Averaging:
 
     def of(self, public: Tensor, num_parameters: int, edges: Tensor) -> Tensor:
         """See `Flows.of`."""
-        return _at_once(self, 1.0, public, num_parameters, edges)
+        return _simultaneous_flows(self, 1.0, public, num_parameters, edges)
 
 
 @dataclass(frozen=True)
@@ -101,7 +101,7 @@ class Tracking:
 
     def of(self, public: Tensor, num_parameters: int, edges: Tensor) -> Tensor:
         """See `Flows.of`."""
-        return _at_once(self, self.gamma, public, num_parameters, edges)
+        return _simultaneous_flows(self, self.gamma, public, num_parameters, edges)
 
 
 @dataclass(frozen=True)
@@ -125,7 +125,7 @@ class Pairs:
         return flows
 
 
-def _at_once(
+def _simultaneous_flows(
     rule: Averaging | Tracking,
     gamma: float,
     public: Tensor,

@@ -29,15 +29,15 @@ _LARGEST = 20.0
 #: A public copy counts as tracking once this fraction of the squared distance remains.
 _FOLLOWS = 0.01
 #: Steps per candidate: this multiple of the tracking time, within these bounds.
-_TIMES, _LEAST, _MOST = 6, 60, 3000
+_TIMES, _MIN_STEPS, _MAX_STEPS = 6, 60, 3000
 #: The search stops after this many consecutive slower candidates.
 _SLOWER = 2
 #: Multiples of the initial distance at which a trial counts as unstable, or as
 #: converged; below the latter, float32 rounding dominates.
-_UNSTABLE, _AGREED = 30.0, 1e-4
+_UNSTABLE, _CONVERGED = 30.0, 1e-4
 #: Larger tensors are cut down to this many entries for tuning, if that does not change
 #: the compressor's guarantee.
-_ENOUGH = 1 << 16
+_MAX_TUNING_ENTRIES = 1 << 16
 
 
 @dataclass(frozen=True)
@@ -111,12 +111,14 @@ def tune_gamma(
     groups = codec.groups(layout)
     slowest = max(_steps_to_follow(group, rng, device) for group in groups)
     gammas = gammas or [gamma for gamma in GAMMAS if gamma * slowest <= _LARGEST]
-    steps = steps or max(_TIMES * slowest, _LEAST)
+    steps = steps or max(_TIMES * slowest, _MIN_STEPS)
     rates: dict[float, float] = {}
     best, slower = gammas[0], 0
     for gamma in gammas:
-        squares = [_squares(mixing, group, gamma, rng, device) for group in groups]
-        rates[gamma] = _rate(squares, steps)
+        squares = [
+            _squared_distances(mixing, group, gamma, rng, device) for group in groups
+        ]
+        rates[gamma] = _convergence_rate(squares, steps)
         if rates[gamma] <= rates[best]:
             best, slower = gamma, 0
         elif rates[best] < 1.0 and (slower := slower + 1) == _SLOWER:
@@ -131,25 +133,29 @@ def tune_gamma(
     return Tuning(best, rates)
 
 
-def _rate(squares: Sequence[Iterator[float]], steps: int) -> float:
+def _convergence_rate(squares: Sequence[Iterator[float]], steps: int) -> float:
     """Return the per-step factor of the distance, over all groups of tensors."""
     distances: list[float] = []
     for parts in itertools.islice(zip(*squares, strict=True), steps + 1):
         distances.append(math.sqrt(sum(parts)))
         if not distances[-1] < _UNSTABLE * distances[0]:
             return math.inf
-        if distances[-1] < _AGREED * distances[0]:
+        if distances[-1] < _CONVERGED * distances[0]:
             break
     last = len(distances) - 1
     half = last // 2
     return float((distances[last] / distances[half]) ** (1.0 / (last - half)))
 
 
-def _squares(
+def _squared_distances(
     mixing: Mixing, group: Group, gamma: float, rng: Rng, device: torch.device | str
 ) -> Iterator[float]:
     """Simulate CHOCO indefinitely, yielding the squared distance before each step."""
-    n, shape, compressor = mixing.topology.num_nodes, _part(group), group.compressor
+    n, shape, compressor = (
+        mixing.topology.num_nodes,
+        _reduced_shape(group),
+        group.compressor,
+    )
     source = rng.child(group.names[0])
     x = source.child("vectors").normal(n, math.prod(shape), device=device)
     mean, public = x.mean(dim=0), torch.zeros_like(x)
@@ -166,31 +172,31 @@ def _squares(
 
 def _steps_to_follow(group: Group, rng: Rng, device: torch.device | str) -> int:
     """Return the tracking time: messages until a copy is near a constant vector."""
-    shape, compressor = _part(group), group.compressor
+    shape, compressor = _reduced_shape(group), group.compressor
     source = rng.child("follow", group.names[0])
     left = source.normal(math.prod(shape), device=device).reshape(shape)
     memory, enough = compressor.init(shape), _FOLLOWS * float(left.square().sum())
-    for step in range(_MOST // _TIMES):
+    for step in range(_MAX_STEPS // _TIMES):
         if float(left.square().sum()) <= enough:
             return step
         sent, memory = compressor.encode(left, memory, source.child(step))
         left = left - decoders.decode(sent)
-    return _MOST // _TIMES
+    return _MAX_STEPS // _TIMES
 
 
-def _part(group: Group) -> Shape:
+def _reduced_shape(group: Group) -> Shape:
     """Halve the longest side while the tensor is large and its guarantee holds."""
     part, wanted = group.layout.shape, group.compressor.guarantee(group.layout.shape)
-    while math.prod(part) > _ENOUGH:
+    while math.prod(part) > _MAX_TUNING_ENTRIES:
         i = part.index(max(part))
         half = (*part[:i], part[i] // 2, *part[i + 1 :])
-        if not _alike(group.compressor.guarantee(half), wanted):
+        if not _same_guarantee(group.compressor.guarantee(half), wanted):
             break
         part = half
     return part
 
 
-def _alike(found: Guarantee, wanted: Guarantee) -> bool:
+def _same_guarantee(found: Guarantee, wanted: Guarantee) -> bool:
     if isinstance(found, Contractive) and isinstance(wanted, Contractive):
         return math.isclose(found.delta, wanted.delta, rel_tol=0.01)
     return found == wanted

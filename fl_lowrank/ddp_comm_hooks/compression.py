@@ -101,7 +101,7 @@ class CompressionState:
             seed=seed,
         )
         self._waiting: list[_Bucket] = []
-        self._agreed = False
+        self._start_checked = False
 
     @property
     def bytes_sent(self) -> int:
@@ -140,7 +140,7 @@ class CompressionState:
             raise ProtocolError(msg)
         self._mean.load_state_dict(state_dict["mean"])
         self.iteration = state_dict["iteration"]
-        self._agreed = False
+        self._start_checked = False
 
     @cpu_by_default()
     def _reduce(
@@ -155,8 +155,8 @@ class CompressionState:
                 "create embeddings without sparse=True"
             )
             raise SettingError(msg)
-        if not self._agreed:
-            self._agree(buffer.device)
+        if not self._start_checked:
+            self._check_same_start(buffer.device)
         self.bytes_dense += buffer.nbytes
         if self.iteration < self.start_compression_iter:
             self.iteration += bucket.is_last()
@@ -174,7 +174,7 @@ class CompressionState:
             self.iteration += 1
         return reduced
 
-    def _agree(self, device: torch.device) -> None:
+    def _check_same_start(self, device: torch.device) -> None:
         """Check once that all processes start from the same step and settings.
 
         Otherwise some could block forever in collectives that others never call.
@@ -195,11 +195,11 @@ class CompressionState:
                     "states of the same step in all processes, or in none"
                 )
                 raise ProtocolError(msg)
-        self._agreed = True
+        self._start_checked = True
 
     def _average(self, buckets: Sequence[_Bucket]) -> None:
         """Write the mean over all processes into the buckets of a step."""
-        data, sizes = self._encoded(buckets)
+        data, sizes = self._encode_and_share_sizes(buckets)
         device = buckets[0].buffer.device
         if _NOT_FINITE in sizes:
             for mean in [self._processes.average(b.buffer) for b in buckets]:
@@ -214,7 +214,9 @@ class CompressionState:
         for bucket in buckets:
             bucket.reduced.set_result(bucket.buffer)
 
-    def _encoded(self, buckets: Sequence[_Bucket]) -> tuple[bytes, list[int]]:
+    def _encode_and_share_sizes(
+        self, buckets: Sequence[_Bucket]
+    ) -> tuple[bytes, list[int]]:
         """Encode this process's message; return it with all processes' sizes."""
         data, size, error = b"", _NOT_FINITE, None
         if all(all_finite(bucket.buffer) for bucket in buckets):

@@ -95,11 +95,11 @@ def named(text: str | None) -> Feedback:
         trees = read_rules(parser, parser.call, "feedback")
     except SpecError as error:
         raise SettingError(str(error)) from error
-    rules = tuple((pattern, _built(tree, text)) for pattern, tree in trees)
+    rules = tuple((pattern, _build_feedback(tree, text)) for pattern, tree in trees)
     return ByName(rules) if rules[0][0] else rules[0][1]
 
 
-def _built(tree: object, text: str) -> Feedback:
+def _build_feedback(tree: object, text: str) -> Feedback:
     """Build the error-feedback method for one parsed call of a spec string."""
     if not isinstance(tree, Call) or any(
         isinstance(value, Schedule) for _, value in tree.settings

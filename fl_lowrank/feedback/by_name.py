@@ -58,7 +58,7 @@ class ByName(Feedback):
 
     def init(self, like: Tensors) -> dict[str, Tensor]:
         """Return an all-zero state, omitting arrays without error feedback."""
-        parts = self._split(like)
+        parts = self._group_by_method(like)
         return {k: x for f, part in parts.items() for k, x in f.init(part).items()}
 
     def keys(self, names: Iterable[str]) -> list[str]:
@@ -67,7 +67,7 @@ class ByName(Feedback):
 
     def begin(self, memory: Tensors) -> dict[str, Tensor]:
         """Call ``begin`` of each method on its arrays."""
-        parts = self._split(memory)
+        parts = self._group_by_method(memory)
         return {k: x for f, part in parts.items() for k, x in f.begin(part).items()}
 
     def prepare(
@@ -75,7 +75,7 @@ class ByName(Feedback):
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Call ``prepare`` of each method on its arrays."""
         kept, sent = dict[str, Tensor](), dict[str, Tensor]()
-        for feedback, part in self._split(update).items():
+        for feedback, part in self._group_by_method(update).items():
             own = {key: memory[key] for key in feedback.keys(part)}
             after, to_send = feedback.prepare(own, part)
             kept |= after
@@ -84,7 +84,7 @@ class ByName(Feedback):
 
     def after(self, memory: Tensors, sent: Tensors) -> dict[str, Tensor]:
         """Commit the state of each method for its arrays."""
-        parts = self._split(memory)
+        parts = self._group_by_method(memory)
         after = (f.settle(part, sent, applied=True) for f, part in parts.items())
         return {key: x for part in after for key, x in part.items()}
 
@@ -97,7 +97,9 @@ class ByName(Feedback):
         found = (feedback.refusal(guarantee) for _, feedback in self.rules)
         return next((reason for reason in found if reason), None)
 
-    def _split(self, tensors: Tensors) -> Mapping[Feedback, dict[str, Tensor]]:
+    def _group_by_method(
+        self, tensors: Tensors
+    ) -> Mapping[Feedback, dict[str, Tensor]]:
         """Group arrays by their error-feedback method."""
         parts: dict[Feedback, dict[str, Tensor]] = {}
         for name, x in tensors.items():

@@ -127,8 +127,8 @@ class EF21SGDM(EF21):
             mean = {k: v + self.momentum * (update[k] - v) for k, v in mean.items()}
         else:
             mean = dict(update)  # the average starts at the first update
-        under_way = joined({"": shared, "mean/": mean})
-        return under_way, {k: v - shared[k] for k, v in mean.items()}
+        pending = joined({"": shared, "mean/": mean})
+        return pending, {k: v - shared[k] for k, v in mean.items()}
 
 
 def slot(memory: Tensors, name: str, like: Tensors) -> dict[str, Tensor]:

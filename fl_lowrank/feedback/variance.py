@@ -21,7 +21,7 @@ def _check_rate(who: str, rate: float | None) -> None:
         raise SettingError(msg)
 
 
-def _known(who: str, rate: float | None) -> float:
+def _require_rate(who: str, rate: float | None) -> float:
     if rate is None:
         msg = f"{who}: expected a rate; write {who}(rate=...) or use fitted(guarantee)"
         raise SettingError(msg)
@@ -85,7 +85,7 @@ class Diana(Feedback):
 
     def share(self, sent: Tensors) -> dict[str, Tensor]:
         """Return the change of the shift."""
-        rate = _known(self.name, self.rate)
+        rate = _require_rate(self.name, self.rate)
         return {k: rate * v for k, v in sent.items()}
 
     def estimate(
@@ -150,7 +150,7 @@ class Dasha(Tracking):
         self, memory: Tensors, update: Tensors
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Compress the change of the update, plus a correction of the estimate."""
-        rate = _known(self.name, self.rate)
+        rate = _require_rate(self.name, self.rate)
         shared, told = slot(memory, "", update), slot(memory, "told/", update)
         to_send = {
             k: u - told[k] - rate * (shared[k] - told[k]) for k, u in update.items()

@@ -65,12 +65,14 @@ def exchange(x: Tensor, matchings: Sequence[Matching], known: Tensor | None) -> 
         The mixed values. The order of additions does not depend on the device.
     """
     out = x.clone()
-    along = _exchange_at_once if x.is_cuda else _exchange_in_turn
+    along = _exchange_vectorized if x.is_cuda else _exchange_sequentially
     along(out, matchings, out if known is None else known)
     return out
 
 
-def _exchange_at_once(new: Tensor, matchings: Sequence[Matching], old: Tensor) -> None:
+def _exchange_vectorized(
+    new: Tensor, matchings: Sequence[Matching], old: Tensor
+) -> None:
     """Mix in place, vectorized over each matching, which suits a GPU."""
     for edges in matchings:
         i, j = edges.first, edges.second
@@ -82,7 +84,9 @@ def _exchange_at_once(new: Tensor, matchings: Sequence[Matching], old: Tensor) -
         new.index_copy_(0, j, new.index_select(0, j).sub_(gained))
 
 
-def _exchange_in_turn(new: Tensor, matchings: Sequence[Matching], old: Tensor) -> None:
+def _exchange_sequentially(
+    new: Tensor, matchings: Sequence[Matching], old: Tensor
+) -> None:
     """Mix in place, edge by edge, which avoids gathering rows on a CPU."""
     ends = [
         (int(i), int(j), float(weight))

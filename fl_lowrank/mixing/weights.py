@@ -48,7 +48,7 @@ class Mixing:
     weights: Tensor
 
     def __post_init__(self) -> None:
-        _check(self.topology)
+        _require_topology(self.topology)
         weights = torch.as_tensor(self.weights, dtype=torch.float64, device="cpu")
         edges = len(self.topology.edges)
         if weights.shape != (edges,) or not bool(weights.isfinite().all()):
@@ -135,14 +135,14 @@ class Mixing:
 
 def max_degree(topology: Topology) -> Mixing:
     """Weight all edges by ``1 / (largest degree + 1)``."""
-    _check(topology)
+    _require_topology(topology)
     largest = int(topology.degrees().max())
     return _constant(topology, 1.0 / (largest + 1))
 
 
 def metropolis(topology: Topology) -> Mixing:
     """Use Metropolis weights, ``1 / (1 + larger degree of the two endpoints)``."""
-    _check(topology)
+    _require_topology(topology)
     degrees = topology.degrees()
     first, second = topology.ends()
     larger = torch.maximum(degrees[first], degrees[second])
@@ -151,7 +151,7 @@ def metropolis(topology: Topology) -> Mixing:
 
 def best_constant(topology: Topology) -> Mixing:
     """Weight all edges by the constant that minimizes rho, ``2 / (l_max + l_2)``."""
-    _check(topology)
+    _require_topology(topology)
     if topology.num_nodes == 1:
         return _constant(topology, 0.0)
     eigenvalues = torch.linalg.eigvalsh(topology.laplacian())
@@ -171,7 +171,7 @@ def fastest(topology: Topology) -> Mixing:
     SettingError
         If the solver finds no solution.
     """
-    _check(topology)
+    _require_topology(topology)
     n, edges = topology.num_nodes, topology.edges
     if not edges:
         return _constant(topology, 0.0)
@@ -196,7 +196,7 @@ def fastest(topology: Topology) -> Mixing:
     return Mixing(topology, torch.from_numpy(weights.value.copy()))
 
 
-def _check(topology: object) -> None:
+def _require_topology(topology: object) -> None:
     require_kind("mixing", topology, Topology, "cycle(4) or from_networkx(graph)")
 
 

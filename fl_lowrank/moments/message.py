@@ -51,7 +51,7 @@ def check_second(codec: ModelCodec) -> None:
     SettingError
         If a compressor is unsuitable; the message suggests alternatives.
     """
-    for compressor in chain.from_iterable(map(_by_size, codec.compressors)):
+    for compressor in chain.from_iterable(map(_leaf_compressors, codec.compressors)):
         if not isinstance(compressor, Marginals | Root | Identity):
             msg = (
                 f"moments: {compressor} would make second moments too small, and "
@@ -62,11 +62,11 @@ def check_second(codec: ModelCodec) -> None:
             raise SettingError(msg)
 
 
-def _by_size(compressor: Compressor) -> Iterator[Compressor]:
+def _leaf_compressors(compressor: Compressor) -> Iterator[Compressor]:
     """Yield the compressors inside any nested `BySize`, or the compressor itself."""
     if isinstance(compressor, BySize):
-        yield from _by_size(compressor.small)
-        yield from _by_size(compressor.large)
+        yield from _leaf_compressors(compressor.small)
+        yield from _leaf_compressors(compressor.large)
     else:
         yield compressor
 

@@ -19,10 +19,10 @@ from ..wire.manifest import Manifest
 from ..wire.requests import Request
 
 _POWER = 2.5  # sizes are assumed to fall with this power of the step
-_MOST_CHANGE = 2.0  # largest factor by which the step changes per round
+_MAX_CHANGE = 2.0  # largest factor by which the step changes per round
 _REPAID = 0.25  # fraction of the byte surplus or deficit corrected per round
-_MOST_DUE = 4.0  # cap on the saved-up bytes, in messages
-_LEAST_SIZE = 0.2  # lower limit of the target, as a fraction of the requested size
+_MAX_CREDIT = 4.0  # cap on the saved-up bytes, in messages
+_MIN_SIZE = 0.2  # lower limit of the target, as a fraction of the requested size
 
 
 @dataclass
@@ -53,11 +53,11 @@ class AbsoluteStep:
         if self._heard:
             steps, sizes = (np.array(part) for part in zip(*self._heard, strict=True))
             self._heard = []
-            self.due = min(self.due + 1.0 - float(sizes.mean()), _MOST_DUE)
-            wanted = max(1.0 + _REPAID * self.due, _LEAST_SIZE)
+            self.due = min(self.due + 1.0 - float(sizes.mean()), _MAX_CREDIT)
+            wanted = max(1.0 + _REPAID * self.due, _MIN_SIZE)
             found = float((sizes * steps**_POWER).mean() / wanted) ** (1.0 / _POWER)
             if self.value:
-                least, most = self.value / _MOST_CHANGE, self.value * _MOST_CHANGE
+                least, most = self.value / _MAX_CHANGE, self.value * _MAX_CHANGE
                 found = min(max(found, least), most)
             self.value = found
         return {"step": self.value}

@@ -6,7 +6,7 @@ import unicodedata
 
 _QUOTES = "\"'`"
 #: Written as code points, because they look like their ASCII counterparts.
-_ALIKE = {
+_LOOK_ALIKES = {
     **dict.fromkeys("\u201c\u201d\u201e\u201f\u2033", '"'),
     **dict.fromkeys("\u2018\u2019\u201a\u201b\u2032\u00b4", "'"),
     **dict.fromkeys("\u2028\u2029", "\n"),
@@ -22,7 +22,7 @@ def plain(text: str) -> str:
     This covers spaces, dashes, quotes, digits and full-width forms. Zero-width
     characters, such as a byte-order mark, are removed.
     """
-    return text if text.isascii() else "".join(map(_plain, text))
+    return text if text.isascii() else "".join(map(_normalize_character, text))
 
 
 def unquoted(text: str) -> str:
@@ -38,11 +38,11 @@ def unquoted(text: str) -> str:
     return text
 
 
-def _plain(character: str) -> str:
+def _normalize_character(character: str) -> str:
     if character.isascii():
         return character
-    if character in _ALIKE:
-        return _ALIKE[character]
+    if character in _LOOK_ALIKES:
+        return _LOOK_ALIKES[character]
     if ord(character) in _WIDE:
         return chr(ord(character) - _WIDE.start + ord("!"))
     match unicodedata.category(character):

@@ -30,10 +30,10 @@ _NUMBER = re.compile(
     re.ASCII | re.IGNORECASE,
 )
 _THOUSANDS = re.compile(r"[-+]?\d{1,3}(?:\.\d{3})+(?![\de])", re.ASCII | re.I)
-_DIGITS = {"%": -2, "k": 3, "m": 6, "g": 9}  # decimal exponent of each unit
+_UNIT_EXPONENTS = {"%": -2, "k": 3, "m": 6, "g": 9}  # decimal exponent of each unit
 _SPEED = re.compile(r"(.+?)\s*([kmg]?)(bits?|b)(?:ps|/s)?", re.IGNORECASE)
 _TIMES = re.compile(r"(?<=\d)\s*[x\u00d7*]\s*(?=\d)", re.IGNORECASE)
-_NO_FINITE = re.compile(r"[-+]?(?:nan|inf|infinity)", re.IGNORECASE)
+_NON_FINITE = re.compile(r"[-+]?(?:nan|inf|infinity)", re.IGNORECASE)
 
 
 def real(text: str, *, of_bytes: bool = False) -> float:
@@ -92,7 +92,7 @@ def bits_per_second(text: str) -> float:
         msg = "write a bandwidth, such as 20Mbit or 2.5MB/s"
         raise ValueError(msg)
     number, prefix, unit = found.groups()
-    speed = real(number) * 10.0 ** _DIGITS.get(prefix.lower(), 0)
+    speed = real(number) * 10.0 ** _UNIT_EXPONENTS.get(prefix.lower(), 0)
     if not 0.0 < speed < math.inf:
         msg = "the bandwidth must be positive and finite, such as 20Mbit"
         raise ValueError(msg)
@@ -107,7 +107,7 @@ def several(text: str, read: Callable[[str], Number]) -> list[Number]:
 
 
 def _read(text: str, of_bytes: bool) -> int | float:
-    if _NO_FINITE.fullmatch(text):
+    if _NON_FINITE.fullmatch(text):
         return float(text)
     above, slash, below = text.partition("/")
     if slash and "/" not in below:
@@ -131,7 +131,7 @@ def _read(text: str, of_bytes: bool) -> int | float:
     moved = int(exponent or 0)
     if unit.endswith("i"):
         return float(f"{sign}{digits}e{moved}") * 1024.0 ** ("kmg".index(unit[0]) + 1)
-    return float(f"{sign}{digits}e{moved + _DIGITS.get(unit, 0)}")
+    return float(f"{sign}{digits}e{moved + _UNIT_EXPONENTS.get(unit, 0)}")
 
 
 def _float(number: float) -> float:

@@ -12,8 +12,8 @@ from logging import INFO, WARNING
 from ..errors import SettingError, log
 from .rules import trees_of
 
-_WILD = re.compile(r"[*?\[]")
-_SHOWN = 8  # number of array names quoted in a message
+_WILDCARD = re.compile(r"[*?\[]")
+_MAX_NAMES_SHOWN = 8  # number of array names quoted in a message
 
 
 def check_names(
@@ -112,11 +112,15 @@ def check_patterns(
     for pattern in dict.fromkeys(patterns):
         if any(fnmatchcase(name, pattern) for name in names):
             continue
-        meant = _meant(pattern, names)
-        shown = ", ".join(islice(names, _SHOWN))
-        more = f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else ""
+        meant = _suggest_pattern(pattern, names)
+        shown = ", ".join(islice(names, _MAX_NAMES_SHOWN))
+        more = (
+            f" and {len(names) - _MAX_NAMES_SHOWN} more"
+            if len(names) > _MAX_NAMES_SHOWN
+            else ""
+        )
         record, slash, _ = pattern.partition("/")
-        if slash and meant is None and not _WILD.search(record):
+        if slash and meant is None and not _WILDCARD.search(record):
             text = (
                 "%s: %r is taken to refer to a separate record %r, not to the model, "
                 "whose arrays are %s%s"
@@ -128,7 +132,7 @@ def check_patterns(
             f"{f'; did you mean {meant!r}?' if meant else ''} (its arrays: "
             f"{shown}{more})"
         )
-        if not _WILD.search(pattern):
+        if not _WILDCARD.search(pattern):
             msg += f"; if it is meant for other models, write '{pattern}*'"
             raise SettingError(msg)
         if meant is not None and meant.casefold() == pattern.casefold():
@@ -147,7 +151,7 @@ def _covers(earlier: str, pattern: str) -> bool:
     return plainly and fnmatchcase(pattern, earlier)
 
 
-def _meant(pattern: str, names: Collection[str]) -> str | None:
+def _suggest_pattern(pattern: str, names: Collection[str]) -> str | None:
     """Return a similar pattern that matches some name, or None."""
     parts = (word for name in names for word in re.findall(r"\w+", name))
     words = {word.casefold(): word for word in parts}

@@ -122,7 +122,7 @@ def read_rules(parser: Parser, read: Callable[[], object], what: str) -> Trees:
     """
     trees: list[tuple[str, object]] = []
     while True:
-        patterns = _patterns(parser, what)
+        patterns = _read_patterns(parser, what)
         if trees and not (patterns and trees[0][0]):
             parser.fail(f"expected 'pattern: {what}' for every rule")
         tree = read()
@@ -138,19 +138,21 @@ def read_rules(parser: Parser, read: Callable[[], object], what: str) -> Trees:
     return tuple(trees)
 
 
-def _patterns(parser: Parser, what: str) -> list[str]:
+def _read_patterns(parser: Parser, what: str) -> list[str]:
     """Consume the patterns of a rule; a bare compressor has none."""
-    end = _colon(parser.text, parser.at)
+    end = _find_colon(parser.text, parser.at)
     if end is None:
         return []
-    patterns = [_SPECIAL.sub(_any, p) for p in listed([parser.text[parser.at : end]])]
+    patterns = [
+        _SPECIAL.sub(_escape_special, p) for p in listed([parser.text[parser.at : end]])
+    ]
     if not patterns:
         parser.fail(f"expected 'pattern: {what}'")
     parser.at = end + 1
     return patterns
 
 
-def _colon(text: str, begin: int) -> int | None:
+def _find_colon(text: str, begin: int) -> int | None:
     """Find the colon of the rule at ``begin``, ignoring brackets and quotes."""
     depth, quote, last = 0, "", ","
     for at in range(begin, len(text)):
@@ -172,26 +174,26 @@ def _colon(text: str, begin: int) -> int | None:
     return None
 
 
-def _any(found: re.Match[str]) -> str:
+def _escape_special(found: re.Match[str]) -> str:
     return found[0] if found[0].startswith("[") else "?"
 
 
 def built(trees: Trees, round_: int | None) -> list[Rule] | Compressor:
     """Build the compressors for a round; without a round, schedules are an error."""
     if not trees[0][0]:
-        return _compressor(trees[0][1], round_)
-    return [Rule(pattern, _compressor(tree, round_)) for pattern, tree in trees]
+        return _build_compressor(trees[0][1], round_)
+    return [Rule(pattern, _build_compressor(tree, round_)) for pattern, tree in trees]
 
 
-def _compressor(tree: object, round_: int | None) -> Compressor:
-    found = _value(tree, round_)
+def _build_compressor(tree: object, round_: int | None) -> Compressor:
+    found = _evaluate(tree, round_)
     if not isinstance(found, Compressor):
         msg = f"spec: expected a compressor, found {tree}"
         raise SpecError(msg)
     return found
 
 
-def _value(tree: object, round_: int | None) -> object:
+def _evaluate(tree: object, round_: int | None) -> object:
     """Evaluate a syntax tree for a round: a compressor, number, string or bool."""
     if isinstance(tree, Schedule):
         if round_ is None:
@@ -201,16 +203,18 @@ def _value(tree: object, round_: int | None) -> object:
                 "parse_scheduled(text).at(round)"
             )
             raise SpecError(msg)
-        return _value(tree.of(round_), round_)
+        return _evaluate(tree.of(round_), round_)
     if isinstance(tree, Chain):
-        return Then(_compressor(tree.first, round_), _compressor(tree.rest, round_))
+        return Then(
+            _build_compressor(tree.first, round_), _build_compressor(tree.rest, round_)
+        )
     if not isinstance(tree, Call):
         return tree
     cls = COMPRESSORS[tree.name]
     known = settings_of(tree.name, cls)
     values = {}
     for key, given in tree.settings:
-        value = _value(given, round_)
+        value = _evaluate(given, round_)
         scheduled = isinstance(given, Schedule)
         values[key] = known[key].fitted(value) if scheduled else value
     return cls(**values)

@@ -58,12 +58,12 @@ class Scheduled:
     trees: Trees
     #: The distinct spec strings of the validated rounds, including the first and last.
     texts: tuple[str, ...] = field(init=False, compare=False, repr=False)
-    _turns: frozenset[int] = field(init=False, compare=False, repr=False)
+    _key_rounds: frozenset[int] = field(init=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
-        turns = frozenset[int]().union(*(_turns(tree) for _, tree in self.trees))
-        object.__setattr__(self, "_turns", turns)
-        texts = dict.fromkeys(map(self._written, sorted(turns | {1})))
+        turns = frozenset[int]().union(*(_key_rounds(tree) for _, tree in self.trees))
+        object.__setattr__(self, "_key_rounds", turns)
+        texts = dict.fromkeys(map(self._format_round, sorted(turns | {1})))
         object.__setattr__(self, "texts", tuple(texts))
 
     def __str__(self) -> str:
@@ -71,29 +71,29 @@ class Scheduled:
 
     def at(self, round_: int) -> str:
         """Return the spec string for a round, counted from the start of the run."""
-        return self._written(round_) if self._turns else self.texts[0]
+        return self._format_round(round_) if self._key_rounds else self.texts[0]
 
-    def _written(self, round_: int) -> str:
+    def _format_round(self, round_: int) -> str:
         try:
             rules = built(self.trees, round_)
             parts = [rules] if isinstance(rules, Compressor) else rules
             text = "; ".join(map(str, parts))
             check_length(text)
         except CompressionError as error:
-            if not self._turns:
+            if not self._key_rounds:
                 raise  # no schedule, so the round is irrelevant
             msg = f"in round {round_}: {error}"
             raise type(error)(msg) from error
         return text
 
 
-def _turns(tree: object) -> set[int]:
+def _key_rounds(tree: object) -> set[int]:
     """Return the rounds at which to validate the schedules in a syntax tree."""
     match tree:
         case Schedule():
-            return tree.turns().union(*map(_turns, tree.parts()))
+            return tree.turns().union(*map(_key_rounds, tree.parts()))
         case Chain():
-            return _turns(tree.first) | _turns(tree.rest)
+            return _key_rounds(tree.first) | _key_rounds(tree.rest)
         case Call():
-            return set[int]().union(*(_turns(value) for _, value in tree.settings))
+            return set[int]().union(*(_key_rounds(value) for _, value in tree.settings))
     return set()

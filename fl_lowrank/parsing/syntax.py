@@ -216,7 +216,9 @@ class Parser:
         cls = SCHEDULES[known] if schedule else self._classes[known]
         settings = settings_of(known, cls)
         if schedule:
-            settings = {key: _inside(s, wanted) for key, s in settings.items()}
+            settings = {
+                key: _adapt_schedule_setting(s, wanted) for key, s in settings.items()
+            }
         given = self._settings(known, settings, depth) if self.accept("opening") else {}
         whole = {key: given.get(key, s.default) for key, s in settings.items()}
         missing = [key for key, value in whole.items() if value is MISSING]
@@ -225,8 +227,8 @@ class Parser:
             self.fail(f"{known} needs {', '.join(missing)}")
         if schedule:
             return SCHEDULES[known](**whole)
-        told = ((k, v) for k, v in whole.items() if v != settings[k].default)
-        return Call(known, tuple(told))
+        non_default = ((k, v) for k, v in whole.items() if v != settings[k].default)
+        return Call(known, tuple(non_default))
 
     def _settings(
         self, name: str, settings: Mapping[str, Setting], depth: int
@@ -253,14 +255,16 @@ class Parser:
                     self._fail_unnamed(
                         "positional settings must come before named ones"
                     )
-                known = self._place(name, list(settings.values()), len(given))
+                known = self._positional_name(name, list(settings.values()), len(given))
             if known in given:
                 self.at = begin
                 self.fail(f"{known} is given twice")
             given[known] = self.value(settings[known], depth)
         return given
 
-    def _place(self, name: str, settings: Sequence[Setting], count: int) -> str:
+    def _positional_name(
+        self, name: str, settings: Sequence[Setting], count: int
+    ) -> str:
         """Return the name of a positional setting that follows ``count`` others.
 
         The position decides, as in Python. If a class takes one of several alternative
@@ -315,7 +319,7 @@ class Parser:
         return value
 
 
-def _inside(setting: Setting, wanted: Setting) -> Setting:
+def _adapt_schedule_setting(setting: Setting, wanted: Setting) -> Setting:
     """Adapt a setting of a schedule to the setting ``wanted`` that it controls."""
     if setting.takes == {"object"}:
         return replace(wanted, owner=setting.owner, name=setting.name, default=MISSING)

@@ -17,7 +17,7 @@ from .characters import unquoted
 
 Value = TypeVar("Value")
 
-_TRUTH = {
+_BOOLEANS = {
     **dict.fromkeys(("true", "yes", "on"), True),
     **dict.fromkeys(("false", "no", "off"), False),
 }
@@ -68,9 +68,9 @@ def real(who: str, setting: str, value: object, *, least: float = -math.inf) -> 
         try:
             value = numbers.real(value)
         except ValueError as error:
-            raise _refusal(who, setting, "a number", value, error) from None
+            raise _setting_error(who, setting, "a number", value, error) from None
     if isinstance(value, bool) or not isinstance(value, Real):
-        raise _refusal(who, setting, "a number", value)
+        raise _setting_error(who, setting, "a number", value)
     if least > -math.inf:  # without a minimum, the caller handles NaN
         require_at_least(who, setting, value, least)
     return float(value)
@@ -82,11 +82,11 @@ def whole(who: str, setting: str, value: object, *, least: float = -math.inf) ->
         try:
             value = numbers.whole(value)
         except ValueError as error:
-            raise _refusal(who, setting, "an integer", value, error) from None
+            raise _setting_error(who, setting, "an integer", value, error) from None
     if isinstance(value, float) and value.is_integer():
         value = int(value)
     if isinstance(value, bool) or not isinstance(value, SupportsIndex):
-        raise _refusal(who, setting, "an integer", value)
+        raise _setting_error(who, setting, "an integer", value)
     number = operator.index(value)
     require_at_least(who, setting, number, least)
     return number
@@ -96,19 +96,19 @@ def truth(who: str, setting: str, value: object) -> bool:
     """Parse a setting that is a boolean; see `real`."""
     if isinstance(value, str):
         try:
-            return _read_truth(value)
+            return _parse_bool_string(value)
         except ValueError:
             pass
     elif value in (True, False):
         return bool(value)
-    raise _refusal(who, setting, "true or false", value)
+    raise _setting_error(who, setting, "true or false", value)
 
 
 def word(who: str, setting: str, value: object, choices: Collection[str]) -> str:
     """Parse a setting that is one of ``choices``; see `real`."""
     found = names.find(value, choices) if isinstance(value, str) else None
     if found is None:
-        raise _refusal(who, setting, " or ".join(map(repr, choices)), value)
+        raise _setting_error(who, setting, " or ".join(map(repr, choices)), value)
     return found
 
 
@@ -118,7 +118,7 @@ def path(value: str | os.PathLike[str] | None) -> Path | None:
     return Path(text).expanduser() if text else None
 
 
-def _refusal(
+def _setting_error(
     who: str, setting: str, wanted: str, value: object, why: Exception | str = ""
 ) -> SettingError:
     more = f"; {why}" if str(why) else ""
@@ -127,13 +127,13 @@ def _refusal(
     )
 
 
-def _read_truth(text: str) -> bool:
+def _parse_bool_string(text: str) -> bool:
     """Parse a boolean; raise `ValueError` if the string is not one."""
-    found = names.find(text, _TRUTH)
+    found = names.find(text, _BOOLEANS)
     if found is None:
         msg = "write true or false"
         raise ValueError(msg)
-    return _TRUTH[found]
+    return _BOOLEANS[found]
 
 
 @dataclass(frozen=True)
@@ -188,7 +188,7 @@ class Setting:
         if "str" in self.takes:
             return names.find(text, self.choices) or text
         if "bool" in self.takes:
-            return _read_truth(text)
+            return _parse_bool_string(text)
         if self.counts:
             return numbers.whole(text, of_bytes=self.of_bytes)
         if "int" in self.takes:

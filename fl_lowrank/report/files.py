@@ -24,7 +24,7 @@ from .checkpoints import arrays_in, model_in
 # values. They can be constructed without running code from the file.
 _DTYPES = {type(np.dtype(code)) for code in np.typecodes["All"] if code != "O"}
 _BUILDERS: list[Any] = [np.float64().__reduce__()[0], np.empty(0).__reduce__()[0]]
-_HARMLESS: list[Any] = [
+_SAFE_GLOBALS: list[Any] = [
     *(Namespace, np.ndarray, np.dtype, *_DTYPES),
     *((f, f"numpy.{core}.multiarray.{f.__name__}")
       for f in _BUILDERS for core in ("core", "_core")),
@@ -150,7 +150,7 @@ def _read_npz(path: Path) -> object:
 def _read_torch(path: Path) -> object:
     checked: Any = torch.sparse.check_sparse_tensor_invariants
     with (
-        torch.serialization.safe_globals(_HARMLESS),
+        torch.serialization.safe_globals(_SAFE_GLOBALS),
         checked(True),
         warnings.catch_warnings(),
     ):

@@ -20,7 +20,7 @@ from ..types import Compressor, Guarantee
 from ..wire import payloads
 
 _T = TypeVar("_T")
-_PATIENCE = 1.0  # seconds
+_TIME_LIMIT = 1.0  # seconds
 _FRAMING = 100  # approximate bytes of a message besides its values
 
 
@@ -138,6 +138,6 @@ def best_of(action: Callable[[], _T], repeats: int) -> tuple[float, _T]:
         start = time.perf_counter()
         result = action()
         times.append(time.perf_counter() - start)
-        if sum(times) > _PATIENCE:
+        if sum(times) > _TIME_LIMIT:
             break
     return 1e3 * min(times), result

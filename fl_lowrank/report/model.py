@@ -115,8 +115,8 @@ def model_report(
     """
     update, rest, dense = split_update(model, exact, seed)
     rng = stream(seed, "report")
-    sent, rows = _encoded(update, ModelCodec(spec), rng)
-    framed, exact_rows = _encoded(rest, ModelCodec(_EXACT), rng)
+    sent, rows = _encode_and_measure(update, ModelCodec(spec), rng)
+    framed, exact_rows = _encode_and_measure(rest, ModelCodec(_EXACT), rng)
     return ModelReport((*rows, *exact_rows), sent + framed, dense)
 
 
@@ -138,7 +138,7 @@ def split_update(
     return update, {name: as_payload(tensors[name]) for name in plain}, dense
 
 
-def _encoded(
+def _encode_and_measure(
     update: Mapping[str, Tensor], codec: ModelCodec, rng: Rng
 ) -> tuple[int, list[TensorRow]]:
     """Return the size of the message, and a row for each of its parts."""

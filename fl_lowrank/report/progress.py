@@ -25,9 +25,9 @@ class Progress:
 
     def __init__(self, doing: str) -> None:
         self._doing = doing
-        self._told = ""
+        self._last_shown = ""
         self._done = threading.Event()
-        self._thread = threading.Thread(target=self._tell, daemon=True)
+        self._thread = threading.Thread(target=self._report, daemon=True)
 
     def __enter__(self) -> Progress:
         self._thread.start()
@@ -41,7 +41,7 @@ class Progress:
     ) -> None:
         self._done.set()
         self._thread.join()
-        if self._told and sys.stderr.isatty():
+        if self._last_shown and sys.stderr.isatty():
             sys.stderr.write("\r\x1b[K")
 
     def over(self, texts: Sequence[str]) -> Iterator[str]:
@@ -50,10 +50,10 @@ class Progress:
             self._doing = f"{number} of {len(texts)}: {text}"
             yield text
 
-    def _tell(self) -> None:
+    def _report(self) -> None:
         while not self._done.wait(_PERIOD):
             doing = self._doing
-            if doing == self._told:
+            if doing == self._last_shown:
                 continue
             if sys.stderr.isatty():
                 width = shutil.get_terminal_size().columns - 1
@@ -61,4 +61,4 @@ class Progress:
             else:
                 sys.stderr.write(f"{doing}\n")
             sys.stderr.flush()
-            self._told = doing
+            self._last_shown = doing

@@ -57,7 +57,7 @@ def table_lines(
     width = width or _width()
 
     def cells(row: Sequence[str]) -> list[str]:
-        words = [_words(cell) for cell in row]
+        words = [_one_line(cell) for cell in row]
         if len(words) > 1 and len(words[0]) > width:
             words[0] = words[0][: min(width, _MAX_WIDTH) - 4] + " ..."
         return words
@@ -70,7 +70,7 @@ def table_lines(
         widest = max(left, key=lambda i: widths[i])
         widths[widest] -= widths[widest] > _MIN_WIDTH
     for row in itertools.chain([head, ["-" * n for n in widths]], rows):
-        yield from _laid_out(cells(row), widths, left, width)
+        yield from _row_lines(cells(row), widths, left, width)
 
 
 def paragraph(text: str) -> str:
@@ -82,12 +82,12 @@ def _width() -> int:
     return shutil.get_terminal_size().columns
 
 
-def _words(cell: str) -> str:
+def _one_line(cell: str) -> str:
     """Collapse a cell to one line, keeping its indentation."""
     return " " * (len(cell) - len(cell.lstrip(" "))) + " ".join(cell.split())
 
 
-def _laid_out(
+def _row_lines(
     cells: Sequence[str], widths: Sequence[int], left: Sequence[int], width: int
 ) -> Iterator[str]:
     """Yield the lines of one row."""

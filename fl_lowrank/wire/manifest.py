@@ -32,7 +32,11 @@ MAX_BYTES = 1 << 22
 _MAX_NAMES = 1 << 16
 
 #: Encoding mode implied by a reason; all other reasons imply lossless encoding.
-_TRAVELS: dict[str, Travel] = {"": "coded", "ruled": "coded", "uneven": "relative"}
+_MODE_BY_REASON: dict[str, Travel] = {
+    "": "coded",
+    "ruled": "coded",
+    "uneven": "relative",
+}
 _DTYPES = {str(dtype).removeprefix("torch."): dtype for dtype in DTYPES.values()}
 
 
@@ -226,8 +230,8 @@ def _parse(plain: Mapping[str, Any]) -> Manifest:
     """Parse a manifest's JSON; raise `ValueError` or similar if it is malformed."""
     records = []
     for key, prefix, names in plain.get("records", ()):
-        _texts((key, prefix))
-        records.append(Record(key, _texts(names), prefix))
+        _validate_names((key, prefix))
+        records.append(Record(key, _validate_names(names), prefix))
     new = dict[str, TensorLayout]()
     for name, (dtype, shape) in plain.get("new", {}).items():
         if (
@@ -240,18 +244,18 @@ def _parse(plain: Mapping[str, Any]) -> Manifest:
     reasons = {
         name: why
         for why, names in plain.get("lossless", {}).items()
-        for name in _texts(names)
+        for name in _validate_names(names)
     }
     if len({record.key for record in records}) < len(records):
         raise ValueError("two records have the same name")
     keys = ("unchanged", "bits", "exact", "changes", "complex", "ruled")
     unchanged, bits, exact, changes, complex_, ruled = (
-        frozenset(_texts(plain.get(key, ()))) for key in keys
+        frozenset(_validate_names(plain.get(key, ()))) for key in keys
     )
     ways = dict[str, Way]()
     for name in (*reasons, *sorted(exact | changes | ruled)):
         why, is_change = reasons.get(name, ""), name in changes
-        usual = _TRAVELS.get(why, "coded" if is_change else "lossless")
+        usual = _MODE_BY_REASON.get(why, "coded" if is_change else "lossless")
         travel = "exact" if name in exact else "ruled" if name in ruled else usual
         ways[name] = Way(travel, why, is_change)
     zero_step = plain.get("alone", False) is True
@@ -281,7 +285,7 @@ def _parse(plain: Mapping[str, Any]) -> Manifest:
     )
 
 
-def _texts(values: Iterable[Any]) -> tuple[str, ...]:
+def _validate_names(values: Iterable[Any]) -> tuple[str, ...]:
     """Validate a list of names; the keys of a JSON object need no validation."""
     texts = tuple(values)
     if len(texts) > _MAX_NAMES or not all(isinstance(text, str) for text in texts):

@@ -72,7 +72,7 @@ MAX_HEADS = 4096
 _SPARE_ENTRIES = 64
 #: For kinds marked ``hasty``, payloads with fewer entries and fields with fewer symbols
 #: than this are not packed, because coding the symbols one by one is faster.
-_LEAST_ENTRIES, _LEAST_SYMBOLS = 1 << 17, 1 << 15
+_MIN_PACKED_ENTRIES, _MIN_PACKED_SYMBOLS = 1 << 17, 1 << 15
 _MAX_INTEGERS = 64  # per VARINTS field, plus four per entry
 
 
@@ -129,7 +129,7 @@ class Later:
     error: WireError | None = None
 
 
-_NOT_YET = Field(Coding.INDICES, torch.empty(0, dtype=torch.int64, device="cpu"))
+_DEFERRED_FIELD = Field(Coding.INDICES, torch.empty(0, dtype=torch.int64, device="cpu"))
 
 
 def pack(payload: Payload, *, packed: bool = True, classed: bool = True) -> bytes:
@@ -194,7 +194,7 @@ def body_parts(payload: Payload, reads: int = CLASSED, haste: int = 0) -> list[b
     """
     kind, numel = payload.kind, payload.numel
     if kind.hasty:
-        haste = max(haste, 2 if numel < _LEAST_ENTRIES else 1)
+        haste = max(haste, 2 if numel < _MIN_PACKED_ENTRIES else 1)
     forms = min(reads, CLASSED), haste
     if forms in payload.written:
         return payload.written[forms]
@@ -210,7 +210,10 @@ def body_parts(payload: Payload, reads: int = CLASSED, haste: int = 0) -> list[b
             f"wire: expected fields {expected} in a {kind.name} payload, found {found}"
         )
         raise ValueError(msg)
-    parts = [_head(TensorLayout(payload.shape, payload.dtype)), write_varint(kind.code)]
+    parts = [
+        _pack_header(TensorLayout(payload.shape, payload.dtype)),
+        write_varint(kind.code),
+    ]
     for field in payload.fields.values():
         data = _field_parts(field, numel, reads, haste)
         parts += [bytes([field.coding]), write_varint(sum(map(len, data))), *data]
@@ -235,7 +238,7 @@ def unpack_body(
     if depth > MAX_DEPTH:
         msg = f"wire: payloads nested deeper than {MAX_DEPTH}"
         raise WireError(msg)
-    shape, dtype, kind = _read_head(reader, kinds, expect, max_entries)
+    shape, dtype, kind = _read_header(reader, kinds, expect, max_entries)
     if multiplied and kind.copies > 1:
         msg = (
             f"wire: found a {kind.name} payload nested in another payload with "
@@ -263,7 +266,7 @@ def unpack_body(
             room -= inner.numel  # nested payloads share one size limit
             fields[name] = Field(Coding.NESTED, inner)
         elif coding == Coding.INDICES and later is not None:
-            fields[name] = _NOT_YET
+            fields[name] = _DEFERRED_FIELD
             later.append(Later(fields, name, own.take(), numel))
         else:
             fields[name] = _read_field(coding, own, numel)
@@ -272,7 +275,7 @@ def unpack_body(
 
 def skip_body(reader: Reader, kinds: Mapping[int, Kind]) -> Kind:
     """Skip one body without decoding it, and return its kind."""
-    *_, kind = _read_head(reader, kinds, None, MAX_ENTRIES)
+    *_, kind = _read_header(reader, kinds, None, MAX_ENTRIES)
     for _ in kind.fields:
         reader.take(1)
         reader.take(reader.varint(reader.left, "a field's length"))
@@ -280,13 +283,13 @@ def skip_body(reader: Reader, kinds: Mapping[int, Kind]) -> Kind:
 
 
 @lru_cache(maxsize=MAX_HEADS)
-def _head(layout: TensorLayout) -> bytes:
+def _pack_header(layout: TensorLayout) -> bytes:
     """Serialize dtype and shape; cached, because replies repeat the same layouts."""
     dims = (write_varint(n) for n in (len(layout.shape), *layout.shape))
     return bytes([dtype_code(layout.dtype)]) + b"".join(dims)
 
 
-def _read_head(
+def _read_header(
     reader: Reader,
     kinds: Mapping[int, Kind],
     expect: TensorLayout | None,
@@ -297,7 +300,7 @@ def _read_head(
         expect is not None
         and len(expect.shape) <= MAX_DIMENSIONS
         and expect.numel <= max_entries
-        and reader.passes(_head(expect))
+        and reader.passes(_pack_header(expect))
     ):
         shape, dtype = expect.shape, expect.dtype
     else:
@@ -338,7 +341,10 @@ def _field_parts(
     assert isinstance(values, Tensor)
     patience = LITTLE_PATIENCE if haste else PATIENCE
     if field.coding == Coding.SYMBOLS:
-        data, is_few = None, haste == 2 or (haste and values.numel() < _LEAST_SYMBOLS)
+        data, is_few = (
+            None,
+            haste == 2 or (haste and values.numel() < _MIN_PACKED_SYMBOLS),
+        )
         if reads >= CLASSED and haste:
             data = encode_classed_symbols(values, patience)
         if data is None and reads >= PACKED and not is_few:

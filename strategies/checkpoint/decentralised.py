@@ -39,7 +39,7 @@ def save_relay(
     """
     state = {
         "strategy": who,
-        "form": _form(relay),
+        "form": _compatibility_key(relay),
         "room": relay.plain(),
         "ledger": ledger.plain(),
         "progress": progress.plain(),
@@ -73,7 +73,7 @@ def resume_relay(
             "strategy"
         )
         raise SettingError(msg)
-    if state["form"] != _form(relay):
+    if state["form"] != _compatibility_key(relay):
         msg = (
             f"{who}: {path} was written with another graph, another exact=, or with "
             "compression switched on or off; resume with the same settings"
@@ -83,7 +83,7 @@ def resume_relay(
     return Ledger.resumed(state["ledger"]), progress, state["clock"]
 
 
-def _form(relay: Relay) -> list[Any]:
+def _compatibility_key(relay: Relay) -> list[Any]:
     """Return the settings that the public copies and client states depend on."""
     topology = relay.flows.topology
     edges = [list(edge) for edge in topology.edges]

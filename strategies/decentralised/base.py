@@ -130,7 +130,7 @@ class Decentralised(Clocked):
         self.checkpoint = values.path(checkpoint)
         self._last_round = 0
         self._parts: tuple[Relay, RelayExchange] | None = None
-        self._patience = self._fresh_patience()
+        self._patience = self._new_patience()
         self.evaluation = Evaluation()
         self._edges = torch.zeros(0, dtype=torch.int64)
         self._trained = [0] * topology.num_nodes
@@ -160,7 +160,7 @@ class Decentralised(Clocked):
     @property
     def relay(self) -> Relay:
         """The relay of the most recently started run."""
-        return self._started()[0]
+        return self._require_started()[0]
 
     @property
     def room(self) -> Relay:
@@ -175,7 +175,7 @@ class Decentralised(Clocked):
     @property
     def ledger(self) -> Ledger:
         """Sizes of Flower's messages; ``relay.edges`` has the bytes per edge."""
-        return self._started()[1].ledger
+        return self._require_started()[1].ledger
 
     @abstractmethod
     def flows(self, rows: Rows) -> Flows:
@@ -263,7 +263,7 @@ class Decentralised(Clocked):
         self._last_round = num_rounds
         self._trained = [0] * self.topology.num_nodes
         self.evaluation = Evaluation()
-        self._patience = self._fresh_patience()
+        self._patience = self._new_patience()
         progress = TrainingProgress(initial_arrays)
         path = values.path(resume)
         if path is not None:
@@ -325,7 +325,7 @@ class Decentralised(Clocked):
         steps, without sending a message to their neighbors.
         """
         del arrays
-        _, exchange = self._started()
+        _, exchange = self._require_started()
         step = server_round - 1
         self._edges = self.edges_at(step)
         senders = set(self.topology.vertices_at(self._edges).tolist())
@@ -368,7 +368,7 @@ class Decentralised(Clocked):
 
         There is no global model, so no arrays are returned.
         """
-        relay, exchange = self._started()
+        relay, exchange = self._require_started()
         valid, errors = exchange.match(server_round, replies, TRAIN)
         found = []
         for vertex, message in valid.items():
@@ -399,7 +399,7 @@ class Decentralised(Clocked):
     ) -> list[Message]:
         """Request an evaluation from the nodes that have not yet sent one."""
         del arrays
-        _, exchange = self._started()
+        _, exchange = self._require_started()
         if self.evaluation.round != server_round:
             self.evaluation = Evaluation(server_round)
         requests = {
@@ -418,7 +418,7 @@ class Decentralised(Clocked):
         self, server_round: int, replies: Iterable[Message]
     ) -> MetricRecord | None:
         """Aggregate the metrics and models of this round's evaluation."""
-        relay, exchange = self._started()
+        relay, exchange = self._require_started()
         valid, _ = exchange.match(server_round, replies, EVALUATE)
         for vertex, message in valid.items():
             reply = exchange.read(server_round, vertex, message)
@@ -443,12 +443,12 @@ class Decentralised(Clocked):
             return _LAST_ATTEMPTS
         return int(bool(self.evaluate_every) and round_ % self.evaluate_every == 0)
 
-    def _fresh_patience(self) -> Patience:
+    def _new_patience(self) -> Patience:
         for_each, least = _MAX_EMPTY_REQUESTS
         most = max(for_each * self.topology.num_nodes, least)
         return Patience(self.name, most, "requests")
 
-    def _started(self) -> tuple[Relay, RelayExchange]:
+    def _require_started(self) -> tuple[Relay, RelayExchange]:
         if self._parts is None:
             msg = f"{self.name}: no run has been started; call start() first"
             raise ProtocolError(msg)

@@ -21,7 +21,7 @@ def numbers_in(message: Message) -> dict[str, float]:
 
 def means(found: Iterable[Mapping[str, float]]) -> dict[str, float]:
     """Average each metric that a majority reports, over the nodes that report it."""
-    return {key: _mean(_given(v)) for key, v in _columns(found).items()}
+    return {key: _mean(_without_none(v)) for key, v in _columns(found).items()}
 
 
 def spreads(found: Iterable[Mapping[str, float]]) -> MetricRecord:
@@ -32,7 +32,7 @@ def spreads(found: Iterable[Mapping[str, float]]) -> MetricRecord:
     """
     record = MetricRecord()
     for key, values in _columns(found).items():
-        given = _given(values)
+        given = _without_none(values)
         mean = _mean(given)
         record[key] = mean
         # Use hypot, because squaring arbitrary client values could overflow.
@@ -46,7 +46,7 @@ def _mean(values: Sequence[float]) -> float:
     return sum(values) / len(values)
 
 
-def _given(values: Iterable[float | None]) -> list[float]:
+def _without_none(values: Iterable[float | None]) -> list[float]:
     return [value for value in values if value is not None]
 
 

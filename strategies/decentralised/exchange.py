@@ -59,7 +59,7 @@ class RelayExchange:
         self.registry = ClientRegistry(who, "ConsensusMod", CONSENSUS_KEY)
         self._requests: dict[int, Request] = {}
         self._sent: dict[int, Message] = {}
-        self._strangers: list[str] = []
+        self._unmatched_clients: list[str] = []
         self._dense = num_bytes(relay.rows.layout)
 
     def wait_for_all(self, grid: Grid) -> None:
@@ -77,8 +77,8 @@ class RelayExchange:
                 f"{self._who}: waited {self._node_timeout:.0f} s for nodes with "
                 f"partition-id 0 to {num_vertices - 1}; missing: "
                 f"{self._missing(found)}; nodes with another partition-id: "
-                f"{len(self._strangers)}. Start the missing nodes, set partition-id "
-                "in each node config, or use a smaller graph"
+                f"{len(self._unmatched_clients)}. Start the missing nodes, set "
+                "partition-id in each node config, or use a smaller graph"
             )
             raise ProtocolError(msg)
 
@@ -101,7 +101,7 @@ class RelayExchange:
 
     def vertices(self, grid: Grid) -> dict[int, int]:
         """Return the node ID of each connected vertex, sorted by vertex."""
-        found, strangers = {}, list[str]()
+        found, unmatched = {}, list[str]()
         # Use a fraction of the timeout, so that one hanging node cannot exhaust it.
         wait = self._node_timeout / 4
         for node in self.registry.refresh(grid, self._relay.fid, wait):
@@ -110,11 +110,11 @@ class RelayExchange:
             if match and int(match[1]) < len(self._relay.clients):
                 found[int(match[1])] = node
             else:
-                strangers.append(key)
-        if strangers != self._strangers:
+                unmatched.append(key)
+        if unmatched != self._unmatched_clients:
             text = "%s: connected nodes without a matching partition-id: %s"
-            log(WARNING, text, self._who, ", ".join(strangers) or "none")
-        self._strangers = strangers
+            log(WARNING, text, self._who, ", ".join(unmatched) or "none")
+        self._unmatched_clients = unmatched
         return dict(sorted(found.items()))
 
     def request(
@@ -156,7 +156,7 @@ class RelayExchange:
             request = replace(self._requests.pop(vertex), deadline=deadline)
             message.content.config_records["config"][CONSENSUS_KEY] = request.pack()
             message.metadata.ttl = deadline - message.metadata.created_at
-            self._note(round_, vertex, message, "down", purpose)
+            self._record(round_, vertex, message, "down", purpose)
         return list(requests.values())
 
     def match(
@@ -170,14 +170,14 @@ class RelayExchange:
             log(WARNING, "%s: %s: %s", self._who, client, message.error.reason)
         valid = {asked[request]: message for request, message in found.items()}
         for vertex, message in valid.items():
-            self._note(round_, vertex, message, "up", purpose)
+            self._record(round_, vertex, message, "up", purpose)
         self._sent = {}
         return dict(sorted(valid.items())), list(errors.values())
 
     def read(self, round_: int, vertex: int, message: Message) -> Reply | None:
         """Parse the reply of a vertex; return None if it is unusable."""
         try:
-            reply = self._relay.claim(vertex, _answer_in(message))
+            reply = self._relay.claim(vertex, _reply_bytes(message))
         except CompressionError as error:
             self.leave_out(round_, vertex, error)
             return None
@@ -203,7 +203,7 @@ class RelayExchange:
         """Return up to ten vertices that have no node."""
         return sorted(set(range(len(self._relay.clients))) - found.keys())[:10]
 
-    def _note(
+    def _record(
         self, round_: int, vertex: int, message: Message, way: Direction, purpose: int
     ) -> None:
         node = self._sent[vertex].metadata.dst_node_id
@@ -216,7 +216,7 @@ class RelayExchange:
         self.ledger.note(message, way, client, self._dense)
 
 
-def _answer_in(message: Message) -> bytes:
+def _reply_bytes(message: Message) -> bytes:
     """Return the serialized reply in a message; raise `WireError` if it has none."""
     record = message.content.array_records.get(CONSENSUS_KEY, ArrayRecord())
     array = record.get(CONSENSUS_KEY)

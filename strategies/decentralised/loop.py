@@ -70,14 +70,14 @@ def run_clock(
             return None
         return list(send_and_receive(plan.grid, requests, timeout=plan.timeout))
 
-    def look(attempts: int) -> None:
+    def evaluate_nodes(attempts: int) -> None:
         number = progress.round
         for _ in range(attempts):
             config = plan.evaluate_config
             replies = exchange(strategy.configure_evaluate, number, config)
             if replies is not None:
                 found = strategy.aggregate_evaluate(number, replies)
-                _note(result.evaluate_metrics_clientapp, number, found)
+                _record_metrics(result.evaluate_metrics_clientapp, number, found)
         if attempts and strategy.evaluation.models:
             mean = record_of(strategy.evaluation.mean(), initial)
             progress.arrays = result.arrays = mean
@@ -88,25 +88,25 @@ def run_clock(
         plan.evaluate(progress)
     elif progress.round not in result.evaluate_metrics_clientapp:
         # The server stopped before evaluating this round.
-        look(strategy.attempts_after(progress.round))
+        evaluate_nodes(strategy.attempts_after(progress.round))
     for number in plan.rounds_left(progress):
         replies = exchange(strategy.configure_train, number, plan.train_config)
         progress.round = number
         if replies is not None:
             _, metrics = strategy.aggregate_train(number, replies)
-            _note(result.train_metrics_clientapp, number, metrics)
+            _record_metrics(result.train_metrics_clientapp, number, metrics)
             save()
-        look(strategy.attempts_after(number))
+        evaluate_nodes(strategy.attempts_after(number))
         if plan.stops_after(number, result):
             if number not in result.evaluate_metrics_clientapp:
-                look(strategy.attempts_after(plan.num_rounds))
+                evaluate_nodes(strategy.attempts_after(plan.num_rounds))
             break
     save()
     log(INFO, "Training finished in %.2f s", time.monotonic() - begin)
     return result
 
 
-def _note(
+def _record_metrics(
     table: dict[int, MetricRecord], round_: int, metrics: MetricRecord | None
 ) -> None:
     if metrics is not None:

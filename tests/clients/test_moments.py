@@ -61,7 +61,7 @@ def sgd(model: nn.Module) -> torch.optim.Optimizer:
 
 @pytest.mark.parametrize("optimizer_of", [adamw, sgd])
 @pytest.mark.parametrize("make", [tied, frozen, half, ComplexOnes])
-def test_an_optimizer_goes_on_where_another_has_stopped(
+def test_an_optimizer_resumes_from_exported_moments(
     make: Callable[[], nn.Module],
     optimizer_of: Callable[[nn.Module], torch.optim.Optimizer],
 ) -> None:
@@ -107,7 +107,7 @@ def module_of_that_name() -> nn.Module:
 @pytest.mark.slow
 @pytest.mark.parametrize("wrap", WRAPPERS)
 @pytest.mark.parametrize("make", [frozen, module_of_that_name])
-def test_names_are_the_same_whatever_a_machine_makes_of_the_model(
+def test_moment_names_ignore_model_wrappers(
     make: Callable[[], nn.Module], wrap: Callable[[nn.Module], nn.Module]
 ) -> None:
     """One of several may have two GPUs, or not be able to compile."""

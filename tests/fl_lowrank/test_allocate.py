@@ -80,7 +80,7 @@ def test_a_waterfill_of_so_many_bytes_keeps_to_them_as_well() -> None:
 
 
 @pytest.mark.parametrize("reads", [1, 3])
-def test_who_cannot_read_waterfill_gets_the_largest_entries(reads: int) -> None:
+def test_budget_falls_back_to_topk_for_old_readers(reads: int) -> None:
     """Clients and servers of the first two releases know the name of a budget."""
     codec, x = ModelCodec("budget(bytes=900)", reads=reads), update()
     data, _ = codec.encode(x, {}, RNG)
@@ -89,7 +89,7 @@ def test_who_cannot_read_waterfill_gets_the_largest_entries(reads: int) -> None:
     assert kinds == {"sparse"}
 
 
-def test_what_others_send_is_part_of_it() -> None:
+def test_the_budget_includes_tensors_of_other_rules() -> None:
     """Biases of 4 x 154 bytes; the rest is for the weights."""
     text = "*.bias: identity(); *: budget(bytes=1500)"
     x = update()
@@ -140,7 +140,7 @@ def test_states_of_other_rules_cross_rounds() -> None:
     assert len(again) <= 2500
 
 
-def test_updates_of_nothing() -> None:
+def test_budget_handles_empty_and_zero_updates() -> None:
     for x in ({}, {"a": torch.zeros(5, 7)}, {"a": torch.zeros(0)}):
         codec = ModelCodec(Budget(60))
         data, _ = codec.encode(x, {}, RNG)

@@ -75,7 +75,7 @@ def test_the_mean_of_updates_that_do_not_change_is_found(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("text", {type(c): str(c) for c in INSTANCES}.values())
-def test_any_compressor_will_do(text: str) -> None:
+def test_compressed_mean_works_with_any_compressor(text: str) -> None:
     if "md_" in text:
         with pytest.raises(fll.errors.SettingError, match="importance weights"):
             workers(text)
@@ -87,7 +87,7 @@ def test_any_compressor_will_do(text: str) -> None:
         assert 0.0 < norm(found) < 10.0 * norm(update(0))
 
 
-def test_damage_costs_no_turn() -> None:
+def test_a_turn_can_be_repeated_after_a_corrupted_message() -> None:
     """A message that cannot be read changes nothing; the right one can still come."""
     ends, others = workers(TOPK, "ef21", count=2), workers(TOPK, "ef21", count=2)
     messages = [end.encode(update(i)) for i, end in enumerate(ends)]
@@ -123,7 +123,7 @@ def test_gradients_may_be_overwritten_afterwards(feedback: str) -> None:
         assert distance(found, turn(others, [update(0, step)])) == 0.0
 
 
-def test_what_is_missing_is_named() -> None:
+def test_missing_messages_and_tensors_are_named() -> None:
     (end,) = workers(TOPK, count=1)
     for messages in [], [b"FL"]:
         with pytest.raises(ProtocolError, match=f"{len(messages)} messages.*encode"):

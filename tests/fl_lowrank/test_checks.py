@@ -261,7 +261,7 @@ def test_a_failing_small_tensor_is_found(monkeypatch: pytest.MonkeyPatch) -> Non
         checks.check_handles_scalar_empty_and_one(Identity())
 
 
-def test_state_that_is_believed_whatever_it_is_is_found(
+def test_unvalidated_state_is_detected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     iterate = PowerSgd.factorise
@@ -318,7 +318,7 @@ class Halves(Compressor):
 
 
 @pytest.mark.slow
-def test_a_third_party_can_test_its_own(
+def test_a_custom_compressor_can_be_checked(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setitem(decoders.DECODERS, HALVES, Halves)

@@ -34,7 +34,7 @@ def test_bad_entries_are_counted(bad: list[float], dtype: torch.dtype) -> None:
                 check_input("x", given)
 
 
-def test_gradients_are_cut_off() -> None:
+def test_checked_input_is_detached() -> None:
     assert not check_input("x", torch.ones(3, requires_grad=True)).requires_grad
     with pytest.raises(InputError, match=r"x: expected float16.*torch\.int64"):
         check_input("x", torch.arange(3))

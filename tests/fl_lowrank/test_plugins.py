@@ -108,7 +108,7 @@ def test_messages_are_read_by_a_process_that_was_told_nothing() -> None:
 
 
 @pytest.mark.usefixtures("folder")
-def test_who_does_not_have_it_is_told_the_package() -> None:
+def test_a_missing_plugin_error_names_its_package() -> None:
     with pytest.raises(
         SpecError, match=r"'peaks', which is unknown.* is in\s+my-package"
     ):

@@ -105,7 +105,7 @@ def test_a_row_is_measured() -> None:
     assert row.encode_ms > 0 < row.decode_ms
 
 
-def test_what_has_no_efficiency() -> None:
+def test_efficiency_is_nan_where_undefined() -> None:
     x = fll.rng.stream(41).normal(100)
     assert math.isnan(measure("identity()", x).efficiency)
     assert math.isnan(measure("randk(k=1)", x).efficiency)
@@ -651,7 +651,7 @@ def test_rows_appear_as_they_are_ready(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("terminal", [False, True])
-def test_what_takes_long_is_told(
+def test_slow_measurements_show_progress(
     terminal: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told = io.StringIO()
@@ -690,7 +690,7 @@ def test_whether_compression_pays(
             run("--model", path, "--bandwidth", wrong)
 
 
-def test_a_link_for_an_update_that_nothing_takes_or_that_is_huge() -> None:
+def test_transfer_table_for_rejected_or_huge_updates() -> None:
     (plain, refused) = transfers({"w": torch.tensor([math.nan])}, ["natural()"], 1e6)
     assert plain.text == "uncompressed"
     assert refused.refusal
@@ -775,7 +775,7 @@ def test_errors_are_one_clear_line(
         assert "expected sizes" in (err := capsys.readouterr().err) or "both" in err
 
 
-def test_the_command_speaks_before_it_loads(tmp_path: Path) -> None:
+def test_the_command_prints_before_importing_torch(tmp_path: Path) -> None:
     """PyTorch takes seconds to import; the one here ends the process."""
     (tmp_path / "torch.py").write_text("raise SystemExit")
     child = subprocess.run(
@@ -790,7 +790,7 @@ def test_the_command_speaks_before_it_loads(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_reader_that_has_read_enough_is_no_error() -> None:
+def test_a_closed_pipe_is_not_an_error() -> None:
     """As in ``python -m fl_lowrank | head``."""
     command = [sys.executable, "-m", "fl_lowrank", "--shape=2", "--compressor=f16()"]
     reading, writing = os.pipe()

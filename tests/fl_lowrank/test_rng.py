@@ -41,13 +41,13 @@ def test_cuda_draws_the_same() -> None:
     assert torch.equal(rng.subset(99, 9999, "cuda").cpu(), rng.subset(99, 9999))
 
 
-def test_start_jumps() -> None:
+def test_start_skips_ahead() -> None:
     rng = stream(3)
     whole = rng.bits32(100_000)
     assert torch.equal(rng.bits32(30_000, start=70_000), whole[70_000:])
 
 
-def test_any_counters() -> None:
+def test_bits_can_be_drawn_at_arbitrary_counters() -> None:
     rng = stream(3)
     counters = torch.tensor([[70_000, 3], [99_999, 0]])
     kept = counters.clone()
@@ -60,7 +60,7 @@ def test_any_counters() -> None:
     assert torch.equal(small, kept.to(torch.int32))
 
 
-def test_counters_end() -> None:
+def test_counters_beyond_32_bits_are_rejected() -> None:
     with pytest.raises(SettingError, match="counters below 2\\^32"):
         stream(3).bits32(2, start=2**32 - 1)
 

@@ -48,7 +48,7 @@ def test_ramps_go_from_start_to_end_and_stay(
     assert len(ramp.turns()) == min(rounds, 17)
 
 
-def test_what_is_halfway() -> None:
+def test_ramp_values_at_the_midpoint() -> None:
     assert Linear(2.0, 8.0, rounds=3).of(2) == 5.0
     assert Cosine(2.0, 8.0, rounds=3).of(2) == pytest.approx(5.0)
     assert Exponential(2.0, 8.0, rounds=3).of(2) == pytest.approx(4.0)
@@ -62,7 +62,7 @@ def test_the_cosine_of_the_paper() -> None:
         assert ramp.of(t + 1) == pytest.approx(eta, rel=1e-12)
 
 
-def test_equal_factors() -> None:
+def test_exponential_schedule_has_a_constant_ratio() -> None:
     ramp = Exponential(0.25, 0.001, rounds=5)
     factors = [ramp.of(r + 1) / ramp.of(r) for r in range(1, 5)]
     assert factors == pytest.approx([0.004**0.25] * 4)

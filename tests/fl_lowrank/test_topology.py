@@ -91,7 +91,7 @@ def test_any_graph_of_networkx() -> None:
     assert numbered == Topology(4, ((0, 1), (0, 2), (1, 3)))
 
 
-def test_graphs_that_say_more_than_who_talks_to_whom() -> None:
+def test_directed_or_weighted_graphs_are_rejected() -> None:
     """What a topology cannot hold is refused, and not dropped."""
     ring = [(0, 1), (1, 2), (2, 3), (3, 0)]
     for kind in (nx.DiGraph, nx.MultiDiGraph):
@@ -145,7 +145,7 @@ def test_graphs_that_do_not_exist_are_refused() -> None:
         (0, (), "at least one vertex, found 0"),
     ],
 )
-def test_others_are_refused(
+def test_invalid_topologies_are_rejected(
     num_nodes: int, edges: tuple[tuple[int, int], ...], reason: str
 ) -> None:
     with pytest.raises(SettingError, match=reason):

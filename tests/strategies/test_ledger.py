@@ -76,7 +76,7 @@ class CountingGrid(LoopbackGrid):
 @pytest.mark.parametrize("uplink", [None, "identity()", "topk(fraction=0.1)"])
 @pytest.mark.parametrize("inner", [FedAvg, FedMedian])
 @pytest.mark.parametrize("fraction", [1.0, 0.5])
-def test_it_equals_what_the_messages_carry(
+def test_ledger_equals_the_bytes_in_the_messages(
     uplink: str | None, inner: type[FedAvg], fraction: float
 ) -> None:
     grid = CountingGrid(quadratic_app(), NUM_NODES)
@@ -170,7 +170,7 @@ def test_sums_by_round_direction_and_purpose() -> None:
     assert ledger.round(3)["bytes_up"] == 0
 
 
-def test_the_log_of_a_round_tells_what_counts() -> None:
+def test_the_round_log_shows_only_the_main_metrics() -> None:
     ledger = Ledger(moments={1: {"up": 1, "up_dense": 2, "down": 3, "down_dense": 4}})
     metrics = MetricRecord({"loss": 0.5} | ledger.round(1))
     assert set(for_log(metrics)) == {"loss", "bytes_up", "bytes_up_dense"}

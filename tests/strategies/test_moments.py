@@ -287,7 +287,7 @@ def test_the_ledger_compares_with_whole_moments() -> None:
 
 
 @pytest.mark.slow
-def test_everything_at_once() -> None:
+def test_moments_work_combined_with_other_features() -> None:
     """Sampled clients, unequal steps, compressed models, layers of their own."""
     app = federation.app(num_steps=lambda partition: 3 + 3 * partition)
     fewer = "topk(fraction=linear(0.5, 0.2, rounds=4))"
@@ -334,7 +334,7 @@ def replace_data(array: Array, data: bytes) -> Array:
     return Array(array.dtype, (len(data),), array.stype, data)
 
 
-def test_what_cannot_work_is_refused() -> None:
+def test_invalid_moment_settings_are_rejected() -> None:
     with pytest.raises(SettingError, match="would make second moments too small"):
         Moments(second="topk(fraction=0.1)")
     with pytest.raises(SettingError, match="uplink=None leaves all messages"):
@@ -344,7 +344,7 @@ def test_what_cannot_work_is_refused() -> None:
     Compressed(Overriding(), moments=True)  # an average, for all that is known
 
 
-def test_moments_of_small_adapters_weigh_less_than_these() -> None:
+def test_moments_of_small_adapters_cost_fewer_bytes_than_the_adapters() -> None:
     """Each has 256 entries: at 16 bits their moments were as large as they are."""
     tensors = {}
     for i in range(24):

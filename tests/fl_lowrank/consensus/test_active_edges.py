@@ -64,7 +64,7 @@ def test_unequal_periods_keep_the_mean() -> None:
 
 
 @pytest.mark.parametrize("periods", [[1, 1, 1], [1, 1, 0, 1], [1] * 5, [1.5] * 4, 2.0])
-def test_other_periods_are_refused(periods: list[int]) -> None:
+def test_invalid_periods_are_rejected(periods: list[int]) -> None:
     with pytest.raises(SettingError, match=r"4 periods \(integers of at least 1"):
         due(topology.cycle(4), 0, periods)
 

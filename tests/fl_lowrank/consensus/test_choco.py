@@ -43,7 +43,7 @@ def start(num_nodes: int, key: int = 0) -> Tensor:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("text", COMPRESSORS)
-def test_all_agree_on_the_mean(text: str) -> None:
+def test_choco_converges_to_the_mean(text: str) -> None:
     codec = contractive(ModelCodec(text), LAYOUT)
     choco = Choco(TRIANGLE, codec, LAYOUT, 0.4)
     x = start(3)
@@ -107,7 +107,7 @@ def test_the_mean_stays_for_ten_thousand_steps(text: str, pulled: bool) -> None:
     assert alone < 6e-8
 
 
-def test_without_loss_it_is_plain_mixing() -> None:
+def test_lossless_choco_equals_plain_mixing() -> None:
     choco = Choco(CYCLE, ModelCodec("identity()"), LAYOUT, 1.0)
     x = y = start(4)
     state = choco.init(torch.zeros_like(x))
@@ -251,7 +251,7 @@ def test_an_unstable_step_size_is_told_from_a_stable_one() -> None:
         tune_gamma(mixing, codec, LAYOUT, rng.stream(49), gammas=(20.0,), steps=20)
 
 
-def test_one_vertex_has_nobody_to_write_to() -> None:
+def test_a_single_vertex_sends_nothing() -> None:
     alone = Choco(max_degree(topology.complete(1)), ModelCodec("sign()"), LAYOUT, 0.4)
     x = start(1)
     after, _, sizes = alone.step(x, alone.init(x), rng.stream(50))

@@ -100,7 +100,7 @@ def drift(name: str, num_rounds: int, loss: float, train: Training) -> float:
 @pytest.mark.parametrize("name", ALGORITHMS)
 @pytest.mark.parametrize("loss", [0.0, 0.2])
 @pytest.mark.parametrize("train", [noisy(0.03), pulled], ids=["noise", "pull"])
-def test_the_mean_and_what_is_owed_stay(
+def test_mean_with_pending_corrections_is_preserved(
     name: str, loss: float, train: Training
 ) -> None:
     assert drift(name, 24, loss, train) < 1e-13
@@ -111,14 +111,16 @@ def test_the_mean_and_what_is_owed_stay(
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", ALGORITHMS)
 @pytest.mark.parametrize("train", [noisy(0.03), pulled], ids=["noise", "pull"])
-def test_so_they_do_over_ten_thousand_rounds(name: str, train: Training) -> None:
+def test_mean_with_pending_corrections_is_preserved_over_many_rounds(
+    name: str, train: Training
+) -> None:
     found = drift(name, 10_000, 0.2, train)
     print(f"the mean has moved by {found:.2g} of its norm")
     assert found < 1e-12
 
 
 @pytest.mark.slow
-def test_a_flow_that_is_not_owed_moves_the_mean() -> None:
+def test_an_unaccounted_correction_moves_the_mean() -> None:
     """What the test above would miss: flows that are forgotten when a message is."""
     network, edges = office("consensus", loss=0.2)
     for number in range(30):
@@ -131,7 +133,7 @@ def test_a_flow_that_is_not_owed_moves_the_mean() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["unequal", "gossip", "choco"])
-def test_all_agree_in_the_end(name: str) -> None:
+def test_relayed_vertices_reach_consensus(name: str) -> None:
     network, edges = office(name, loss=0.2)
     for number in range(6):
         network.round(number, edges(number), noisy(0.3))
@@ -203,7 +205,7 @@ def test_an_older_memory_is_not_taken_for_the_newest(name: str) -> None:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("text", ["topk(fraction=0.3)", "randk(fraction=0.4)"])
-def test_compressed_it_is_choco(text: str) -> None:
+def test_compressed_relay_equals_choco(text: str) -> None:
     layout = layout_of(MODEL)
     codec = contractive(ModelCodec(text), layout)
     flows = Tracking(MIXING, metropolis(CYCLE), 0.3)

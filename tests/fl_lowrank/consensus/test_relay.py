@@ -45,7 +45,7 @@ def test_a_row_is_parameters_then_statistics() -> None:
     assert Rows({}).join({}).shape == (0,)
 
 
-def test_a_parcel_comes_back() -> None:
+def test_relay_message_round_trips() -> None:
     for flow, model in ((b"", b""), (b"flow", b""), (b"flow", b"model")):
         relay_message = RelayMessage(ROWS.layout, flow, model)
         assert RelayMessage.unpack(relay_message.pack()) == relay_message
@@ -62,7 +62,7 @@ def test_a_damaged_parcel_is_refused() -> None:
             RelayMessage.unpack(data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :])
 
 
-def test_what_rounding_keeps_is_not_lost() -> None:
+def test_rounding_residual_keeps_small_corrections() -> None:
     state = client_memory.begin(ROWS, MODEL, tracks=False)
     flow = {n: torch.full(t.shape, 2.0**-34).double() for n, t in ROWS.mixed.items()}
     for _ in range(2**8):
@@ -81,7 +81,7 @@ def test_what_rounding_keeps_is_not_lost() -> None:
     assert torch.equal(trained["mask"], MODEL["mask"])
 
 
-def test_a_flow_that_comes_while_it_trains_stays() -> None:
+def test_a_correction_during_training_is_preserved() -> None:
     state = client_memory.begin(ROWS, MODEL, tracks=False)
     before = client_memory.model_of(ROWS, state)
     flow = {n: torch.full(t.shape, 0.1).double() for n, t in ROWS.mixed.items()}

@@ -103,7 +103,7 @@ def drift(
 @pytest.mark.parametrize("graph", GRAPHS)
 @pytest.mark.parametrize("train", [pull, noise])
 @pytest.mark.parametrize("algorithm", algorithms(GRAPHS["cycle 4"]))
-def test_the_mean_stays(
+def test_corrections_preserve_the_mean(
     algorithm: str, train: Callable[[int, int], Train], graph: str
 ) -> None:
     there = GRAPHS[graph]
@@ -119,7 +119,7 @@ def test_the_mean_stays(
 @pytest.mark.parametrize("graph", ["cycle 4", "torus", "complete"])
 @pytest.mark.parametrize("train", [pull, noise])
 @pytest.mark.parametrize("algorithm", algorithms(GRAPHS["cycle 4"]))
-def test_so_it_does_for_ten_thousand_steps(
+def test_corrections_preserve_the_mean_over_many_steps(
     algorithm: str, train: Callable[[int, int], Train], graph: str
 ) -> None:
     there = GRAPHS[graph]
@@ -135,7 +135,9 @@ def test_so_it_does_for_ten_thousand_steps(
     ("dtype", "ulp"),
     [(torch.float16, 2**-11), (torch.bfloat16, 2**-8), (torch.float64, 1e-16)],
 )
-def test_so_it_does_in_other_dtypes(dtype: torch.dtype, ulp: float) -> None:
+def test_corrections_preserve_the_mean_across_dtypes(
+    dtype: torch.dtype, ulp: float
+) -> None:
     graph = GRAPHS["cycle 4"]
     rule = algorithms(graph)["consensus"]
     whole, alone = drift(graph, rule, pull(4, 32), 1000, dtype=dtype)
@@ -144,7 +146,7 @@ def test_so_it_does_in_other_dtypes(dtype: torch.dtype, ulp: float) -> None:
 
 
 @pytest.mark.slow
-def test_without_it_a_pull_repeats_one_rounding() -> None:
+def test_without_the_residual_rounding_errors_accumulate() -> None:
     graph = GRAPHS["cycle 4"]
     rule = algorithms(graph)["consensus"]
     _, few = drift(graph, rule, pull(4, 32), 500, forgets=True)
@@ -170,7 +172,7 @@ def test_only_the_ends_of_edges_gain() -> None:
     assert torch.equal(x[ends], exact[ends].float())
 
 
-def test_what_is_split_stays_as_it_was() -> None:
+def test_splitting_off_the_residual_does_not_modify_the_input() -> None:
     exact = rng.stream(11).normal(50).double() * (1 + 2.0**-40)
     copy = exact.clone()
     for dtype in (torch.float32, torch.float64):

@@ -128,7 +128,7 @@ def remembering(
     ("dtype", "rounding"),
     [(torch.float32, 1e-6), (torch.bfloat16, 2.0**-8), (torch.float16, 2.0**-11)],
 )
-def test_what_is_not_sent_is_remembered(
+def test_compression_error_is_kept_as_residual(
     processes: Processes, dtype: torch.dtype, rounding: float
 ) -> None:
     """Applied gradients and the mean memory are together all gradients.
@@ -150,7 +150,7 @@ def test_what_is_not_sent_is_remembered(
         assert bool(((applied.sum(0) + left - given.sum(0)).abs() <= room).all())
 
 
-def test_first_steps_are_sent_whole(processes: Processes) -> None:
+def test_warm_up_steps_are_uncompressed(processes: Processes) -> None:
     for found in processes.run(trained, 4, TOPK, start_compression_iter=2):
         kept = [float((g["wide"] != 0).float().mean()) for g in found]
         torch.testing.assert_close(found[:2], [mean_gradient(0), mean_gradient(1)])
@@ -220,7 +220,9 @@ def resumed(rank: int, feedback: str) -> Steps:
 
 
 @pytest.mark.parametrize("feedback", ["ef", "ef21", "ef21sgdm"])
-def test_a_training_goes_on_from_its_state(processes: Processes, feedback: str) -> None:
+def test_training_resumes_from_a_state_dict(
+    processes: Processes, feedback: str
+) -> None:
     whole = processes.run(trained, 5, TOPK, feedback, start_compression_iter=1)
     for found in processes.run(resumed, feedback):
         assert_same(found, whole[0])
@@ -278,7 +280,7 @@ def failing(rank: int, fault: str) -> str:
         ("step", ("at step 0 with .* found step 7 in process 1", "found step 0")),
     ],
 )
-def test_nobody_waits_for_a_process_that_fails(
+def test_a_failing_process_does_not_block_the_others(
     processes: Processes, fault: str, messages: tuple[str, str]
 ) -> None:
     found = processes.run(failing, fault)
@@ -364,7 +366,7 @@ def as_written(rank: int, folder: str) -> tuple[Steps, Steps, dict[str, Tensor]]
     return hooked, looped, left
 
 
-def test_the_page_works_as_written(processes: Processes, tmp_path: Path) -> None:
+def test_the_documented_example_runs(processes: Processes, tmp_path: Path) -> None:
     wanted, _ = processes.run(trained, 2, TOPK.replace("0.05", "0.01"))
     for rank, found in enumerate(processes.run(as_written, str(tmp_path))):
         hooked, (moved,), left = found

@@ -85,7 +85,7 @@ def test_nothing_changes_its_arguments(feedback: Feedback) -> None:
 
 
 @pytest.mark.parametrize("feedback", EVERY, ids=str)
-def test_a_memory_starts_at_zero_and_says_whether_it_is_one(feedback: Feedback) -> None:
+def test_feedback_state_starts_at_zero_and_is_validated(feedback: Feedback) -> None:
     u = update(3, torch.float32)
     memory = feedback.init(u)
     assert bool(memory) == feedback.has_memory
@@ -285,7 +285,7 @@ def test_memories_keep_their_own_precision() -> None:
 
 
 @pytest.mark.parametrize("feedback", EVERY, ids=str)
-def test_text_rebuilds_it(feedback: Feedback) -> None:
+def test_spec_string_round_trips(feedback: Feedback) -> None:
     assert named(str(feedback)) == feedback
 
 
@@ -311,7 +311,7 @@ def test_text_rebuilds_it(feedback: Feedback) -> None:
         ("a/*: plain", "no rule for the other arrays in 'a/.*: plain'; add '; .*: ef'"),
     ],
 )
-def test_bad_texts(text: str, reason: str) -> None:
+def test_invalid_feedback_specs_are_rejected(text: str, reason: str) -> None:
     with pytest.raises(SettingError, match=reason):
         named(text)
 
@@ -339,14 +339,14 @@ UNKNOWN = NoGuarantee("nothing is known")
         (Dasha(), UNKNOWN, "found: nothing is known"),
     ],
 )
-def test_wrong_pairs_are_refused(
+def test_incompatible_compressors_are_rejected(
     feedback: Feedback, guarantee: Guarantee, advice: str
 ) -> None:
     with pytest.raises(SettingError, match=advice):
         check_pair(feedback, guarantee, "this")
 
 
-def test_right_pairs_are_not() -> None:
+def test_compatible_compressors_are_accepted() -> None:
     for guarantee in (Exact(), SHARP, SMALL, UNKNOWN):
         for feedback in (Plain(), EF(), EF21(), EF21SGDM()):
             check_pair(feedback, guarantee, "this")
@@ -377,7 +377,7 @@ def test_chains_whose_error_grows_are_refused(feedback: Feedback, text: str) -> 
         check_pair(feedback, found, text)
 
 
-def test_chains_that_contract_are_not() -> None:
+def test_error_feedback_accepts_contractive_chains() -> None:
     for text in (
         "topk(fraction=0.1) >> shrunk(inner=randk(fraction=0.1))",
         "svd(rank=4) >> natural()",
@@ -454,7 +454,7 @@ def test_convergence_on_heterogeneous_quadratics() -> None:
     assert ef21 < 1e-10
 
 
-def test_old_errors_fade() -> None:
+def test_residual_decays() -> None:
     """By the decay to the power of the rounds since, if nothing is ever sent."""
     feedback = named("ef(decay=0.5)")
     x = {"w": torch.ones(3)}

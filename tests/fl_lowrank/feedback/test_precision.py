@@ -107,14 +107,14 @@ def floor(feedback: EF) -> float:
 
 
 @pytest.mark.slow
-def test_training_ends_where_it_does_with_whole_numbers() -> None:
+def test_low_precision_residual_matches_full_precision_training() -> None:
     usual = floor(EF())
     assert usual < 0.5
     for precision in ROUNDING:
         assert floor(EF(precision)) < 1.05 * usual
 
 
-def test_what_does_not_fit_is_refused_with_what_to_do() -> None:
+def test_residual_overflow_is_rejected_with_advice() -> None:
     u = {"w": torch.tensor([1.0, -70_000.0])}
     feedback = EF("float16")
     with pytest.raises(InputError, match=r"up to 7e\+04 .* use precision=bfloat16"):
@@ -134,7 +134,7 @@ def test_sums_are_computed_in_the_precision_of_updates() -> None:
     assert {m.dtype for m in to_send.values()} == {torch.float64}
 
 
-def test_text_rebuilds_it() -> None:
+def test_spec_string_round_trips() -> None:
     assert str(EF()) == "ef"
     assert str(EF("bfloat16")) == "ef(precision=bfloat16)"
     assert named("ef(precision = float16)") == EF("float16")

@@ -87,7 +87,7 @@ def test_a_matrix_in_float32_does_not_keep_the_mean() -> None:
     assert drift(graph, lambda x, _: matrix @ x, 200) > 1e-6
 
 
-def test_agreement_is_not_rounded_away() -> None:
+def test_mixing_to_consensus_keeps_the_sum_exactly() -> None:
     """Where all agree, each rounding for itself moves the sum; here nothing does."""
     graph = GRAPHS["complete"]
     mixing = best_constant(graph)  # one step to agreement
@@ -104,7 +104,7 @@ def test_agreement_is_not_rounded_away() -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("graph", GRAPHS)
-def test_a_step_is_the_matrix(graph: str, dtype: torch.dtype) -> None:
+def test_a_step_multiplies_by_the_mixing_matrix(graph: str, dtype: torch.dtype) -> None:
     """Also over more columns than a block, and with weights of any sign."""
     weights = rng.stream(8, graph).normal(len(GRAPHS[graph].edges)).double()
     mixing = Mixing(GRAPHS[graph], weights)

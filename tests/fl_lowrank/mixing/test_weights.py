@@ -153,7 +153,7 @@ def test_weights_are_not_rounded_to_float32() -> None:
     assert best_constant(wheel).rho < 1e-14
 
 
-def test_one_vertex_mixes_with_nobody() -> None:
+def test_a_single_vertex_does_not_mix() -> None:
     alone = Topology(1, ())
     x = torch.ones(1, 4)
     for rule in (max_degree, metropolis, best_constant, fastest):

@@ -17,7 +17,7 @@ def told(step: float) -> Request:
     return Request(TRAIN, bytes(16), 0, (0, 0), 0, 0, 1.0, 0.0, step=step)
 
 
-def test_a_step_goes_on_as_it_was() -> None:
+def test_an_old_checkpoint_keeps_its_step_controller() -> None:
     steps = resumed_step({"value": 0.5, "due": 1.0})
     assert isinstance(steps, AbsoluteStep)
     assert steps.options(CODEC) == {"step": 0.5}
@@ -29,7 +29,7 @@ def test_a_step_goes_on_as_it_was() -> None:
     assert resumed_step(steps.plain()) == steps
 
 
-def test_other_trainings_have_the_present_one() -> None:
+def test_other_runs_use_the_current_step_controller() -> None:
     assert resumed_step(None) == CommonStep()
     steps = CommonStep(0.7, 0.1, [(0.7, 1.0, 0.2)])
     assert resumed_step(steps.plain()) == steps

@@ -12,7 +12,7 @@ from fl_lowrank.older.given_models import towards_given
 from fl_lowrank.parsing.scheduled import parse_scheduled
 
 
-def test_updates_are_added_to_a_model_that_lacks_what_training_makes_up_for() -> None:
+def test_resumed_old_runs_interpolate_towards_the_clients_model() -> None:
     old, new = (np.random.default_rng(i).normal(size=(2, 50)) for i in (0, 1))
     server = Downlink(parse_scheduled("*: topk(fraction=0.2)"), (), 0)
     for number, (a, b) in enumerate((old, new)):

@@ -14,7 +14,7 @@ NAMES = ["conv1.weight", "conv1.bias", "bn1.running_mean", "fc.weight", "fc.bias
 @pytest.mark.parametrize(
     "pattern", ["*", "*.bias", "fc.bias", "conv?.*", "[cf]*", "*running_*"]
 )
-def test_what_fits_is_silent(pattern: str) -> None:
+def test_matching_patterns_cause_no_warning(pattern: str) -> None:
     assert check_patterns("exact", [pattern], NAMES) == []
 
 
@@ -59,7 +59,7 @@ def test_a_wildcard_may_be_for_other_models(pattern: str, meant: str | None) -> 
         ("*.bias: natural(); fc.bias: f16(); *: f16()", "'fc.bias: f16()' is never"),
     ],
 )
-def test_a_rule_behind_one_that_takes_all_is_told(rules: str, never: str) -> None:
+def test_an_unreachable_rule_is_rejected(rules: str, never: str) -> None:
     with pytest.raises(SettingError) as caught:
         check_rules("uplink", rules, NAMES)
     assert never in str(caught.value)
@@ -76,7 +76,7 @@ def test_a_rule_behind_one_that_takes_all_is_told(rules: str, never: str) -> Non
         "*.weight: topk(fraction=linear(0.5, 0.1, rounds=9)); *: f16()",
     ],
 )
-def test_rules_that_all_have_a_use(rules: str) -> None:
+def test_reachable_rules_are_accepted(rules: str) -> None:
     assert check_rules("uplink", rules, NAMES) == []
 
 

@@ -48,7 +48,7 @@ TEXTS: dict[str, Compressor] = {
 
 
 @pytest.mark.parametrize("text", TEXTS)
-def test_texts_and_compressors_are_two_forms_of_one_thing(text: str) -> None:
+def test_spec_strings_and_compressors_round_trip(text: str) -> None:
     compressor = parse(text)
     assert compressor == TEXTS[text]
     assert type(compressor) is type(TEXTS[text])
@@ -94,9 +94,7 @@ def test_every_name_is_understood_or_asks_for_its_settings(name: str) -> None:
     assert type(parse(f"{name}()")) is cls
 
 
-def test_a_text_that_is_read_again_gives_the_same_whatever_became_of_the_first() -> (
-    None
-):
+def test_repeated_parsing_gives_independent_results() -> None:
     found = parse_rules("*.bias: f16(); *: topk(k=9)")
     assert isinstance(found, list)
     found.clear()
@@ -189,7 +187,7 @@ def test_settings_out_of_range(text: str) -> None:
         parse(text)
 
 
-def test_an_unknown_compressor_is_told_what_there_is() -> None:
+def test_unknown_compressor_error_lists_the_available_ones() -> None:
     for name in ("topk2", "then", "import", "Compressor"):
         with pytest.raises(SpecError, match=f"unknown compressor '{name}'") as caught:
             parse(f"{name}()")
@@ -246,6 +244,6 @@ def test_rule_errors(text: str, what: str) -> None:
         parse_rules(text)
 
 
-def test_the_package_gives_both_readers() -> None:
+def test_the_package_exports_both_parsers() -> None:
     assert fll.parse is parse
     assert fll.parse_rules is parse_rules

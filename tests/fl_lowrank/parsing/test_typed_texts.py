@@ -147,7 +147,7 @@ def test_old_clients_can_read_what_they_are_sent() -> None:
             assert not re.search("[:;\"']", pattern)
 
 
-def test_no_text() -> None:
+def test_non_strings_are_rejected() -> None:
     for value in (5, {"*": "f16()"}, b"f16()"):
         with pytest.raises(
             SpecError, match=r"expected a spec string, found a .*; write"
@@ -182,7 +182,7 @@ COMMA = "a comma between digits is ambiguous"
         ("topk(fraction=0.01, 5)", "character 21 ('5)')", "before named ones"),
     ],
 )
-def test_the_place_of_a_mistake_is_told(text: str, place: str, why: str) -> None:
+def test_errors_report_their_position(text: str, place: str, why: str) -> None:
     with pytest.raises(SpecError) as caught:
         fll.parse_scheduled(text)
     assert place in str(caught.value)
@@ -248,7 +248,7 @@ def test_any_text_is_read_or_refused(text: str) -> None:
         assert str(read(str(found))) == str(found)
 
 
-def test_what_is_printed_is_read_again() -> None:
+def test_printed_specs_parse_to_the_same_result() -> None:
     for compressor in INSTANCES:
         assert fll.parse(str(compressor)) == compressor
         assert str(fll.parse(str(compressor))) == str(compressor)

@@ -37,7 +37,7 @@ FULL = Manifest(
 
 
 @pytest.mark.parametrize("manifest", [Manifest(), FULL, Manifest(zero_step=True)])
-def test_it_is_read_as_it_was_written(manifest: Manifest) -> None:
+def test_manifest_round_trips(manifest: Manifest) -> None:
     assert Manifest.unpack(manifest.pack()) == manifest
     found, rest = Manifest.split(manifest.framed() + b"more")
     assert (found, bytes(rest)) == (manifest, b"more")
@@ -80,7 +80,7 @@ def test_options_are_patterns_without_a_match_to_older_clients() -> None:
         {"lossless": ["own"]},
     ],
 )
-def test_what_makes_no_sense_is_refused(fields: object) -> None:
+def test_malformed_manifests_are_rejected(fields: object) -> None:
     with pytest.raises(WireError, match="is malformed"):
         Manifest.unpack(zlib.compress(json.dumps(fields).encode()))
 

@@ -176,7 +176,7 @@ def test_other_versions_are_named() -> None:
 @pytest.mark.parametrize(
     "data", [b"", b"F", b"FL", b"FL\x01", b"FL\x01\0\0\0", b"PK\x03\x04" + bytes(99)]
 )
-def test_what_is_no_message_is_told_so(data: bytes) -> None:
+def test_foreign_bytes_are_rejected(data: bytes) -> None:
     with pytest.raises(WireError):
         fll.unpack(data)
 

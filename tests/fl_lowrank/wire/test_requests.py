@@ -71,7 +71,7 @@ def sealed(body: bytes) -> bytes:
         replace(REQUEST, weight=1e12, per_example=1.7e308),
     ],
 )
-def test_requests_come_back(request_: Request) -> None:
+def test_requests_round_trip(request_: Request) -> None:
     assert Request.unpack(request_.pack()) == request_
 
 
@@ -102,7 +102,7 @@ def test_each_release_finds_a_compressor_that_it_knows() -> None:
         replace(REPLY, lossy=bytes(100_000), exact=b"FR\x01" * 9),
     ],
 )
-def test_replies_come_back(reply: Reply) -> None:
+def test_replies_round_trip(reply: Reply) -> None:
     data = reply.pack()
     read = Reply.unpack(data)
     assert read == reply
@@ -208,7 +208,7 @@ def test_replies_that_make_no_sense_are_refused(reply: Reply) -> None:
         Reply.unpack(reply.pack())
 
 
-def test_texts_that_are_none_are_refused() -> None:
+def test_invalid_request_strings_are_rejected() -> None:
     head = replace(REQUEST, codec="", feedback="", weight_key="", exact=()).pack()[:-6]
     assert Request.unpack(sealed(head + b"a\0b\0c")).weight_key == "c"
     for texts in (b"", b"a\0b", b"\xff\0b\0c", b"a\0b\0" + b"c" * 9000):
@@ -236,7 +236,7 @@ def test_unknown_flags_are_refused() -> None:
         replace(REQUEST, exact=("x" * 100,) * 100),
     ],
 )
-def test_the_sender_refuses_what_nobody_could_read(request_: Request) -> None:
+def test_packing_rejects_requests_beyond_the_limits(request_: Request) -> None:
     with pytest.raises(SettingError):
         request_.pack()
 

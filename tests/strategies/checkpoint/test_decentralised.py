@@ -179,7 +179,7 @@ def test_a_round_under_way_is_done_again(tmp_path: Path) -> None:
     np.testing.assert_allclose(sum_of_models(strategy, grid), expected, rtol=1e-6)
 
 
-def test_what_does_not_fit_is_refused(tmp_path: Path) -> None:
+def test_mismatched_checkpoints_are_rejected(tmp_path: Path) -> None:
     path = tmp_path / "c"
     train(Consensus(MIXING, checkpoint=path), App(), 2)
     grid = LoopbackGrid(App().app, NUM_NODES)

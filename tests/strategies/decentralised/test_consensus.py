@@ -50,7 +50,7 @@ def by_hand(num_rounds: int, period: int = 1) -> np.ndarray:
 
 
 @pytest.mark.parametrize("period", [1, 3])
-def test_it_is_local_steps_and_a_matrix(period: int) -> None:
+def test_consensus_equals_local_steps_and_matrix_mixing(period: int) -> None:
     strategy, app = Consensus(MIXING, period), App()
     result, grid = train(strategy, app, 8)
     np.testing.assert_allclose(models(strategy), by_hand(8, period), rtol=1e-5)
@@ -372,7 +372,7 @@ def test_all_nodes_may_be_away_for_a_moment(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.slow
-def test_but_not_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_ends_if_all_nodes_stay_away(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(requests, "_POLL_SECONDS", 0.01)
     app = App()
     grid = Away(app.app, NUM_NODES)

@@ -189,7 +189,7 @@ BROKEN: list[tuple[Compressor, checks.Law, str]] = [
     (Flattens(), checks.check_keeps_shape_and_dtype, "decodes to torch.float32"),
     (Grows(k=9), checks.check_state_is_flat_and_stable_in_shape, "state changes from"),
     (AddsOne(), checks.check_zero_maps_to_zero, "zero does not decode"),
-    (TakesNan(), checks.check_rejects_nan_and_inf, "takes nan"),
+    (TakesNan(), checks.check_rejects_nan_and_inf, "accepts nan"),
     (Overflows(), checks.check_large_and_tiny_numbers, "cannot be decoded"),
     (Forgets(k=9), checks.check_text_rebuilds_it, "is parsed as TopK"),
     (ClaimsTooMuch(k=9), checks.check_guarantee_is_stated, "delta = 1.5"),

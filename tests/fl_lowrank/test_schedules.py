@@ -77,11 +77,11 @@ def test_steps() -> None:
 @pytest.mark.parametrize(
     ("text", "what"),
     [
-        ("linear(1, 2, rounds=1)", "rounds of 2 to 2147483648, found 1"),
+        ("linear(1, 2, rounds=1)", "rounds from 2 to 2147483648, found 1"),
         ("cosine(1, 2, rounds=2.5)", "takes an integer, found 2.5"),
         ("cosine(1, 2, rounds=true)", "found true"),
-        ("linear(1, 2, rounds=4294967296)", "rounds of 2"),
-        ("linear(1, 2, rounds=9, begin=0)", "begin of 1 to"),
+        ("linear(1, 2, rounds=4294967296)", "rounds from 2"),
+        ("linear(1, 2, rounds=9, begin=0)", "begin from 1 to"),
         ('linear("a", 2, rounds=9)', r'linear.start. takes a number, found "a"'),
         ("linear(1, true, rounds=9)", "linear.end. takes a number, found true"),
         ("linear(1, 1e999, rounds=9)", "expected finite numbers"),
@@ -90,7 +90,7 @@ def test_steps() -> None:
         ("linear(1, f16(), rounds=9)", "linear.end. takes a number, found f16"),
         ("exponential(0, 1, rounds=9)", "exponential: expected both ends above 0"),
         ("exponential(1, -1, rounds=9)", "use linear or cosine"),
-        ("steps(1, at=1, then=2)", "steps: expected at of 2 to"),
+        ("steps(1, at=1, then=2)", "steps: expected at from 2 to"),
         ("cosine(1, 2)", "cosine needs rounds"),
         ("cosine()", "cosine needs start, end, rounds"),
         ("cosine(1, 2, rounds=9, period=3)", "cosine has no setting 'period'"),

@@ -156,7 +156,7 @@ def test_a_list_of_edges_must_fit() -> None:
     reason = r"edge \(0, 5\) .* outside the 3 vertices, .* 0 to 2"
     with pytest.raises(SettingError, match=reason):
         from_edges([(0, 1), (5, 0), (1, 2)], 3)
-    with pytest.raises(SettingError, match=r"edge \(-1, 2\) leaves"):
+    with pytest.raises(SettingError, match=r"edge \(-1, 2\) has an endpoint outside"):
         from_edges([(0, 1), (2, -1)])
     with pytest.raises(SettingError, match="connected"):
         from_edges([(0, 0), (1, 1)])

@@ -205,7 +205,7 @@ def test_asynchronous_gossip_follows_its_clocks() -> None:
     assert len(trained) == 2 * (2 * 40 + NUM_NODES)
     expected = NUM_NODES * np.ones(DIM) + app.moved
     np.testing.assert_allclose(models(strategy).sum(axis=0), expected, rtol=1e-6)
-    with pytest.raises(SettingError, match="expected 4 speeds above 0"):
+    with pytest.raises(SettingError, match="4 speeds above 0"):
         AsynchronousGossip(CYCLE, (1.0, 0.0, 1.0, 1.0))
 
 
@@ -387,7 +387,9 @@ def test_nodes_without_a_vertex_are_told_of(monkeypatch: pytest.MonkeyPatch) -> 
     app = App()
     configs = [{}, {}, {}, {"partition-id": "x"}]
     grid = LoopbackGrid(app.app, NUM_NODES, node_configs=configs)
-    with pytest.raises(ProtocolError, match=r"none with \[3\], and 1 with another"):
+    with pytest.raises(
+        ProtocolError, match=r"missing: \[3\]; .* another partition-id: 1"
+    ):
         train(Consensus(MIXING, node_timeout=0.1), app, 2, grid)
 
 

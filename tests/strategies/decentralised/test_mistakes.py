@@ -254,12 +254,18 @@ MISTAKES: dict[str, tuple[Callable[[], Any], str]] = {
     ),
     "rho of 1": (lambda: Consensus(Mixing(CYCLE, [0.5] * 4)), "rho is 1 and must be"),
     "rho of 3": (lambda: Consensus(Mixing(CYCLE, [1.0] * 4)), "rho is 3 and must be"),
-    "half a period": (lambda: Consensus(MIXING, 1.5), "4 periods, integers of"),
-    "half an edge": (lambda: Gossip(CYCLE, 2.5), "num_edges, an integer .* found 2.5"),
-    "no period": (lambda: Gossip(CYCLE, period=0), "period, an integer .* found 0"),
+    "half a period": (lambda: Consensus(MIXING, 1.5), "4 periods .integers of"),
+    "half an edge": (
+        lambda: Gossip(CYCLE, 2.5),
+        "num_edges to be an integer .* found 2.5",
+    ),
+    "no period": (
+        lambda: Gossip(CYCLE, period=0),
+        "period to be an integer .* found 0",
+    ),
     "evaluate every -1": (
         lambda: AsynchronousGossip(CYCLE, evaluate_every=-1),
-        "evaluate_every, an integer of at least 0, found -1",
+        "evaluate_every to be an integer of at least 0, found -1",
     ),
 }
 

@@ -11,9 +11,16 @@ from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from logging import INFO
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-from flwr.app import Message, MessageType
+from flwr.app import (
+    ArrayRecord,
+    ConfigRecord,
+    Message,
+    MessageType,
+    MetricRecord,
+    RecordDict,
+)
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result
 
@@ -32,12 +39,39 @@ from .nodes.waiting import (
     tells_of_nobody,
 )
 
-if TYPE_CHECKING:
-    from .fedbuff import FedBuff
-
 _LEAST_SECONDS, _MOST_SECONDS = 0.05, 3.0  # between two looks for replies
 #: Seconds that a reply may take if the user gives no timeout: Flower's own limit.
 _LONGEST = 43_200.0
+
+
+class AsynchronousStrategy(Protocol):
+    """What `run_versions` requires of a strategy."""
+
+    #: Nodes with a pending evaluation, which must not be sampled for training.
+    evaluating: set[int]
+
+    def configure_train(
+        self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
+    ) -> list[Message]:
+        """Return training requests for idle nodes, without blocking."""
+
+    def aggregate_train(
+        self, server_round: int, replies: Iterable[Message]
+    ) -> tuple[ArrayRecord | None, MetricRecord | None]:
+        """Consume replies, and return arrays once they complete a new version."""
+
+    def configure_evaluate(
+        self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
+    ) -> Iterable[Message]:
+        """Return evaluation requests, without blocking."""
+
+    def aggregate_evaluate(
+        self, server_round: int, replies: Iterable[Message]
+    ) -> MetricRecord | None:
+        """Aggregate the replies of one evaluation."""
+
+    def renewed(self, content: RecordDict, progress: TrainingProgress) -> RecordDict:
+        """Return a queued message's content with the latest version of the model."""
 
 
 @dataclass
@@ -132,7 +166,9 @@ def _drawing(grid: Grid, purpose: Purpose, *keys: int) -> AbstractContextManager
     return nullcontext()
 
 
-def run_versions(strategy: FedBuff, plan: Plan, progress: TrainingProgress) -> Result:
+def run_versions(
+    strategy: AsynchronousStrategy, plan: Plan, progress: TrainingProgress
+) -> Result:
     """Train one version of the model after another, while clients train all the time.
 
     Clients evaluate between two trainings, each the version that is the newest then.
@@ -141,7 +177,7 @@ def run_versions(strategy: FedBuff, plan: Plan, progress: TrainingProgress) -> R
 
     Parameters
     ----------
-    strategy : FedBuff
+    strategy : AsynchronousStrategy
         Writes the messages, and makes a new version of enough replies.
     plan : Plan
         Settings of the training; the timeout is that of each message.

@@ -1,7 +1,7 @@
-"""The loop of a training in which nobody waits for the slowest client; see `FedBuff`.
+"""The server loop of asynchronous training, as used by `FedBuff`.
 
-`run_rounds` sends the messages of a round together, and waits for all replies. Here
-each client gets its next message when it has answered the last one.
+`run_rounds` sends all messages of a round together and waits for all replies. Here each
+client gets its next message as soon as it has answered the previous one.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ from .nodes.waiting import (
     tells_of_nobody,
 )
 
-_LEAST_SECONDS, _MOST_SECONDS = 0.05, 3.0  # between two looks for replies
-#: Seconds that a reply may take if the user gives no timeout: Flower's own limit.
+_LEAST_SECONDS, _MOST_SECONDS = 0.05, 3.0  # between two polls, with backoff
+#: Timeout in seconds if the user passes None: Flower's default time-to-live.
 _LONGEST = 43_200.0
 
 
@@ -76,10 +76,10 @@ class AsynchronousStrategy(Protocol):
 
 @dataclass
 class Mailbox:
-    """Sends each node one message after another, and hears whoever answers first.
+    """Keeps at most one message per node in flight, and collects the replies.
 
-    A SuperNode handles one message at a time. In a simulation two messages to one node
-    may run at once, and what one of them has saved is lost.
+    A SuperNode handles one message at a time. In a simulation, two messages to one node
+    could run concurrently, and one would overwrite the state that the other has saved.
 
     Attributes
     ----------
@@ -88,9 +88,9 @@ class Mailbox:
     timeout : float, optional
         Seconds after which a message counts as lost.
     later : list of Message
-        Messages to nodes that have yet to answer another one.
+        Queued messages, whose nodes have yet to answer an earlier one.
     under_way : dict
-        Messages without a reply so far, by id.
+        Sent messages that await their replies, by ID.
     """
 
     grid: Grid
@@ -102,20 +102,20 @@ class Mailbox:
     _attendance: Attendance | None = field(init=False)
 
     def __post_init__(self) -> None:
-        if not isinstance(self.grid, CompressedGrid):  # which has done so
+        if not isinstance(self.grid, CompressedGrid):  # which is non-blocking already
             self.grid = prompt(self.grid)
         silent = tells_of_nobody(self.grid)
         self._attendance = Attendance(self.grid) if silent else None
 
     def nodes(self, kind: str) -> set[int]:
-        """Give the nodes that have a message of a type to answer."""
+        """Return the nodes with a queued or sent message of this type."""
         every = [*self.later, *self.under_way.values()]
         return {
             m.metadata.dst_node_id for m in every if m.metadata.message_type == kind
         }
 
     def send(self, messages: Iterable[Message] = ()) -> None:
-        """Send messages, or keep them until their nodes have answered the last one."""
+        """Send messages to idle nodes, and queue those to busy nodes."""
         busy = {message.metadata.dst_node_id for message in self.under_way.values()}
         due, ready = [*self.later, *messages], list[Message]()
         self.later = []
@@ -132,11 +132,11 @@ class Mailbox:
         for message in ready:
             if message.metadata.message_id in taken:
                 self.under_way[message.metadata.message_id] = message
-            else:  # its node has just left
+            else:  # Flower rejects messages to disconnected nodes
                 self._refused.append(message)
 
     def receive(self) -> list[tuple[Message, Message]]:
-        """Give messages with the replies that have come, or else wait a little."""
+        """Return the new (request, reply) pairs; sleep briefly if there are none."""
         answered = [(message, gone(message)) for message in self._refused]
         self._refused = []
         if self.under_way:
@@ -153,14 +153,14 @@ class Mailbox:
         return answered
 
     def close(self) -> None:
-        """Wait for no reply any more, but let the messages arrive."""
+        """Stop waiting for replies, but wait until the messages are delivered."""
         await_delivery(self.grid, self.under_way.values())
         if isinstance(self.grid, ForwardingGrid):
             self.grid.give_up(self.under_way)
 
 
 def _drawing(grid: Grid, purpose: Purpose, *keys: int) -> AbstractContextManager[None]:
-    """Choose clients by the seed of `Compressed`; without it as Flower does."""
+    """Seed client sampling with the seed of `Compressed`, if there is one."""
     if isinstance(grid, CompressedGrid):
         return grid.drawing(purpose, *keys)
     return nullcontext()
@@ -169,18 +169,18 @@ def _drawing(grid: Grid, purpose: Purpose, *keys: int) -> AbstractContextManager
 def run_versions(
     strategy: AsynchronousStrategy, plan: Plan, progress: TrainingProgress
 ) -> Result:
-    """Train one version of the model after another, while clients train all the time.
+    """Produce versions of the global model while clients train continuously.
 
-    Clients evaluate between two trainings, each the version that is the newest then.
-    Once all have answered they are asked again, if there has been another version since
-    the first was asked. So they always evaluate the last one.
+    A client evaluates between two training jobs, on the version that is the latest at
+    that time. Once all have replied, the next evaluation starts if a newer version
+    exists. The final version is therefore always evaluated.
 
     Parameters
     ----------
     strategy : AsynchronousStrategy
-        Writes the messages, and makes a new version of enough replies.
+        Configures the messages, and aggregates replies into new versions.
     plan : Plan
-        Settings of the training; the timeout is that of each message.
+        Settings of the run. The timeout applies to each message.
     progress : TrainingProgress
         Updated after every version, which counts as a round.
     """
@@ -193,7 +193,7 @@ def run_versions(
         plan.evaluate(progress)
     last = max(plan.rounds_left(progress), default=progress.round)
     evaluated, num_asked, answers = progress.round, 0, list[Message]()
-    num_begun = 0  # trainings: each has random numbers of its own
+    num_begun = 0  # training jobs; each is sampled from its own random stream
     while progress.round < last or evaluated < progress.round or num_asked:
         messages = list[Message]()
         if not num_asked and evaluated < progress.round:

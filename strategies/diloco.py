@@ -1,4 +1,4 @@
-"""`DiLoCo`: averages models, with Nesterov's momentum on the server."""
+"""`DiLoCo`: federated averaging with Nesterov momentum on the server."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from flwr.serverapp.strategy import FedAvgM
 
 
 class DiLoCo(FedAvgM):
-    """Flower's FedAvgM with Nesterov's momentum, for clients that train with AdamW.
+    """Flower's FedAvgM with Nesterov momentum, for clients that train with AdamW.
 
     >>> from fl_lowrank.strategies import Compressed, DiLoCo, Moments
     >>> local = Moments(first_period=0, second_period=0)
     >>> strategy = Compressed(DiLoCo(), moments=local)
 
-    Clients keep the moments of their optimizers, as in the reference.
+    In this example, as in the paper, each client keeps its optimizer state locally.
 
     Parameters
     ----------
     server_learning_rate, server_momentum : float
-        Settings of the server's step; by default those of the reference.
+        Hyperparameters of the outer optimizer. The defaults are those of the paper.
     **options
-        Options of ``FedAvg``.
+        Keyword arguments of ``FedAvg``.
 
     References
     ----------
@@ -48,7 +48,7 @@ class DiLoCo(FedAvgM):
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Take the step of FedAvgM, then look ahead by the change of the momentum."""
+        """Apply the FedAvgM step, then the Nesterov look-ahead correction."""
         before = self.momentum_vector
         arrays, metrics = super().aggregate_train(server_round, replies)
         after = self.momentum_vector

@@ -1,4 +1,4 @@
-"""`FedBuff`: clients train all the time, and the server waits for none of them."""
+"""`FedBuff`: asynchronous federated learning with buffered aggregation."""
 
 from __future__ import annotations
 
@@ -29,19 +29,19 @@ from fl_lowrank.parsing import values
 from .asynchronous import run_versions
 from .loop import EvaluateFn, Patience, Plan, ShouldStop, TrainingProgress
 
-#: As many trainings in a row as this times the concurrency may fail.
+#: The run ends after this many consecutive failures per concurrent client.
 _MOST_FAILED = 3
 _WAITING = "Waiting for nodes to connect: %d connected (minimum required: %d)."
 
 
 def polynomial(staleness: int) -> float:
-    """Give the weight of an update that began so many versions ago, as in the paper."""
+    """Return the paper's weight of an update that is ``staleness`` versions old."""
     return float((1 + staleness) ** -0.5)
 
 
 @dataclass(frozen=True)
 class Version:
-    """A version of the model; the first has the number 1."""
+    """A version of the global model; the initial model has the number 1."""
 
     number: int
     arrays: ArrayRecord
@@ -49,50 +49,53 @@ class Version:
 
 @dataclass(frozen=True)
 class Begun:
-    """A training under way: its message, and the version that the client began with."""
+    """A local training job in flight: its message, and its starting version."""
 
     message: Message
     version: Version
 
 
 class FedBuff(FedAvg):
-    """Buffered asynchronous aggregation: nobody waits for the slowest client.
+    """Buffered asynchronous aggregation, in which stragglers do not delay the server.
 
     >>> from fl_lowrank.strategies import Compressed, FedBuff
     >>> strategy = Compressed(FedBuff(concurrency=10, buffer_size=5))
 
-    A number of clients train at any time; who has answered is followed by another. Each
-    ``buffer_size`` updates make a new version of the model, which Flower's arguments
-    call a round. An update counts for less if the model has had more versions since its
-    client began. With a buffer of one this is FedAsync.
+    ``concurrency`` clients train at any time. When one replies, the server samples
+    another. Every ``buffer_size`` updates produce a new version of the global model,
+    which counts as one round in Flower's arguments. An update is down-weighted by its
+    staleness: the number of versions since its client started. With ``buffer_size=1``
+    this is FedAsync.
 
-    `Compressed` wraps it as any strategy. The timeout of `start` is that of each
-    training.
+    `Compressed` wraps it like any other strategy. The ``timeout`` of `start` applies to
+    each message.
 
     Parameters
     ----------
     concurrency : int
-        Number of clients that train at any time.
+        Number of clients that train at the same time.
     buffer_size : int
-        Number of updates in a version.
+        Number of updates per version.
     server_learning_rate : float
-        Factor of the mean update.
+        Factor applied to the mean update.
     staleness : callable
-        Gives the weight of an update by the number of versions since it began.
+        Maps an update's staleness to its weight; by default ``(1 + s) ** -0.5``.
     **options
-        Options of ``FedAvg``, but for the number of clients that train.
+        Keyword arguments of ``FedAvg``, except ``fraction_train`` and
+        ``min_train_nodes``.
 
     Raises
     ------
     SettingError
-        If a setting is out of its range, or says otherwise how many clients train.
+        If a setting is out of range, or one of those two arguments is passed.
 
     References
     ----------
     J. Nguyen et al., "Federated Learning with Buffered Asynchronous Aggregation",
-    AISTATS 2022, arXiv 2106.06639. Differences: updates are weighted by numbers of
-    examples; statistics, such as those of batch normalisation, are averaged with those
-    of the model, since a sum of old changes could make a variance negative.
+    AISTATS 2022, arXiv 2106.06639. Unlike in the paper, updates are weighted by their
+    number of examples, and statistics such as BatchNorm's running variance are averaged
+    with those of the current model, because a sum of stale deltas could make a variance
+    negative.
     """
 
     def __init__(
@@ -107,7 +110,8 @@ class FedBuff(FedAvg):
         who = type(self).__name__
         if unfit := {"fraction_train", "min_train_nodes"} & options.keys():
             msg = (
-                f"{who}: concurrency says how many train; leave out {', '.join(unfit)}"
+                f"{who}: concurrency sets the number of training clients; remove "
+                f"{' and '.join(sorted(unfit))}"
             )
             raise SettingError(msg)
         super().__init__(**options)
@@ -115,38 +119,42 @@ class FedBuff(FedAvg):
         self.buffer_size = values.whole(who, "buffer_size", buffer_size, least=1)
         self.server_learning_rate = server_learning_rate
         self.staleness = staleness
-        #: Nodes that evaluate, or are about to: they are not asked to train meanwhile.
+        #: Nodes with a pending evaluation, which are not sampled for training.
         self.evaluating: set[int] = set()
         self._clear()
 
     def _clear(self) -> None:
-        """Begin a training."""
+        """Reset the state for a new run."""
         self.under_way: list[Begun] = []
         self.version = Version(0, ArrayRecord())
-        self._too_few: set[int] = set()  # numbers of nodes that the log has told
+        self._too_few: set[int] = set()  # node counts that were already logged
         self._patience = Patience(
             type(self).__name__, _MOST_FAILED * self.concurrency, "trainings"
         )
         self._empty()
 
     def _empty(self) -> None:
-        """Empty the buffer. These attributes stand in checkpoints, see `InnerState`."""
-        self.buffered: dict[str, np.ndarray[Any, Any]] = {}  # weighted sums of changes
+        """Empty the buffer. Its attribute names are checkpoint keys (`InnerState`)."""
+        self.buffered: dict[str, np.ndarray[Any, Any]] = {}  # weighted sums of deltas
         self.dtypes: dict[str, str] = {}  # of the arrays in replies
-        self.ages: list[int] = []  # versions since each update began
+        self.ages: list[int] = []  # staleness of each update
         self.examples: list[float] = []
         self.metrics: list[dict[str, MetricRecord]] = []
 
     def summary(self) -> None:
         """Log the settings."""
-        log(INFO, "\t├──> Clients that train at any time: %s", self.concurrency)
-        log(INFO, "\t├──> Updates in a version: %s", self.buffer_size)
-        log(INFO, "\t└──> Clients that evaluate: %.2f", self.fraction_evaluate)
+        log(INFO, "\t├──> Concurrency: %s", self.concurrency)
+        log(INFO, "\t├──> Buffer size: %s", self.buffer_size)
+        log(
+            INFO,
+            "\t└──> Fraction of clients that evaluate: %.2f",
+            self.fraction_evaluate,
+        )
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> list[Message]:
-        """Ask idle clients, so that ``concurrency`` of them train."""
+        """Sample idle clients until ``concurrency`` clients are training."""
         if self.version.arrays is not arrays or self.version.number != server_round:
             self.version = Version(server_round, arrays)
         nodes = list(grid.get_node_ids())
@@ -160,7 +168,7 @@ class FedBuff(FedAvg):
             return []
         if count <= 0:
             return []
-        # A record of its own: messages with the last one may not have left yet.
+        # Copy the config, because queued messages may still refer to it.
         config = ConfigRecord({**config, "server-round": server_round})
         content = RecordDict(
             {self.arrayrecord_key: arrays, self.configrecord_key: config}
@@ -175,12 +183,12 @@ class FedBuff(FedAvg):
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Add updates to the buffer; give a new version once there are enough.
+        """Add updates to the buffer, and return a new version once it is full.
 
         Raises
         ------
         ProtocolError
-            If many trainings in a row have failed.
+            If three times ``concurrency`` consecutive training jobs have failed.
         """
         for reply in replies:
             request = reply.metadata.reply_to_message_id
@@ -191,7 +199,7 @@ class FedBuff(FedAvg):
             reason = self._add(reply, begun.version, server_round)
             if reason:
                 node = begun.message.metadata.dst_node_id
-                text = "%s: the training of node %s is lost: %s"
+                text = "%s: no usable update from node %s: %s"
                 log(WARNING, text, type(self).__name__, node, reason)
             errors = [reply] if reply.has_error() else []
             self._patience.count(usable=not reason, answered=True, errors=errors)
@@ -206,7 +214,7 @@ class FedBuff(FedAvg):
         return arrays, metrics
 
     def _add(self, reply: Message, begun: Version, server_round: int) -> str:
-        """Add an update to the buffer, or say why that is impossible."""
+        """Add an update to the buffer; return the reason for a rejection, if any."""
         if reply.has_error():
             return str(reply.error.reason)
         records = list(reply.content.array_records.values())
@@ -237,12 +245,13 @@ class FedBuff(FedAvg):
         return ""
 
     def _new_version(self) -> ArrayRecord:
-        """Take the step of all buffered updates."""
+        """Return the global model plus the weighted mean of the buffered updates."""
         total, arrays = sum(self.examples) or 1.0, {}
         for name, array in self.version.arrays.items():
             old = array.numpy()
             new = old + self.buffered[name] / total
-            # Integers stay where clients return them: counters, but not first weights.
+            # An integer array stays integer only if clients return it so: counters do,
+            # weights that were initialized with integers do not.
             dtype = old.dtype if old.dtype.kind == "f" else np.dtype(self.dtypes[name])
             new = np.rint(new) if dtype.kind in "iu" else new
             arrays[name] = Array(np.asarray(new, dtype))
@@ -251,15 +260,15 @@ class FedBuff(FedAvg):
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Ask clients to evaluate a version, unless too few are connected."""
+        """Sample clients to evaluate a version, unless too few are connected."""
         needed = max(self.min_available_nodes, self.min_evaluate_nodes)
         if len(list(grid.get_node_ids())) < needed:
-            return []  # where FedAvg would wait
+            return []  # FedAvg would block here
         config = ConfigRecord(dict(config))
         return super().configure_evaluate(server_round, arrays, config, grid)
 
     def renewed(self, content: RecordDict, progress: TrainingProgress) -> RecordDict:
-        """Give the content of a message with the newest version in it."""
+        """Return a queued message's content with the latest version of the model."""
         records = dict(content.items())
         config = content.config_records.get(self.configrecord_key, ConfigRecord())
         records[self.arrayrecord_key] = progress.arrays
@@ -281,32 +290,34 @@ class FedBuff(FedAvg):
         should_stop: ShouldStop | None = None,
         progress: TrainingProgress | None = None,
     ) -> Result:
-        """Train until the model has had ``num_rounds`` new versions.
+        """Train until ``num_rounds`` new versions of the global model exist.
 
         Parameters
         ----------
         grid : Grid
             Connection to the nodes.
         initial_arrays : ArrayRecord
-            The model.
+            The initial global model.
         num_rounds : int
-            Number of the last version.
+            Number of versions to produce, including those of a resumed run.
         timeout : float, optional
-            Seconds that a client may take to answer; None waits for half a day.
+            Seconds from sending a message until its reply must be complete. After that
+            the message counts as lost, and its node can be sampled again. None means 12
+            hours.
         train_config, evaluate_config : ConfigRecord, optional
-            Settings that are sent to the nodes.
+            Configuration that is sent to the nodes.
         evaluate_fn : callable, optional
             Evaluates each version on the server.
         should_stop : callable, optional
-            Called after each version with its number and the result so far; the
-            training ends if it returns True.
+            Called after each version with its number and the result so far. The run
+            ends if it returns True.
         progress : TrainingProgress, optional
-            How far a training has come that goes on; `Compressed` gives it.
+            State of a resumed run; `Compressed` passes it.
 
         Raises
         ------
         ProtocolError
-            If many trainings in a row have failed.
+            If three times ``concurrency`` consecutive training jobs have failed.
         """
         log(INFO, "Starting %s strategy:", type(self).__name__)
         self.summary()
@@ -326,5 +337,5 @@ class FedBuff(FedAvg):
 
 
 def _is_averaged(name: str, *values: np.ndarray[Any, Any]) -> bool:
-    """Whether an array is a statistic or a counter, in a model and in a reply to it."""
+    """Return whether an array is a statistic or counter in both model and reply."""
     return all(is_statistic(name, str(array.dtype)) for array in values)

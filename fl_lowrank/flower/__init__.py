@@ -1,1 +1,1 @@
-"""The one place of the core that imports Flower; the core itself runs without it."""
+"""Adapters to Flower. The compressors and the rest of the core do not import it."""

@@ -1,24 +1,25 @@
-"""Coalesced messages: all records of a message in as few objects as possible.
+"""Coalescing: packs all records of a message into as few Flower objects as possible.
 
-Flower sends a message as a tree of objects: the message itself, its content, each
-record, each array, and each piece of an array. Each object is an HTTP request of its
-own, with 0.9 kB of signature and head. Clients also send requests for the objects that
-they get, so a message in one direction costs bytes in both. A coalesced message has one
-ConfigRecord, and beside it the arrays that several clients get alike, which are
-uploaded once for all:
+Flower sends a message as a tree of objects: the message, its content, each record, each
+array, and each chunk of an array. Every object is a separate HTTP request, with 0.9 kB
+of signature and headers. Clients also send a request for each object that they
+download, so a message in one direction costs bytes in both. A coalesced message has one
+ConfigRecord, plus the arrays that several clients share, which the ServerApp uploads
+only once:
 
 ============================  ========================================================
-config and metrics            values in the ConfigRecord, by the number of their record
-arrays of up to 64 KiB        packed, a value there too
-arrays of up to 4 MiB         packed, in a ConfigRecord of their own
-more, up to 4 MiB an array    packed, in one Array, which Flower cuts into pieces
-larger ones                   unchanged: copying them costs more than their requests
+config and metrics            values in the ConfigRecord, keyed by their record's index
+arrays of up to 64 KiB        packed into one value of that ConfigRecord
+arrays of up to 4 MiB         packed into a separate ConfigRecord
+more, up to 4 MiB per array   packed into one Array, which Flower splits into chunks
+larger arrays                 unchanged: copying costs more than their requests do
 ============================  ========================================================
 
-Arrays that equal others of their record, as tied weights do, are packed once, for
-readers that know it. Flower itself sends them once.
+Equal arrays in a record, such as tied weights, are packed once if the receiver supports
+it. Flower also sends them only once.
 
-The text under `KEY` lists the records in order. `separate` restores them to the bit.
+The JSON string under `KEY` lists the records in order. `separate` restores them
+bit for bit.
 """
 
 from __future__ import annotations
@@ -36,51 +37,50 @@ from ..errors import WireError
 from ..wire.framing import Reader, open_sealed, seal
 from .internals import NUMPY
 
-#: Name of the ConfigRecord that makes a message a coalesced one, and of the list in it.
+#: Name of the ConfigRecord that marks a coalesced message, and of the index inside it.
 KEY = "fl-lowrank/coalesced"
-#: Packed arrays of at most this size stand in the client's own record, even if others
-#: get the same: one request less for each client is worth more than one upload less.
+#: Packed arrays up to this size go into each client's own record, even if they are
+#: shared: saving one request per client outweighs the repeated upload.
 SMALL = 1 << 16
-#: Larger arrays would take long in one request; Flower sends the pieces of an Array in
-#: parallel.
+#: Above this size they go into an Array, whose chunks Flower sends in parallel.
 LARGE = 1 << 22
 
-#: Most characters of a list in JSON, which may take thirty times as much memory when it
-#: is read; a layer takes some 80.
+#: Maximum length of a JSON list, which can take 30 times as much memory once parsed.
+#: One layer takes about 80 characters.
 _MAX_TEXT = 1 << 20
-#: Bytes that NumPy writes before the numbers of nearly every array.
+#: Size of the ``.npy`` header of almost every array.
 HEAD = 128
 
 _CONFIG, _METRICS, _ARRAYS, _PACKED = "c", "m", "a", "p"
 
 # Sizes of Flower's objects in bytes, as measured with Flower 1.41.
-_PIECE = 5 << 20  # most bytes of an array's numbers in one object
-_LINK = 137  # of an object's name and id in the one above it
-_ENTRY = 8  # of a value in a record, besides key and value
-_PACKED_HEAD = 3  # of a name and NumPy's head, once packed
+_PIECE = 5 << 20  # maximum size of an array's chunk
+_LINK = 137  # an object's name and ID in its parent
+_ENTRY = 8  # overhead of one entry in a record
+_PACKED_HEAD = 3  # an array's name and ``.npy`` header after packing
 
 Record: TypeAlias = ArrayRecord | ConfigRecord | MetricRecord
-#: Where an ArrayRecord stands in a coalesced message.
+#: Where a coalesced message stores an ArrayRecord.
 Place: TypeAlias = Literal["own config", "config", "array", "unpacked"]
-#: Packed ArrayRecords by the ids of the originals. The originals are kept too, so that
-#: no other object gets their ids.
+#: Packed ArrayRecords by the ``id`` of the originals. The originals are kept alive, so
+#: that no other object reuses their ``id``.
 Shared: TypeAlias = dict[int, tuple[ArrayRecord, Record | bytes]]
 
 
 def coalesce(
     content: RecordDict, shared: Shared | None = None, *, tied: bool = False
 ) -> RecordDict:
-    """Copy a message's content into few objects; ``content`` itself is not changed.
+    """Return a coalesced copy of a message's content; ``content`` is not modified.
 
     Parameters
     ----------
     content : RecordDict
-        Content of a message that is about to leave.
+        Content of an outgoing message.
     shared : dict, optional
-        One dict for all messages that leave together, empty at first. An ArrayRecord
-        that several of them hold is packed once, and becomes one object for all.
+        An initially empty cache for all messages that are sent together. An ArrayRecord
+        that several of them hold is packed once, and becomes one shared object.
     tied : bool
-        Whether the reader knows of equal arrays that are packed once.
+        Whether the receiver supports packing equal arrays once.
     """
     shared = {} if shared is None else shared
     records, own, singles = [], dict[str, Any](), dict[str, Record]()
@@ -105,7 +105,7 @@ def coalesce(
 
 
 def is_coalesced(content: RecordDict) -> bool:
-    """Whether `coalesce` has written the content."""
+    """Return whether `coalesce` has written the content."""
     return KEY in content
 
 
@@ -115,8 +115,8 @@ def separate(content: RecordDict) -> RecordDict:
     Raises
     ------
     WireError
-        If the message holds anything else, too little or too much. Sizes that are only
-        announced take no memory.
+        If the message has invalid, missing or extra records. No memory is allocated for
+        sizes that the message only declares.
     """
     try:
         own = dict[str, dict[str, Any]]()
@@ -147,7 +147,7 @@ def separate(content: RecordDict) -> RecordDict:
 
 
 def metrics_in(content: RecordDict) -> list[MetricRecord]:
-    """Give the metrics of a message, coalesced or not; its arrays are not read."""
+    """Return a message's metrics, coalesced or not, without unpacking its arrays."""
     if not is_coalesced(content):
         return list(content.metric_records.values())
     found: dict[str, dict[str, Any]] = {
@@ -163,10 +163,10 @@ def metrics_in(content: RecordDict) -> list[MetricRecord]:
 
 
 def tied_in(record: Mapping[str, Array]) -> dict[str, str]:
-    """Name the arrays that equal earlier ones of their record, with these."""
+    """Map the name of each duplicate array to the name of its first occurrence."""
     ties, firsts = dict[str, str](), dict[tuple[Any, ...], list[str]]()
     for name, array in record.items():
-        # The last numbers tell most arrays apart.
+        # The last bytes distinguish most arrays without a full comparison.
         form = array.dtype, tuple(array.shape), array.stype, array.data[-HEAD:]
         others = firsts.setdefault(form, [])
         equal = (other for other in others if record[other].data == array.data)
@@ -178,17 +178,17 @@ def tied_in(record: Mapping[str, Array]) -> dict[str, str]:
 
 
 def data_of(record: Mapping[str, Array]) -> list[bytes]:
-    """Give the bytes of all arrays, of equal ones once."""
+    """Return the bytes of all arrays, without duplicates."""
     tied = tied_in(record)
     return [array.data for name, array in record.items() if name not in tied]
 
 
 def pack(record: ArrayRecord, *, tied: bool = False) -> bytes | None:
-    """Pack arrays into one piece of bytes; None if there are too many to be read again.
+    """Pack arrays into one byte string; return None if `unpack` would find too many.
 
-    First come their names, dtypes, shapes and sizes in JSON, then the first bytes of
-    each, both compressed by zlib; then the other bytes as they are. Of a `tied` array
-    only the name of its equal is packed.
+    The layout is: names, dtypes, shapes and sizes as JSON; then the first `HEAD` bytes
+    of each array; then the remaining bytes. The first two parts are compressed with
+    zlib. With ``tied``, a duplicate array is stored as the name of the original.
     """
     about, heads, numbers = list[list[Any]](), [], []
     equal = tied_in(record) if tied else {}
@@ -208,7 +208,7 @@ def pack(record: ArrayRecord, *, tied: bool = False) -> bytes | None:
 
 
 def unpack(data: object) -> ArrayRecord:
-    """Read what `pack` has written; `WireError` for anything else."""
+    """Restore the arrays that `pack` has written; raise `WireError` on other input."""
     if not isinstance(data, bytes):
         raise _refusal(TypeError(f"arrays in a {type(data).__name__}"))
     reader = open_sealed(data)
@@ -240,7 +240,7 @@ def unpack(data: object) -> ArrayRecord:
 
 
 def place_of(record: ArrayRecord) -> Place:
-    """Say where arrays stand in a coalesced message, see the module's table."""
+    """Return where a coalesced message stores the arrays; see the module's table."""
     size = sum(len(array.data) for array in record.values())
     if size > LARGE * max(len(record), 1):
         return "unpacked"
@@ -263,26 +263,26 @@ def _fewest_objects(record: ArrayRecord, *, tied: bool) -> Record | bytes:
 
 
 def _written(rows: list[list[Any]]) -> str | None:
-    """Write a list as JSON; None if `_read` would refuse it."""
+    """Serialize a list as JSON; return None if it exceeds the limit of `_read`."""
     text = json.dumps(rows, separators=(",", ":"))
     return text if len(text) <= _MAX_TEXT else None
 
 
 def _read(text: str) -> list[list[Any]]:
-    """Read a list of lists from JSON; `ValueError` or the like for anything else."""
+    """Parse a JSON list of lists; raise `ValueError` on other input."""
     if len(text) > _MAX_TEXT:
         raise ValueError(f"a list of {len(text)} characters")
     try:
         rows = json.loads(text)
     except RecursionError as error:
-        raise ValueError("lists in lists") from error
+        raise ValueError("lists are nested too deeply") from error
     if not isinstance(rows, list) or not all(isinstance(row, list) for row in rows):
-        raise ValueError("no list of lists")
+        raise ValueError("expected a list of lists")
     return rows
 
 
 def _inflated(reader: Reader, most: int) -> bytes:
-    """Read the next part of packed arrays, which zlib has compressed."""
+    """Decompress the next zlib part, which may expand to at most ``most`` bytes."""
     inflater = zlib.decompressobj()
     try:
         data = inflater.decompress(
@@ -297,12 +297,12 @@ def _inflated(reader: Reader, most: int) -> bytes:
 
 def _refusal(error: Exception) -> WireError:
     return WireError(
-        f"coalesced message: it makes no sense: {error!r}; was it damaged?"
+        f"coalesced message: invalid content ({error!r}); it may have been corrupted"
     )
 
 
 class SocketBytes(NamedTuple):
-    """Bytes of one message, heads of HTTP included."""
+    """Bytes that one message causes in each direction, including HTTP headers."""
 
     up: int
     down: int
@@ -314,30 +314,30 @@ def socket_bytes(
     *,
     coalesced: bool = False,
 ) -> SocketBytes:
-    """Estimate the bytes of a message on the socket of a deployed client.
+    """Estimate the bytes that a message causes on a deployed client's socket.
 
     Parameters
     ----------
     content : RecordDict, optional
-        Content before it is coalesced; an error has none.
+        Content before coalescing; None for an error reply.
     direction : str
-        ``down`` to the client, or ``up`` from it.
+        ``down`` to the client, or ``up`` from the client.
     coalesced : bool
-        Whether the message is coalesced on its way.
+        Whether the message is sent coalesced.
     """
     sizes = [150]
     if content is not None:
         sizes += _objects(content, coalesced=coalesced)
     number, total = len(sizes), sum(sizes)
-    if direction == "down":  # the client asks, gets each object, and confirms all
+    if direction == "down":  # the client polls, downloads each object, and confirms
         return SocketBytes(1800 + 931 * number, 500 + 198 * number + total)
     return SocketBytes(1068 + 1043 * number + total, 240 + 196 * number)
 
 
 def _objects(content: RecordDict, *, coalesced: bool) -> Iterator[int]:
-    """Yield the size of each object that Flower makes of a content.
+    """Yield the size of each object that Flower creates for a message's content.
 
-    For a coalesced message too, the content is the one before coalescing.
+    ``content`` is always the content before coalescing.
     """
     own, singles = 25, list[str]()  # size of its ConfigRecord, names of other objects
     for i, (name, record) in enumerate(content.items()):
@@ -375,7 +375,7 @@ def _objects(content: RecordDict, *, coalesced: bool) -> Iterator[int]:
 
 
 def _array(size: int) -> Iterator[int]:
-    """Give the sizes of an array's objects: itself, and the pieces of its numbers."""
+    """Yield the sizes of an array's objects: the Array, then its chunks."""
     pieces = -(-size // _PIECE)
     yield 100 + 68 * pieces
     for i in range(pieces):
@@ -383,5 +383,5 @@ def _array(size: int) -> Iterator[int]:
 
 
 def _links(*names: str) -> int:
-    """Give the size of an object that only names others."""
+    """Return the size of an object that only refers to child objects."""
     return 20 + sum(_LINK + len(name) for name in names)

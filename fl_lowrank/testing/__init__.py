@@ -1,10 +1,10 @@
-"""An in-process Flower grid: real strategies and client apps, without Ray.
+"""An in-process Flower grid for testing real strategies and ClientApps without Ray.
 
-`LoopbackGrid` hands the messages of a real ``Strategy.start()`` to a real
-``ClientApp`` in the same process, every one of them through its protobuf bytes.
-With a policy of `Faults` it loses, repeats, delays, damages and reorders messages,
-crashes clients and takes their memory. Tests get such grids from the fixture in
-`fixtures`.
+`LoopbackGrid` passes the messages of ``Strategy.start()`` to a ``ClientApp`` in the
+same process, and serializes each message to protobuf on the way. With a `Faults` policy
+it drops, duplicates, delays, corrupts and reorders messages, crashes clients, and
+erases their state. `TimedGrid` adds a virtual clock. The pytest fixture in `fixtures`
+creates both.
 """
 
 from __future__ import annotations

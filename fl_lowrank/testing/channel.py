@@ -1,4 +1,4 @@
-"""One direction of the network: what is under way, and when it arrives."""
+"""One direction of the simulated network: packets in flight and their arrival."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from .records import EventKind
 
 @dataclass(frozen=True)
 class Packet:
-    """A message under way, as bytes, with the metadata of its request.
+    """A serialized message in flight, with the metadata of its request.
 
-    A request's packet has its own metadata, a reply's those of the request it answers.
+    The packet of a reply carries the metadata of the request that it answers.
     """
 
     request: Metadata
@@ -26,12 +26,12 @@ class Packet:
 
 
 def expired(request: Metadata, now: float) -> bool:
-    """Whether Flower has forgotten a request, and with it any reply to it."""
+    """Return whether a request has expired; Flower then drops its reply too."""
     return request.created_at + request.ttl <= now
 
 
 class Channel:
-    """Packets of one direction, sorted by the exchange in which they arrive."""
+    """Packets of one direction, grouped by the exchange in which they arrive."""
 
     def __init__(
         self, *, lost: EventKind, duplicated: EventKind, delayed: EventKind
@@ -48,7 +48,7 @@ class Channel:
         copies: Copies,
         note: Callable[[EventKind], None],
     ) -> None:
-        """Put the copies of a packet under way and note what befalls them."""
+        """Schedule the copies of a packet, and log losses, duplicates and delays."""
         if not copies:
             note(self._lost)
         for _ in copies[1:]:
@@ -59,5 +59,5 @@ class Channel:
             self._under_way[exchange + delay].append(packet)
 
     def arrivals(self, exchange: int) -> list[Packet]:
-        """Take out what arrives in an exchange."""
+        """Remove and return the packets that arrive in an exchange."""
         return self._under_way.pop(exchange, [])

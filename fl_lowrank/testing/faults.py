@@ -1,9 +1,9 @@
-"""What goes wrong between server and clients: scripted by hand, or drawn from a seed.
+"""Fault injection for `LoopbackGrid`: scripted, or drawn from a seed.
 
-A policy answers two questions: what happens to node ``node`` in exchange
-``exchange`` (`Faults.at`), and in which order messages arrive (`Faults.shuffle`).
-An exchange is one non-empty ``send_and_receive``, counted from 1; a node is given
-by its index, which is its partition id.
+A policy decides which fault a node suffers in an exchange (`Faults.at`), and in which
+order messages arrive (`Faults.shuffle`). An exchange is one non-empty
+``send_and_receive``, counted from 1. A node is identified by its index, which is its
+partition ID.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any, Literal
 from .records import Direction
 
 Copies = tuple[int, ...]
-"""One entry for each copy that arrives: after how many further exchanges."""
+"""The delay, in exchanges, of each copy of a message that arrives."""
 
 Crash = Literal["before_save", "after_reply"]
 
@@ -26,30 +26,31 @@ DUPLICATED: Copies = (0, 0)
 
 
 def late(num_exchanges: int) -> Copies:
-    """One copy, delayed by so many exchanges."""
+    """Return one copy that is delayed by ``num_exchanges`` exchanges."""
     return (num_exchanges,)
 
 
 @dataclass(frozen=True)
 class Fault:
-    """What happens to one request, to the client that handles one, and to its reply.
+    """The faults of one request, of the client that handles it, and of its reply.
 
     Parameters
     ----------
     request, reply
-        The copies that arrive; ``(0, 2)`` is one at once and one two exchanges late.
+        The delay of each copy that arrives, in exchanges. ``(0, 2)`` means one copy on
+        time and a duplicate two exchanges late; ``()`` means that the message is lost.
     crash
-        ``"before_save"``: the client is killed when its work is done; neither its
-        reply nor its state survives, and the server gets the error by which a SuperNode
-        reports that. ``"after_reply"``: the reply has left, the state is not saved
-        (Flower sends the reply before it saves the Context).
+        ``"before_save"``: the client is killed after its work. Neither reply nor
+        state survives, and the server gets the error reply that a SuperNode would send.
+        ``"after_reply"``: the reply is sent, but the state is not saved (Flower sends
+        the reply before it saves the Context).
     lose_memory
-        The client finds ``Context.state`` empty.
+        Whether the client finds ``Context.state`` empty.
     offline
-        Nothing reaches the node in this exchange. The server gets the error reply
-        that Flower gives for a node whose heartbeat has lapsed.
+        Whether the node is unreachable in this exchange. The server gets Flower's error
+        reply for a node whose heartbeat has lapsed.
     damage_request, damage_reply
-        Another byte stands somewhere in the arrays of the message when it arrives.
+        Whether one byte in the message's arrays is corrupted.
     """
 
     request: Copies = DELIVERED
@@ -70,39 +71,41 @@ class Fault:
 
 
 class Faults:
-    """The policy under which nothing goes wrong; base of the others."""
+    """The policy without faults, and the base class of all fault policies."""
 
     def at(self, exchange: int, node: int, attempt: int) -> Fault:
-        """Say what happens to a node in an exchange.
+        """Return the fault of a node in an exchange.
 
-        Asked when a request is sent (``request`` and ``offline`` count) and when one
-        arrives (all the rest counts), each with its own ``attempt``: how many
-        requests were sent to, or have arrived at, this node in this exchange before.
-        The answer must be a function of the arguments alone.
+        The grid calls this method when it sends a request (to read ``request``,
+        ``damage_request`` and ``offline``) and when one arrives (to read the rest).
+        ``attempt`` is the number of earlier requests that were sent to this node, or
+        have arrived there, in this exchange. The result must depend only on the
+        arguments.
         """
         return Fault()
 
     def shuffle(self, exchange: int, direction: Direction, arrivals: list[Any]) -> None:
-        """Reorder, in place, what arrives in an exchange."""
+        """Reorder the messages that arrive in an exchange, in place."""
 
 
 @dataclass(frozen=True)
 class ScriptedFaults(Faults):
-    """Faults at fixed places, keyed by exchange number (from 1) and node index."""
+    """Faults from a script, keyed by exchange number (from 1) and node index."""
 
     script: Mapping[tuple[int, int], Fault] = field(default_factory=dict)
 
     def at(self, exchange: int, node: int, attempt: int) -> Fault:
-        """Look the fault up; it holds for every attempt in that exchange."""
+        """Look up the fault, which applies to every attempt in that exchange."""
         return self.script.get((exchange, node), Fault())
 
 
 @dataclass(frozen=True)
 class RandomFaults(Faults):
-    """Independent faults, a function of the seed, the exchange and the node only.
+    """Independent random faults, determined by the seed, the exchange and the node.
 
-    They depend neither on the order of messages nor on which nodes are sampled, so that
-    two runs with different strategies have the same faults.
+    The faults depend neither on the order of messages nor on which nodes are sampled,
+    so two runs with different strategies see the same faults. Apart from ``seed`` and
+    ``max_delay``, the fields that are not listed below are probabilities.
 
     Parameters
     ----------
@@ -112,11 +115,9 @@ class RandomFaults(Faults):
     shuffle_order
         Whether requests and replies arrive in random order.
     begin
-        The first exchange with faults. In the first one of `Compressed` clients
-        register, and who is not heard then is asked again half a minute later: that is
-        long in a test.
-
-    All other fields are probabilities too.
+        The first exchange with faults. With `Compressed`, clients register in exchange
+        1, and a failed registration is repeated only after 30 s, which is slow for a
+        test.
     """
 
     seed: int
@@ -157,7 +158,7 @@ class RandomFaults(Faults):
             )
 
     def at(self, exchange: int, node: int, attempt: int) -> Fault:
-        """Draw the fault of this place."""
+        """Draw the fault of this node, exchange and attempt."""
         if exchange < self.begin:
             return Fault()
         rng = random.Random(f"{self.seed}/{exchange}/{node}/{attempt}")
@@ -172,7 +173,7 @@ class RandomFaults(Faults):
         lose_memory = rng.random() < self.lose_memory
         damage_request = rng.random() < self.damage_request
         damage_reply = rng.random() < self.damage_reply
-        # Offline is a matter of the exchange: all attempts must agree on it.
+        # A node is offline for a whole exchange, so all attempts must agree.
         weather = random.Random(f"{self.seed}/{exchange}/{node}")
         offline = weather.random() < self.offline
         return Fault(
@@ -182,12 +183,12 @@ class RandomFaults(Faults):
         )
 
     def shuffle(self, exchange: int, direction: Direction, arrivals: list[Any]) -> None:
-        """Put the arrivals in a random order."""
+        """Shuffle the arrivals."""
         if self.shuffle_order:
             random.Random(f"{self.seed}/{exchange}/{direction}").shuffle(arrivals)
 
     def _copies(self, rng: random.Random, lose: float, duplicate: float) -> Copies:
-        """Draw the fate of one message: lost, or one or two copies, each maybe late."""
+        """Draw whether a message is lost or duplicated, and the delay of each copy."""
         if rng.random() < lose:
             return LOST
         num_copies = 2 if rng.random() < duplicate else 1

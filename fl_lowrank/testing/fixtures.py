@@ -1,4 +1,4 @@
-"""The fixture of tests: ``pytest_plugins = ["fl_lowrank.testing.fixtures"]``."""
+"""A fixture, enabled by ``pytest_plugins = ["fl_lowrank.testing.fixtures"]``."""
 
 from __future__ import annotations
 
@@ -16,13 +16,12 @@ from .transport import become_nobody
 
 @pytest.fixture
 def federation() -> Iterator[Federation]:
-    """Make federations in the process of a test.
+    """Provide a factory of in-process grids, with the arguments of `LoopbackGrid`.
 
-    An exception of a client fails the test. Random numbers begin anew with every
-    federation: a test gives the same result alone and after others, and two trainings
-    in one test differ only in what they are given. With the ``seconds`` of a training,
-    or the speed of lines ``up`` and ``down``, the federation has a virtual clock, see
-    `TimedGrid`.
+    An exception in a client fails the test. The global random generators are reseeded
+    for every grid, so a test's result does not depend on other tests, and two runs in
+    one test differ only in their arguments. If ``seconds``, ``up`` or ``down`` is
+    passed, the factory returns a `TimedGrid`.
     """
 
     def make(

@@ -1,4 +1,4 @@
-"""The grid itself: what Flower's strategies see."""
+"""`LoopbackGrid`: the Grid that strategies use in tests."""
 
 from __future__ import annotations
 
@@ -19,57 +19,57 @@ from .transport import become_server
 
 
 class LoopbackGrid(Network, Grid):
-    """Run a `ClientApp` for many nodes in this process, over a network with faults.
+    """Runs a `ClientApp` for many nodes in this process, with fault injection.
 
-    Replies are those of the requests just sent and, under `Faults`, also second
-    copies and late ones of earlier exchanges with the same message type. A lost
-    reply is simply absent, as at Flower's timeout; nothing ever sleeps, so
-    ``timeout`` has no effect.
+    `send_and_receive` returns the replies to the requests just sent. With `Faults` it
+    also returns duplicates, and late replies from earlier exchanges of the same message
+    type. A lost reply is simply missing, as after Flower's timeout. The grid never
+    sleeps, so ``timeout`` has no effect.
 
     Parameters
     ----------
     client_app
-        May be replaced at any time, as may ``faults``.
+        The app of all nodes. It can be replaced at any time, as can ``faults``.
     num_nodes
-        Node ``i`` has ``partition-id`` ``i``.
+        Number of nodes. Node ``i`` has ``partition-id`` ``i``.
     run_config
         The ``Context.run_config`` of every node.
     node_configs
         One mapping for each node, added to ``partition-id`` and ``num-partitions``.
     faults
-        What goes wrong; by default nothing.
+        The faults to inject; none by default.
     node_ids
-        By default drawn from the seed; like Flower's, over the range of uint64.
+        By default drawn from the seed, over the range of uint64 like Flower's.
     seed
-        For run id, node ids and message ids.
+        Seed of the run ID, node IDs and message IDs.
     clock
-        Unix time, for the time-to-live of messages.
+        Returns the Unix time, for the time-to-live of messages.
     raise_errors
-        Whether an exception of a client app ends the training, as tests want it. By
-        default the server gets an error reply, as from Flower. So it does for a client
-        whose request was damaged.
+        Whether an exception in the ClientApp propagates and ends the run, which suits
+        tests. By default the server gets an error reply, as in Flower. An exception on
+        a corrupted request always becomes an error reply.
     new_process
-        Whether each message is handled in a process of its own, as by a SuperNode:
-        nothing in global variables lasts until the next one. By default all nodes share
-        this process.
+        Whether each message is handled in a new process, as on a SuperNode, so that
+        global variables do not persist. Requires ``fork``, which Windows lacks. By
+        default all nodes share this process.
 
     Attributes
     ----------
     contexts
-        The saved `Context` of each node id. Look it up anew after each exchange.
+        The saved `Context` of each node ID. Each exchange replaces the objects.
     node_ids
-        All node ids, ordered by partition id.
+        All node IDs, ordered by partition ID.
     offline
-        Node ids that are neither listed nor reachable until removed from this set.
+        Node IDs that are neither listed nor reachable while they are in this set.
     gone
-        Node ids that have taken their leave. Flower takes no request for them, and
-        answers with one error for all, which names no request.
+        Node IDs that have unregistered. Like Flower, the grid rejects requests to these
+        nodes, and returns one error reply for all of them, without a request ID.
     exchange
         The number of the last exchange; 0 before the first.
     messages, events
-        What was sent, and what became of it.
+        The log of sent messages, and of what happened to them.
     on_request, on_reply
-        Called with each message that reaches a client app or the strategy.
+        Optional hooks, called with each message that reaches a client or the strategy.
     """
 
     def __init__(
@@ -115,7 +115,7 @@ class LoopbackGrid(Network, Grid):
         become_server(run_id)
 
     def run_app(self, server_app: ServerApp) -> None:
-        """Run a ServerApp on this grid, with the run config that clients have."""
+        """Run a ServerApp on this grid, with the same run config as the clients."""
         context = Context(
             self._run.run_id,
             SUPERLINK_NODE_ID,
@@ -131,15 +131,15 @@ class LoopbackGrid(Network, Grid):
         self.contexts[node_id].state = RecordDict()
 
     def set_run(self, run: Run) -> None:
-        """Refuse another run: this grid has one of its own."""
+        """Raise `RuntimeError`, because this grid creates its own run."""
         raise RuntimeError(
-            "LoopbackGrid: expected no set_run(), since its run is made with it; "
-            f"found run {run.run_id}. Make another grid for another run"
+            f"LoopbackGrid: cannot switch to run {run.run_id}, because the grid "
+            "creates its own run; create another grid for each run"
         )
 
     @property
     def run(self) -> Run:
-        """Run information; only the run id means something."""
+        """Run information; only the run ID is set."""
         return self._run
 
     def create_message(
@@ -150,23 +150,23 @@ class LoopbackGrid(Network, Grid):
         group_id: str,
         ttl: float | None = None,
     ) -> Message:
-        """Make a message (in Flower deprecated in favour of ``Message``)."""
+        """Create a message. Flower deprecates this method in favor of ``Message``."""
         return Message(content, dst_node_id, message_type, ttl=ttl, group_id=group_id)
 
     def get_node_ids(self) -> list[int]:
-        """List the nodes that are there, by id, never by partition."""
-        # A strategy calls this before it makes messages, and another grid of this
-        # process may have set its own run meanwhile.
+        """Return the connected nodes, sorted by ID and not by partition."""
+        # A strategy calls this before it creates messages. Another grid in this process
+        # may have changed the process-wide identity since the last call.
         become_server(self._run.run_id)
         return sorted(set(self.node_ids) - self.offline - self.gone)
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
-        """Begin an exchange: send requests and let those that arrive be handled."""
+        """Start an exchange: send requests, and handle those that arrive."""
         if isinstance(messages, Iterator):
             raise TypeError(
                 "LoopbackGrid: expected a list of messages, found "
-                f"{type(messages).__name__}; Flower's grid for deployments goes "
-                "through them twice and would send nothing"
+                f"{type(messages).__name__}; pass a list, because Flower's grid for "
+                "deployments iterates twice and would send nothing"
             )
         batch = list(messages)
         return self.dispatch(batch) if batch else []
@@ -177,9 +177,10 @@ class LoopbackGrid(Network, Grid):
         *,
         reply_to_message_ids: Iterable[str] | None = None,
     ) -> list[Message]:
-        """Take the replies that have arrived, to given requests or to all.
+        """Return the replies that have arrived, to the given requests or to all.
 
-        From 1.43 on Flower has the second name, and takes all if none are given.
+        Flower 1.43 renames the argument to ``reply_to_message_ids`` and makes it
+        optional.
         """
         if message_ids is None:
             message_ids = reply_to_message_ids
@@ -196,11 +197,11 @@ class LoopbackGrid(Network, Grid):
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> list[Message]:
-        """Send messages and take their replies; without messages nothing happens."""
+        """Send messages and return their replies; an empty list starts no exchange."""
         if not (message_ids := self.push_messages(messages)):
             return []
-        # Flower returns replies by request, so one to train never shows up among
-        # those to evaluate: a late one waits for an exchange of its own type.
+        # Flower filters replies by request, so a training reply never appears among
+        # evaluation replies. A late reply waits for an exchange of its own type.
         types = {message.metadata.message_type for message in messages}
         return self.collect(lambda request: request.message_type in types, message_ids)
 

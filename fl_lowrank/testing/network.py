@@ -1,4 +1,4 @@
-"""The network of a `LoopbackGrid`: requests down, client calls, replies up."""
+"""The simulated network of a `LoopbackGrid`, which carries requests and replies."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from .transport import damaged, from_bytes, set_metadata, superlink_error, to_by
 
 
 class Network(TrafficLog):
-    """Carry messages between one server and its nodes, under a policy of faults."""
+    """Carries messages between one server and its nodes, and injects faults."""
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class Network(TrafficLog):
         return self._clock()
 
     def dispatch(self, requests: Sequence[Message]) -> list[str]:
-        """Begin an exchange: send requests and let those that arrive be handled."""
+        """Start an exchange: send requests, and handle those that arrive."""
         self.exchange += 1
         attempts: Counter[int] = Counter()
         message_ids = [self._send(request, attempts) for request in requests]
@@ -83,11 +83,10 @@ class Network(TrafficLog):
     def collect(
         self, wanted: Callable[[Metadata], bool], message_ids: Iterable[str]
     ) -> list[Message]:
-        """Take the replies that have arrived to wanted requests.
+        """Return the replies that have arrived to the requests selected by ``wanted``.
 
-        For each of ``message_ids`` that has no reply and never will, there is an
-        error reply, as Flower gives it. It also takes the place of a reply that has
-        come, if its node has left since.
+        As in Flower, each of ``message_ids`` that will never be answered gets an error
+        reply. An error also replaces an arrived reply whose node has since left.
         """
         now = self._clock()
         replies = []
@@ -124,7 +123,7 @@ class Network(TrafficLog):
         return replies
 
     def _send(self, message: Message, attempts: Counter[int]) -> str:
-        """Send one request; return its id, which is empty if the node has left."""
+        """Send one request; return its ID, which is empty if the node has left."""
         metadata = message.metadata
         node = self._index.get(metadata.dst_node_id)
         if node is None or metadata.ttl <= 0 or metadata.reply_to_message_id:
@@ -134,10 +133,10 @@ class Network(TrafficLog):
             )
         if expired(metadata, self._clock()):
             raise ValueError(
-                f"LoopbackGrid: expected a request with time left, found {metadata}; "
+                f"LoopbackGrid: expected an unexpired request, found {metadata}; "
                 "in a deployment Flower answers it with HTTP 500, which ends the run"
             )
-        # Until Flower 1.37 only its own grids set run and sender of a request.
+        # Up to Flower 1.37, the grid sets a request's run and sender.
         run_id = self.contexts[metadata.dst_node_id].run_id
         set_metadata(message, run_id=run_id, src_node_id=SUPERLINK_NODE_ID)
         nameless = copy.copy(metadata)
@@ -162,7 +161,7 @@ class Network(TrafficLog):
         return message_id
 
     def _deliver(self, packet: Packet, attempts: Counter[int]) -> None:
-        """Let a node handle a request that has arrived and put its reply under way."""
+        """Let a node handle a request that has arrived, and send its reply."""
         fault = self.faults.at(self.exchange, packet.node, attempts[packet.node])
         attempts[packet.node] += 1
         note = partial(self._note, packet)
@@ -196,7 +195,7 @@ class Network(TrafficLog):
     def _damage(
         self, packet: Packet, note: Callable[[EventKind], None], kind: EventKind
     ) -> Packet:
-        """Change a byte of a message's arrays; one without arrays arrives whole."""
+        """Corrupt one byte of a message's arrays, if it has any."""
         rng = random.Random(f"{packet.request.message_id}/{kind}")
         data = damaged(packet.data, rng)
         if data == packet.data:
@@ -205,7 +204,7 @@ class Network(TrafficLog):
         return replace(packet, data=data, damaged=True)
 
     def _record(self, direction: Direction, node_id: int, message: Message) -> bytes:
-        """Serialize a message and write down its size."""
+        """Serialize a message and log its size."""
         data = to_bytes(message)
         content = message.content if message.has_content() else RecordDict()
         records = content.array_records
@@ -229,11 +228,11 @@ class Network(TrafficLog):
         return data
 
     def _note(self, packet: Packet, kind: EventKind) -> None:
-        """Write an event down."""
+        """Log an event."""
         self.events.append(
             Event(self.exchange, packet.node, kind, packet.request.message_id)
         )
 
     def _new_message_id(self) -> str:
-        """Draw a message id of the form that Flower uses."""
+        """Draw a message ID in the format that Flower uses."""
         return str(uuid.UUID(int=self._rng.getrandbits(128), version=4))

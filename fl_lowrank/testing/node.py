@@ -1,4 +1,4 @@
-"""One simulated node: its Context and one call of the client app, crashes included."""
+"""One simulated node: its Context, and a call of its ClientApp that may crash."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def make_contexts(
     node_configs: Sequence[NodeConfig],
     run_config: UserConfig,
 ) -> dict[int, Context]:
-    """Make the fresh Context of each node, with its partition in the node config."""
+    """Return a new Context for each node, with its partition in the node config."""
     if len(node_configs) != len(node_ids):
         raise ValueError(
             "LoopbackGrid: expected node_configs to hold one mapping for each of "
@@ -58,21 +58,21 @@ def call_client(
 ) -> Message:
     """Let a node handle a request, and return its reply.
 
-    As on a SuperNode, the app works on a copy of the Context, which is saved after the
-    reply has left, also if the app has raised an exception. A client that has died
-    leaves the Context as it was.
+    As on a SuperNode, the app works on a copy of the Context. The copy is saved after
+    the reply is sent, even if the app has raised an exception. A crashed client leaves
+    the saved Context unchanged.
 
     Parameters
     ----------
     contexts
-        The saved Context of each node id; replaced by the new one.
+        The saved Context of each node ID; the node's entry is replaced.
     note
-        Called with each `EventKind` that happens.
+        Called with each `EventKind` that occurs.
     new_process
-        Whether the app runs in a process of its own.
+        Whether the app runs in a new process.
     raise_errors
-        Whether an exception of the app leaves this function; otherwise the reply is the
-        error that Flower makes of it.
+        Whether an exception in the app propagates. Otherwise the exception becomes an
+        error reply, as in Flower.
     """
     node_id, message_id = request.metadata.dst_node_id, request.metadata.message_id
     if fault.lose_memory:
@@ -119,7 +119,7 @@ def _handled(
     context: Context,
     written: Callable[[Exception], Exception] = lambda error: error,
 ) -> tuple[Message | Exception, Context]:
-    """Call the app; an exception is given with the Context, which is saved anyway."""
+    """Call the app; return its reply or exception, and the Context to save."""
     try:
         with acting_as_client(context.run_id, context.node_id):
             return app(request, context), context

@@ -1,4 +1,4 @@
-"""Calls in processes of their own, as a SuperNode starts one for each message."""
+"""Runs a call in a new process, as a SuperNode does for each message."""
 
 from __future__ import annotations
 
@@ -17,25 +17,25 @@ import torch
 
 Found = TypeVar("Found")
 
-#: In a new process: what it is to call. As an argument it would have to be pickled.
+#: The function that the forked process calls; a global, so that it is not pickled.
 _call: Callable[[], Any]
 
 
 def seed_all(seed: int) -> None:
-    """Let random numbers of Python, NumPy and PyTorch begin anew."""
+    """Seed the global random generators of Python, NumPy and PyTorch."""
     random.seed(seed)
-    np.random.seed(seed)  # noqa: NPY002 - what apps may still use
+    np.random.seed(seed)  # noqa: NPY002 - apps may use the legacy generator
     torch.manual_seed(seed)
 
 
 def in_new_process(call: Callable[[], Found], seed: int) -> Found | None:
-    """Call a function in a copy of this process, with random numbers of its own.
+    """Call a function in a forked process with its own seed, and return the result.
 
-    What it changes in global variables is lost. Gives None if the process dies.
+    Changes to global variables are lost. Returns None if the process dies.
     """
     copies = get_context("fork")
     with warnings.catch_warnings():
-        # From 3.12 on Python warns of threads, which a copy lacks; see `_begin`.
+        # From 3.12 on, Python warns about forking with threads; see `_begin`.
         warnings.simplefilter("ignore", DeprecationWarning)
         with ProcessPoolExecutor(1, copies, _begin, (call, seed)) as pool:
             try:
@@ -46,9 +46,9 @@ def in_new_process(call: Callable[[], Found], seed: int) -> Found | None:
 
 
 def portable(error: Exception) -> Exception:
-    """Give an exception as another process can read it, with its traceback as a note.
+    """Return a picklable form of an exception, with its traceback as a note.
 
-    Some cannot be pickled, or not be made again.
+    An exception that does not survive pickling is replaced by a `RuntimeError`.
     """
     error.add_note("".join(traceback.format_exception(error)))
     try:
@@ -61,7 +61,7 @@ def portable(error: Exception) -> Exception:
 def _begin(call: Callable[[], Any], seed: int) -> None:
     global _call
     _call = call
-    torch.set_num_threads(1)  # threads of the first process do not exist here
+    torch.set_num_threads(1)  # the parent's threads do not exist after a fork
     seed_all(seed)
 
 

@@ -1,4 +1,4 @@
-"""What a `LoopbackGrid` writes down: every message sent, and what became of it."""
+"""The log of a `LoopbackGrid`: every message sent, and what happened to it."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from enum import StrEnum
 from typing import Literal
 
 Direction = Literal["down", "up"]
-#: The metric that weighs a client's others, as in Flower's strategies.
+#: The metric by which clients are weighted, as in Flower's strategies.
 _WEIGHT = "num-examples"
 
 
 @dataclass(frozen=True)
 class MessageRecord:
-    """One message that was sent, also if it was lost on the way.
+    """One message that was sent, even if it was then lost.
 
     Parameters
     ----------
     exchange
-        When it was sent.
+        The exchange in which the message was sent.
     array_bytes
-        The sum of ``len(array.data)`` over all arrays of all ArrayRecords; of equal
-        ones in a record once, as Flower sends them.
+        The sum of ``len(array.data)`` over all arrays of all ArrayRecords. Equal arrays
+        in a record count once, because Flower sends them once.
     proto_bytes
-        The length of the whole message in protobuf.
+        The size of the complete message in protobuf.
     metrics
-        The single numbers of its MetricRecords.
+        The scalar values of the message's MetricRecords.
     """
 
     exchange: int
@@ -41,11 +41,11 @@ class MessageRecord:
 
 
 class EventKind(StrEnum):
-    """Everything that can befall a message or a client.
+    """The events that can happen to a message or a client.
 
-    Delivered and expired are written once for each copy that arrives; lost,
-    duplicated, delayed and damaged when the fate is decided; handled when a call of the
-    client app has come to its end and its state is saved.
+    Delivery and expiry are logged once for each copy that arrives. Loss, duplication,
+    delay and corruption are logged when the message is sent. ``HANDLED`` is logged when
+    a call of the ClientApp has finished and its state is saved.
     """
 
     REQUEST_LOST = "request_lost"
@@ -70,7 +70,7 @@ class EventKind(StrEnum):
 
 @dataclass(frozen=True)
 class Event:
-    """One thing that happened; ``message_id`` is that of the request concerned."""
+    """One event; ``message_id`` is the ID of the request concerned."""
 
     exchange: int
     node: int
@@ -87,33 +87,33 @@ class TrafficLog:
 
     @property
     def bytes_down(self) -> int:
-        """Protobuf bytes of all requests sent, lost ones too."""
+        """Protobuf bytes of all requests, including lost ones."""
         return sum(m.proto_bytes for m in self.messages if m.direction == "down")
 
     @property
     def bytes_up(self) -> int:
-        """Protobuf bytes of all replies sent, lost ones too."""
+        """Protobuf bytes of all replies, including lost ones."""
         return sum(m.proto_bytes for m in self.messages if m.direction == "up")
 
     @property
     def array_bytes_down(self) -> int:
-        """Bytes of the array data in all requests sent, lost ones too."""
+        """Bytes of array data in all requests, including lost ones."""
         return sum(m.array_bytes for m in self.messages if m.direction == "down")
 
     @property
     def array_bytes_up(self) -> int:
-        """Bytes of the array data in all replies sent, lost ones too."""
+        """Bytes of array data in all replies, including lost ones."""
         return sum(m.array_bytes for m in self.messages if m.direction == "up")
 
     def metrics(self, message_type: str = "evaluate") -> list[dict[str, float]]:
-        """Give the clients' metrics: their means in each exchange, first to last.
+        """Return the mean of the clients' metrics for each exchange, in order.
 
-        A client's metric ``num-examples`` is its weight, as in Flower's strategies.
+        Clients are weighted by ``num-examples``, as in Flower's strategies.
 
         Raises
         ------
         LookupError
-            If no client has sent metrics in an answer to messages of this type.
+            If no reply to a message of this type contains metrics.
         """
         exchanges = defaultdict[int, list[Mapping[str, float]]](list)
         for m in self.messages:
@@ -123,14 +123,14 @@ class TrafficLog:
             known = sorted({m.message_type for m in self.messages if m.metrics})
             msg = (
                 f"expected clients to answer messages of type {message_type!r} with a "
-                f"MetricRecord, found metrics for {known or 'none'} alone; what became "
-                f"of the messages: {dict(self.counts())}"
+                f"MetricRecord, found metrics for {known or 'no message type'}; "
+                f"events so far: {dict(self.counts())}"
             )
             raise LookupError(msg)
         return [_means(answers) for _, answers in sorted(exchanges.items())]
 
     def counts(self) -> Counter[EventKind]:
-        """How often each kind of event has happened."""
+        """Return how often each kind of event has occurred."""
         return Counter(event.kind for event in self.events)
 
 

@@ -1,7 +1,6 @@
-"""A federation whose trainings and transfers take virtual seconds.
+"""`TimedGrid`: a simulated federation in which training and transfers take time.
 
-Unequal clients are what a strategy has to cope with, and their lines are what a
-compressor is for. Here both can be tried before anything is deployed.
+A virtual clock makes it possible to test stragglers and slow links before deploying.
 """
 
 from __future__ import annotations
@@ -18,40 +17,41 @@ from .grid import LoopbackGrid
 from .records import Direction
 from .transport import set_metadata
 
-#: Seconds that Unix time may be off when it is written as a float.
+#: Tolerance in seconds for rounding errors in Unix times.
 _ROUNDING = 1e-3
-#: One number for all clients, one for each, or a function of the partition.
+#: One value for all clients, one value per client, or a function of the partition ID.
 Each: TypeAlias = float | Sequence[float] | Callable[[int], float]
 
 
 class TimedGrid(LoopbackGrid):
-    """A `LoopbackGrid` with a virtual clock, which runs while somebody waits.
+    """A `LoopbackGrid` with a virtual clock, which advances while the server waits.
 
-    A client handles one message after another. Trainings run in this process when they
-    are asked for, and their replies are held back until the clock has reached their
-    end; so an hour passes as fast as its trainings can be computed. Other messages take
-    the time of their transfers.
+    Each client handles one message at a time. Local training runs in this process as
+    soon as it is requested, and the reply is held back until the clock reaches its
+    arrival time. A virtual hour thus takes only as long as its computation. Messages
+    other than training requests take only their transfer time.
 
     Parameters
     ----------
     client_app, num_nodes, **options
         See `LoopbackGrid`.
     seconds : float, sequence or callable
-        How long each client trains.
+        Duration of local training: one value for all clients, one value per client, or
+        a function of the partition ID.
     up, down : float, sequence or callable
-        Speed of each client's line in Mbit/s, to the server and back.
+        Uplink and downlink bandwidth in Mbit/s, in the same forms.
 
     Attributes
     ----------
     now : float
-        Seconds that have passed.
+        Elapsed virtual seconds.
     transfers : list of tuple
-        When each message has arrived, or will, its direction, and its bytes.
+        Arrival time (possibly in the future), direction and bytes of each message.
 
     Raises
     ------
     ValueError
-        If a line has no speed above 0.
+        If a bandwidth is not positive.
     """
 
     def __init__(
@@ -73,16 +73,16 @@ class TimedGrid(LoopbackGrid):
         self._mbits = {"up": _each(up, num_nodes), "down": _each(down, num_nodes)}
         if wrong := [v for own in self._mbits.values() for v in own if not v > 0.0]:
             raise ValueError(
-                f"TimedGrid: expected lines of more than 0 Mbit/s, found {wrong[0]}"
+                f"TimedGrid: expected up and down above 0 Mbit/s, found {wrong[0]}"
             )
         self._sizes: dict[tuple[str, Direction], int] = {}  # by request
-        self._begins: dict[str, float] = {}  # when each reply begins to arrive
-        self._ends: dict[str, float] = {}  # and when it is whole
+        self._begins: dict[str, float] = {}  # start of each reply's upload
+        self._ends: dict[str, float] = {}  # end of each reply's upload
         self._questions: set[str] = set()  # requests without a model
-        self._free = [0.0] * num_nodes  # when each client has done its work
+        self._free = [0.0] * num_nodes  # when each client becomes idle
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
-        """Send requests; their replies come when the clock has reached their end."""
+        """Send requests, and schedule the arrival of their replies."""
         messages = list(messages)
         for message in messages:
             set_metadata(message, created_at=self._clock())
@@ -108,10 +108,10 @@ class TimedGrid(LoopbackGrid):
         *,
         reply_to_message_ids: Iterable[str] | None = None,
     ) -> list[Message]:
-        """Wait for the next reply, and for all that arrive meanwhile, as Flower does.
+        """Wait for the next reply, and for all uploads that have begun by then.
 
-        Flower's method finds replies that have begun to arrive, and returns when all of
-        them are whole. So a client with a slow line holds those of others.
+        This imitates Flower's method, which finds the replies whose upload has begun
+        and returns when all are complete. One slow link thus delays other replies.
         """
         given = reply_to_message_ids if message_ids is None else message_ids
         requests = list(self._unanswered if given is None else given)
@@ -124,11 +124,11 @@ class TimedGrid(LoopbackGrid):
         return self.pull_whole(requests)
 
     def pull_whole(self, message_ids: Iterable[str] | None = None) -> list[Message]:
-        """Give the replies that are whole by now, or else wait for the next one.
+        """Return the complete replies; if there are none, wait for the next one.
 
-        The strategies of this project take replies so, also in deployments. A lost
-        answer to a question without a model is not waited for: loops ask such of new
-        clients while others train.
+        The strategies of fl-lowrank receive replies this way, also in deployments. A
+        lost reply to a request without a model is not awaited, because such requests
+        register new clients while other clients train.
         """
         requests = list(self._unanswered if message_ids is None else message_ids)
         if self._questions.issuperset(requests):
@@ -155,9 +155,9 @@ class TimedGrid(LoopbackGrid):
     def _wait(
         self, requests: Collection[str], until: float = math.inf
     ) -> list[Message]:
-        """Let the clock run until a reply has come; give nothing if none will."""
+        """Advance the clock until a reply arrives; return nothing if none will."""
         while True:
-            # Flower answers for a request whose lifetime has ended.
+            # Flower up to 1.42 returns an error reply for an expired request.
             due = [r for r in requests if min(self._times(r)) <= self.now]
             if replies := super().pull_messages(due):
                 return replies
@@ -170,7 +170,7 @@ class TimedGrid(LoopbackGrid):
                 return []
 
     def _times(self, request: str) -> tuple[float, float]:
-        """Say when the reply to a request arrives, and when its lifetime ends."""
+        """Return when a request's reply arrives, and when the request expires."""
         about = self._unanswered.get(request)
         if about is None:
             return math.inf, math.inf
@@ -178,11 +178,11 @@ class TimedGrid(LoopbackGrid):
         return self._ends.get(request, math.inf), end + _ROUNDING
 
     def _transfer(self, request: str, node: int, way: Direction) -> float:
-        """Give the seconds that a message takes on its line."""
+        """Return the transfer time of a message, in seconds."""
         return 8e-6 * self._sizes.get((request, way), 0) / self._mbits[way][node]
 
     def _record(self, direction: Direction, node_id: int, message: Message) -> bytes:
-        """Note the size of a message by its request."""
+        """Record the size of a message under the ID of its request."""
         data = super()._record(direction, node_id, message)
         about = message.metadata
         request = about.reply_to_message_id or about.message_id
@@ -191,13 +191,13 @@ class TimedGrid(LoopbackGrid):
 
 
 def _trains(message: Message) -> bool:
-    """Whether a message holds a model to train; mods may have questions of the type."""
+    """Return whether a message holds a model to train, and is not a registration."""
     is_train = message.metadata.message_type.startswith(MessageType.TRAIN)
     return is_train and bool(message.content.array_records)
 
 
 def _each(value: Each, num_nodes: int) -> list[float]:
-    """Give a number for each client."""
+    """Expand a setting to one value per client."""
     if callable(value):
         return [float(value(i)) for i in range(num_nodes)]
     if isinstance(value, Sequence):

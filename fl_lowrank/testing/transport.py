@@ -1,7 +1,7 @@
-"""What Flower's runtime does with messages.
+"""The parts of Flower's runtime that create, identify and serialize messages.
 
-Flower has no public way to make a message outside a run started by its own
-runtime, to give a message its id, or to turn it into bytes.
+Flower has no public API to create a message outside its own runtime, to assign a
+message ID, or to serialize a message.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from ..flower.internals import (
 
 
 def become_server(run_id: int) -> None:
-    """Let this process make messages as the ServerApp of a run.
+    """Let this process create messages as the ServerApp of a run.
 
-    ``Message(...)`` takes its run and its sender from this process-wide identity,
-    which Flower's runtime sets before it starts an app, and raises if it is unset.
+    ``Message(...)`` reads its run and sender from a process-wide identity, and raises
+    if that is unset. Flower's runtime sets the identity before it starts an app.
     """
     TaskIdentity.task_id = 1
     TaskIdentity.run_id = run_id
@@ -38,14 +38,14 @@ def become_server(run_id: int) -> None:
 
 
 def become_nobody() -> None:
-    """Leave this process as it was before `become_server`."""
+    """Clear the identity that `become_server` has set."""
     for name in ("task_id", "run_id", "node_id"):
         setattr(TaskIdentity, name, None)
 
 
 @contextmanager
 def acting_as_client(run_id: int, node_id: int) -> Iterator[None]:
-    """Let this process be a ClientApp for a while, then what it was before."""
+    """Temporarily give this process the identity of a ClientApp."""
     before = TaskIdentity.run_id, TaskIdentity.node_id
     TaskIdentity.run_id, TaskIdentity.node_id = run_id, node_id
     try:
@@ -60,14 +60,14 @@ def to_bytes(message: Message) -> bytes:
 
 
 def from_bytes(data: bytes) -> Message:
-    """Make a message that shares nothing with the one serialized."""
+    """Deserialize a message; the result shares no objects with the original."""
     return message_from_proto(ProtoMessage.FromString(data))
 
 
 def damaged(data: bytes, rng: random.Random) -> bytes:
-    """Change one byte in the arrays of a serialized message.
+    """Corrupt one byte in the arrays of a serialized message.
 
-    Compressed messages may have them as bytes in a ConfigRecord, so these count too.
+    Bytes values of ConfigRecords count as arrays, because they may hold packed arrays.
     """
     message = from_bytes(data)
     records = dict[str, Any](message.content) if message.has_content() else {}
@@ -98,11 +98,10 @@ def _bytes_in(value: object) -> bytes:
 
 
 def superlink_error(request: Metadata, code: int, now: float) -> Message:
-    """Make the error reply that the SuperLink itself gives for a request.
+    """Return the error reply that the SuperLink itself creates for a request.
 
-    Source and destination are both the SuperLink: such a reply names its node only
-    through the request that it answers. For an expired request not even the type of
-    that is known any more.
+    Source and destination are both the SuperLink, so only the request identifies the
+    node. For an expired request, the message type is lost too.
     """
     forgotten = code == ErrorCode.MESSAGE_UNAVAILABLE
     metadata = Metadata(

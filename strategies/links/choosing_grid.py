@@ -1,7 +1,7 @@
-"""Messages that a strategy sends by itself while it chooses the clients of a round.
+"""Compresses the messages that a strategy sends while it selects a round's clients.
 
-Some ask candidates for their loss first, and so send the model to far more clients than
-will train it.
+Some strategies first query candidates for their loss, and so send the global model to
+far more clients than will train it.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ from .exchange import Exchange
 
 
 class ChoosingGrid(ForwardingGrid):
-    """Sends models in such messages as for an evaluation, and gives whole replies.
+    """Compresses models as for an evaluation, and returns decompressed replies.
 
     Parameters
     ----------
     grid : Grid
         Connection to the nodes.
     exchange : Exchange
-        The training.
+        Server state of the run.
     round_ : int
         Number of the round.
     arrays : ArrayRecord
-        The last model.
+        The current global model.
     number : int
-        Number of rounds that have led to it.
+        Version of that model: the number of rounds that produced it.
     """
 
     def __init__(

@@ -1,8 +1,9 @@
-"""Clients keep the whole model that they evaluate, so that training need not send it.
+"""Clients cache the uncompressed model that they evaluate, and train on it next.
 
-Without that a client would get the same model twice. The second message takes 51 bytes,
-and the arrays that travel exactly. A `Downlink` of whole models would say the same, but
-copy each model, and read it even where no client keeps it.
+Without the cache a client would download the same model twice. With the cache, the
+second message takes 51 bytes plus the lossless arrays. A `Downlink` without compression
+would have the same effect, but would copy and read each model even if no client caches
+it.
 """
 
 from __future__ import annotations
@@ -21,24 +22,23 @@ from fl_lowrank.model.exact_coding import encode_exact
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.payloads import num_bytes
 
-#: Writing a model to disk takes at most a tenth of the time that a network takes to
-#: send it. So keeping models pays if a tenth of the clients that evaluate will train
-#: next, that is, if a tenth of all nodes train.
+#: Writing a model to disk takes at most 10% of the time of downloading it. Caching thus
+#: pays off if 10% of the evaluating clients train next, that is, at 10% participation.
 LEAST_FRACTION = 0.1
 
 
 @dataclass
 class KeptModels:
-    """Knows which models clients have kept, and sends them a short message instead.
+    """Tracks which model each client has cached, and avoids sending it again.
 
     Attributes
     ----------
     exact : tuple of str
-        Patterns of arrays that travel exactly.
+        Name patterns of the arrays that are sent losslessly.
     held : dict
-        Fingerprint of the model that each client has kept, by client key.
+        Fingerprint of each client's cached model, by client key.
     fraction : float
-        Fraction of all nodes that were asked to train in the last round.
+        Fraction of all nodes that were sampled for training in the last round.
     """
 
     exact: tuple[str, ...]
@@ -56,17 +56,17 @@ class KeptModels:
         arrays: ArrayRecord,
         num_nodes: int,
     ) -> None:
-        """Ask evaluating clients to keep the model; send it only to those without it.
+        """Ask evaluating clients to cache the model, and omit it where it is cached.
 
         Parameters
         ----------
         messages : Mapping
-            Messages of one purpose, by client key; one with other arrays than the model
-            stays unchanged.
+            Messages of one purpose, by client key; modified in place. A message with
+            arrays other than the global model stays unchanged.
         arrays : ArrayRecord
-            The model.
+            The global model.
         num_nodes : int
-            Number of all nodes, asked or not.
+            Number of all nodes, sampled or not.
         """
         self._unanswered = {}
         types = {m.metadata.message_type.partition(".")[0] for m in messages.values()}
@@ -89,20 +89,20 @@ class KeptModels:
                 self._unanswered[client] = self._fingerprint
 
     def heard(self, client: str) -> None:
-        """Note that a client has answered, so it has the model of its last message."""
+        """Record that a client has replied, and so has cached the model it was sent."""
         if client in self._unanswered:
             self.held[client] = self._unanswered.pop(client)
 
     def refused(self, client: str) -> bool:
-        """Note that a client could not use its message; True if it had kept a model.
+        """Record that a client rejected its message; return whether it had a cache.
 
-        It gets the whole model the next time.
+        The client's next message contains the full model.
         """
         self._unanswered.pop(client, None)
         return self.held.pop(client, None) is not None
 
     def _read(self, arrays: ArrayRecord) -> None:
-        """Prepare both messages for a new model: the whole one, and the short one."""
+        """Prepare the full message and the short message for a new global model."""
         model = tensors_of(arrays)
         lossy, exact = split_layout(layout_of(model), self.exact)
         self._model = arrays

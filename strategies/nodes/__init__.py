@@ -1,1 +1,1 @@
-"""The connected clients: their keys, their sampling, and what they can read."""
+"""Connected nodes: registration, sampling, and waiting for replies."""

@@ -1,4 +1,4 @@
-"""Finds clients by the names that a user gives."""
+"""Resolves the client names that a user passes to ``evict``."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from .registry import ClientRegistry
 def named_clients(
     asked: str | Iterable[object] | None, known: Collection[str]
 ) -> list[str]:
-    """Give the keys of the clients that a user names.
+    """Return the client keys for the names that a user has passed.
 
     Parameters
     ----------
     asked : str or iterable, optional
-        Client keys, or texts with commas between them; the number at a key's end is
-        enough.
+        Client keys, or comma-separated strings of keys. The number at the end of a key
+        is enough if it is unique.
     known : collection of str
-        Keys of all clients that the training has met.
+        Keys of all clients that the run has seen.
 
     Raises
     ------
     SettingError
-        If the training has never met a client of this name.
+        If the run has never seen a client of this name.
     """
     texts = [asked] if isinstance(asked, str) else map(str, asked or ())
     wanted = [p for t in texts for p in ([t] if t in known else names.listed(t))]
@@ -38,10 +38,11 @@ def _named(text: str, known: Collection[str]) -> str:
     client = names.find(text, known) or (numbered[0] if len(numbered) == 1 else None)
     if client is None:
         keys = sorted(known, key=ClientRegistry.order)
-        there = f"its clients are {names.shown(keys)}"
+        hint = f"its clients are {names.shown(keys)}"
+        if not keys:
+            hint = "it has no clients yet, so resume from a checkpoint"
         msg = (
-            f"Compressed: cannot evict {text!r}, which this training has never met; "
-            f"{there if keys else 'it has met no client yet: resume a checkpoint'}"
+            f"Compressed: cannot evict {text!r}, which this run has never seen; {hint}"
         )
         raise SettingError(msg)
     return client

@@ -1,4 +1,4 @@
-"""The grid of a deployment, which coalesces messages and separates replies."""
+"""Grid wrapper that coalesces messages, to save HTTP requests in a deployment."""
 
 from __future__ import annotations
 
@@ -20,24 +20,25 @@ from .waiting import ForwardingGrid
 
 
 def coalescing(grid: Grid, registry: ClientRegistry) -> Grid:
-    """Wrap the grid of a deployment in a `CoalescingGrid`; leave that of a simulation.
+    """Wrap a deployment's grid in a `CoalescingGrid`; return other grids unchanged.
 
-    In a simulation the number of objects in a message costs nothing.
+    In a simulation, the number of objects in a message has no cost.
     """
     return CoalescingGrid(grid, registry) if is_deployed() else grid
 
 
 class CoalescingGrid(ForwardingGrid):
-    """Sends all records of a message in few objects, and separates those of replies.
+    """Packs the records of each message into few objects, and unpacks the replies.
 
-    Strategies and apps see ordinary records.
+    Strategies and apps see ordinary records. `fl_lowrank.flower.coalescing` describes
+    the format.
 
     Parameters
     ----------
     grid : Grid
         Connection to the nodes.
     registry : ClientRegistry
-        Knows which clients read coalesced messages.
+        Knows which clients support coalesced messages.
     """
 
     def __init__(self, grid: Grid, registry: ClientRegistry) -> None:
@@ -49,18 +50,18 @@ class CoalescingGrid(ForwardingGrid):
         return super().push_messages(self._coalesced(messages))
 
     def pull_messages(self, *args: Any, **kwargs: Any) -> Iterable[Message]:
-        """Give the replies that have come, with separate records."""
+        """Return the replies that have arrived, with their original records."""
         return [_separated(m) for m in super().pull_messages(*args, **kwargs)]
 
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> Iterable[Message]:
-        """Coalesce and send messages; give the replies with separate records."""
+        """Coalesce and send messages; return replies with their original records."""
         replies = super().send_and_receive(self._coalesced(messages), timeout=timeout)
         return [_separated(m) for m in replies]
 
     def _coalesced(self, messages: Iterable[Message]) -> list[Message]:
-        """Coalesce copies of messages, which share their metadata, and so their ids."""
+        """Return coalesced copies, which share metadata and IDs with the originals."""
         shared: dict[bool, Shared] = {False: {}, True: {}}
         coalesced = []
         for message in messages:
@@ -74,7 +75,7 @@ class CoalescingGrid(ForwardingGrid):
 
 
 def _separated(reply: Message) -> Message:
-    """Restore the records that a client wrote; give an error if they are damaged."""
+    """Restore a reply's records; return an error reply if they are corrupted."""
     if reply.has_content() and is_coalesced(reply.content):
         try:
             reply.content = separate(reply.content)

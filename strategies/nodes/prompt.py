@@ -1,4 +1,4 @@
-"""The grid of loops in which nobody waits, and no reply holds another."""
+"""Grid wrapper whose ``pull_messages`` does not block on slow uploads."""
 
 from __future__ import annotations
 
@@ -14,36 +14,39 @@ from fl_lowrank.flower.internals import is_http_grid_method
 
 from .waiting import ForwardingGrid
 
-#: Seconds in which a small reply arrives whole, and between two looks at it meanwhile.
-_MOMENT, _LOOK = 1.0, 0.1
+#: Seconds to wait for a newly found reply. Small replies complete within this time.
+_MOMENT = 1.0
+#: Seconds between two polls during that wait.
+_LOOK = 0.1
 
 
 def prompt(grid: Grid) -> Grid:
-    """Wrap a grid whose ``pull_messages`` waits until replies have arrived whole.
+    """Wrap a grid whose ``pull_messages`` blocks until uploads are complete.
 
-    Flower's for deployments does so, and `TimedGrid`, which imitates it.
+    These are Flower's ``HttpGrid`` and `TimedGrid`, which imitates it. Other grids are
+    returned unchanged.
     """
     blocks = is_http_grid_method(grid, "pull_messages") or hasattr(grid, "pull_whole")
     return PromptGrid(grid) if blocks else grid
 
 
 class PromptGrid(ForwardingGrid):
-    """Gives each reply when it has arrived, whatever else is still arriving."""
+    """Returns each reply as soon as it is complete, regardless of other uploads."""
 
     def __init__(self, grid: Grid) -> None:
         super().__init__(grid)
-        self._arriving: dict[str, ArrivingReply] = {}  # by the id of the request
+        self._arriving: dict[str, ArrivingReply] = {}  # by request ID
 
     def pull_messages(
         self, message_ids: Iterable[str] | None = None, **others: Any
     ) -> Iterable[Message]:
-        """Give the replies that have arrived whole."""
-        # From 1.43 on the argument has another name, and may be left out.
+        """Return the replies whose upload is complete."""
+        # From 1.43 on the argument has another name, and is optional.
         given = next(iter(others.values()), message_ids)
         requests = () if given is None else (list(given),)
         if hasattr(self._grid, "pull_whole"):
             return list(self._grid.pull_whole(*requests))
-        # Flower has forgotten requests whose replies it has found.
+        # Up to 1.42 the SuperLink deletes a request once it has listed the reply.
         asked = [[i for i in ids if i not in self._arriving] for ids in requests]
         found, replies = find_replies(self._grid, *asked) if asked != [[]] else ([], [])
         # From 1.43 on a reply is listed until its receipt is confirmed.
@@ -59,7 +62,7 @@ class PromptGrid(ForwardingGrid):
             time.sleep(_LOOK)
 
     def _whole(self, requests: Iterable[str]) -> list[Message]:
-        """Take the replies to requests that have arrived whole."""
+        """Download and return the complete replies to these requests."""
         replies = list[Message]()
         for request in [i for i in requests if i in self._arriving]:
             if pulled := self._arriving[request].pull():
@@ -68,6 +71,6 @@ class PromptGrid(ForwardingGrid):
         return replies
 
     def give_up(self, message_ids: Iterable[str]) -> None:
-        """Forget replies for which nobody waits any more."""
+        """Discard the partial downloads of replies that are no longer awaited."""
         for id_ in message_ids:
             self._arriving.pop(id_, None)

@@ -1,4 +1,4 @@
-"""What a client has told of itself when it registered."""
+"""The capabilities that a client reports when it registers."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from fl_lowrank.wire import levels
 
 @dataclass(frozen=True)
 class Reads:
-    """What one client reads, and has.
+    """The message formats that one client supports, and the arrays that it already has.
 
     Attributes
     ----------
     level : int
-        See `fl_lowrank.wire.levels`.
+        Protocol version, see `fl_lowrank.wire.levels`.
     coalesced : bool
-        Whether all records of a message may travel as a few objects. They may not if a
-        mod of others gets to see messages before its own.
+        Whether the client accepts coalesced messages. It does not if a third-party mod
+        runs before the mod of fl-lowrank.
     initial : frozenset of int
-        Fingerprints of initial arrays that it has by itself.
+        Fingerprints of the initial arrays that the client has locally.
     """
 
     level: int = levels.FIRST

@@ -1,10 +1,10 @@
-"""Keys of the connected clients that last.
+"""Registration: maps Flower's node IDs to stable client keys.
 
-Flower's node ids are new in each simulated run, and after a restart without
-authentication. So memories, sampling and random numbers depend on a client key instead.
-The client's mod tells it when asked: its ``partition-id``, or its node id if it has
-none. In a deployment the question takes ten seconds, which a user may forgo: every
-client then has the key of its node id.
+Node IDs change with each simulated run, and when a SuperNode without authentication
+restarts. Error-feedback state, sampling and random streams therefore use a client key.
+The client's mod reports the key when it registers: its ``partition-id``, or its node ID
+if it has none. In a deployment, registration takes about ten seconds. If the user turns
+it off, each client's key is derived from its node ID.
 """
 
 from __future__ import annotations
@@ -38,44 +38,44 @@ from ..matching import is_unanswered, matched
 from .reads import Reads
 from .waiting import send_and_receive, tells_of_nobody
 
-#: Seconds after which a node that did not register is asked again; the wait doubles
-#: each time.
+#: Seconds before an unanswered registration request is repeated; doubles each time.
 RETRY_SECONDS = 30.0
-_RETRY_TIMEOUT = 30.0  # for such a question, while known nodes wait
-_MEETING_SECONDS = 5.0  # for idle nodes to answer, where nobody waits for busy ones
-_LOOK_SECONDS = 0.5  # between two looks for the first answers
-#: A killed SuperNode counts as connected for a minute, while it may already be back
-#: under a new id. Who has waited this long for its key has a living rival.
+_RETRY_TIMEOUT = 30.0  # timeout of a repeated request, while registered nodes wait
+_MEETING_SECONDS = 5.0  # wait for idle nodes before an asynchronous loop
+_LOOK_SECONDS = 0.5  # between two polls for the first replies
+#: A killed SuperNode counts as connected for up to a minute, and may already be back
+#: under a new ID. If a key is still held after this time, two live nodes report it.
 _RIVAL_SECONDS = 90.0
-_MAX_KEY = 128
-_MAX_ARRAYS = 1 << 16  # of a model
-_MAX_CLIENTS = 1 << 16  # whose sort keys are cached
+_MAX_KEY = 128  # characters
+_MAX_ARRAYS = 1 << 16  # in a model
+_MAX_CLIENTS = 1 << 16  # size of the cache of sort keys
 
-#: Seconds in which an answer is still valid. Flower logs errors of later ones, as those
-#: of clients that start so slowly that nobody waits any more.
+#: Minimum time-to-live of a registration request. It is long because Flower logs an
+#: error for each expired reply, and clients may start slowly.
 _LATE_SECONDS = 3600.0
 
-#: Client key, version of fl-lowrank, and what the client reads.
+#: Client key, version of fl-lowrank, and capabilities.
 Registration: TypeAlias = tuple[str, str, Reads]
 
 
 class ClientRegistry:
-    """The client keys of connected nodes, and the messages that they read.
+    """The client keys and capabilities of the connected nodes.
 
     Parameters
     ----------
     who, mod : str
-        Names of the strategy and of the mod that it needs, for messages to the user.
+        Names of the strategy and of the mod that it requires, for logs and errors.
     key : str
         Key of the mod's requests in a message's config.
     asks : bool
-        Whether deployed nodes are asked. If not, all count as clients of this release
-        whose first mod is ours. Simulated ones answer at once, and are always asked.
+        Whether deployed nodes must register. If False, all are assumed to run this
+        release, with its mod first. Simulated nodes reply immediately, and always
+        register.
 
     Attributes
     ----------
     asks_initial : bool
-        Whether clients are to tell which initial arrays they have by themselves.
+        Whether clients should report which initial arrays they have locally.
     """
 
     def __init__(
@@ -94,19 +94,20 @@ class ClientRegistry:
         self._message_type = MessageType.TRAIN
         self._keys: dict[int, str] = {}
         self._reads: dict[int, Reads] = {}
-        self._asked: dict[int, float] = {}  # when the last asking ended
+        self._asked: dict[int, float] = {}  # time of the last request
         self._tries: Counter[int] = Counter()
-        self._under_way: dict[str, int] = {}  # nodes, by messages without an answer
-        self._claims: dict[int, tuple[Registration, float]] = {}  # keys still held
-        self._without: dict[int, str] = {}  # what nodes without the mod answer
+        self._under_way: dict[str, int] = {}  # node of each pending request
+        self._claims: dict[int, tuple[Registration, float]] = {}  # of keys in use
+        self._without: dict[int, str] = {}  # error of each node without the mod
         self._has_warned = False
-        self._started: dict[int, str] = {}  # when deployed nodes were
+        self._started: dict[int, str] = {}  # start time of each deployed node
         self._before: dict[int, tuple[str, str, Reads]] = {}  # from a checkpoint
 
     def plain(self) -> str:
-        """Tell who deployed nodes are, so that a training that goes on need not ask.
+        """Return the deployed nodes' registrations as JSON, for a checkpoint.
 
-        Those with initial arrays of their own are asked again: they have much to tell.
+        A resumed run then skips their registration. Nodes with local initial arrays are
+        omitted and register again, because their fingerprints would take much space.
         """
         nodes = [
             n for n in self._started if self.knows(n) and not self.reads(n).initial
@@ -115,59 +116,59 @@ class ClientRegistry:
         return json.dumps([[*who, r.level, r.coalesced] for *who, r in about])
 
     def resume(self, plain: str) -> None:
-        """Know the nodes that `plain` told, unless they have been started anew."""
+        """Restore the registrations from `plain`; restarted nodes register again."""
         for node, started, key, level, coalesced in json.loads(plain):
             self._before[node] = started, key, Reads(level, coalesced)
 
     def key(self, node_id: int) -> str:
-        """Give the client key of a node; made of its id if it has not registered."""
+        """Return a node's client key, derived from its ID if it has not registered."""
         return self._keys.get(node_id, f"node-{node_id}")
 
     def knows(self, node_id: int) -> bool:
-        """Whether a node has registered."""
+        """Return whether a node has registered."""
         return node_id in self._keys
 
     def silent(self) -> set[int]:
-        """Give the nodes of which it is not known yet who they are."""
+        """Return the nodes whose registration is still pending."""
         return {*self._under_way.values(), *self._claims} - self._keys.keys()
 
     def reads(self, node_id: int) -> Reads:
-        """Say what a client reads; those of earlier releases do not read all."""
+        """Return a client's capabilities, which depend on its release."""
         return self._reads.get(node_id, Reads())
 
     @staticmethod
-    @lru_cache(maxsize=_MAX_CLIENTS)  # each is asked for several times in a round
+    @lru_cache(maxsize=_MAX_CLIENTS)  # called several times per client and round
     def order(key: str) -> tuple[tuple[int, str], ...]:
-        """Give the sort key of a client key: partition-2 comes before partition-10."""
+        """Return a natural sort key, so that partition-2 precedes partition-10."""
         parts = re.findall(r"\d+|\D+", key)
         return tuple((int(p), "") if p.isdecimal() else (-1, p) for p in parts)
 
     def refresh(
         self, grid: Grid, fid: bytes, timeout: float, message_type: str | None = None
     ) -> list[int]:
-        """Ask new nodes for their keys; give all known nodes, ordered by client key.
+        """Register new nodes; return all registered nodes, ordered by client key.
 
-        In a deployment an answer takes a client ten seconds and more. Known clients do
-        not wait for it: the new one is among them once it has answered.
+        In a deployment, registration takes ten seconds or more. Registered clients do
+        not wait for it: a new node is listed once it has replied.
 
         Parameters
         ----------
         grid : Grid
             Connection to the nodes.
         fid : bytes
-            Id of the training.
+            ID of the run.
         timeout : float
-            Seconds to wait for the answers.
+            Seconds to wait for the replies.
         message_type : str, optional
-            Type of the messages that will be sent. An app may have functions for no
-            other type, and Flower calls its mods only for these. Once a node has
-            answered, all nodes are asked by this type, since they run the same app.
+            Type of the messages that will be sent. Flower calls an app's mods only for
+            the types that the app handles. Once a node has registered, its type is used
+            for all nodes, because they run the same app.
 
         Raises
         ------
         ProtocolError
-            If nodes are connected but none has ever registered, and some answer with
-            something else. Silent nodes may be dead, or still starting.
+            If no node has ever registered, and some have sent another kind of reply.
+            Silent nodes raise no error, because they may be dead or still starting.
         """
         connected = list(grid.get_node_ids())
         if message_type and message_type != self._message_type and not self._keys:
@@ -191,7 +192,7 @@ class ClientRegistry:
             if rivals:
                 self._keep_living(grid, rivals, fid, timeout)
             self._learn(registered, set(connected))
-        if new and not self._keys:  # keys of nodes that are away count too
+        if new and not self._keys:  # disconnected nodes' keys count too
             if errors:
                 raise self._refusal(len(connected), errors[0])
             self._tell_silence(connected, timeout)
@@ -202,33 +203,34 @@ class ClientRegistry:
         return sorted(known, key=lambda n: self.order(self._keys[n]))
 
     def _tell_silence(self, connected: Sequence[int], seconds: float) -> None:
-        """Warn once that nobody has registered, though clients had time to start."""
+        """Warn once that no node has registered, although clients had time to start."""
         if self._has_warned or seconds <= _MEETING_SECONDS:
             return
         self._has_warned = True
         text = (
-            "%s: none of %s nodes registered (no answer within %.0f s); they may "
-            "do so once they have started. %s"
+            "%s: none of %s nodes registered (no answer within %.0f s); their "
+            "ClientApps may still be starting. %s"
         )
         advice = self.advice_on_silence(connected)
         log(WARNING, text, self._who, len(connected), seconds, advice)
 
     def advice_on_silence(self, connected: Iterable[int]) -> str:
-        """Name nodes that are connected and do not answer; empty if there are none."""
+        """Return a hint naming the connected but silent nodes, or an empty string."""
         silent = self.silent()
         nodes = [node for node in connected if node in silent]
         if not nodes:
             return ""
         return (
-            f"Connected, but without an answer: {shown(nodes)}. The logs of these "
-            "SuperNodes say why their ClientApps do not start"
+            f"Nodes that are connected but have not replied: {shown(nodes)}. Check the "
+            "logs of these SuperNodes to see why their ClientApps do not start"
         )
 
     def _meet(self, grid: Grid, fid: bytes, timeout: float) -> list[int]:
-        """Ask new nodes of a deployment; wait for answers if no client is known yet.
+        """Register a deployment's new nodes; wait only if none is registered yet.
 
-        All that are there when a training begins start their apps at once. So after the
-        first answer the others have as long again; who needs more joins later.
+        The nodes that are connected at the start of a run launch their apps at the same
+        time. After the first reply, the other nodes therefore get the same time again.
+        Slower nodes join in a later round.
         """
         begin, waits = time.monotonic(), not self._keys
         deadline = begin + timeout
@@ -250,14 +252,14 @@ class ClientRegistry:
 
     def _refusal(self, num_connected: int, reason: str) -> ProtocolError:
         return ProtocolError(
-            f"{self._who}: none of {num_connected} nodes registered ({reason}); is "
-            f"{self._mod}() the first of the ClientApp's mods?"
+            f"{self._who}: none of {num_connected} nodes registered ({reason}); "
+            f"check that {self._mod}() is the first of the ClientApp's mods"
         )
 
     def greet(self, grid: Grid, fid: bytes, timeout: float) -> None:
-        """Let the nodes register that are idle, before a loop that waits for nobody.
+        """Register the idle nodes before an asynchronous loop starts.
 
-        `listed` meets the others, and those whose app has functions for other types.
+        `listed` later registers busy nodes, and nodes that handle other message types.
         """
         with suppress(ProtocolError):
             self.refresh(grid, fid, min(timeout, _MEETING_SECONDS))
@@ -265,14 +267,14 @@ class ClientRegistry:
     def meet_first(
         self, grid: Grid, fid: bytes, timeout: float, message_type: str
     ) -> None:
-        """Wait until a node has registered, which tells that clients have the mod.
+        """Wait until one node has registered, which shows that clients run the mod.
 
-        Those that are idle may do so at the same time; nobody waits for the others.
+        Other idle nodes may register at the same time; busy nodes are not awaited.
 
         Raises
         ------
         ProtocolError
-            If none has, and some answer with something else; see `refresh`.
+            If no node registers, and some send another kind of reply; see `refresh`.
         """
         deadline = time.monotonic() + timeout
         while not self._keys:
@@ -290,10 +292,10 @@ class ClientRegistry:
             raise self._refusal(len(connected), f"node {node}: {reason}")
 
     def listed(self, grid: Grid, fid: bytes, timeout: float) -> list[int]:
-        """Give the nodes that a loop can ask now, and meet others in the meantime.
+        """Return the nodes that are available now, and register new ones meanwhile.
 
-        A new node may be busy, still starting, or dead, so nobody waits for its answer:
-        it is listed once it has come. Nodes without the mod are listed last.
+        The call does not block, because a new node may be busy, starting or dead. The
+        node is listed once it has replied. Nodes without the mod are listed last.
         """
         connected = self._look(grid, fid, timeout)
         if self._asked and not self._keys and not self._without:
@@ -306,9 +308,9 @@ class ClientRegistry:
     def _look(
         self, grid: Grid, fid: bytes, timeout: float, *, again: bool = False
     ) -> list[int]:
-        """Ask new nodes, and hear who has answered since; give the connected nodes.
+        """Send and collect registrations without blocking; return connected nodes.
 
-        With ``again`` those are asked again that are silent for long.
+        With ``again``, nodes whose request has long been pending get another one.
         """
         if tells_of_nobody(grid):
             previous, self._started = self._started, activation_times(grid)
@@ -340,19 +342,19 @@ class ClientRegistry:
         return connected
 
     def _admit(self, nodes: Set[int]) -> None:
-        """Know nodes without asking; the log says why their apps might fail."""
+        """Accept nodes without registration, and log what their apps require."""
         for node in nodes:
             self._keys[node] = self.key(node)
             self._reads[node] = Reads(levels.NEWEST, coalesced=True)
         if nodes:
             text = (
-                "%s: %s nodes take part without registration; each needs %s() of this "
-                "release as its first mod"
+                "%s: %s nodes participate without registration; each needs %s() of "
+                "this release as its first mod"
             )
             log(INFO, text, self._who, len(self._started), self._mod)
 
     def _take_late(self, grid: Grid, connected: Sequence[int]) -> None:
-        """Register nodes whose answers have come when nobody was waiting for them."""
+        """Register the nodes whose replies arrived after the wait had ended."""
         waiting = {i: n for i, n in self._under_way.items() if n not in self._keys}
         self._under_way, now = waiting, time.monotonic()
         if waiting:
@@ -374,9 +376,10 @@ class ClientRegistry:
                 self._learn(due, set(connected))
 
     def _due(self, connected: Sequence[int]) -> list[int]:
-        """Give the nodes that have not registered, and may be asked again by now.
+        """Return the unregistered nodes that are due for a registration request.
 
-        Nodes with a makeshift key are among them once their rival for a key has gone.
+        A node that got a substitute key because of a duplicate is included once the
+        holder of the original key has disconnected.
         """
         held = {self._keys[n] for n in connected if n in self._keys}
         for node in connected:
@@ -396,10 +399,10 @@ class ClientRegistry:
     def _keep_living(
         self, grid: Grid, rivals: Sequence[int], fid: bytes, timeout: float
     ) -> None:
-        """Forget nodes that no longer answer, if new nodes report the same keys.
+        """Unregister the nodes that no longer reply and whose keys new nodes claim.
 
-        A killed SuperNode counts as connected for a minute, while it may already be
-        back under a new id.
+        A killed SuperNode counts as connected for up to a minute, during which it may
+        already be back under a new ID.
         """
         alive, _ = self._ask(grid, rivals, fid, timeout)
         self._asked |= dict.fromkeys(rivals, time.monotonic())
@@ -407,25 +410,24 @@ class ClientRegistry:
             del self._keys[node]
 
     def _learn(self, registered: Mapping[int, Registration], present: Set[int]) -> None:
-        """Store the keys that nodes have reported."""
+        """Store the keys and capabilities that nodes have reported."""
         holders = {key: n for n, key in self._keys.items()}
         taken = {key: n for key, n in holders.items() if n in present}
         for node, (key, version, reads) in registered.items():
             if taken.setdefault(key, node) != node:
-                log(
-                    WARNING,
-                    "%s: two nodes report the same client key %s",
-                    self._who,
-                    key,
+                text = (
+                    "%s: two nodes report the same client key %s; give each SuperNode "
+                    "a different partition-id"
                 )
+                log(WARNING, text, self._who, key)
                 key = f"{key}@{node}"
-            # The key's earlier node has gone; if it comes back, it is asked anew.
+            # The key's previous node has left; it registers again if it returns.
             if key in holders:
                 self._keys.pop(holders[key], None)
             holders[key] = node
             if version != fl_lowrank.__version__:
-                text = "%s: node %s runs fl-lowrank %s"
-                log(WARNING, text, self._who, node, version)
+                text = "%s: the server has version %s, but node %s runs fl-lowrank %s"
+                log(WARNING, text, self._who, fl_lowrank.__version__, node, version)
             self._keys[node] = key
             self._reads[node] = reads
         log(INFO, "%s: %s nodes registered", self._who, len(self._keys))
@@ -433,9 +435,9 @@ class ClientRegistry:
     def _ask(
         self, grid: Grid, nodes: Sequence[int], fid: bytes, timeout: float
     ) -> tuple[dict[int, Registration], list[str]]:
-        """Ask nodes for their keys; give registrations by node, and others' errors.
+        """Request registrations and wait; return them by node, and the error texts.
 
-        Nodes whose app has not answered are in neither.
+        Nodes whose app has not replied appear in neither result.
         """
         hellos = self._hellos(nodes, fid, timeout)
         replies = list(send_and_receive(grid, hellos, timeout=timeout))
@@ -447,7 +449,7 @@ class ClientRegistry:
     def _hellos(
         self, nodes: Sequence[int], fid: bytes, timeout: float
     ) -> list[Message]:
-        """Write the messages that ask nodes for their keys."""
+        """Return a registration request for each node."""
         request = replace(
             UNADDRESSED,
             purpose=HELLO,
@@ -465,7 +467,7 @@ class ClientRegistry:
     def _read(
         self, asked: Mapping[str, int], replies: Iterable[Message]
     ) -> tuple[dict[int, Registration], list[str]]:
-        """Read the answers to messages, whose nodes are given by id; see `_ask`."""
+        """Parse replies like `_ask`; ``asked`` maps each request's ID to its node."""
         valid, failures = matched(self._who, asked, replies)
         answers = {asked[request]: m for request, m in (valid | failures).items()}
         registered: dict[int, Registration] = {}
@@ -497,7 +499,7 @@ def _registration(reply: Message) -> Registration | None:
     text = str(version)[:_MAX_KEY]
     if not key.isprintable():
         return None
-    # With mods of others before its own, a client has a lower level in "format".
+    # A client whose mod is not the first reports a lower version in "format".
     level = record.get("own-format", record.get("format"))
     level = level if type(level) is int else levels.FIRST
     reads = Reads(
@@ -509,13 +511,13 @@ def _registration(reply: Message) -> Registration | None:
 
 
 def _initial(value: object) -> frozenset[int]:
-    """Read the fingerprints of a client's initial arrays."""
+    """Parse the fingerprints of a client's initial arrays."""
     data = value if isinstance(value, bytes) else b""
     if len(data) > 8 * _MAX_ARRAYS:
         return frozenset()
     return _numbers_in(data)
 
 
-@lru_cache(maxsize=16)  # most clients have the same arrays, which then take memory once
+@lru_cache(maxsize=16)  # most clients have the same arrays, and share one set
 def _numbers_in(data: bytes) -> frozenset[int]:
     return frozenset(np.frombuffer(data, "<u8", len(data) // 8).tolist())

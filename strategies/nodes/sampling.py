@@ -1,4 +1,4 @@
-"""Sampling of clients by keys that last; see `registry`."""
+"""Reproducible client sampling, based on the stable client keys of `registry`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from .waiting import ForwardingGrid
 
 @contextmanager
 def drawing(draws: Rng) -> Iterator[None]:
-    """Let the global ``random``, by which strategies sample, give these numbers."""
+    """Temporarily seed the global ``random``, which strategies use for sampling."""
     before = random.getstate()
     random.seed(draws.key)
     try:
@@ -29,27 +29,27 @@ def drawing(draws: Rng) -> Iterator[None]:
 
 
 class OrderedGrid(ForwardingGrid):
-    """The grid as an inner strategy sees it: known nodes, in an order that lasts.
+    """The grid that an inner strategy sees: registered nodes in a stable order.
 
-    Flower samples node ids by the global ``random``, and waits for ever for the nodes
-    that it needs. Here the same seed samples the same clients, and the wait ends with
-    an error.
+    Flower samples node IDs with the global ``random``, and waits indefinitely for
+    enough nodes. With this grid the same seed samples the same clients, and the wait
+    ends with an error.
 
     Parameters
     ----------
     grid : Grid
         Connection to the nodes.
     registry : ClientRegistry
-        Knows the client keys of the nodes.
+        Maps nodes to client keys.
     fid : bytes
-        Id of the training.
+        ID of the run.
     wait : float
-        Seconds after which the wait ends.
+        Maximum number of seconds to wait for nodes.
 
     Attributes
     ----------
     num_nodes : int
-        Number of nodes that were listed last.
+        Number of nodes in the last listing.
     """
 
     def __init__(
@@ -65,15 +65,15 @@ class OrderedGrid(ForwardingGrid):
         self._wait = wait
         self._message_type = MessageType.TRAIN
         self._deadline = time.monotonic() + wait
-        #: The error if no node has registered; all connected nodes are listed then.
+        #: Set if no node has registered. All connected nodes are then listed.
         self._refusal: ProtocolError | None = None
         self.num_nodes = 0
 
     def get_node_ids(self) -> Iterable[int]:
-        """Give the known nodes, ordered by client key."""
+        """Return the registered nodes, ordered by client key."""
         nodes = None
         if self._refusal is None:
-            # Only a part of the wait, so that one node that hangs does not use it up.
+            # A quarter of the wait, so that one hanging node does not use it up.
             seconds = max(self._deadline - time.monotonic(), 0.0)
             wait = min(self._wait / 4, seconds)
             try:
@@ -87,7 +87,7 @@ class OrderedGrid(ForwardingGrid):
         if time.monotonic() >= self._deadline:
             msg = (
                 f"Compressed: waited {self._wait:.0f} s for enough nodes to connect, "
-                f"{len(nodes)} are; start more or lower min_available_nodes"
+                f"found {len(nodes)}; start more nodes or lower min_available_nodes"
             )
             if silent := self._registry.advice_on_silence(self._grid.get_node_ids()):
                 msg = (
@@ -101,19 +101,18 @@ class OrderedGrid(ForwardingGrid):
     def messages_of(
         self, configure: Callable[[Grid], Iterable[Message]], draws: Rng
     ) -> list[Message]:
-        """Let a strategy write the messages of a round, to known clients.
+        """Return the messages that a strategy configures for the registered clients.
 
-        The strategy may send messages of a type of its own, such as ``train.fit``, and
-        its app may have no function for other types. The type is known only from the
-        messages; clients then register by it, and the strategy writes its messages
-        again.
+        A strategy may use a custom message type, such as ``train.fit``, and its
+        ClientApp may handle no other type. The type is known only from the messages. In
+        that case clients register with this type, and ``configure`` is called again.
 
         Parameters
         ----------
         configure : callable
-            Called with this grid; gives the messages.
+            Takes this grid and returns the messages.
         draws : Rng
-            Random numbers of the round; they seed the global ``random`` meanwhile.
+            Random stream of the round; seeds the global ``random`` during the call.
 
         Raises
         ------

@@ -1,7 +1,7 @@
-"""Lets a training outlast a SuperLink that answers with errors for a while.
+"""Retries requests while the SuperLink responds with internal errors.
 
-While its database is blocked, as by a backup or a slow disk, a SuperLink answers 500.
-Flower makes requests again after 502, 503 and 504, but 500 would end the training.
+A SuperLink responds with HTTP 500 while its database is locked, for example by a backup
+or a slow disk. Flower retries after 502, 503 and 504, but a 500 would end the run.
 """
 
 from __future__ import annotations
@@ -20,24 +20,23 @@ from .waiting import ForwardingGrid
 _PAUSE_SECONDS = 1.0
 _LONGEST = 86_400.0
 _TEXT = (
-    "The SuperLink answers with an internal error, as when its database is blocked; "
-    "its log says which. Trying again for up to %.0f s"
+    "The SuperLink responded with an internal error (HTTP 500), for example because "
+    "its database is locked; see the SuperLink's log. Retrying for up to %.0f s"
 )
 
 
 def outlast_server_errors(grid: Grid, timeout: float | None) -> None:
-    """Let a deployed grid make requests again that the SuperLink answers with 500.
+    """Make a deployed grid retry requests that fail with HTTP 500.
 
-    Each HTTP request is made again by itself: a pull of replies takes several, and what
-    the first ones have brought would be lost.
+    Each HTTP request is retried separately. Pulling replies takes several requests, and
+    retrying the whole pull would lose the replies that were already confirmed.
 
     Parameters
     ----------
     grid : Grid
-        Connection to the nodes; other grids than Flower's for deployments stay as they
-        are.
+        Connection to the nodes. Only Flower's grids for deployments are changed.
     timeout : float, optional
-        Seconds after which the error ends the training; None waits for a day.
+        Seconds after which the error ends the run; None retries for a day.
     """
     while isinstance(grid, ForwardingGrid):
         grid = grid._grid
@@ -46,9 +45,9 @@ def outlast_server_errors(grid: Grid, timeout: float | None) -> None:
 
 
 class _Outlasting:
-    """Stands in for the ``invoke`` of what makes Flower's requests.
+    """Replaces the ``invoke`` method of Flower's retry invoker.
 
-    Heartbeats of the ServerApp go through it too: without them the run would end.
+    The ServerApp's heartbeats are retried too, because the run would end without them.
     """
 
     def __init__(self, invoker: Any, seconds: float) -> None:
@@ -64,7 +63,8 @@ class _Outlasting:
             except Exception as error:
                 status = getattr(getattr(error, "response", None), "status_code", None)
                 seconds = begin + self._seconds - time.monotonic()
-                is_over = seconds <= 0 or invoker.max_tries is not None  # the app ends
+                # Flower sets max_tries when the ServerApp shuts down.
+                is_over = seconds <= 0 or invoker.max_tries is not None
                 if status != HTTPStatus.INTERNAL_SERVER_ERROR or is_over:
                     raise
                 if not self._has_told:

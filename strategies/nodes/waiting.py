@@ -1,8 +1,8 @@
-"""Sends messages and waits for their replies, but not for those that will not come.
+"""Sends messages and waits for replies, without waiting for nodes that cannot reply.
 
-Flower up to 1.42 answers in place of a node that has gone. From 1.43 on it does not,
-and its own loop would wait until the timeout. So it would for a reply that was lost on
-its way, whose node lives on.
+Whether Flower sends an error reply for a disconnected node or an expired request
+depends on its version, and it never reports a lost reply from a connected node. This
+module detects all three cases itself, and writes the error replies.
 """
 
 from __future__ import annotations
@@ -30,20 +30,20 @@ from .lost_replies import LostReplies
 if TYPE_CHECKING:
     from fl_lowrank.flower.internals import NodeInfo, Run
 
-#: Seconds between two looks for replies. They cross no slow line: the server asks its
-#: own SuperLink.
+#: Seconds between two polls for replies. Polls are cheap, because they only go from the
+#: ServerApp to its SuperLink.
 _POLL_SECONDS = 0.5
-#: Seconds that a reply may still be on its way after its node is no longer listed, or
-#: has answered a later message.
+#: Grace period for a reply in flight, after its node has disconnected or has answered a
+#: later message.
 _LAST_SECONDS = 10.0
-#: Most seconds for which the end of a training waits until nodes have their messages.
+#: Maximum wait at the end of a run for nodes to receive their last messages.
 _DELIVERY_SECONDS = 180.0
 
 
 def send_and_receive(
     grid: Grid, messages: Iterable[Message], *, timeout: float | None = None
 ) -> Iterable[Message]:
-    """Send messages and wait for their replies, as ``grid.send_and_receive`` does.
+    """Send messages and wait for their replies, like ``grid.send_and_receive``.
 
     Parameters
     ----------
@@ -52,12 +52,13 @@ def send_and_receive(
     messages : iterable of Message
         The requests.
     timeout : float, optional
-        Seconds to wait; by default until every node has answered or gone.
+        Seconds to wait. By default the wait ends when each request is answered or has
+        expired, or its node has disconnected.
 
     Returns
     -------
     iterable of Message
-        Replies, and errors in place of those that will not come.
+        The replies, with error replies for those that will not arrive.
     """
     under_way = UnderWay(grid)
     under_way.send(messages)
@@ -65,7 +66,7 @@ def send_and_receive(
 
 
 def tells_of_nobody(grid: Grid) -> bool:
-    """Whether a grid may say nothing of nodes that have gone: that of deployments."""
+    """Return whether the grid is ``HttpGrid``, which may not report dead nodes."""
     while isinstance(grid, ForwardingGrid):
         grid = grid._grid
     is_http = is_http_grid_method(grid, "send_and_receive")
@@ -73,16 +74,17 @@ def tells_of_nobody(grid: Grid) -> bool:
 
 
 def await_delivery(grid: Grid, messages: Iterable[Message]) -> None:
-    """Wait until deployed nodes have received messages whose replies nobody needs.
+    """Wait until deployed nodes have received messages whose replies are not needed.
 
-    A SuperNode whose run ends while it receives a message keeps the reply to it. From
-    then on it sends each reply only when its next message comes, in all later runs.
+    If a run ends while a SuperNode is receiving a message, the SuperNode keeps the
+    reply queued. In all later runs it then sends each reply only when its next message
+    arrives.
     """
     if not tells_of_nobody(grid):
         return
     nodes = {m.metadata.message_id: m.metadata.dst_node_id for m in messages}
     if nodes:
-        log(INFO, "Waiting until %s nodes have their last messages", len(nodes))
+        log(INFO, "Waiting for %s nodes to receive their last messages", len(nodes))
     deadline = time.monotonic() + _DELIVERY_SECONDS
     while time.monotonic() < deadline:
         listed = {node.node_id for node in grid.get_nodes()}
@@ -95,10 +97,10 @@ def await_delivery(grid: Grid, messages: Iterable[Message]) -> None:
 
 
 class UnderWay:
-    """Messages without a reply so far.
+    """Sent messages that await their replies.
 
-    Only the loop of Flower's deployments is replaced. Other grids keep their own, and
-    get the messages when somebody waits for the replies.
+    Only the waiting loop of ``HttpGrid`` is replaced. Other grids keep their own loop,
+    and are passed the messages when `receive` is called.
 
     Parameters
     ----------
@@ -115,7 +117,7 @@ class UnderWay:
         self._num_tasks = 0
 
     def send(self, messages: Iterable[Message]) -> None:
-        """Send messages; a SuperNode takes up one after the other."""
+        """Send messages; a SuperNode handles its messages one at a time."""
         if self._attendance is None:
             self._later = messages
             return
@@ -125,14 +127,14 @@ class UnderWay:
         for id_, message in pairs:
             if id_:
                 self._waiting[id_] = message
-            else:  # its node has just left
+            else:  # Flower rejects messages to disconnected nodes
                 self._refused.append(gone(message))
 
     def receive(self, timeout: float | None = None) -> Iterable[Message]:
-        """Wait for the replies to all that was sent, and forget what has none then.
+        """Wait for the replies to all sent messages, and forget the unanswered ones.
 
-        Each call of `send` since the last time has given clients one more task, and
-        adds a ``timeout``.
+        Each call of `send` since the last `receive` has queued one more task on the
+        clients, and so extends the wait by one ``timeout``.
         """
         if self._attendance is None:
             return self._grid.send_and_receive(self._later, timeout=timeout)
@@ -183,23 +185,23 @@ def _timed_out(request: Message) -> Message:
 
 
 class Attendance:
-    """Notices that nodes have gone, or have lost a reply, which have yet to answer."""
+    """Detects nodes that have disconnected, restarted or lost a pending reply."""
 
     def __init__(self, grid: Grid) -> None:
         self._grid = grid
         self._lost = LostReplies(grid, partial(_has_mod, grid))
-        self._started: dict[str, str | None] = {}  # when each message's node was
-        self._missing: dict[str, float] = {}  # since when it is away
+        self._started: dict[str, str | None] = {}  # node start time, by message
+        self._missing: dict[str, float] = {}  # start of the grace period, by message
 
     def absent(self, waiting: Mapping[str, Message]) -> list[str]:
-        """Give the ids of messages that their nodes will not answer any more."""
+        """Return the IDs of the messages that their nodes will no longer answer."""
         now = time.monotonic()
         listed = activation_times(self._grid)
         for id_ in self._lost.among(waiting, now):
             self._missing.setdefault(id_, now)
         for id_, message in waiting.items():
             started = listed.get(message.metadata.dst_node_id)
-            # A node that was started anew knows of no request.
+            # A restarted node has forgotten its requests.
             if started is None or started != self._started.setdefault(id_, started):
                 self._missing.setdefault(id_, now)
         for known in (self._started, self._missing):
@@ -213,37 +215,37 @@ def _has_mod(grid: Grid, node_id: int) -> bool:
 
 
 def gone(request: Message) -> Message:
-    """Give the error that replaces a reply that will not come."""
-    reason = "The node has left, was not heard of for a minute, or has lost its reply."
+    """Return the error reply for a request that its node will not answer."""
+    reason = "The node has disconnected or restarted, or its reply was lost."
     return Message(Error(ErrorCode.NODE_UNAVAILABLE, reason), reply_to=request)
 
 
 class ForwardingGrid(Grid):
-    """Passes all calls on to a grid, but never waits for nodes that have gone.
+    """Forwards all calls to a grid, but does not wait for disconnected nodes.
 
-    Subclasses override the methods that they change.
+    This is the base class of the grid wrappers, which override single methods.
     """
 
     def __init__(self, grid: Grid) -> None:
         self._grid = grid
 
     def __getattr__(self, name: str) -> Any:
-        """Give an attribute that only the wrapped grid has."""
+        """Return an attribute that only the wrapped grid has."""
         if name == "_grid" or name.startswith("__"):
             raise AttributeError(name)
         return getattr(self._grid, name)
 
     def get_node_ids(self) -> Iterable[int]:
-        """Pass on."""
+        """Return the IDs of the connected nodes."""
         return self._grid.get_node_ids()
 
     def set_run(self, run: Run) -> None:
-        """Pass on."""
+        """Set the run of the wrapped grid."""
         self._grid.set_run(run)
 
     @property
     def run(self) -> Run:
-        """Pass on."""
+        """The run of the wrapped grid."""
         return self._grid.run
 
     def create_message(
@@ -254,25 +256,25 @@ class ForwardingGrid(Grid):
         group_id: str,
         ttl: float | None = None,
     ) -> Message:
-        """Pass on."""
+        """Create a message with the wrapped grid."""
         return self._grid.create_message(
             content, message_type, dst_node_id, group_id, ttl
         )
 
     def get_nodes(self) -> Iterable[NodeInfo]:
-        """Pass on."""
+        """Return information on the connected nodes."""
         return self._grid.get_nodes()
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
-        """Pass on."""
+        """Send messages and return their IDs."""
         return self._grid.push_messages(messages)
 
     def pull_messages(self, *args: Any, **kwargs: Any) -> Iterable[Message]:
-        """Pass on; the arguments depend on Flower's version."""
+        """Return the replies that have arrived; arguments vary by Flower version."""
         return self._grid.pull_messages(*args, **kwargs)
 
     def give_up(self, message_ids: Iterable[str]) -> None:
-        """Pass on to grids of ours that nobody waits for these replies any more."""
+        """Notify the inner wrappers that these replies are no longer awaited."""
         if isinstance(self._grid, ForwardingGrid):
             self._grid.give_up(message_ids)
 
@@ -283,5 +285,5 @@ class ForwardingGrid(Grid):
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> Iterable[Message]:
-        """Send messages and wait for replies, but not for nodes that have gone."""
+        """Send messages and wait for replies, but not for disconnected nodes."""
         return send_and_receive(self._grid, messages, timeout=timeout)

@@ -91,7 +91,7 @@ def test_a_damaged_reply_costs_its_sender_alone(
     with caplog.at_level("INFO", "flwr"):
         train(strategy, grid=grid, num_rounds=3)
     assert [r["num_replies"] for r in strategy.ledger.rounds()] == [NUM_NODES - 1] * 3
-    assert "coalesced message: it makes no sense" in caplog.text
+    assert "coalesced message: invalid content" in caplog.text
 
 
 def test_a_damaged_model_costs_its_sender_alone() -> None:
@@ -101,4 +101,4 @@ def test_a_damaged_model_costs_its_sender_alone() -> None:
     with logged() as lines:
         decentralised.train(strategy, app, 3, grid)
     assert sorted(strategy.evaluation.models) == [0, 2, 3]
-    assert any("partition-1: coalesced message: it makes" in line for line in lines)
+    assert any("partition-1: coalesced message: invalid" in line for line in lines)

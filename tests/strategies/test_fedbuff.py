@@ -143,7 +143,7 @@ def test_a_reply_of_another_form_is_left_out() -> None:
 
 
 def test_impossible_settings_are_refused() -> None:
-    with pytest.raises(SettingError, match="concurrency says how many"):
+    with pytest.raises(SettingError, match=r"concurrency sets.*remove fraction_t"):
         FedBuff(fraction_train=0.5)
     with pytest.raises(SettingError, match="buffer_size"):
         FedBuff(buffer_size=0)

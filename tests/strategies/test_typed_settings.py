@@ -213,9 +213,11 @@ def test_clients_that_do_not_exist_are_not_evicted(tmp_path: Path) -> None:
     checkpoint = tmp_path / "run.ckpt"
     train(Compressed(FedAvg(), checkpoint=checkpoint), num_rounds=1)
     before = checkpoint.read_bytes()
-    with pytest.raises(SettingError, match=r"evict 'partition-9'.*never met.*-0, part"):
+    with pytest.raises(
+        SettingError, match=r"evict 'partition-9'.*never seen.*-0, part"
+    ):
         train(Compressed(FedAvg()), resume=checkpoint, evict="partition-9")
-    with pytest.raises(SettingError, match="has met no client yet: resume a checkpo"):
+    with pytest.raises(SettingError, match="has no clients yet, so resume from a c"):
         train(Compressed(FedAvg()), evict="partition-1")
     assert checkpoint.read_bytes() == before
 

@@ -295,8 +295,8 @@ def test_equal_arrays_are_packed_once_for_those_who_know_it() -> None:
         ([["w", "f", 2]], "not enough values"),
         ([["w", "f", [], "s", 2], ["v", "u"]], "KeyError('u')"),
         ([[]], "not enough values"),
-        (5, "no list of lists"),
-        (b"[" * 100_000, "lists in lists"),
+        (5, "expected a list of lists"),
+        (b"[" * 100_000, "nested too deeply"),
         (b" " * (1 << 26), "at most 1048576 bytes"),
     ],
 )
@@ -341,7 +341,7 @@ def _list(rows: Any) -> Any:
         (_list([["arrays", "p"], ["config", "x"]]), "KeyError('x')"),
         (_list([["arrays", "p"], ["config"]]), "not enough values"),
         (_list([["arrays", "a"], ["config", "c"]]), "KeyError('a')"),
-        (_list({"arrays": "p"}), "no list of lists"),
+        (_list({"arrays": "p"}), "expected a list of lists"),
     ],
 )
 def test_forged_messages(change: Any, reason: str) -> None:

@@ -104,7 +104,7 @@ def test_evicting_from_a_sum_begins_a_new_epoch() -> None:
         epochs.append(exchange_of(strategy).memories.epoch)
         if server_round == 2:
             strategy.evict("partition-0")
-            with pytest.raises(SettingError, match="never met; its clients are part"):
+            with pytest.raises(SettingError, match="never seen; its clients are part"):
                 strategy.evict("unknown")
 
     train(strategy, num_rounds=4, evaluate_fn=evaluate)

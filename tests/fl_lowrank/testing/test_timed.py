@@ -120,7 +120,7 @@ def test_unequal_clients_and_slow_lines_show_what_to_choose(
 
 
 def test_a_line_needs_a_speed(federation: Federation) -> None:
-    with pytest.raises(ValueError, match="more than 0 Mbit/s"):
+    with pytest.raises(ValueError, match="above 0 Mbit/s"):
         federation(CLIENTS, 2, up=0.0)
     with pytest.raises(ValueError, match="each of 2 clients"):
         federation(CLIENTS, 2, seconds=[1.0])

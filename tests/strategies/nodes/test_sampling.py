@@ -108,7 +108,7 @@ def test_they_are_not_disturbed_by_an_error_either() -> None:
 def test_waiting_for_nodes_ends_with_an_error() -> None:
     strategy = Compressed(FedAvg(min_available_nodes=5), UPLINK, node_timeout=0.6)
     begin = time.monotonic()
-    text = r"waited 1 s for enough nodes to connect, 4 are; .*min_available_nodes"
+    text = r"waited 1 s for enough nodes to connect, found 4; .*min_available_nodes"
     with pytest.raises(ProtocolError, match=text):
         train(strategy, num_nodes=4)
     assert time.monotonic() - begin < 30.0

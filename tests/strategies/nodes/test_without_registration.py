@@ -115,7 +115,7 @@ def test_the_log_says_what_clients_need(deployed, monkeypatch, caplog):
     grid.network = LoopbackGrid(quadratic_app(mods=[]), NUM_NODES)
     with pytest.raises(ProtocolError, match="without a usable"):
         train(Compressed(FedAvg(), registration=False), grid=grid, num_rounds=5)
-    text = "3 nodes take part without registration; each needs CompressionMod()"
+    text = "3 nodes participate without registration; each needs CompressionMod()"
     assert caplog.text.count(text) == 1
 
 

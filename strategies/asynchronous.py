@@ -39,9 +39,9 @@ from .nodes.waiting import (
     tells_of_nobody,
 )
 
-_LEAST_SECONDS, _MOST_SECONDS = 0.05, 3.0  # between two polls, with backoff
+_MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.05, 3.0  # between two polls, with backoff
 #: Timeout in seconds if the user passes None: Flower's default time-to-live.
-_LONGEST = 43_200.0
+_DEFAULT_TIMEOUT = 43_200.0
 
 
 class AsynchronousStrategy(Protocol):
@@ -87,79 +87,81 @@ class Mailbox:
         Connection to the nodes.
     timeout : float, optional
         Seconds after which a message counts as lost.
-    later : list of Message
+    queued : list of Message
         Queued messages, whose nodes have yet to answer an earlier one.
-    under_way : dict
+    in_flight : dict
         Sent messages that await their replies, by ID.
     """
 
     grid: Grid
     timeout: float | None = None
-    later: list[Message] = field(default_factory=list)
-    under_way: dict[str, Message] = field(default_factory=dict)
-    _refused: list[Message] = field(default_factory=list)
-    _seconds: float = _LEAST_SECONDS
+    queued: list[Message] = field(default_factory=list)
+    in_flight: dict[str, Message] = field(default_factory=dict)
+    _rejected: list[Message] = field(default_factory=list)
+    _poll_seconds: float = _MIN_POLL_SECONDS
     _attendance: Attendance | None = field(init=False)
 
     def __post_init__(self) -> None:
         if not isinstance(self.grid, CompressedGrid):  # which is non-blocking already
             self.grid = prompt(self.grid)
-        silent = tells_of_nobody(self.grid)
-        self._attendance = Attendance(self.grid) if silent else None
+        needs_polling = tells_of_nobody(self.grid)
+        self._attendance = Attendance(self.grid) if needs_polling else None
 
     def nodes(self, kind: str) -> set[int]:
         """Return the nodes with a queued or sent message of this type."""
-        every = [*self.later, *self.under_way.values()]
+        every = [*self.queued, *self.in_flight.values()]
         return {
             m.metadata.dst_node_id for m in every if m.metadata.message_type == kind
         }
 
     def send(self, messages: Iterable[Message] = ()) -> None:
         """Send messages to idle nodes, and queue those to busy nodes."""
-        busy = {message.metadata.dst_node_id for message in self.under_way.values()}
-        due, ready = [*self.later, *messages], list[Message]()
-        self.later = []
+        busy = {message.metadata.dst_node_id for message in self.in_flight.values()}
+        due, ready = [*self.queued, *messages], list[Message]()
+        self.queued = []
         for message in due:
             node = message.metadata.dst_node_id
-            (self.later if node in busy else ready).append(message)
+            (self.queued if node in busy else ready).append(message)
             busy.add(node)
         if not ready:
             return
         for message in ready:
             age = time.time() - message.metadata.created_at
-            message.metadata.ttl = age + (self.timeout or _LONGEST)
+            message.metadata.ttl = age + (self.timeout or _DEFAULT_TIMEOUT)
         taken = set(self.grid.push_messages(ready))
         for message in ready:
             if message.metadata.message_id in taken:
-                self.under_way[message.metadata.message_id] = message
+                self.in_flight[message.metadata.message_id] = message
             else:  # Flower rejects messages to disconnected nodes
-                self._refused.append(message)
+                self._rejected.append(message)
 
     def receive(self) -> list[tuple[Message, Message]]:
         """Return the new (request, reply) pairs; sleep briefly if there are none."""
-        answered = [(message, gone(message)) for message in self._refused]
-        self._refused = []
-        if self.under_way:
-            requests = dict(self.under_way)
-            for reply in poll_replies(self.grid, self.under_way, self._attendance):
+        answered = [(message, gone(message)) for message in self._rejected]
+        self._rejected = []
+        if self.in_flight:
+            requests = dict(self.in_flight)
+            for reply in poll_replies(self.grid, self.in_flight, self._attendance):
                 request = requests.pop(reply.metadata.reply_to_message_id, None)
                 if request is not None:
                     answered.append((request, reply))
         if answered:
-            self._seconds = _LEAST_SECONDS
+            self._poll_seconds = _MIN_POLL_SECONDS
         else:
-            time.sleep(self._seconds)
-            self._seconds = min(2.0 * self._seconds, _MOST_SECONDS)
+            time.sleep(self._poll_seconds)
+            self._poll_seconds = min(2.0 * self._poll_seconds, _MAX_POLL_SECONDS)
         return answered
 
     def close(self) -> None:
         """Stop waiting for replies, but wait until the messages are delivered."""
-        await_delivery(self.grid, self.under_way.values())
+        await_delivery(self.grid, self.in_flight.values())
         if isinstance(self.grid, ForwardingGrid):
-            self.grid.give_up(self.under_way)
+            self.grid.give_up(self.in_flight)
 
 
-def _drawing(grid: Grid, purpose: Purpose, *keys: int) -> AbstractContextManager[None]:
+def _seeded_sampling(
+    grid: Grid, purpose: Purpose, *keys: int
+) -> AbstractContextManager[None]:
     """Seed client sampling with the seed of `Compressed`, if there is one."""
     if isinstance(grid, CompressedGrid):
         return grid.drawing(purpose, *keys)
@@ -193,26 +195,26 @@ def run_versions(
         plan.evaluate(progress)
     last = max(plan.rounds_left(progress), default=progress.round)
     evaluated, num_asked, answers = progress.round, 0, list[Message]()
-    num_begun = 0  # training jobs; each is sampled from its own random stream
+    num_jobs = 0  # training jobs; each is sampled from its own random stream
     while progress.round < last or evaluated < progress.round or num_asked:
         messages = list[Message]()
         if not num_asked and evaluated < progress.round:
             evaluated = progress.round
-            with _drawing(plan.grid, "evaluate", evaluated):
+            with _seeded_sampling(plan.grid, "evaluate", evaluated):
                 messages += strategy.configure_evaluate(
                     evaluated, progress.arrays, plan.evaluate_config, plan.grid
                 )
             num_asked = len(messages)
-        for message in mailbox.later:
+        for message in mailbox.queued:
             message.content = strategy.renewed(message.content, progress)
         evaluating = mailbox.nodes(MessageType.EVALUATE)
         strategy.evaluating = evaluating | {m.metadata.dst_node_id for m in messages}
         if progress.round < last:
-            with _drawing(plan.grid, "train", progress.round + 1, num_begun):
+            with _seeded_sampling(plan.grid, "train", progress.round + 1, num_jobs):
                 asked = strategy.configure_train(
                     progress.round + 1, progress.arrays, plan.train_config, plan.grid
                 )
-            num_begun += len(asked)
+            num_jobs += len(asked)
             messages += asked
         mailbox.send(messages)
         for request, reply in mailbox.receive():

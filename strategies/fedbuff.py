@@ -30,7 +30,7 @@ from .asynchronous import run_versions
 from .loop import EvaluateFn, Patience, Plan, ShouldStop, TrainingProgress
 
 #: The run ends after this many consecutive failures per concurrent client.
-_MOST_FAILED = 3
+_MAX_FAILURES = 3
 _WAITING = "Waiting for nodes to connect: %d connected (minimum required: %d)."
 
 
@@ -48,7 +48,7 @@ class Version:
 
 
 @dataclass(frozen=True)
-class Begun:
+class TrainingJob:
     """A local training job in flight: its message, and its starting version."""
 
     message: Message
@@ -108,10 +108,10 @@ class FedBuff(FedAvg):
         **options: Any,
     ) -> None:
         who = type(self).__name__
-        if unfit := {"fraction_train", "min_train_nodes"} & options.keys():
+        if conflicting := {"fraction_train", "min_train_nodes"} & options.keys():
             msg = (
                 f"{who}: concurrency sets the number of training clients; remove "
-                f"{' and '.join(sorted(unfit))}"
+                f"{' and '.join(sorted(conflicting))}"
             )
             raise SettingError(msg)
         super().__init__(**options)
@@ -121,19 +121,19 @@ class FedBuff(FedAvg):
         self.staleness = staleness
         #: Nodes with a pending evaluation, which are not sampled for training.
         self.evaluating: set[int] = set()
-        self._clear()
+        self._reset()
 
-    def _clear(self) -> None:
+    def _reset(self) -> None:
         """Reset the state for a new run."""
-        self.under_way: list[Begun] = []
+        self.under_way: list[TrainingJob] = []
         self.version = Version(0, ArrayRecord())
         self._too_few: set[int] = set()  # node counts that were already logged
         self._patience = Patience(
-            type(self).__name__, _MOST_FAILED * self.concurrency, "trainings"
+            type(self).__name__, _MAX_FAILURES * self.concurrency, "trainings"
         )
-        self._empty()
+        self._empty_buffer()
 
-    def _empty(self) -> None:
+    def _empty_buffer(self) -> None:
         """Empty the buffer. Its attribute names are checkpoint keys (`InnerState`)."""
         self.buffered: dict[str, np.ndarray[Any, Any]] = {}  # weighted sums of deltas
         self.dtypes: dict[str, str] = {}  # of the arrays in replies
@@ -177,7 +177,7 @@ class FedBuff(FedAvg):
             Message(content, node, MessageType.TRAIN)
             for node in random.sample(idle, count)
         ]
-        self.under_way += [Begun(message, self.version) for message in asked]
+        self.under_way += [TrainingJob(message, self.version) for message in asked]
         return asked
 
     def aggregate_train(
@@ -196,7 +196,7 @@ class FedBuff(FedAvg):
             if request not in ids:
                 continue  # late or repeated
             begun = self.under_way.pop(ids.index(request))
-            reason = self._add(reply, begun.version, server_round)
+            reason = self._add_to_buffer(reply, begun.version, server_round)
             if reason:
                 node = begun.message.metadata.dst_node_id
                 text = "%s: no usable update from node %s: %s"
@@ -210,10 +210,10 @@ class FedBuff(FedAvg):
         metrics = self.train_metrics_aggr_fn(contents, self.weighted_by_key)
         metrics["staleness"] = sum(self.ages) / len(self.ages)
         self.version = Version(server_round + 1, arrays)
-        self._empty()
+        self._empty_buffer()
         return arrays, metrics
 
-    def _add(self, reply: Message, begun: Version, server_round: int) -> str:
+    def _add_to_buffer(self, reply: Message, begun: Version, server_round: int) -> str:
         """Add an update to the buffer; return the reason for a rejection, if any."""
         if reply.has_error():
             return str(reply.error.reason)
@@ -321,7 +321,7 @@ class FedBuff(FedAvg):
         """
         log(INFO, "Starting %s strategy:", type(self).__name__)
         self.summary()
-        self._clear()
+        self._reset()
         plan = Plan(
             grid,
             num_rounds,

@@ -54,7 +54,7 @@ HEAD = 128
 _CONFIG, _METRICS, _ARRAYS, _PACKED = "c", "m", "a", "p"
 
 # Sizes of Flower's objects in bytes, as measured with Flower 1.41.
-_PIECE = 5 << 20  # maximum size of an array's chunk
+_CHUNK = 5 << 20  # maximum size of an array's chunk
 _LINK = 137  # an object's name and ID in its parent
 _ENTRY = 8  # overhead of one entry in a record
 _PACKED_HEAD = 3  # an array's name and ``.npy`` header after packing
@@ -98,7 +98,7 @@ def coalesce(
             else:
                 singles[str(i)] = form
         records.append([name, kind])
-    text = _written(records)
+    text = _dump_rows(records)
     if text is None:
         return content
     return RecordDict({KEY: ConfigRecord({KEY: text} | own), **singles})
@@ -125,7 +125,7 @@ def separate(content: RecordDict) -> RecordDict:
             own.setdefault(number, {})[key] = value
         singles = {name: record for name, record in content.items() if name != KEY}
         records = dict[str, Record]()
-        for i, (name, kind) in enumerate(_read(own.pop(KEY)[""])):
+        for i, (name, kind) in enumerate(_parse_rows(own.pop(KEY)[""])):
             if name in records:
                 raise ValueError(f"two records {name!r:.100}")
             number = str(i)
@@ -143,7 +143,7 @@ def separate(content: RecordDict) -> RecordDict:
     except WireError:
         raise
     except (KeyError, TypeError, ValueError) as error:
-        raise _refusal(error) from error
+        raise _invalid_message(error) from error
 
 
 def metrics_in(content: RecordDict) -> list[MetricRecord]:
@@ -152,7 +152,7 @@ def metrics_in(content: RecordDict) -> list[MetricRecord]:
         return list(content.metric_records.values())
     found: dict[str, dict[str, Any]] = {
         str(i): {}
-        for i, (_, kind) in enumerate(_read(str(content[KEY][KEY])))
+        for i, (_, kind) in enumerate(_parse_rows(str(content[KEY][KEY])))
         if kind == _METRICS
     }
     for mark, value in content[KEY].items():
@@ -199,7 +199,7 @@ def pack(record: ArrayRecord, *, tied: bool = False) -> bytes | None:
         about.append([name, array.dtype, array.shape, array.stype, len(array.data)])
         heads.append(array.data[:HEAD])
         numbers.append(memoryview(array.data)[HEAD:])
-    text = _written(about)
+    text = _dump_rows(about)
     if text is None:
         return None
     parts = zlib.compress(text.encode()), zlib.compress(b"".join(heads))
@@ -210,16 +210,16 @@ def pack(record: ArrayRecord, *, tied: bool = False) -> bytes | None:
 def unpack(data: object) -> ArrayRecord:
     """Restore the arrays that `pack` has written; raise `WireError` on other input."""
     if not isinstance(data, bytes):
-        raise _refusal(TypeError(f"arrays in a {type(data).__name__}"))
+        raise _invalid_message(TypeError(f"arrays in a {type(data).__name__}"))
     reader = open_sealed(data)
     try:
-        about = _read(_inflated(reader, _MAX_TEXT).decode())
+        about = _parse_rows(_decompress_part(reader, _MAX_TEXT).decode())
         own = [row for row in about if len(row) != 2]
         sizes = [size if type(size) is int else -1 for *_, size in own]
         if min(sizes, default=0) < 0:
             raise ValueError("an array without a size")
         starts = [min(size, HEAD) for size in sizes]
-        heads = Reader(_inflated(reader, sum(starts)))
+        heads = Reader(_decompress_part(reader, sum(starts)))
         arrays = dict[str, Array]()
         for name, *form in about:
             if name in arrays:
@@ -236,7 +236,7 @@ def unpack(data: object) -> ArrayRecord:
     except WireError:
         raise
     except (KeyError, TypeError, ValueError) as error:
-        raise _refusal(error) from error
+        raise _invalid_message(error) from error
 
 
 def place_of(record: ArrayRecord) -> Place:
@@ -262,13 +262,13 @@ def _fewest_objects(record: ArrayRecord, *, tied: bool) -> Record | bytes:
     return ArrayRecord({"": Array("uint8", (len(data),), KEY, data)})
 
 
-def _written(rows: list[list[Any]]) -> str | None:
-    """Serialize a list as JSON; return None if it exceeds the limit of `_read`."""
+def _dump_rows(rows: list[list[Any]]) -> str | None:
+    """Serialize a list as JSON; return None if `_parse_rows` would reject it."""
     text = json.dumps(rows, separators=(",", ":"))
     return text if len(text) <= _MAX_TEXT else None
 
 
-def _read(text: str) -> list[list[Any]]:
+def _parse_rows(text: str) -> list[list[Any]]:
     """Parse a JSON list of lists; raise `ValueError` on other input."""
     if len(text) > _MAX_TEXT:
         raise ValueError(f"a list of {len(text)} characters")
@@ -281,7 +281,7 @@ def _read(text: str) -> list[list[Any]]:
     return rows
 
 
-def _inflated(reader: Reader, most: int) -> bytes:
+def _decompress_part(reader: Reader, most: int) -> bytes:
     """Decompress the next zlib part, which may expand to at most ``most`` bytes."""
     inflater = zlib.decompressobj()
     try:
@@ -295,7 +295,7 @@ def _inflated(reader: Reader, most: int) -> bytes:
     return data
 
 
-def _refusal(error: Exception) -> WireError:
+def _invalid_message(error: Exception) -> WireError:
     return WireError(
         f"coalesced message: invalid content ({error!r}); it may have been corrupted"
     )
@@ -327,14 +327,14 @@ def socket_bytes(
     """
     sizes = [150]
     if content is not None:
-        sizes += _objects(content, coalesced=coalesced)
+        sizes += _object_sizes(content, coalesced=coalesced)
     number, total = len(sizes), sum(sizes)
     if direction == "down":  # the client polls, downloads each object, and confirms
         return SocketBytes(1800 + 931 * number, 500 + 198 * number + total)
     return SocketBytes(1068 + 1043 * number + total, 240 + 196 * number)
 
 
-def _objects(content: RecordDict, *, coalesced: bool) -> Iterator[int]:
+def _object_sizes(content: RecordDict, *, coalesced: bool) -> Iterator[int]:
     """Yield the size of each object that Flower creates for a message's content.
 
     ``content`` is always the content before coalescing.
@@ -362,26 +362,26 @@ def _objects(content: RecordDict, *, coalesced: bool) -> Iterator[int]:
         if place == "config":
             yield 25 + size
         elif place == "array":
-            yield _links("")
-            yield from _array(size)
+            yield _parent_size("")
+            yield from _array_object_sizes(size)
         elif isinstance(record, ArrayRecord):
-            yield _links(*record)
+            yield _parent_size(*record)
             for data in every:
-                yield from _array(len(data))
+                yield from _array_object_sizes(len(data))
     if coalesced:
         yield own + len(KEY)
         singles.append(KEY)
-    yield _links(*singles)
+    yield _parent_size(*singles)
 
 
-def _array(size: int) -> Iterator[int]:
+def _array_object_sizes(size: int) -> Iterator[int]:
     """Yield the sizes of an array's objects: the Array, then its chunks."""
-    pieces = -(-size // _PIECE)
+    pieces = -(-size // _CHUNK)
     yield 100 + 68 * pieces
     for i in range(pieces):
-        yield 20 + min(size - i * _PIECE, _PIECE)
+        yield 20 + min(size - i * _CHUNK, _CHUNK)
 
 
-def _links(*names: str) -> int:
+def _parent_size(*names: str) -> int:
     """Return the size of an object that only refers to child objects."""
     return 20 + sum(_LINK + len(name) for name in names)

@@ -39,7 +39,7 @@ class Channel:
         self._lost = lost
         self._duplicated = duplicated
         self._delayed = delayed
-        self._under_way: dict[int, list[Packet]] = defaultdict(list)
+        self._in_flight: dict[int, list[Packet]] = defaultdict(list)
 
     def send(
         self,
@@ -56,8 +56,8 @@ class Channel:
         for delay in copies:
             if delay:
                 note(self._delayed)
-            self._under_way[exchange + delay].append(packet)
+            self._in_flight[exchange + delay].append(packet)
 
     def arrivals(self, exchange: int) -> list[Packet]:
         """Remove and return the packets that arrive in an exchange."""
-        return self._under_way.pop(exchange, [])
+        return self._in_flight.pop(exchange, [])

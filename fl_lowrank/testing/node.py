@@ -80,14 +80,14 @@ def call_client(
         contexts[node_id].state = RecordDict()
     context = copy.deepcopy(contexts[node_id])
     if new_process:
-        call = partial(_handled, app, request, context, portable)
+        call = partial(_call_app, app, request, context, portable)
         found = in_new_process(call, UUID(message_id).int % 2**32)
     else:
-        found = _handled(app, request, context)
+        found = _call_app(app, request, context)
     if found is None or fault.crash == "before_save":
         note(EventKind.CRASHED_BEFORE_SAVE)
         code = ErrorCode.CLIENT_APP_CRASHED
-        return _error(request, code, "ClientApp stopped responding.")
+        return _error_reply(request, code, "ClientApp stopped responding.")
     reply, context = found
     if isinstance(reply, Exception):
         if raise_errors:
@@ -97,7 +97,7 @@ def call_client(
         note(EventKind.CLIENT_RAISED)
         logger.warning("client app of node %d raised", node_id, exc_info=reply)
         reason = f"{type(reply)}:<'{reply}'>"
-        reply = _error(request, ErrorCode.CLIENT_APP_RAISED_EXCEPTION, reason)
+        reply = _error_reply(request, ErrorCode.CLIENT_APP_RAISED_EXCEPTION, reason)
     elif reply.metadata.reply_to_message_id != message_id:
         raise ValueError(
             f"client app of node {node_id}: expected a reply to message {message_id}, "
@@ -113,19 +113,19 @@ def call_client(
     return reply
 
 
-def _handled(
+def _call_app(
     app: ClientApp,
     request: Message,
     context: Context,
-    written: Callable[[Exception], Exception] = lambda error: error,
+    convert_error: Callable[[Exception], Exception] = lambda error: error,
 ) -> tuple[Message | Exception, Context]:
     """Call the app; return its reply or exception, and the Context to save."""
     try:
         with acting_as_client(context.run_id, context.node_id):
             return app(request, context), context
     except Exception as error:
-        return written(error), context
+        return convert_error(error), context
 
 
-def _error(request: Message, code: int, reason: str) -> Message:
+def _error_reply(request: Message, code: int, reason: str) -> Message:
     return Message(error=Error(code=code, reason=reason), reply_to=request)

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 import numpy as np
 import torch
 
-Found = TypeVar("Found")
+ResultT = TypeVar("ResultT")
 
 #: The function that the forked process calls; a global, so that it is not pickled.
 _call: Callable[[], Any]
@@ -28,18 +28,18 @@ def seed_all(seed: int) -> None:
     torch.manual_seed(seed)
 
 
-def in_new_process(call: Callable[[], Found], seed: int) -> Found | None:
+def in_new_process(call: Callable[[], ResultT], seed: int) -> ResultT | None:
     """Call a function in a forked process with its own seed, and return the result.
 
     Changes to global variables are lost. Returns None if the process dies.
     """
     copies = get_context("fork")
     with warnings.catch_warnings():
-        # From 3.12 on, Python warns about forking with threads; see `_begin`.
+        # Python 3.12 warns about forking with threads; see `_initialize_child`.
         warnings.simplefilter("ignore", DeprecationWarning)
-        with ProcessPoolExecutor(1, copies, _begin, (call, seed)) as pool:
+        with ProcessPoolExecutor(1, copies, _initialize_child, (call, seed)) as pool:
             try:
-                found: Found = pool.submit(_answer).result()
+                found: ResultT = pool.submit(_run_call).result()
                 return found
             except BrokenProcessPool:
                 return None
@@ -58,12 +58,12 @@ def portable(error: Exception) -> Exception:
     return error
 
 
-def _begin(call: Callable[[], Any], seed: int) -> None:
+def _initialize_child(call: Callable[[], Any], seed: int) -> None:
     global _call
     _call = call
     torch.set_num_threads(1)  # the parent's threads do not exist after a fork
     seed_all(seed)
 
 
-def _answer() -> Any:
+def _run_call() -> Any:
     return _call()

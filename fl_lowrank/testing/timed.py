@@ -19,14 +19,14 @@ from .transport import set_metadata
 
 #: Tolerance in seconds for rounding errors in Unix times.
 _ROUNDING = 1e-3
-#: One value for all clients, one value per client, or a function of the partition ID.
-Each: TypeAlias = float | Sequence[float] | Callable[[int], float]
+#: One value for all clients, one per client, or a function of the partition ID.
+PerClient: TypeAlias = float | Sequence[float] | Callable[[int], float]
 
 
 class TimedGrid(LoopbackGrid):
     """A `LoopbackGrid` with a virtual clock, which advances while the server waits.
 
-    Each client handles one message at a time. Local training runs in this process as
+    PerClient client handles one message at a time. Local training runs in this process as
     soon as it is requested, and the reply is held back until the clock reaches its
     arrival time. A virtual hour thus takes only as long as its computation. Messages
     other than training requests take only their transfer time.
@@ -59,9 +59,9 @@ class TimedGrid(LoopbackGrid):
         client_app: ClientApp,
         num_nodes: int,
         *,
-        seconds: Each = 0.0,
-        up: Each = math.inf,
-        down: Each = math.inf,
+        seconds: PerClient = 0.0,
+        up: PerClient = math.inf,
+        down: PerClient = math.inf,
         **options: Any,
     ) -> None:
         self.now = 0.0
@@ -69,8 +69,11 @@ class TimedGrid(LoopbackGrid):
         self._begin = time.time()
         options["clock"] = lambda: self._begin + self.now
         super().__init__(client_app, num_nodes, **options)
-        self._seconds = _each(seconds, num_nodes)
-        self._mbits = {"up": _each(up, num_nodes), "down": _each(down, num_nodes)}
+        self._seconds = _per_client(seconds, num_nodes)
+        self._mbits = {
+            "up": _per_client(up, num_nodes),
+            "down": _per_client(down, num_nodes),
+        }
         if wrong := [v for own in self._mbits.values() for v in own if not v > 0.0]:
             raise ValueError(
                 f"TimedGrid: expected up and down above 0 Mbit/s, found {wrong[0]}"
@@ -78,8 +81,8 @@ class TimedGrid(LoopbackGrid):
         self._sizes: dict[tuple[str, Direction], int] = {}  # by request
         self._begins: dict[str, float] = {}  # start of each reply's upload
         self._ends: dict[str, float] = {}  # end of each reply's upload
-        self._questions: set[str] = set()  # requests without a model
-        self._free = [0.0] * num_nodes  # when each client becomes idle
+        self._without_model: set[str] = set()  # requests without a model
+        self._idle_at = [0.0] * num_nodes  # when each client becomes idle
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
         """Send requests, and schedule the arrival of their replies."""
@@ -89,13 +92,15 @@ class TimedGrid(LoopbackGrid):
         ids = super().push_messages(messages)
         for request, message in zip(ids, messages, strict=True):
             node = self.node_ids.index(message.metadata.dst_node_id)
-            arrives = self.now + self._transfer(request, node, "down")
-            begin = max(arrives, self._free[node])
-            self._free[node] = begin + self._seconds[node] * _trains(message)
-            self._begins[request] = self._free[node]
-            self._ends[request] = self._free[node] + self._transfer(request, node, "up")
+            arrives = self.now + self._transfer_seconds(request, node, "down")
+            begin = max(arrives, self._idle_at[node])
+            self._idle_at[node] = begin + self._seconds[node] * _is_training(message)
+            self._begins[request] = self._idle_at[node]
+            self._ends[request] = self._idle_at[node] + self._transfer_seconds(
+                request, node, "up"
+            )
             if not message.content.array_records:
-                self._questions.add(request)
+                self._without_model.add(request)
             ways: dict[Direction, float] = {"down": arrives, "up": self._ends[request]}
             for way, at in ways.items():
                 if (request, way) in self._sizes:
@@ -118,7 +123,7 @@ class TimedGrid(LoopbackGrid):
         coming = {p.request.message_id for p in self._mailbox}.intersection(requests)
         if coming:
             found = max(self.now, min(self._begins[r] for r in coming))
-            if found < min(self._times(r)[1] for r in requests):
+            if found < min(self._arrival_and_expiry(r)[1] for r in requests):
                 begun = [r for r in coming if self._begins[r] <= found]
                 self.now = max(found, *(self._ends[r] for r in begun))
         return self.pull_whole(requests)
@@ -131,7 +136,7 @@ class TimedGrid(LoopbackGrid):
         register new clients while other clients train.
         """
         requests = list(self._unanswered if message_ids is None else message_ids)
-        if self._questions.issuperset(requests):
+        if self._without_model.issuperset(requests):
             to_come = any(self._ends[request] > self.now for request in requests)
             next_end = min(
                 (t for t in self._ends.values() if t > self.now), default=0.0
@@ -158,10 +163,12 @@ class TimedGrid(LoopbackGrid):
         """Advance the clock until a reply arrives; return nothing if none will."""
         while True:
             # Flower up to 1.42 returns an error reply for an expired request.
-            due = [r for r in requests if min(self._times(r)) <= self.now]
+            due = [r for r in requests if min(self._arrival_and_expiry(r)) <= self.now]
             if replies := super().pull_messages(due):
                 return replies
-            times = [t for r in requests for t in self._times(r) if t > self.now]
+            times = [
+                t for r in requests for t in self._arrival_and_expiry(r) if t > self.now
+            ]
             later = min([*times, until])
             if later == math.inf:
                 return []
@@ -169,7 +176,7 @@ class TimedGrid(LoopbackGrid):
             if later == until:
                 return []
 
-    def _times(self, request: str) -> tuple[float, float]:
+    def _arrival_and_expiry(self, request: str) -> tuple[float, float]:
         """Return when a request's reply arrives, and when the request expires."""
         about = self._unanswered.get(request)
         if about is None:
@@ -177,7 +184,7 @@ class TimedGrid(LoopbackGrid):
         end = about.created_at + about.ttl - self._begin
         return self._ends.get(request, math.inf), end + _ROUNDING
 
-    def _transfer(self, request: str, node: int, way: Direction) -> float:
+    def _transfer_seconds(self, request: str, node: int, way: Direction) -> float:
         """Return the transfer time of a message, in seconds."""
         return 8e-6 * self._sizes.get((request, way), 0) / self._mbits[way][node]
 
@@ -190,13 +197,13 @@ class TimedGrid(LoopbackGrid):
         return data
 
 
-def _trains(message: Message) -> bool:
+def _is_training(message: Message) -> bool:
     """Return whether a message holds a model to train, and is not a registration."""
     is_train = message.metadata.message_type.startswith(MessageType.TRAIN)
     return is_train and bool(message.content.array_records)
 
 
-def _each(value: Each, num_nodes: int) -> list[float]:
+def _per_client(value: PerClient, num_nodes: int) -> list[float]:
     """Expand a setting to one value per client."""
     if callable(value):
         return [float(value(i)) for i in range(num_nodes)]

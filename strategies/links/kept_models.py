@@ -46,8 +46,8 @@ class KeptModels:
     fraction: float = 0.0
     _model: ArrayRecord = field(default_factory=ArrayRecord)
     _fingerprint: int = 0
-    _whole: ArrayRecord = field(default_factory=ArrayRecord)
-    _rest: ArrayRecord = field(default_factory=ArrayRecord)
+    _full_record: ArrayRecord = field(default_factory=ArrayRecord)
+    _short_record: ArrayRecord = field(default_factory=ArrayRecord)
     _unanswered: dict[str, int] = field(default_factory=dict)
 
     def send(
@@ -76,14 +76,14 @@ class KeptModels:
         if not keeps and not any(client in self.held for client in messages):
             return
         if arrays is not self._model:
-            self._read(arrays)
+            self._prepare_messages(arrays)
         for client, message in messages.items():
             keys = [k for k, r in message.content.array_records.items() if r is arrays]
             has_it = self.held.get(client) == self._fingerprint
             if len(message.content.array_records) == len(keys) == 1 and (
                 has_it or keeps
             ):
-                record = self._rest if has_it else self._whole
+                record = self._short_record if has_it else self._full_record
                 records = dict(message.content.items()) | {keys[0]: record}
                 message.content = RecordDict(records)
                 self._unanswered[client] = self._fingerprint
@@ -101,7 +101,7 @@ class KeptModels:
         self._unanswered.pop(client, None)
         return self.held.pop(client, None) is not None
 
-    def _read(self, arrays: ArrayRecord) -> None:
+    def _prepare_messages(self, arrays: ArrayRecord) -> None:
         """Prepare the full message and the short message for a new global model."""
         model = tensors_of(arrays)
         lossy, exact = split_layout(layout_of(model), self.exact)
@@ -112,5 +112,5 @@ class KeptModels:
         whole, rest = replace(sent, is_whole=True), replace(sent, exact=data)
         if bits:
             rest = replace(rest, manifest=Manifest(bits=bits))
-        self._whole = ArrayRecord({**arrays, **in_array(whole.pack())})
-        self._rest = in_array(rest.pack())
+        self._full_record = ArrayRecord({**arrays, **in_array(whole.pack())})
+        self._short_record = in_array(rest.pack())

@@ -30,10 +30,10 @@ def named_clients(
     """
     texts = [asked] if isinstance(asked, str) else map(str, asked or ())
     wanted = [p for t in texts for p in ([t] if t in known else names.listed(t))]
-    return list(dict.fromkeys(_named(text, known) for text in wanted))
+    return list(dict.fromkeys(_resolve_name(text, known) for text in wanted))
 
 
-def _named(text: str, known: Collection[str]) -> str:
+def _resolve_name(text: str, known: Collection[str]) -> str:
     numbered = [key for key in known if key.rpartition("-")[2] == text]
     client = names.find(text, known) or (numbered[0] if len(numbered) == 1 else None)
     if client is None:

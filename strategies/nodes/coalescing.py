@@ -47,20 +47,22 @@ class CoalescingGrid(ForwardingGrid):
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
         """Coalesce messages, and send them."""
-        return super().push_messages(self._coalesced(messages))
+        return super().push_messages(self._coalesce_copies(messages))
 
     def pull_messages(self, *args: Any, **kwargs: Any) -> Iterable[Message]:
         """Return the replies that have arrived, with their original records."""
-        return [_separated(m) for m in super().pull_messages(*args, **kwargs)]
+        return [_restore_records(m) for m in super().pull_messages(*args, **kwargs)]
 
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> Iterable[Message]:
         """Coalesce and send messages; return replies with their original records."""
-        replies = super().send_and_receive(self._coalesced(messages), timeout=timeout)
-        return [_separated(m) for m in replies]
+        replies = super().send_and_receive(
+            self._coalesce_copies(messages), timeout=timeout
+        )
+        return [_restore_records(m) for m in replies]
 
-    def _coalesced(self, messages: Iterable[Message]) -> list[Message]:
+    def _coalesce_copies(self, messages: Iterable[Message]) -> list[Message]:
         """Return coalesced copies, which share metadata and IDs with the originals."""
         shared: dict[bool, Shared] = {False: {}, True: {}}
         coalesced = []
@@ -74,7 +76,7 @@ class CoalescingGrid(ForwardingGrid):
         return coalesced
 
 
-def _separated(reply: Message) -> Message:
+def _restore_records(reply: Message) -> Message:
     """Restore a reply's records; return an error reply if they are corrupted."""
     if reply.has_content() and is_coalesced(reply.content):
         try:

@@ -15,9 +15,9 @@ from fl_lowrank.flower.internals import is_http_grid_method
 from .waiting import ForwardingGrid
 
 #: Seconds to wait for a newly found reply. Small replies complete within this time.
-_MOMENT = 1.0
+_SMALL_REPLY_SECONDS = 1.0
 #: Seconds between two polls during that wait.
-_LOOK = 0.1
+_POLL_SECONDS = 0.1
 
 
 def prompt(grid: Grid) -> Grid:
@@ -53,15 +53,15 @@ class PromptGrid(ForwardingGrid):
         begun = [reply for reply in found if reply.request not in self._arriving]
         self._arriving |= {reply.request: reply for reply in begun}
         wanted = {*self._arriving}.intersection(*requests)
-        until = time.monotonic() + _MOMENT
+        until = time.monotonic() + _SMALL_REPLY_SECONDS
         while True:
-            replies += self._whole(wanted)
+            replies += self._pull_complete(wanted)
             small = any(reply.request in self._arriving for reply in begun)
             if not small or time.monotonic() > until:
                 return replies
-            time.sleep(_LOOK)
+            time.sleep(_POLL_SECONDS)
 
-    def _whole(self, requests: Iterable[str]) -> list[Message]:
+    def _pull_complete(self, requests: Iterable[str]) -> list[Message]:
         """Download and return the complete replies to these requests."""
         replies = list[Message]()
         for request in [i for i in requests if i in self._arriving]:

@@ -41,18 +41,18 @@ from .waiting import send_and_receive, tells_of_nobody
 #: Seconds before an unanswered registration request is repeated; doubles each time.
 RETRY_SECONDS = 30.0
 _RETRY_TIMEOUT = 30.0  # timeout of a repeated request, while registered nodes wait
-_MEETING_SECONDS = 5.0  # wait for idle nodes before an asynchronous loop
-_LOOK_SECONDS = 0.5  # between two polls for the first replies
+_IDLE_WAIT_SECONDS = 5.0  # wait for idle nodes before an asynchronous loop
+_POLL_SECONDS = 0.5  # between two polls for the first replies
 #: A killed SuperNode counts as connected for up to a minute, and may already be back
 #: under a new ID. If a key is still held after this time, two live nodes report it.
-_RIVAL_SECONDS = 90.0
+_DUPLICATE_SECONDS = 90.0
 _MAX_KEY = 128  # characters
 _MAX_ARRAYS = 1 << 16  # in a model
 _MAX_CLIENTS = 1 << 16  # size of the cache of sort keys
 
 #: Minimum time-to-live of a registration request. It is long because Flower logs an
 #: error for each expired reply, and clients may start slowly.
-_LATE_SECONDS = 3600.0
+_MIN_TTL_SECONDS = 3600.0
 
 #: Client key, version of fl-lowrank, and capabilities.
 Registration: TypeAlias = tuple[str, str, Reads]
@@ -94,14 +94,14 @@ class ClientRegistry:
         self._message_type = MessageType.TRAIN
         self._keys: dict[int, str] = {}
         self._reads: dict[int, Reads] = {}
-        self._asked: dict[int, float] = {}  # time of the last request
+        self._asked_at: dict[int, float] = {}  # time of the last request
         self._tries: Counter[int] = Counter()
-        self._under_way: dict[str, int] = {}  # node of each pending request
+        self._pending: dict[str, int] = {}  # node of each pending request
         self._claims: dict[int, tuple[Registration, float]] = {}  # of keys in use
-        self._without: dict[int, str] = {}  # error of each node without the mod
+        self._without_mod: dict[int, str] = {}  # error of each node without the mod
         self._has_warned = False
-        self._started: dict[int, str] = {}  # start time of each deployed node
-        self._before: dict[int, tuple[str, str, Reads]] = {}  # from a checkpoint
+        self._started_at: dict[int, str] = {}  # start time of each deployed node
+        self._checkpointed: dict[int, tuple[str, str, Reads]] = {}  # from a checkpoint
 
     def plain(self) -> str:
         """Return the deployed nodes' registrations as JSON, for a checkpoint.
@@ -110,15 +110,15 @@ class ClientRegistry:
         omitted and register again, because their fingerprints would take much space.
         """
         nodes = [
-            n for n in self._started if self.knows(n) and not self.reads(n).initial
+            n for n in self._started_at if self.knows(n) and not self.reads(n).initial
         ]
-        about = ((n, self._started[n], self._keys[n], self.reads(n)) for n in nodes)
+        about = ((n, self._started_at[n], self._keys[n], self.reads(n)) for n in nodes)
         return json.dumps([[*who, r.level, r.coalesced] for *who, r in about])
 
     def resume(self, plain: str) -> None:
         """Restore the registrations from `plain`; restarted nodes register again."""
         for node, started, key, level, coalesced in json.loads(plain):
-            self._before[node] = started, key, Reads(level, coalesced)
+            self._checkpointed[node] = started, key, Reads(level, coalesced)
 
     def key(self, node_id: int) -> str:
         """Return a node's client key, derived from its ID if it has not registered."""
@@ -130,7 +130,7 @@ class ClientRegistry:
 
     def silent(self) -> set[int]:
         """Return the nodes whose registration is still pending."""
-        return {*self._under_way.values(), *self._claims} - self._keys.keys()
+        return {*self._pending.values(), *self._claims} - self._keys.keys()
 
     def reads(self, node_id: int) -> Reads:
         """Return a client's capabilities, which depend on its release."""
@@ -173,38 +173,38 @@ class ClientRegistry:
         connected = list(grid.get_node_ids())
         if message_type and message_type != self._message_type and not self._keys:
             self._message_type = message_type
-            self._asked.clear()
+            self._asked_at.clear()
             self._tries.clear()
-            self._without.clear()
+            self._without_mod.clear()
         if tells_of_nobody(grid):
-            return self._meet(grid, fid, timeout)
-        self._take_late(grid, connected)
-        new = self._due(connected)
+            return self._refresh_deployed(grid, fid, timeout)
+        self._collect_late_replies(grid, connected)
+        new = self._nodes_to_ask(connected)
         errors: list[str] = []
         if new:
             if self._keys and all(self._tries[node] for node in new):
                 timeout = min(timeout, _RETRY_TIMEOUT)
-            registered, errors = self._ask(grid, new, fid, timeout)
-            self._asked |= dict.fromkeys(new, time.monotonic())
+            registered, errors = self._request_and_wait(grid, new, fid, timeout)
+            self._asked_at |= dict.fromkeys(new, time.monotonic())
             self._tries.update(new)
             claimed = {key for key, *_ in registered.values()}
-            rivals = [n for n in connected if self._keys.get(n) in claimed]
-            if rivals:
-                self._keep_living(grid, rivals, fid, timeout)
+            old_holders = [n for n in connected if self._keys.get(n) in claimed]
+            if old_holders:
+                self._drop_dead_holders(grid, old_holders, fid, timeout)
             self._learn(registered, set(connected))
         if new and not self._keys:  # disconnected nodes' keys count too
             if errors:
-                raise self._refusal(len(connected), errors[0])
-            self._tell_silence(connected, timeout)
-        return self._known(connected)
+                raise self._missing_mod_error(len(connected), errors[0])
+            self._warn_no_registration(connected, timeout)
+        return self._sorted_registered(connected)
 
-    def _known(self, connected: Sequence[int]) -> list[int]:
+    def _sorted_registered(self, connected: Sequence[int]) -> list[int]:
         known = [n for n in connected if n in self._keys]
         return sorted(known, key=lambda n: self.order(self._keys[n]))
 
-    def _tell_silence(self, connected: Sequence[int], seconds: float) -> None:
+    def _warn_no_registration(self, connected: Sequence[int], seconds: float) -> None:
         """Warn once that no node has registered, although clients had time to start."""
-        if self._has_warned or seconds <= _MEETING_SECONDS:
+        if self._has_warned or seconds <= _IDLE_WAIT_SECONDS:
             return
         self._has_warned = True
         text = (
@@ -225,7 +225,7 @@ class ClientRegistry:
             "logs of these SuperNodes to see why their ClientApps do not start"
         )
 
-    def _meet(self, grid: Grid, fid: bytes, timeout: float) -> list[int]:
+    def _refresh_deployed(self, grid: Grid, fid: bytes, timeout: float) -> list[int]:
         """Register a deployment's new nodes; wait only if none is registered yet.
 
         The nodes that are connected at the start of a run launch their apps at the same
@@ -235,22 +235,22 @@ class ClientRegistry:
         begin, waits = time.monotonic(), not self._keys
         deadline = begin + timeout
         while True:
-            connected = self._look(grid, fid, timeout, again=True)
+            connected = self._poll(grid, fid, timeout, again=True)
             now = time.monotonic()
             if self._keys:
                 deadline = min(deadline, now + (now - begin))
             if not waits or now >= deadline or self.silent().isdisjoint(connected):
                 break
-            time.sleep(_LOOK_SECONDS)
+            time.sleep(_POLL_SECONDS)
         if not self._keys and connected:
-            if self._without:
-                node, reason = min(self._without.items())
-                raise self._refusal(len(connected), f"node {node}: {reason}")
+            if self._without_mod:
+                node, reason = min(self._without_mod.items())
+                raise self._missing_mod_error(len(connected), f"node {node}: {reason}")
             if waits and now >= deadline:
-                self._tell_silence(connected, timeout)
-        return self._known(connected)
+                self._warn_no_registration(connected, timeout)
+        return self._sorted_registered(connected)
 
-    def _refusal(self, num_connected: int, reason: str) -> ProtocolError:
+    def _missing_mod_error(self, num_connected: int, reason: str) -> ProtocolError:
         return ProtocolError(
             f"{self._who}: none of {num_connected} nodes registered ({reason}); "
             f"check that {self._mod}() is the first of the ClientApp's mods"
@@ -262,7 +262,7 @@ class ClientRegistry:
         `listed` later registers busy nodes, and nodes that handle other message types.
         """
         with suppress(ProtocolError):
-            self.refresh(grid, fid, min(timeout, _MEETING_SECONDS))
+            self.refresh(grid, fid, min(timeout, _IDLE_WAIT_SECONDS))
 
     def meet_first(
         self, grid: Grid, fid: bytes, timeout: float, message_type: str
@@ -279,17 +279,17 @@ class ClientRegistry:
         deadline = time.monotonic() + timeout
         while not self._keys:
             with suppress(ProtocolError):  # others may still be starting
-                wait = min(timeout, _MEETING_SECONDS)
+                wait = min(timeout, _IDLE_WAIT_SECONDS)
                 self.refresh(grid, fid, wait, message_type)
             connected = list(grid.get_node_ids())
             if self._keys or self.silent().isdisjoint(connected):
                 break
             if time.monotonic() > deadline:
                 break
-            time.sleep(_LOOK_SECONDS)
-        if self._without and not self._keys:
-            node, reason = min(self._without.items())
-            raise self._refusal(len(connected), f"node {node}: {reason}")
+            time.sleep(_POLL_SECONDS)
+        if self._without_mod and not self._keys:
+            node, reason = min(self._without_mod.items())
+            raise self._missing_mod_error(len(connected), f"node {node}: {reason}")
 
     def listed(self, grid: Grid, fid: bytes, timeout: float) -> list[int]:
         """Return the nodes that are available now, and register new ones meanwhile.
@@ -297,15 +297,17 @@ class ClientRegistry:
         The call does not block, because a new node may be busy, starting or dead. The
         node is listed once it has replied. Nodes without the mod are listed last.
         """
-        connected = self._look(grid, fid, timeout)
-        if self._asked and not self._keys and not self._without:
-            silence = time.monotonic() - min(self._asked.values())
+        connected = self._poll(grid, fid, timeout)
+        if self._asked_at and not self._keys and not self._without_mod:
+            silence = time.monotonic() - min(self._asked_at.values())
             if silence > RETRY_SECONDS:
-                self._tell_silence(connected, silence)
-        others = [n for n in connected if n in self._without and n not in self._keys]
-        return self._known(connected) + others
+                self._warn_no_registration(connected, silence)
+        others = [
+            n for n in connected if n in self._without_mod and n not in self._keys
+        ]
+        return self._sorted_registered(connected) + others
 
-    def _look(
+    def _poll(
         self, grid: Grid, fid: bytes, timeout: float, *, again: bool = False
     ) -> list[int]:
         """Send and collect registrations without blocking; return connected nodes.
@@ -313,35 +315,35 @@ class ClientRegistry:
         With ``again``, nodes whose request has long been pending get another one.
         """
         if tells_of_nobody(grid):
-            previous, self._started = self._started, activation_times(grid)
+            previous, self._started_at = self._started_at, activation_times(grid)
             # From Flower 1.43 on no error reply reports requests that were lost in a
             # restart or have expired.
-            oldest = time.monotonic() - max(timeout, _LATE_SECONDS)
-            self._under_way = {
+            oldest = time.monotonic() - max(timeout, _MIN_TTL_SECONDS)
+            self._pending = {
                 id_: node
-                for id_, node in self._under_way.items()
-                if self._started.get(node) == previous.get(node)
-                and self._asked.get(node, math.inf) > oldest
+                for id_, node in self._pending.items()
+                if self._started_at.get(node) == previous.get(node)
+                and self._asked_at.get(node, math.inf) > oldest
             }
-            for node, (started, key, reads) in self._before.items():
-                if self._started.get(node) == started:
+            for node, (started, key, reads) in self._checkpointed.items():
+                if self._started_at.get(node) == started:
                     self._keys[node], self._reads[node] = key, reads
-            self._before = {}
+            self._checkpointed = {}
             if not self._asks:
-                self._admit(self._started.keys() - self._keys.keys())
-        connected = list(self._started or grid.get_node_ids())
-        silent = set() if again else {*self._under_way.values()}
-        if new := sorted({*self._due(connected)} - silent):
-            hellos = self._hellos(new, fid, timeout)
+                self._assume_registered(self._started_at.keys() - self._keys.keys())
+        connected = list(self._started_at or grid.get_node_ids())
+        silent = set() if again else {*self._pending.values()}
+        if new := sorted({*self._nodes_to_ask(connected)} - silent):
+            hellos = self._make_requests(new, fid, timeout)
             taken = set(grid.push_messages(hellos))
             asked = {m.metadata.message_id: m.metadata.dst_node_id for m in hellos}
-            self._under_way |= {i: node for i, node in asked.items() if i in taken}
-            self._asked |= dict.fromkeys(new, time.monotonic())
+            self._pending |= {i: node for i, node in asked.items() if i in taken}
+            self._asked_at |= dict.fromkeys(new, time.monotonic())
             self._tries.update(new)
-        self._take_late(grid, connected)
+        self._collect_late_replies(grid, connected)
         return connected
 
-    def _admit(self, nodes: Set[int]) -> None:
+    def _assume_registered(self, nodes: Set[int]) -> None:
         """Accept nodes without registration, and log what their apps require."""
         for node in nodes:
             self._keys[node] = self.key(node)
@@ -351,31 +353,31 @@ class ClientRegistry:
                 "%s: %s nodes participate without registration; each needs %s() of "
                 "this release as its first mod"
             )
-            log(INFO, text, self._who, len(self._started), self._mod)
+            log(INFO, text, self._who, len(self._started_at), self._mod)
 
-    def _take_late(self, grid: Grid, connected: Sequence[int]) -> None:
+    def _collect_late_replies(self, grid: Grid, connected: Sequence[int]) -> None:
         """Register the nodes whose replies arrived after the wait had ended."""
-        waiting = {i: n for i, n in self._under_way.items() if n not in self._keys}
-        self._under_way, now = waiting, time.monotonic()
+        waiting = {i: n for i, n in self._pending.items() if n not in self._keys}
+        self._pending, now = waiting, time.monotonic()
         if waiting:
-            replies = list(grid.pull_messages(list(self._under_way)))
-            registered, _ = self._read(self._under_way, replies)
+            replies = list(grid.pull_messages(list(self._pending)))
+            registered, _ = self._parse_replies(self._pending, replies)
             for reply in replies:
-                self._under_way.pop(reply.metadata.reply_to_message_id, None)
+                self._pending.pop(reply.metadata.reply_to_message_id, None)
             self._claims |= {node: (about, now) for node, about in registered.items()}
         if self._claims:
             held = {self._keys[node] for node in connected if node in self._keys}
             due = {
                 node: about
                 for node, (about, since) in self._claims.items()
-                if about[0] not in held or now - since > _RIVAL_SECONDS
+                if about[0] not in held or now - since > _DUPLICATE_SECONDS
             }
             for node in due:
                 del self._claims[node]
             if due:
                 self._learn(due, set(connected))
 
-    def _due(self, connected: Sequence[int]) -> list[int]:
+    def _nodes_to_ask(self, connected: Sequence[int]) -> list[int]:
         """Return the unregistered nodes that are due for a registration request.
 
         A node that got a substitute key because of a duplicate is included once the
@@ -385,28 +387,28 @@ class ClientRegistry:
         for node in connected:
             key, mark, _ = self._keys.get(node, "").rpartition(f"@{node}")
             if mark and key not in held:
-                del self._keys[node], self._asked[node], self._tries[node]
+                del self._keys[node], self._asked_at[node], self._tries[node]
         now = time.monotonic()
         return [
             node
             for node in connected
             if node not in self._keys
             and node not in self._claims
-            and now - self._asked.get(node, -math.inf)
+            and now - self._asked_at.get(node, -math.inf)
             > RETRY_SECONDS * 2.0 ** (self._tries[node] - 1)
         ]
 
-    def _keep_living(
-        self, grid: Grid, rivals: Sequence[int], fid: bytes, timeout: float
+    def _drop_dead_holders(
+        self, grid: Grid, old_holders: Sequence[int], fid: bytes, timeout: float
     ) -> None:
         """Unregister the nodes that no longer reply and whose keys new nodes claim.
 
         A killed SuperNode counts as connected for up to a minute, during which it may
         already be back under a new ID.
         """
-        alive, _ = self._ask(grid, rivals, fid, timeout)
-        self._asked |= dict.fromkeys(rivals, time.monotonic())
-        for node in set(rivals) - alive.keys():
+        alive, _ = self._request_and_wait(grid, old_holders, fid, timeout)
+        self._asked_at |= dict.fromkeys(old_holders, time.monotonic())
+        for node in set(old_holders) - alive.keys():
             del self._keys[node]
 
     def _learn(self, registered: Mapping[int, Registration], present: Set[int]) -> None:
@@ -432,21 +434,21 @@ class ClientRegistry:
             self._reads[node] = reads
         log(INFO, "%s: %s nodes registered", self._who, len(self._keys))
 
-    def _ask(
+    def _request_and_wait(
         self, grid: Grid, nodes: Sequence[int], fid: bytes, timeout: float
     ) -> tuple[dict[int, Registration], list[str]]:
         """Request registrations and wait; return them by node, and the error texts.
 
         Nodes whose app has not replied appear in neither result.
         """
-        hellos = self._hellos(nodes, fid, timeout)
+        hellos = self._make_requests(nodes, fid, timeout)
         replies = list(send_and_receive(grid, hellos, timeout=timeout))
         asked = {m.metadata.message_id: m.metadata.dst_node_id for m in hellos}
         answered = {"", *(reply.metadata.reply_to_message_id for reply in replies)}
-        self._under_way |= {i: n for i, n in asked.items() if i not in answered}
-        return self._read(asked, replies)
+        self._pending |= {i: n for i, n in asked.items() if i not in answered}
+        return self._parse_replies(asked, replies)
 
-    def _hellos(
+    def _make_requests(
         self, nodes: Sequence[int], fid: bytes, timeout: float
     ) -> list[Message]:
         """Return a registration request for each node."""
@@ -460,35 +462,35 @@ class ClientRegistry:
         hellos = []
         for node in nodes:
             content = RecordDict({self._key: ConfigRecord({self._key: request})})
-            ttl = max(timeout, _LATE_SECONDS)
+            ttl = max(timeout, _MIN_TTL_SECONDS)
             hellos.append(Message(content, node, self._message_type, ttl=ttl))
         return hellos
 
-    def _read(
+    def _parse_replies(
         self, asked: Mapping[str, int], replies: Iterable[Message]
     ) -> tuple[dict[int, Registration], list[str]]:
-        """Parse replies like `_ask`; ``asked`` maps each request's ID to its node."""
+        """Return registrations and errors; ``asked`` maps request IDs to nodes."""
         valid, failures = matched(self._who, asked, replies)
         answers = {asked[request]: m for request, m in (valid | failures).items()}
         registered: dict[int, Registration] = {}
-        errors, alike = [], dict[str, list[int]]()
+        errors, by_reason = [], dict[str, list[int]]()
         for node, reply in sorted(answers.items()):
-            if (registration := _registration(reply)) is not None:
+            if (registration := _parse_registration(reply)) is not None:
                 registered[node] = registration
                 continue
             otherwise = "its reply is not a registration"
             reason = str(reply.error.reason) if reply.has_error() else otherwise
-            alike.setdefault(reason, []).append(node)
+            by_reason.setdefault(reason, []).append(node)
             if not is_unanswered(reply):
                 errors.append(f"node {node}: {reason}")
-                self._without[node] = reason
-        for reason, (node, *others) in alike.items():
+                self._without_mod[node] = reason
+        for reason, (node, *others) in by_reason.items():
             more = f" and {len(others)} more" if others else ""
             log(WARNING, "%s: node %s%s: %s", self._who, node, more, reason)
         return registered, errors
 
 
-def _registration(reply: Message) -> Registration | None:
+def _parse_registration(reply: Message) -> Registration | None:
     if reply.has_error():
         return None
     record = reply.content.config_records.get(REQUEST_KEY, ConfigRecord())
@@ -505,19 +507,19 @@ def _registration(reply: Message) -> Registration | None:
     reads = Reads(
         level,
         level >= levels.COALESCED and "own-format" not in record,
-        _initial(record.get(INITIAL_KEY)),
+        _parse_fingerprints(record.get(INITIAL_KEY)),
     )
     return key, release_of(text if text.isprintable() else "?", reads.level), reads
 
 
-def _initial(value: object) -> frozenset[int]:
+def _parse_fingerprints(value: object) -> frozenset[int]:
     """Parse the fingerprints of a client's initial arrays."""
     data = value if isinstance(value, bytes) else b""
     if len(data) > 8 * _MAX_ARRAYS:
         return frozenset()
-    return _numbers_in(data)
+    return _fingerprint_set(data)
 
 
 @lru_cache(maxsize=16)  # most clients have the same arrays, and share one set
-def _numbers_in(data: bytes) -> frozenset[int]:
+def _fingerprint_set(data: bytes) -> frozenset[int]:
     return frozenset(np.frombuffer(data, "<u8", len(data) // 8).tolist())

@@ -66,13 +66,13 @@ class OrderedGrid(ForwardingGrid):
         self._message_type = MessageType.TRAIN
         self._deadline = time.monotonic() + wait
         #: Set if no node has registered. All connected nodes are then listed.
-        self._refusal: ProtocolError | None = None
+        self._registration_error: ProtocolError | None = None
         self.num_nodes = 0
 
     def get_node_ids(self) -> Iterable[int]:
         """Return the registered nodes, ordered by client key."""
         nodes = None
-        if self._refusal is None:
+        if self._registration_error is None:
             # A quarter of the wait, so that one hanging node does not use it up.
             seconds = max(self._deadline - time.monotonic(), 0.0)
             wait = min(self._wait / 4, seconds)
@@ -81,7 +81,7 @@ class OrderedGrid(ForwardingGrid):
                     self._grid, self._fid, wait, self._message_type
                 )
             except ProtocolError as error:
-                self._refusal = error
+                self._registration_error = error
         if nodes is None:
             nodes = sorted(self._grid.get_node_ids())
         if time.monotonic() >= self._deadline:
@@ -122,9 +122,9 @@ class OrderedGrid(ForwardingGrid):
         with drawing(draws):
             messages = list(configure(self))
             types = {message.metadata.message_type for message in messages}
-            if self._refusal is not None and types - {self._message_type}:
-                self._message_type, self._refusal = min(types), None
+            if self._registration_error is not None and types - {self._message_type}:
+                self._message_type, self._registration_error = min(types), None
                 messages = list(configure(self))
-        if self._refusal is not None:
-            raise self._refusal
+        if self._registration_error is not None:
+            raise self._registration_error
         return messages

@@ -18,8 +18,8 @@ from fl_lowrank.flower.internals import log, retry_invoker
 from .waiting import ForwardingGrid
 
 _PAUSE_SECONDS = 1.0
-_LONGEST = 86_400.0
-_TEXT = (
+_DEFAULT_TIMEOUT = 86_400.0
+_WARNING = (
     "The SuperLink responded with an internal error (HTTP 500), for example because "
     "its database is locked; see the SuperLink's log. Retrying for up to %.0f s"
 )
@@ -41,10 +41,12 @@ def outlast_server_errors(grid: Grid, timeout: float | None) -> None:
     while isinstance(grid, ForwardingGrid):
         grid = grid._grid
     if (invoker := retry_invoker(grid)) is not None:
-        invoker.invoke = _Outlasting(invoker, _LONGEST if timeout is None else timeout)
+        invoker.invoke = _RetryOnServerError(
+            invoker, _DEFAULT_TIMEOUT if timeout is None else timeout
+        )
 
 
-class _Outlasting:
+class _RetryOnServerError:
     """Replaces the ``invoke`` method of Flower's retry invoker.
 
     The ServerApp's heartbeats are retried too, because the run would end without them.
@@ -53,7 +55,7 @@ class _Outlasting:
     def __init__(self, invoker: Any, seconds: float) -> None:
         self._invoker = invoker
         self._seconds = seconds
-        self._has_told = False
+        self._has_warned = False
 
     def __call__(self, *args: Any, **options: Any) -> Any:
         begin, invoker = time.monotonic(), self._invoker
@@ -67,10 +69,10 @@ class _Outlasting:
                 is_over = seconds <= 0 or invoker.max_tries is not None
                 if status != HTTPStatus.INTERNAL_SERVER_ERROR or is_over:
                     raise
-                if not self._has_told:
-                    self._has_told = True
-                    log(WARNING, _TEXT, seconds)
+                if not self._has_warned:
+                    self._has_warned = True
+                    log(WARNING, _WARNING, seconds)
             else:
-                self._has_told = False
+                self._has_warned = False
                 return response
             time.sleep(_PAUSE_SECONDS)

@@ -111,15 +111,15 @@ class UnderWay:
     def __init__(self, grid: Grid) -> None:
         self._grid = grid
         self._attendance = Attendance(grid) if tells_of_nobody(grid) else None
-        self._later: Iterable[Message] = ()
+        self._unsent: Iterable[Message] = ()
         self._waiting: dict[str, Message] = {}
-        self._refused: list[Message] = []
+        self._rejected: list[Message] = []
         self._num_tasks = 0
 
     def send(self, messages: Iterable[Message]) -> None:
         """Send messages; a SuperNode handles its messages one at a time."""
         if self._attendance is None:
-            self._later = messages
+            self._unsent = messages
             return
         self._num_tasks += 1
         messages = list(messages)
@@ -128,7 +128,7 @@ class UnderWay:
             if id_:
                 self._waiting[id_] = message
             else:  # Flower rejects messages to disconnected nodes
-                self._refused.append(gone(message))
+                self._rejected.append(gone(message))
 
     def receive(self, timeout: float | None = None) -> Iterable[Message]:
         """Wait for the replies to all sent messages, and forget the unanswered ones.
@@ -137,9 +137,9 @@ class UnderWay:
         clients, and so extends the wait by one ``timeout``.
         """
         if self._attendance is None:
-            return self._grid.send_and_receive(self._later, timeout=timeout)
-        replies, waiting = self._refused, self._waiting
-        self._refused, self._waiting = [], {}
+            return self._grid.send_and_receive(self._unsent, timeout=timeout)
+        replies, waiting = self._rejected, self._waiting
+        self._rejected, self._waiting = [], {}
         seconds = math.inf if timeout is None else self._num_tasks * timeout
         deadline, self._num_tasks = time.monotonic() + seconds, 0
         while waiting and time.monotonic() < deadline:

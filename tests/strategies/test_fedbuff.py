@@ -43,7 +43,7 @@ def both(*args: object, **options: object) -> list[Strategy]:
 
 
 @pytest.mark.parametrize("way", [0, 1])
-def test_where_all_answer_at_once_it_is_fedavg(way: int) -> None:
+def test_without_staleness_fedbuff_equals_fedavg(way: int) -> None:
     strategy = both(NUM_NODES, NUM_NODES)[way]
     result = train(strategy, num_rounds=5)
     expected = fedavg_by_hand(5, range(NUM_NODES))
@@ -171,7 +171,7 @@ def slow_and_fast(**options: object) -> TimedGrid:
     ],
     ids=["default", "both ways", "sum of memories", "schedule"],
 )
-def test_it_reaches_the_optimum(settings: dict[str, object]) -> None:
+def test_compressed_fedbuff_reaches_the_optimum(settings: dict[str, object]) -> None:
     """Though updates are old, and each comes in parts."""
     inner = FedBuff(6, 3, fraction_evaluate=0.0)
     strategy = Compressed(inner, **{"uplink": "*: topk(fraction=0.5)", **settings})
@@ -250,7 +250,7 @@ def test_a_restart_goes_on_with_the_updates_that_have_come(
 
 
 @pytest.mark.parametrize("way", [0, 1])
-def test_nobody_waits_for_a_slow_line(way: int) -> None:
+def test_a_slow_link_does_not_delay_new_versions(way: int) -> None:
     """One client in four needs 80 s to send its update, the others a second."""
     up = [0.05, 4.0, 4.0, 4.0]
     app = app_of(lambda arrays, partition: {"w": 0.5 * arrays["w"]})

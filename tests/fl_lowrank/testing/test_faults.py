@@ -306,7 +306,7 @@ def answers(replies: list[Message]) -> Seen:
 
 
 @pytest.mark.slow
-def test_same_seed_same_world() -> None:
+def test_the_same_seed_gives_the_same_events() -> None:
     (one, found), (two, again) = run_with_faults(7), run_with_faults(7)
     assert one.events == two.events
     assert found == again

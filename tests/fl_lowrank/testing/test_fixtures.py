@@ -96,7 +96,7 @@ def test_an_exception_of_a_client_fails_the_test(federation: Federation) -> None
     assert caught.value.__notes__ == ["raised by the client app of partition 0"]
 
 
-def test_a_client_that_cannot_read_a_damaged_request_does_not(
+def test_a_corrupted_request_does_not_fail_the_test(
     federation: Federation,
 ) -> None:
     faults = ScriptedFaults({(1, 0): Fault(damage_request=True)})

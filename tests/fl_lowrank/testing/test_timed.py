@@ -119,7 +119,7 @@ def test_unequal_clients_and_slow_lines_show_what_to_choose(
     assert small < 0.7 * plain
 
 
-def test_a_line_needs_a_speed(federation: Federation) -> None:
+def test_bandwidth_must_be_positive(federation: Federation) -> None:
     with pytest.raises(ValueError, match="above 0 Mbit/s"):
         federation(CLIENTS, 2, up=0.0)
     with pytest.raises(ValueError, match="each of 2 clients"):

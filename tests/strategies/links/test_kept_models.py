@@ -58,7 +58,7 @@ def deployed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-def test_models_are_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_caching_does_not_change_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
     plain, before = run()
     monkeypatch.setattr("strategies.compressed.is_deployed", lambda: True)
     kept, after = run()

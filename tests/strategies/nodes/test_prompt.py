@@ -85,7 +85,7 @@ class SuperLink:
 
 @pytest.fixture
 def link(monkeypatch: pytest.MonkeyPatch) -> SuperLink:
-    monkeypatch.setattr(module, "_MOMENT", 0.0)
+    monkeypatch.setattr(module, "_SMALL_REPLY_SECONDS", 0.0)
     become_server(1)
     return SuperLink()
 
@@ -101,7 +101,7 @@ def values(replies: list[Message]) -> list[float]:
     return sorted(r.content["arrays"].to_numpy_ndarrays()[0][0] for r in replies)
 
 
-def test_a_reply_that_still_arrives_holds_no_other(link: SuperLink) -> None:
+def test_a_slow_upload_does_not_delay_other_replies(link: SuperLink) -> None:
     grid, ids = over(link), ["slow", "fast", "later"]
     link.begin("slow", 1.0, whole=False)
     link.begin("fast", 2.0)
@@ -116,10 +116,10 @@ def test_a_reply_that_still_arrives_holds_no_other(link: SuperLink) -> None:
     assert {*link.pulled.values()} == {1}  # no part travels twice
 
 
-def test_a_small_reply_is_not_left_for_the_next_look(
+def test_a_small_reply_is_returned_by_the_same_poll(
     link: SuperLink, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "_MOMENT", 60.0)
+    monkeypatch.setattr(module, "_SMALL_REPLY_SECONDS", 60.0)
     monkeypatch.setattr(module.time, "sleep", lambda seconds: link.to_come.clear())
     link.begin("small", 1.0, whole=False)
     assert values(over(link).pull_messages(["small"])) == [1.0]

@@ -128,7 +128,7 @@ def test_nodes_that_do_not_answer_are_asked_again_after_a_while(
     assert grid.exchange == 3
 
 
-def test_a_node_that_never_answers_costs_ever_less(
+def test_requests_to_a_silent_node_back_off(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Each asking of it lasts as long as it may; in between the others train."""
@@ -196,7 +196,7 @@ def test_a_client_of_another_release_is_named(
     assert any(line.endswith(f"runs fl-lowrank {named}") for line in lines)
 
 
-def test_no_introduction_at_all_is_an_error() -> None:
+def test_no_registration_at_all_is_an_error() -> None:
     grid = grid_of(2)
     grid.client_app = quadratic_app([])
     with pytest.raises(ProtocolError, match="none of 2 nodes registered"):
@@ -292,7 +292,7 @@ def test_who_claims_a_key_gets_it_when_its_holder_has_gone(
     assert registry.key(holder) == f"partition-0@{holder}"
 
 
-def test_a_stranger_alone_does_not_end_a_training() -> None:
+def test_one_node_without_the_mod_does_not_end_a_run() -> None:
     """Who was there before may come back, and is waited for."""
     faults = ScriptedFaults({(i, 2): Fault(reply=()) for i in range(1, 9)})
     grid = grid_of(3, faults=faults)

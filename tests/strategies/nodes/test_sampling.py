@@ -91,7 +91,7 @@ def test_the_users_own_random_numbers_are_not_disturbed() -> None:
     assert random.getstate() == before
 
 
-def test_they_are_not_disturbed_by_an_error_either() -> None:
+def test_the_global_random_state_is_restored_after_an_error() -> None:
     class Failing(FedAvg):
         def configure_train(self, *args: object) -> object:
             random.random()
@@ -198,7 +198,7 @@ def test_a_strategy_may_send_messages_of_a_type_of_its_own() -> None:
     assert samples[0] == samples[1]
 
 
-def test_without_the_mod_such_a_training_ends_too() -> None:
+def test_a_custom_message_type_without_the_mod_raises() -> None:
     strategy = Compressed(Fitting(fraction_evaluate=0.0), UPLINK)
     with pytest.raises(ProtocolError, match="none of 4 nodes registered"):
         train(strategy, fitting_app([]))

@@ -42,7 +42,7 @@ def address() -> Iterator[str]:
     server.server_close()
 
 
-def test_a_training_outlasts_them(
+def test_http_500_is_retried_until_the_timeout(
     address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     flower = pytest.importorskip(HTTP_GRID_MODULE).HttpGrid

@@ -31,7 +31,7 @@ from tests.strategies.nodes.network import NUM_NODES, Network
 @pytest.mark.sampled
 @pytest.mark.parametrize("timeout", [None, 3600.0, 20.0, 7.0, 0.0])
 @pytest.mark.parametrize("late", [0.0, 2.5, 14.0])
-def test_it_gets_what_flower_does_and_no_later(
+def test_send_and_receive_returns_flowers_replies_no_later(
     late: float,
     timeout: float | None,
     deployed: Callable[..., Network],
@@ -140,7 +140,7 @@ def test_a_training_does_not_end_while_a_node_receives(
     assert end <= grid.now < end + 2.0
 
 
-def test_a_loop_that_pushes_sends_whole_models_to_a_busy_node(
+def test_an_unregistered_busy_node_gets_uncompressed_models(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Who it is, and what it remembers, is known when it has answered."""
@@ -328,7 +328,7 @@ def test_nodes_that_are_connected_and_silent_are_named(
     assert grid.now < 700.0
 
 
-def test_a_training_that_goes_on_knows_the_nodes_that_are_still_there(
+def test_a_resumed_run_registers_only_restarted_nodes(
     tmp_path: Path, deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One was started anew meanwhile, perhaps with another release."""

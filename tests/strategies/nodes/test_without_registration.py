@@ -47,7 +47,7 @@ def test_the_first_message_is_one_to_train(inner, deployed, monkeypatch):
     np.testing.assert_allclose(result.arrays["w"].numpy(), expected, rtol=1e-5)
 
 
-def test_so_it_is_in_a_loop_that_waits_for_nobody(deployed, monkeypatch):
+def test_fedbuff_trains_without_registration(deployed, monkeypatch):
     grid = deployed(monkeypatch)
     questions = questions_to(grid.network)
     strategy = Compressed(FedBuff(3, 2), registration=False)
@@ -126,7 +126,7 @@ def test_simulated_clients_are_asked_all_the_same():
     assert set(strategy.ledger.clients) == {"partition-0", "partition-1"}
 
 
-def test_the_setting_is_a_truth_value():
+def test_registration_must_be_a_boolean():
     assert not Compressed(FedAvg(), registration="false").registration
     with pytest.raises(SettingError, match=r"registration.*true or false"):
         Compressed(FedAvg(), registration="later")

@@ -129,7 +129,7 @@ class FedBuff(FedAvg):
         self.version = Version(0, ArrayRecord())
         self._too_few: set[int] = set()  # node counts that were already logged
         self._patience = Patience(
-            type(self).__name__, _MAX_FAILURES * self.concurrency, "trainings"
+            type(self).__name__, _MAX_FAILURES * self.concurrency, "training jobs"
         )
         self._empty_buffer()
 

@@ -126,7 +126,9 @@ def test_a_client_that_fails_costs_its_own_training_alone(way: int) -> None:
     )
     assert sum("out of memory" in line for line in lines) >= 4
     app = quadratic_app([CompressionMod(), changing(fail, 0, 1, 2, 3)])
-    with pytest.raises(ProtocolError, match=r"12 trainings in a row.*out of memory"):
+    with pytest.raises(
+        ProtocolError, match=r"12 training jobs in a row.*out of memory"
+    ):
         train(both(4, 3)[way], app)
 
 

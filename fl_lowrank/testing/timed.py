@@ -26,7 +26,7 @@ PerClient: TypeAlias = float | Sequence[float] | Callable[[int], float]
 class TimedGrid(LoopbackGrid):
     """A `LoopbackGrid` with a virtual clock, which advances while the server waits.
 
-    PerClient client handles one message at a time. Local training runs in this process as
+    Each client handles one message at a time. Local training runs in this process as
     soon as it is requested, and the reply is held back until the clock reaches its
     arrival time. A virtual hour thus takes only as long as its computation. Messages
     other than training requests take only their transfer time.

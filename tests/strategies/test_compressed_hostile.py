@@ -33,7 +33,7 @@ from fl_lowrank.testing import LoopbackGrid
 from fl_lowrank.wire.framing import seal
 from fl_lowrank.wire.requests import REQUEST_KEY, STYPE, Reply, Request
 from strategies import Compressed
-from tests.fl_lowrank.compressors.hostile.forged_messages import (
+from tests.forged_messages import (
     DENSE,
     SEEDED,
     body_of,

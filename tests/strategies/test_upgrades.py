@@ -19,7 +19,7 @@ from fl_lowrank.wire import framing, payloads
 from fl_lowrank.wire.older_texts import BEFORE_NMSE, BEFORE_WATERFILL
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
 from strategies import Compressed, Consensus
-from tests.fl_lowrank.compressors.hostile.forged_messages import packing_all
+from tests.forged_messages import packing_all
 from tests.strategies.checkpoint.test_compressed import Killed
 from tests.strategies.decentralised import federation
 from tests.strategies.federation import (

@@ -13,7 +13,7 @@ import torch
 from fl_lowrank.errors import WireError
 from fl_lowrank.memory.client import Memory
 from tests.clients.memories import from_bytes, to_bytes
-from tests.fl_lowrank.compressors.hostile.forged_messages import mutated
+from tests.forged_messages import mutated
 
 NUM_MEMORIES = 10_000
 _FRAME = struct.Struct("<4sI")

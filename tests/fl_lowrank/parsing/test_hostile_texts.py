@@ -23,7 +23,7 @@ from fl_lowrank.errors import SettingError, SpecError, WireError
 from fl_lowrank.parsing.rules import MAX_RULES
 from fl_lowrank.parsing.syntax import MAX_DEPTH
 from fl_lowrank.wire.requests import Request
-from tests.fl_lowrank.compressors.hostile.forged_messages import SENDERS
+from tests.forged_messages import SENDERS
 from tests.instances import INSTANCES
 
 _CHILD = """

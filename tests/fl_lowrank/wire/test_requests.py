@@ -18,7 +18,7 @@ from fl_lowrank.wire.requests import (
     Reply,
     Request,
 )
-from tests.fl_lowrank.compressors.hostile.forged_messages import mutated
+from tests.forged_messages import mutated
 
 MOST = 2**64 - 1
 REQUEST = Request(

@@ -18,7 +18,7 @@ from fl_lowrank.errors import WireError
 from fl_lowrank.types import Coding
 from fl_lowrank.wire.framing import open_sealed, seal
 from fl_lowrank.wire.payloads import TensorLayout
-from tests.fl_lowrank.compressors.hostile.forged_messages import (
+from tests.forged_messages import (
     ALL,
     DENSE,
     EDEN,

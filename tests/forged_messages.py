@@ -1,4 +1,4 @@
-"""Honest messages, damage to them, and messages forged by hand."""
+"""Helpers for tests of untrusted input: valid, corrupted and forged messages."""
 
 from __future__ import annotations
 

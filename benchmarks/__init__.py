@@ -1,1 +1,1 @@
-"""Measurements that anyone can repeat."""
+"""Reproducible benchmarks; run each with ``python -m benchmarks.NAME``."""

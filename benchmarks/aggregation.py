@@ -1,14 +1,15 @@
-"""Time and memory of a server that averages 100 replies, dense or compressed.
+"""CPU time and RAM of a server that averages 100 replies, dense or compressed.
 
-``python -m benchmarks.aggregation`` makes 100 updates of the 1,474,550-parameter
-network and averages them with Flower's ``FedAvg``, dense, and as compressed replies
-with what `Compressed` does between the grid and its inner strategy: reading (entropy
-decoding and checks) and adding, each alone, and both for one reply after the other as
-a server does, which takes longer, since each drives the other out of the cache. Times
-are the processor's on one thread, the best of several turns. The peak is of a process
-that averages compressed replies with nothing else, beyond what it held with the replies
-alone, in float32 models: until the mean is handed to Flower's strategy, and with what
-that does with it. The exit code is 1 if a bar is missed.
+``python -m benchmarks.aggregation`` generates 100 updates of the network with 1,474,550
+parameters. It averages them uncompressed with Flower's ``FedAvg``, and compressed as
+`Compressed` does. Reading (entropy decoding and validation) and adding are timed
+separately, and also interleaved per reply as on a real server. Interleaving is slower,
+because each phase evicts the other's data from the CPU cache. Times are CPU times on
+one thread, the best of several repetitions.
+
+Peak RAM is measured in a separate process, on top of the RAM that holds the replies, in
+multiples of the float32 model. It is reported up to the point where Flower's strategy
+receives the mean, and for the complete round. The exit code is 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -47,25 +48,25 @@ from strategies.links.uplink import Uplink
 from strategies.matching import Asked
 
 NUM_CLIENTS = 100
-#: Least speed-up over dense averaging, as a server does it and of adding alone.
-BARS: dict[str, tuple[float, float] | None] = {
+#: Minimum speed-up over dense averaging: of reading and adding, and of adding alone.
+TARGETS: dict[str, tuple[float, float] | None] = {
     "topk(fraction=0.01)": (3.0, 10.0),
     "topk(fraction=0.01) >> natural()": None,
     "powersgd(rank=4)": None,
     "sketch(fraction=0.01, capacity=0.3)": None,
     "sparse_dithering(nu=0.1)": None,
 }
-#: Bars of methods that are measured only if ``--methods`` names them.
-MORE_BARS: dict[str, tuple[float, float] | None] = {"ecsq(nmse=0.1)": (1.0, 1.0)}
+#: Targets of methods that are measured only if ``--methods`` names them.
+MORE_TARGETS: dict[str, tuple[float, float] | None] = {"ecsq(nmse=0.1)": (1.0, 1.0)}
 MAX_MODELS = 3.0
-#: So many messages differ; the others are copies, which take the same time.
+#: Number of distinct messages; the others are copies, which take the same time.
 _NUM_DIFFERENT = 10
 _PARTS = ("read", "add", "both")
 
 
 @dataclass(frozen=True)
 class Row:
-    """One method; times in milliseconds of the processor for all replies."""
+    """The results of one compressor; times are CPU milliseconds for all replies."""
 
     text: str
     read_ms: float
@@ -77,21 +78,23 @@ class Row:
 
     @property
     def ratios(self) -> tuple[float, float]:
-        """Speed-up with reading, and of adding alone."""
+        """Speed-up of reading and adding together, and of adding alone."""
         return self.dense_ms / self.both_ms, self.dense_ms / self.add_ms
 
     @property
     def missed(self) -> bool:
-        """Whether a bar is missed."""
-        bars = (BARS | MORE_BARS).get(self.text)
-        if bars is None:
+        """Whether a target is missed."""
+        targets = (TARGETS | MORE_TARGETS).get(self.text)
+        if targets is None:
             return False
-        too_slow = any(r < bar for r, bar in zip(self.ratios, bars, strict=True))
+        too_slow = any(
+            r < target for r, target in zip(self.ratios, targets, strict=True)
+        )
         return too_slow or self.peak_models > MAX_MODELS
 
 
 def update(seed: int) -> dict[str, torch.Tensor]:
-    """Draw an update of the network."""
+    """Generate a random update of the network."""
     generator = torch.Generator().manual_seed(seed)
     return {
         name: torch.randn(t.shape, generator=generator) for name, t in LAYOUT.items()
@@ -113,7 +116,7 @@ def replies(text: str) -> list[bytes]:
 
 
 def message_of(client: int, arrays: ArrayRecord) -> Message:
-    """Give a client's reply."""
+    """Return a client's reply."""
     metrics = MetricRecord({"num-examples": 100})
     content = RecordDict({"arrays": arrays, "metrics": metrics})
     request = Message(RecordDict(), dst_node_id=client + 1, message_type="train")
@@ -121,7 +124,7 @@ def message_of(client: int, arrays: ArrayRecord) -> Message:
 
 
 def dense_replies() -> list[Message]:
-    """Give the clients' models as Flower's own messages."""
+    """Return the clients' models as uncompressed Flower messages."""
     return [
         message_of(i, ArrayRecord(update(i % _NUM_DIFFERENT)))
         for i in range(NUM_CLIENTS)
@@ -130,10 +133,12 @@ def dense_replies() -> list[Message]:
 
 def read(sums: UpdateSum, data: Sequence[bytes]) -> list[ReadUpdate]:
     """Decode and check the bytes of the updates."""
-    return [_good(found) for found in sums.read_all((one, LAYOUT) for one in data)]
+    return [
+        _raise_if_error(found) for found in sums.read_all((one, LAYOUT) for one in data)
+    ]
 
 
-def _good(found: ReadUpdate | CompressionError) -> ReadUpdate:
+def _raise_if_error(found: ReadUpdate | CompressionError) -> ReadUpdate:
     if isinstance(found, CompressionError):
         raise found
     return found
@@ -150,12 +155,12 @@ def read_and_add(data: Sequence[bytes]) -> None:
     """Read and add one reply after the other, as a server does in each round."""
     sums = UpdateSum(LAYOUT)
     for i, found in enumerate(sums.read_all((one, LAYOUT) for one in data)):
-        sums.put(str(i), _good(found))
+        sums.put(str(i), _raise_if_error(found))
     sums.close()
 
 
-class Noting(FedAvg):
-    """Notes the peak of memory before its own work, in bytes."""
+class PeakRecordingFedAvg(FedAvg):
+    """FedAvg that records the peak RAM, in bytes, before it aggregates."""
 
     peak = 0
 
@@ -168,18 +173,18 @@ class Noting(FedAvg):
 
 
 def server_round(text: str, inner: FedAvg) -> Callable[[], object]:
-    """Prepare what `Compressed` does with the replies of a round."""
+    """Return a function that aggregates a round's replies as `Compressed` does."""
     memories = Memories(feedbacks.named("ef"))
     arrays = ArrayRecord(update(0))
     sent = SentModel({"arrays": arrays})
-    heard = []
+    matched = []
     for i, lossy in enumerate(replies(text)):
         request = memories.open(str(i))
         exact, _ = ModelCodec("identity()").encode({}, {}, fll.rng.stream(0))
         packed = Reply.to(request, turn=i + 1, lossy=lossy, exact=exact).pack()
         array = Array("uint8", (len(packed),), STYPE, packed)
         message = message_of(i, ArrayRecord({"fl-lowrank": array}))
-        heard.append((Asked(str(i), 1, "train", sent, request), message))
+        matched.append((Asked(str(i), 1, "train", sent, request), message))
     uplink = Uplink(parse_scheduled(text), "num-examples", ())
     limit = NormLimit(1000.0)
     exchange = Exchange(memories.feedback, uplink, limit, 0, 600.0, scale_key="lr")
@@ -187,7 +192,7 @@ def server_round(text: str, inner: FedAvg) -> Callable[[], object]:
     round_ = Round(exchange, exchange.uplink, 1, inner)
 
     def run() -> object:
-        accepted, memories = round_.collect(heard)
+        accepted, memories = round_.collect(matched)
         assert len(accepted) == NUM_CLIENTS
         return round_.average(accepted, memories, [])
 
@@ -195,14 +200,14 @@ def server_round(text: str, inner: FedAvg) -> Callable[[], object]:
 
 
 def peak_models(text: str) -> tuple[float, float]:
-    """Run a server's round; give two peaks of memory beyond that of the replies.
+    """Run one round on the server; return two RAM peaks, on top of the replies.
 
-    They are in sizes of the model: until Flower's strategy gets the mean, and of the
-    whole round.
+    Both are in multiples of the model size: the peak until Flower's strategy receives
+    the mean, and the peak of the complete round.
     """
     torch.set_num_threads(1)
     become_server(1)
-    inner = Noting()
+    inner = PeakRecordingFedAvg()
     run = server_round(text, inner)
     before = _peak_bytes(reset=True)
     run()
@@ -210,7 +215,7 @@ def peak_models(text: str) -> tuple[float, float]:
 
 
 def _peak_bytes(*, reset: bool = False) -> int:
-    """Give the most memory this process has had, since the last reset."""
+    """Return this process's peak resident set size since the last reset."""
     if reset:
         gc.collect()
         Path("/proc/self/clear_refs").write_text("5")
@@ -220,7 +225,7 @@ def _peak_bytes(*, reset: bool = False) -> int:
 
 
 def measure(texts: Sequence[str], turns: int) -> list[Row]:
-    """Time the methods, and measure their memory in processes of their own."""
+    """Time the compressors, and measure each one's RAM in a separate process."""
     become_server(1)
     dense = dense_replies()
     actions: dict[str, Callable[[], object]] = {
@@ -244,16 +249,18 @@ def measure(texts: Sequence[str], turns: int) -> list[Row]:
 
 def show(rows: Sequence[Row], console: Console) -> None:
     """Print rows as a table."""
-    table = Table(title=f"{NUM_CLIENTS} dense replies: {rows[0].dense_ms:.0f} ms")
-    table.add_column("compressor")
+    table = Table(
+        title=f"FedAvg on {NUM_CLIENTS} dense replies: {rows[0].dense_ms:.0f} ms"
+    )
+    table.add_column("Compressor")
     for column in (
-        "read ms",
-        "add ms",
-        "both ms",
-        "speed-up",
-        "of adding",
-        "peak, models",
-        "+ Flower",
+        "Read\n(ms)",
+        "Add\n(ms)",
+        "Both\n(ms)",
+        "Speed-up,\nboth",
+        "Speed-up,\nadd only",
+        "Peak RAM\n(models)",
+        "Peak RAM\nwith FedAvg",
     ):
         table.add_column(column, justify="right")
     for row in rows:
@@ -273,13 +280,23 @@ def show(rows: Sequence[Row], console: Console) -> None:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Print the table; gives the exit code."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.aggregation")
-    parser.add_argument(
-        "--methods", nargs="+", default=list(BARS), help="compressors to measure"
+    """Print the table, and return the exit code."""
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.aggregation",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
-        "--turns", type=int, default=5, help="number of turns, of which the best counts"
+        "--methods",
+        nargs="+",
+        default=list(TARGETS),
+        help="spec strings of the compressors to measure",
+    )
+    parser.add_argument(
+        "--turns",
+        type=int,
+        default=5,
+        help="number of repetitions; the fastest one is reported",
     )
     options = parser.parse_args(arguments)
     torch.set_num_threads(1)
@@ -289,7 +306,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     show(rows, console)
     missed = [row.text for row in rows if row.missed]
     if missed:
-        console.print(f"missed: {', '.join(missed)}", style="red")
+        console.print(f"missed its target: {', '.join(missed)}", style="red")
     return int(bool(missed))
 
 

@@ -1,11 +1,12 @@
-"""Errors of ``budget(bytes=...)`` beside those of fixed settings at equal bytes.
+"""The error of ``budget(bytes=...)`` against fixed compressors at equal size.
 
-``python -m benchmarks.allocation`` trains models for some batches on real data, sends
-their updates with one setting for all tensors, and then with a budget of just as many
-bytes. It ends with exit code 1 if that ever takes more bytes, or loses more.
+``python -m benchmarks.allocation`` trains models for a few batches on real data. It
+compresses each update with one fixed compressor for all tensors, and then with a byte
+budget of the same size. The exit code is 1 if the budget ever gives a larger message or
+a larger error.
 
-The CNN and ResNet-18 need data, see `benchmarks.real_models`; without them the CNN of
-the digits is measured.
+The CNN and ResNet-18 need the data folder (see `benchmarks.real_models`); without it,
+the digits CNN is measured.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ SETTINGS = (
 
 @dataclass(frozen=True)
 class Sent:
-    """The size of a message, its relative squared error, and the time of encoding."""
+    """A message's size, its normalized squared error (NMSE), and its encoding time."""
 
     num_bytes: int
     nmse: float
@@ -40,7 +41,7 @@ class Sent:
 
 
 def send(text: str, update: Mapping[str, Tensor]) -> Sent:
-    """Compress an update by rules, and measure the message."""
+    """Compress an update with a spec string, and measure the message."""
     codec = fll.ModelCodec(text)
     start = time.perf_counter()
     data, _ = codec.encode(update, {}, fll.rng.stream(0, "allocation"))
@@ -52,15 +53,23 @@ def send(text: str, update: Mapping[str, Tensor]) -> Sent:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Print a table for each model; gives the exit code."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.allocation")
-    parser.add_argument("models", nargs="*", help=f"out of {', '.join(TRAINING)}")
+    """Print a table for each model, and return the exit code."""
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.allocation",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("models", nargs="*", help=f"any of {', '.join(TRAINING)}")
     chosen = parser.parse_args(arguments).models
     console, missed = Console(width=None if sys.stdout.isatty() else 120), False
     for name in chosen or available("cnn", "resnet18") or ["digits-cnn"]:
         update = real_update(name)
-        table = Table("the same for all", title=name)
-        for column in ("bytes", "NMSE", "seconds", "budget: bytes", "NMSE", "seconds"):
+        table = Table("Fixed compressor", title=name)
+        for column in (
+            f"{method}:\n{metric}"
+            for method in ("Fixed", "Budget")
+            for metric in ("bytes", "NMSE", "seconds")
+        ):
             table.add_column(column, justify="right")
         for text in SETTINGS:
             fixed = send(text, update)

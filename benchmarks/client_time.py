@@ -1,12 +1,13 @@
-"""Share of a client's processor time that compression takes, with AdamW's moments.
+"""The fraction of a client's CPU time spent on compression, including AdamW's moments.
 
-``python -m benchmarks.client_time`` trains the experiment ``shakespeare`` in its
-setting ``compressed`` (a transformer of 0.42 million parameters, 20 steps a round),
-with another uplink, in this process, on one thread. A client's time is that of its
-whole ClientApp. Training is what the app's own function takes of it; the rest is the
-mod's: reading the model and the moments, compressing both, and the memory. A round goes
-before that is not measured, since PyTorch loads much of itself when it first trains.
-The exit code is 1 if the bar is missed.
+``python -m benchmarks.client_time`` runs the ``compressed`` setting of the
+``shakespeare`` experiment (a transformer with 0.42 million parameters, 20 steps per
+round) with the given uplink, in this process and on one thread. Training time is the
+time of the app's train function. The rest of the ClientApp's time belongs to the mod:
+decoding and compressing the model and the moments, and error feedback. One warm-up
+round is not measured, because PyTorch loads much of its code on first use.
+
+The exit code is 1 if the target is missed.
 """
 
 from __future__ import annotations
@@ -31,25 +32,25 @@ from simulations import client_app, server_app
 from simulations.connecting import tell_place
 from simulations.experiments import SHAKESPEARE
 
-#: Most that compression may take of a client's time.
-BAR = 0.15
+#: Maximum fraction of a client's time that compression may take.
+TARGET = 0.15
 
 
 @dataclass
 class ClientTime:
-    """Processor seconds of the clients of all rounds, and of their training alone."""
+    """The clients' CPU seconds over all rounds: in total, and for training alone."""
 
     total: float = 0.0
     training: float = 0.0
 
     @property
     def share(self) -> float:
-        """The share that is not training."""
+        """The fraction of the time that is not training."""
         return 1 - self.training / self.total
 
 
 def measure(num_rounds: int, uplink: str) -> ClientTime:
-    """Train for some rounds, four clients in each."""
+    """Train with four clients per round, and measure their CPU time."""
     found = ClientTime()
 
     def time_training(
@@ -67,7 +68,7 @@ def measure(num_rounds: int, uplink: str) -> ClientTime:
     def answer(message: Message, context: Context) -> Message:
         begin = time.process_time()
         reply = app(message, context)
-        if message.metadata.message_type == "train":  # not "how much data have you?"
+        if message.metadata.message_type == "train":  # skip the partition query
             found.total += time.process_time() - begin
         return reply
 
@@ -84,8 +85,12 @@ def measure(num_rounds: int, uplink: str) -> ClientTime:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Print the share; gives the exit code."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.client_time")
+    """Print the fraction, and return the exit code."""
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.client_time",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument(
         "--rounds",
         type=int,
@@ -93,7 +98,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         help="number of rounds, each with four clients",
     )
     parser.add_argument(
-        "--uplink", default="waterfill(ratio=0.01)", help="compressor of the updates"
+        "--uplink",
+        default="waterfill(ratio=0.01)",
+        help="spec string of the uplink compressor (default: %(default)s)",
     )
     options = parser.parse_args(arguments)
     torch.set_num_threads(1)
@@ -102,10 +109,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         found = measure(options.rounds, options.uplink)
     milliseconds = 250 * (found.total - found.training) / options.rounds
     Console().print(
-        f"compression takes {found.share:.1%} of a client's processor time, "
-        f"{milliseconds:.0f} ms a round (bar: {BAR:.0%})"
+        f"compression takes {found.share:.1%} of a client's CPU time, "
+        f"{milliseconds:.0f} ms per round (target: at most {TARGET:.0%})"
     )
-    return int(found.share > BAR)
+    return int(found.share > TARGET)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A client that trains the CNN on noise, and notes the time."""
+"""A client that trains the CNN on random data, and records its time."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _SHAPE, _NUM_CLASSES, _BATCH_SIZE, LR = (1, 28, 28), 10, 32, 0.01
 
 @dataclass
 class TimedApp:
-    """A ClientApp, and the seconds that each of its trainings took."""
+    """A ClientApp, and the wall-clock seconds of each of its training requests."""
 
     app: ClientApp
     seconds: list[float] = field(default_factory=list)
@@ -38,12 +38,12 @@ class TimedApp:
 
 
 def cnn_arrays() -> ArrayRecord:
-    """Give the initial model, of 1,474,550 parameters."""
+    """Return the initial model, of 1,474,550 parameters."""
     return ArrayRecord(build_model("cnn", _SHAPE, _NUM_CLASSES, 0).state_dict())
 
 
 def cnn_app(mods: Sequence[Mod], num_images: int) -> TimedApp:
-    """Make an app that trains the CNN for one epoch."""
+    """Create an app that trains the CNN for one epoch."""
     app = ClientApp(mods=list(mods))
     model = build_model("cnn", _SHAPE, _NUM_CLASSES, 0)
     x, y = noise(num_images)
@@ -63,7 +63,7 @@ def cnn_app(mods: Sequence[Mod], num_images: int) -> TimedApp:
 
 
 def noise(count: int) -> tuple[Tensor, Tensor]:
-    """Draw images and labels; training takes as long as on real ones."""
+    """Generate random images and labels, which train as fast as real ones."""
     generator = torch.Generator().manual_seed(0)
     x = torch.randn(count, *_SHAPE, generator=generator)
     return x, torch.randint(_NUM_CLASSES, (count,), generator=generator)

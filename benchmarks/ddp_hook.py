@@ -1,10 +1,11 @@
-"""PyTorch's ``DistributedDataParallel`` with our communication hook and with others.
+"""PyTorch DDP with this library's communication hook, against other hooks.
 
-``python -m benchmarks.ddp_hook`` trains one model in two processes, which talk by gloo
-on the loopback interface: in float32, with PyTorch's own PowerSGD hook, and with
-compressors of this library. Bytes are those that the kernel has sent on a process's
-sockets, without the first steps, in which PyTorch's hook sends whole gradients. Times
-are the processor's for the quickest step, so that a busy machine changes them little.
+``python -m benchmarks.ddp_hook`` trains one model in two processes that communicate
+over gloo on the loopback interface: uncompressed, with PyTorch's PowerSGD hook, and
+with this library's compressors. Bytes are those that the kernel sent on one process's
+sockets, excluding the first steps, in which PyTorch's hook sends uncompressed
+gradients. Times are the CPU time of the fastest step, so other load on the machine has
+little effect.
 """
 
 from __future__ import annotations
@@ -39,8 +40,8 @@ from simulations.models import build_model
 from simulations.training import SGD, evaluate
 
 NUM_PROCESSES = 2
-#: The fewest that PyTorch's hook allows.
-NUM_WHOLE_STEPS = 2
+#: Uncompressed warm-up steps: the minimum that PyTorch's hook allows.
+NUM_WARMUP_STEPS = 2
 FLOAT32 = "float32"
 POWERSGD_HOOK = "PyTorch's powerSGD_hook, rank "
 METHODS = (
@@ -52,19 +53,19 @@ METHODS = (
     "powersgd(rank=4)",
     "sign()",
 )
-#: Where Linux's ``struct tcp_info`` has the bytes that were sent.
+#: Offset of the count of sent bytes in Linux's ``struct tcp_info``.
 _BYTES_SENT = 200
 
 
 @dataclass(frozen=True)
 class Task:
-    """The training that all methods do."""
+    """The training task that all methods share."""
 
     dataset: str = "digits"
     model: str = "digits-cnn"
     epochs: int = 15
     lr: float = 0.1
-    batch_size: int = 16  # of each process
+    batch_size: int = 16  # per process
 
 
 @dataclass(frozen=True)
@@ -76,9 +77,9 @@ class Training:
     accuracy : float
         Accuracy of the model on the test set.
     step_bytes : float
-        Mean of the bytes that this process has sent in a step.
+        Average bytes that this process sent per step.
     step_ms : float
-        Processor time of its quickest step.
+        CPU time of the fastest step, in milliseconds.
     """
 
     accuracy: float
@@ -92,14 +93,14 @@ def register(model: DistributedDataParallel, method: str) -> None:
         from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as hooks
 
         rank = int(method.removeprefix(POWERSGD_HOOK))
-        state = hooks.PowerSGDState(None, rank, start_powerSGD_iter=NUM_WHOLE_STEPS)
+        state = hooks.PowerSGDState(None, rank, start_powerSGD_iter=NUM_WARMUP_STEPS)
         model.register_comm_hook(state, hooks.powerSGD_hook)
     elif method != FLOAT32:
         model.register_comm_hook(CompressionState(model, method), compression_hook)
 
 
 def sent_bytes() -> int:
-    """Count what this process has sent on the connections that it has."""
+    """Count the bytes that this process has sent on its open TCP connections."""
     total = 0
     for connection in psutil.Process().net_connections("tcp"):
         if connection.status != psutil.CONN_ESTABLISHED:
@@ -111,11 +112,13 @@ def sent_bytes() -> int:
 
 
 def train(rank: int, store: str, method: str, task: Task, seed: int) -> Training:
-    """Train in one process of the group that meets in the file ``store``."""
+    """Train as one rank of the process group that uses the file store ``store``."""
     torch.set_num_threads(1)
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-    meeting = dist.FileStore(store, NUM_PROCESSES)
-    dist.init_process_group("gloo", store=meeting, rank=rank, world_size=NUM_PROCESSES)
+    file_store = dist.FileStore(store, NUM_PROCESSES)
+    dist.init_process_group(
+        "gloo", store=file_store, rank=rank, world_size=NUM_PROCESSES
+    )
     try:
         return _trained(rank, method, task, seed)
     finally:
@@ -131,7 +134,7 @@ def _trained(rank: int, method: str, task: Task, seed: int) -> Training:
     batches = batches_of(len(data.train_y), task, seed)
     bytes_before, best = 0, math.inf
     for step, batch in enumerate(batches):
-        if step == NUM_WHOLE_STEPS:
+        if step == NUM_WARMUP_STEPS:
             dist.barrier()
             bytes_before, best = sent_bytes(), math.inf
         begin = time.process_time()
@@ -140,14 +143,14 @@ def _trained(rank: int, method: str, task: Task, seed: int) -> Training:
         functional.cross_entropy(model(data.train_x[own]), data.train_y[own]).backward()
         optimizer.step()
         best = min(best, time.process_time() - begin)
-    dist.barrier()  # all has arrived
-    num_bytes, steps = sent_bytes() - bytes_before, len(batches) - NUM_WHOLE_STEPS
+    dist.barrier()  # all messages have arrived
+    num_bytes, steps = sent_bytes() - bytes_before, len(batches) - NUM_WARMUP_STEPS
     _, accuracy = evaluate(network, data.test_x, data.test_y)
     return Training(accuracy, num_bytes / steps, 1000 * best)
 
 
 def batches_of(count: int, task: Task, seed: int) -> list[Tensor]:
-    """Give the samples of each step, of all processes together, whole batches alone."""
+    """Return each step's sample indices for all processes; drop incomplete batches."""
     generator = torch.Generator().manual_seed(seed)
     size = NUM_PROCESSES * task.batch_size
     return [
@@ -161,15 +164,15 @@ def batches_of(count: int, task: Task, seed: int) -> list[Tensor]:
 def measure(
     methods: Sequence[str], task: Task, seeds: Sequence[int]
 ) -> dict[str, list[Training]]:
-    """Train with each method and seed; give the measurements of the first process."""
+    """Train with each method and seed, and return the measurements of rank 0."""
     found: dict[str, list[Training]] = {method: [] for method in methods}
     context = multiprocessing.get_context("spawn")
-    # New processes for each training have no connections of the one before.
+    # Start new processes for each run, so that no earlier connections are counted.
     pool = context.Pool(NUM_PROCESSES, maxtasksperchild=1)
     with pool, tempfile.TemporaryDirectory() as folder:
         for seed, method in itertools.product(seeds, methods):
             store = str(Path(folder) / f"{seed} {methods.index(method)}")
-            # Each waits for the other, so that no process gets two of them.
+            # The ranks wait for each other, so no worker process gets two of them.
             tasks = [(rank, store, method, task, seed) for rank in range(NUM_PROCESSES)]
             found[method].append(pool.starmap(train, tasks, chunksize=1)[0])
             print(f"seed {seed}, {method}: {found[method][-1]}", file=sys.stderr)
@@ -179,8 +182,8 @@ def measure(
 def show(found: Mapping[str, Sequence[Training]], console: Console) -> None:
     """Print what was measured as a table."""
     table = Table()
-    table.add_column("gradients")
-    for column in ("accuracy", "bytes a step", "times fewer", "ms a step"):
+    table.add_column("Gradient compression")
+    for column in ("Accuracy", "Bytes per step", "Ratio", "CPU ms per step"):
         table.add_column(column, justify="right")
     most = max(t.step_bytes for trainings in found.values() for t in trainings)
     for method, trainings in found.items():
@@ -192,30 +195,41 @@ def show(found: Mapping[str, Sequence[Training]], console: Console) -> None:
             method,
             f"{accuracy:.3f}",
             f"{step_bytes:,.0f}",
-            f"{most / step_bytes:.1f}",
+            f"{most / step_bytes:.1f}x",
             f"{step_ms:.1f}",
         )
     console.print(table)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Print the table; gives the exit code."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.ddp_hook")
+    """Print the table, and return the exit code."""
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.ddp_hook",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument(
         "--methods",
         nargs="+",
         default=list(METHODS),
-        help="compressors, or names of other hooks",
+        help="spec strings of compressors, or the names of PyTorch's hooks as in the "
+        "table",
     )
-    parser.add_argument("--dataset", default=Task.dataset)
-    parser.add_argument("--model", default=Task.model)
-    parser.add_argument("--epochs", type=int, default=Task.epochs)
-    parser.add_argument("--lr", type=float, default=Task.lr)
+    parser.add_argument(
+        "--dataset", default=Task.dataset, help="dataset (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--model", default=Task.model, help="model (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--epochs", type=int, default=Task.epochs, help="number of epochs"
+    )
+    parser.add_argument("--lr", type=float, default=Task.lr, help="learning rate")
     parser.add_argument(
         "--batch-size",
         type=int,
         default=Task.batch_size,
-        help="samples in a step of each process",
+        help="batch size per process",
     )
     parser.add_argument("--seeds", type=int, default=3, help="number of seeds")
     options = parser.parse_args(arguments)

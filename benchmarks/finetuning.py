@@ -1,9 +1,10 @@
-"""What compression costs the app in ``examples/finetuning``, and what it saves.
+"""Perplexity and traffic of ``examples/finetuning``, with and without compression.
 
 ``python -m benchmarks.finetuning --seeds 3`` runs the app's two clients in this
-process, with whole adapters and moments, and compressed as the app does it. It prints
-the mean perplexity after each round, and by how many rounds the compressed training is
-behind in the end. It needs ``transformers`` and ``peft``.
+process, once with uncompressed adapters and moments, and once with the app's
+compression. It prints the mean perplexity after each round, and the final delay: the
+number of rounds by which the compressed run trails. It needs ``transformers`` and
+``peft``.
 """
 
 from __future__ import annotations
@@ -34,14 +35,14 @@ from .pretrained import behind
 
 APP = Path(__file__).parents[1] / "examples" / "finetuning"
 NUM_CLIENTS = 2
-WAYS: dict[str, dict[str, Any]] = {
-    "whole": {"uplink": "identity()", "moments": Moments(*["identity()"] * 4)},
+SETUPS: dict[str, dict[str, Any]] = {
+    "uncompressed": {"uplink": "identity()", "moments": Moments(*["identity()"] * 4)},
     "compressed": {"moments": True},
 }
 
 
 def train(config: dict[str, Any], settings: dict[str, Any]) -> list[float]:
-    """Give megabytes up and down, then the loss before and after each round."""
+    """Return the uplink and downlink MB, the initial loss, and each round's loss."""
     task = importlib.import_module("finetuning.task")
     app = importlib.import_module("finetuning.client_app").app
     model, samples = (
@@ -64,7 +65,10 @@ def train(config: dict[str, Any], settings: dict[str, Any]) -> list[float]:
             train_config=ConfigRecord({"lr": config["lr"]}),
             evaluate_fn=evaluate,
         )
-    sizes = (strategy.ledger.bytes_of(direction=way) / 1e6 for way in ("up", "down"))
+    sizes = (
+        strategy.ledger.bytes_of(direction=direction) / 1e6
+        for direction in ("up", "down")
+    )
     return [*sizes, *losses]
 
 
@@ -72,24 +76,37 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Print a table."""
     project = tomllib.loads((APP / "pyproject.toml").read_text("utf-8"))
     config = project["tool"]["flwr"]["app"]["config"]
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.finetuning")
-    parser.add_argument("--model", default=config["model"])
-    parser.add_argument("--rounds", type=int, default=config["num-rounds"])
-    parser.add_argument("--seeds", type=int, default=1)
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.finetuning",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument(
+        "--model",
+        default=config["model"],
+        help="Hugging Face model (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--rounds", type=int, default=config["num-rounds"], help="number of rounds"
+    )
+    parser.add_argument("--seeds", type=int, default=1, help="number of seeds")
     given = parser.parse_args(arguments)
     config |= {"model": given.model, "num-rounds": given.rounds}
     torch.set_num_threads(1)
     sys.path.insert(0, str(APP))
-    table = Table("messages", "perplexity", "rounds behind", "MB up", "MB down")
-    whole = list[float]()
-    for way, settings in WAYS.items():
+    table = Table(
+        *("Messages", "Perplexity by round", "Final delay (rounds)"),
+        *("Uplink (MB)", "Downlink (MB)"),
+    )
+    baseline = list[float]()
+    for label, settings in SETUPS.items():
         runs = [train(config | {"seed": seed}, settings) for seed in range(given.seeds)]
         up, down, *losses = np.mean(runs, axis=0)
-        whole = whole or losses
+        baseline = baseline or losses
         table.add_row(
-            way,
+            label,
             ", ".join(f"{math.exp(loss):.1f}" for loss in losses),
-            f"{behind(whole, losses)[-1]:.2f}",
+            f"{behind(baseline, losses)[-1]:.2f}",
             f"{up:.3g}",
             f"{down:.3g}",
         )

@@ -1,19 +1,19 @@
-"""What a client's memory costs: seconds of a round, and gigabytes of a simulation.
+"""The cost of clients' error-feedback state: time per round, RAM and disk space.
 
-``python -m benchmarks.memory`` trains the CNN of 1,474,550 parameters for one local
-epoch of 600 images in batches of 32, over the loopback grid: without the mod, with it
-and the memory in the Context, and with it and the memory in a durable file. The three
-take turns. A round's time includes the server and the messages' bytes, of which the
-mod saves some, and has the bars; a client's is that of its ClientApp alone. Both are
-medians of the clock's seconds, so run it on a machine that does nothing else, and name
-a ``--folder`` on the disk that is to be measured.
+``python -m benchmarks.memory`` trains the CNN with 1,474,550 parameters for one local
+epoch (600 images, batch size 32) over the loopback grid. It alternates between three
+setups: without the mod, with the residual in the Context, and with the residual in a
+durable file. The client time is that of the ClientApp alone. The round time, to which
+the targets apply, also includes the server and the handling of messages, which
+compression makes cheaper. Both are median wall-clock times, so use an idle machine, and
+pass a ``--folder`` on the disk that you want to measure.
 
-``python -m benchmarks.memory --clients 1000`` simulates so many clients, ``--sampled``
-of them a round, until each has taken part once, and tells the peak of the process's
-memory (resident set), the bytes of files and the time of a round; with
-``--home context`` instead of the default for such a model to see the difference.
+``python -m benchmarks.memory --clients 1000`` simulates that many clients,
+``--sampled`` per round, until each has participated once. It reports the process's peak
+RAM (resident set), the disk usage and the time per round. ``--home context`` keeps the
+residuals in the Context, for comparison with the default for a model of this size.
 
-The exit code is 1 if a bar is missed.
+The exit code is 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ from fl_lowrank.testing import LoopbackGrid
 from strategies import Compressed
 
 UPLINK, FEEDBACK = "topk(fraction=0.01) >> natural()", "ef"
-#: Most that a round may take, over one without the mod.
-BARS = {"in the Context": 1.05, "in a durable file": 1.15}
+#: Maximum round time, relative to a round without the mod.
+TARGETS = {"in the Context": 1.05, "in a durable file": 1.15}
 MAX_GIBIBYTES = 12.0
 _PLAIN = "without the mod"
 
@@ -51,7 +51,7 @@ Seconds = tuple[float, float]  # of the client, and of the round
 
 
 def fed_avg() -> FedAvg:
-    """Make a strategy that trains with all connected nodes."""
+    """Create a strategy that trains on all connected nodes."""
     return FedAvg(
         fraction_evaluate=0.0,
         min_train_nodes=1,
@@ -66,7 +66,7 @@ def train(
     num_rounds: int,
     after_round: Callable[[int], None] = lambda round_: None,
 ) -> list[float]:
-    """Run a training; give the seconds of each round."""
+    """Run the strategy, and return the seconds of each round."""
     ends: list[float] = []
 
     def at_round_end(round_: int, arrays: ArrayRecord) -> None:
@@ -85,7 +85,7 @@ def train(
 
 
 def measure(folder: Path, num_images: int, turns: int) -> dict[str, Seconds]:
-    """Give the median seconds for each place of the memory."""
+    """Return the median client and round seconds for each storage backend."""
     mods = {
         _PLAIN: None,
         "in the Context": CompressionMod(memory=ContextHome()),
@@ -98,7 +98,7 @@ def measure(folder: Path, num_images: int, turns: int) -> dict[str, Seconds]:
             app = cnn_app([] if mod is None else [mod], num_images)
             strategy = fed_avg() if mod is None else compressed()
             rounds = train(strategy, LoopbackGrid(app, 1), 4)
-            # In the first round there is no memory yet.
+            # Skip the first round, which has no residual yet.
             of_client[name] += app.seconds[1:]
             of_round[name] += rounds[1:]
     return {
@@ -108,35 +108,37 @@ def measure(folder: Path, num_images: int, turns: int) -> dict[str, Seconds]:
 
 
 def compressed() -> Compressed:
-    """Make the strategy that compresses."""
+    """Create the compressing strategy."""
     return Compressed(fed_avg(), UPLINK, FEEDBACK, downlink=None)
 
 
 def compare(found: dict[str, Seconds], console: Console) -> list[str]:
-    """Print the seconds; give what misses its bar."""
+    """Print the times, and return a description of each missed target."""
     table = Table(title="CNN, one local epoch, one client")
-    table.add_column("memory")
-    for column in ("client s", "/ without", "round s", "/ without", "bar"):
+    table.add_column("Residual")
+    for column in ("Client (s)", "Relative", "Round (s)", "Relative", "Target"):
         table.add_column(column, justify="right")
     faults = []
     for name, seconds in found.items():
         ratios = [s / plain for s, plain in zip(seconds, found[_PLAIN], strict=True)]
-        bar = BARS.get(name)
+        target = TARGETS.get(name)
         table.add_row(
             name,
             *(f"{x:.3f}" for pair in zip(seconds, ratios, strict=True) for x in pair),
-            "" if bar is None else f"{bar:.2f}",
+            "" if target is None else f"{target:.2f}",
         )
         _, of_round = ratios
-        if bar is not None and of_round > bar:
-            faults.append(f"memory {name}: {of_round:.3f} of what a round is without")
+        if target is not None and of_round > target:
+            faults.append(
+                f"residual {name}: {of_round:.3f} times the round time without the mod"
+            )
     console.print(table)
     return faults
 
 
 @dataclass(frozen=True)
 class Simulated:
-    """Time, memory and files of a simulation of many clients."""
+    """Time, RAM and disk usage of a simulation with many clients."""
 
     num_clients: int
     num_rounds: int
@@ -150,9 +152,9 @@ class Simulated:
 def simulate(
     home: str, num_clients: int, sampled: int, num_images: int, folder: Path
 ) -> Simulated:
-    """Let each of many clients take part once.
+    """Simulate many clients, each of which participates once.
 
-    ``folder`` becomes that of the process's temporary files.
+    ``folder`` becomes the process's temporary folder.
     """
     os.environ["TMPDIR"] = str(folder)
     mod = (
@@ -164,14 +166,14 @@ def simulate(
     groups = [set(grid.node_ids[i : i + sampled]) for i in starts]
 
     def connect(round_: int) -> None:
-        if round_ < len(groups):  # of the next round, and nobody else
+        if round_ < len(groups):  # connect only the next round's clients
             grid.offline = set(grid.node_ids) - groups[round_]
 
     connect(0)
     before = _peak_gibibytes()
     seconds = train(compressed(), grid, len(groups), connect)
     if len(app.seconds) != num_clients:
-        raise RuntimeError(f"{len(app.seconds)} of {num_clients} have taken part")
+        raise RuntimeError(f"{len(app.seconds)} of {num_clients} clients participated")
     files = list(folder.glob("*/*/*.memory/*.full"))
     return Simulated(
         num_clients,
@@ -189,16 +191,16 @@ def _peak_gibibytes() -> float:
 
 
 def describe(found: Simulated, console: Console) -> list[str]:
-    """Print what a simulation took; give what misses its bar."""
+    """Print a simulation's resource usage, and return any missed target."""
     title = f"{found.num_clients} clients, each once, in {found.num_rounds} rounds"
     table = Table(title=title)
     for column in (
-        "s a round",
-        "GiB before",
-        "peak GiB",
-        "bar",
-        "files",
-        "GiB of them",
+        "Seconds\nper round",
+        "RAM before\n(GiB)",
+        "Peak RAM\n(GiB)",
+        "Target\n(GiB)",
+        "State\nfiles",
+        "Disk\n(GiB)",
     ):
         table.add_column(column, justify="right")
     table.add_row(
@@ -212,30 +214,44 @@ def describe(found: Simulated, console: Console) -> list[str]:
     console.print(table)
     if found.peak_gibibytes <= MAX_GIBIBYTES:
         return []
-    return [f"{found.peak_gibibytes:.1f} GiB of memory"]
+    return [f"{found.peak_gibibytes:.1f} GiB of RAM"]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Print a table; gives the exit code."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.memory")
-    parser.add_argument(
-        "--clients", type=int, default=0, help="simulate so many clients"
+    """Print a table, and return the exit code."""
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.memory",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--sampled", type=int, default=20, help="clients in each round")
-    parser.add_argument("--home", choices=("auto", "context"), default="auto")
+    parser.add_argument(
+        "--clients",
+        type=int,
+        default=0,
+        help="simulate this many clients, and measure RAM and disk usage",
+    )
+    parser.add_argument(
+        "--sampled", type=int, default=20, help="clients per round, with --clients"
+    )
+    parser.add_argument(
+        "--home",
+        choices=("auto", "context"),
+        default="auto",
+        help="storage backend of the residuals, with --clients",
+    )
     parser.add_argument(
         "--images",
         type=int,
-        help="training images of a client (600; 32 with --clients)",
+        help="training images per client (default: 600, or 32 with --clients)",
     )
     parser.add_argument(
         "--turns",
         type=int,
         default=5,
-        help="number of turns, of three measured rounds each",
+        help="number of repetitions, each with three measured rounds",
     )
     parser.add_argument(
-        "--folder", type=Path, help="folder for the memories, on the disk to measure"
+        "--folder", type=Path, help="folder for the state files, on the disk to measure"
     )
     options = parser.parse_args(arguments)
     console = Console(width=None if sys.stdout.isatty() else 100)
@@ -247,7 +263,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             found = measure(Path(name), options.images or 600, options.turns)
             faults = compare(found, console)
     for fault in faults:
-        console.print(f"[red]missed its bar:[/red] {fault}")
+        console.print(f"[red]missed its target:[/red] {fault}")
     return 1 if faults else 0
 
 

@@ -1,10 +1,10 @@
-"""What compression costs a training whose clients add noise for privacy.
+"""The effect of compression on training with local differential privacy.
 
 ``python -m benchmarks.noise`` trains the convolutional network of
-`benchmarks.optimizers` by SGD, with Flower's ``LocalDpMod`` on each client: 10 clients,
-half of them in each of 20 rounds. It prints the accuracy of the last rounds without
-and with compression, for several sensitivities. Both trainings draw the same clients
-and noise.
+`benchmarks.optimizers` with SGD, and with Flower's ``LocalDpMod`` on each client. Half
+of the 10 clients participate in each of 20 rounds. It prints the accuracy of the last
+rounds with and without compression, for several sensitivities. Both runs sample the
+same clients and the same noise.
 """
 
 from __future__ import annotations
@@ -29,34 +29,50 @@ LAST = 5
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Print a table."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.noise")
-    parser.add_argument("--uplink", default=DEFAULT_UPLINK, help="(%(default)s)")
-    parser.add_argument("--downlink", help="by default whole models")
-    parser.add_argument("--seeds", type=int, default=3, help="runs of each (3)")
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.noise",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument(
+        "--uplink",
+        default=DEFAULT_UPLINK,
+        help="spec string of the uplink compressor (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--downlink",
+        help="spec string of the downlink compressor (default: uncompressed)",
+    )
+    parser.add_argument(
+        "--seeds", type=int, default=3, help="number of seeds (default: %(default)s)"
+    )
     options = parser.parse_args(arguments)
     torch.set_num_threads(1)
-    table = Table("sensitivity", "whole updates", "compressed", "by seed", "fewer")
-    table.title = f"accuracy in percent, mean of the last {LAST} rounds"
+    table = Table(
+        *("Sensitivity", "Uncompressed", "Compressed"),
+        *("Difference\nby seed", "Uplink\nratio"),
+    )
+    table.title = f"Test accuracy (%), mean of the last {LAST} rounds"
     for sensitivity in SENSITIVITIES:
         mods = [LocalDpMod(CLIP, sensitivity, EPSILON, DELTA)]
-        whole, found = list[float](), list[float]()
+        baseline, found = list[float](), list[float]()
         sent = dense = 0
         for seed in range(options.seeds):
             task = "convolutional", "SGD", seed
             accuracies, *_ = train(*task, "identity()", mods=mods)
-            whole.append(fmean(accuracies[-LAST:]))
+            baseline.append(fmean(accuracies[-LAST:]))
             accuracies, up, up_dense = train(
                 *task, options.uplink, options.downlink, mods
             )
             found.append(fmean(accuracies[-LAST:]))
             sent, dense = sent + sum(up), dense + sum(up_dense)
-        differences = (b - a for a, b in zip(whole, found, strict=True))
+        differences = (b - a for a, b in zip(baseline, found, strict=True))
         table.add_row(
             f"{sensitivity:g}",
-            f"{fmean(whole):.1f}",
+            f"{fmean(baseline):.1f}",
             f"{fmean(found):.1f}",
             " ".join(f"{points:+.1f}" for points in differences),
-            f"{dense / sent:.0f} times",
+            f"{dense / sent:.0f}x",
         )
     Console().print(table)
     return 0

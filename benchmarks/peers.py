@@ -1,10 +1,11 @@
-"""Quantisers of other libraries beside those of this one, on the same numbers.
+"""The library's quantizers against those of other libraries, on the same input.
 
-``pip install -e '.[peers]'``, then ``python -m benchmarks.peers``: Gaussian numbers go
-to bytes and back on one thread. Times are the processor's, of all threads, in units of
-``torch.topk`` of 1% of the magnitudes in the same run; each is the best of several
-turns. Codecs that fail here are named and left out. PyTorch's PowerSGD hook makes
-no bytes: its time is that of compressing, averaging over one process and decompressing.
+Run ``pip install -e '.[peers]'``, then ``python -m benchmarks.peers``. Gaussian values
+are encoded to bytes and decoded on one thread. Times are CPU times summed over all
+threads, the best of several repetitions, relative to ``torch.topk`` of 1% of the
+magnitudes in the same run. Codecs that fail are reported and skipped. PyTorch's
+PowerSGD hook produces no bytes, so its time covers compression, an all-reduce within
+one process, and decompression.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ RANK = 4
 
 @dataclass(frozen=True)
 class Codec:
-    """A way to bytes and back; ``decode`` is None where ``encode`` does both."""
+    """An encoder and a decoder; ``decode`` is None if ``encode`` does both."""
 
     name: str
     encode: Callable[[], Any]
@@ -49,7 +50,7 @@ class Codec:
 
 
 def ours(x: Tensor) -> Iterator[Codec]:
-    """Give compressors of this library."""
+    """Yield this library's compressors."""
     for text in OURS:
         compressor = fll.parse(text)
         state = compressor.init(tuple(x.shape))
@@ -63,7 +64,7 @@ def ours(x: Tensor) -> Iterator[Codec]:
 
 
 def hivemind(x: Tensor) -> Iterator[Codec]:
-    """Give the 8-bit quantisers that hivemind averages with."""
+    """Yield the 8-bit quantizers that hivemind uses for averaging."""
     from hivemind.compression import deserialize_torch_tensor, serialize_torch_tensor
     from hivemind.proto.runtime_pb2 import CompressionType
     from hivemind.proto.runtime_pb2 import Tensor as Message
@@ -82,7 +83,7 @@ def hivemind(x: Tensor) -> Iterator[Codec]:
 
 
 def bitsandbytes(x: Tensor) -> Iterator[Codec]:
-    """Give the blockwise quantiser of bitsandbytes, whose output is no byte string."""
+    """Yield the blockwise quantizer of bitsandbytes, which outputs tensors."""
     from bitsandbytes.functional import dequantize_blockwise, quantize_blockwise
 
     def decode(found: Any) -> Tensor:
@@ -96,7 +97,7 @@ def bitsandbytes(x: Tensor) -> Iterator[Codec]:
 
 
 class Bucket:
-    """The gradients as PyTorch's hook gets them: one matrix."""
+    """A stand-in for DDP's gradient bucket, holding one matrix."""
 
     def __init__(self, x: Tensor) -> None:
         self.x = x
@@ -107,11 +108,11 @@ class Bucket:
         return self.flat
 
     def gradients(self) -> list[Tensor]:
-        """Give views of the gradients."""
+        """Return views of the gradients."""
         return [self.flat.view(self.x.shape)]
 
     def index(self) -> int:
-        """Give the number of this bucket."""
+        """Return the index of this bucket."""
         return 0
 
     def is_last(self) -> bool:
@@ -120,7 +121,7 @@ class Bucket:
 
 
 def powersgd_hook(x: Tensor) -> Iterator[Codec]:
-    """Give PyTorch's hook for distributed training, in a group of one process."""
+    """Yield PyTorch's PowerSGD hook for DDP, in a group of one process."""
     from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as hooks
 
     if not dist.is_initialized():
@@ -146,7 +147,7 @@ PEERS = (ours, hivemind, bitsandbytes, powersgd_hook)
 
 
 def measure(x: Tensor, turns: int, console: Console) -> Table:
-    """Time all codecs in turns; gives the table."""
+    """Time all codecs round-robin, and return the table."""
     magnitude = x.abs().reshape(-1)
     k = max(x.numel() // 100, 1)
     actions: dict[str, Callable[[], object]] = {
@@ -157,7 +158,7 @@ def measure(x: Tensor, turns: int, console: Console) -> Table:
         try:
             codecs = list(peer(x))
         except ImportError as error:
-            console.print(f"left out: {peer.__name__}: {error}")
+            console.print(f"skipped: {peer.__name__}: {error}")
             continue
         for codec in codecs:
             try:
@@ -165,7 +166,7 @@ def measure(x: Tensor, turns: int, console: Console) -> Table:
                 actions[f"encode {codec.name}"] = codec.encode
                 found[codec.name] = (codec.size(data), math.nan)
                 y = codec.decode(data) if codec.decode else data
-            except Exception as error:  # libraries that do not get on with each other
+            except Exception as error:  # the libraries' versions may be incompatible
                 console.print(f"{codec.name} failed: {error!r}")
                 continue
             found[codec.name] = (codec.size(data), nmse(x, y.reshape(x.shape)))
@@ -175,8 +176,13 @@ def measure(x: Tensor, turns: int, console: Console) -> Table:
     table = Table(
         title=f"{x.numel():,} entries; torch.topk of 1%: {best['unit']:.0f} ms"
     )
-    table.add_column("codec")
-    for column in ("encode", "decode", "bits an entry", "NMSE"):
+    table.add_column("Codec")
+    for column in (
+        "Encode /\ntorch.topk",
+        "Decode /\ntorch.topk",
+        "Bits per\nentry",
+        "NMSE",
+    ):
         table.add_column(column, justify="right")
     for name, (size, error) in found.items():
         decode = best.get(f"decode {name}", math.nan) / best["unit"]
@@ -191,13 +197,23 @@ def measure(x: Tensor, turns: int, console: Console) -> Table:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Print the table; gives the exit code."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.peers")
-    parser.add_argument(
-        "--side", type=int, default=3317, help="rows and columns of the matrix"
+    """Print the table, and return the exit code."""
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.peers",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
-        "--turns", type=int, default=3, help="number of turns, of which the best counts"
+        "--side",
+        type=int,
+        default=3317,
+        help="number of rows and of columns of the matrix",
+    )
+    parser.add_argument(
+        "--turns",
+        type=int,
+        default=3,
+        help="number of repetitions; the fastest one is reported",
     )
     options = parser.parse_args(arguments)
     torch.set_num_threads(1)

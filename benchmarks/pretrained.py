@@ -1,15 +1,16 @@
-"""What compression costs a fine-tuning, and what it saves.
+"""The effect of compression on federated fine-tuning: loss, traffic and CPU time.
 
-``python -m benchmarks.pretrained images`` trains the last block of a pretrained model
-(`pretrained_models`) across six clients by AdamW, ten rounds of five steps, and prints
-for each uplink how far it is behind a training without loss, in rounds: the most after
-any round, by the mean losses of all seeds. A single training's loss hardly falls in
-some rounds, and the smallest difference would count as a whole one. The last columns
-are processor seconds, and the share of the clients' time that is not training.
+``python -m benchmarks.pretrained images`` fine-tunes the last block of a pretrained
+model (see `pretrained_models`) on six clients with AdamW, for ten rounds of five steps.
+For each uplink it prints the maximum delay: the largest number of rounds by which the
+run trails the uncompressed one. The delay is computed from the mean loss over all
+seeds, because a single run's loss barely falls in some rounds, so that a tiny
+difference would count as a full round. The last columns are the CPU seconds, and the
+fraction of the clients' time that is not training.
 
-With ``--adapters`` it trains low-rank adapters of the last two blocks, and ``--square``
-adds rows for those of LoRA-XS. It needs ``transformers`` and ``peft``, and for images
-``FL_LOWRANK_DATA``, or else downloads CIFAR-10. What has been trained is kept in the
+``--adapters`` trains LoRA adapters of the last two blocks instead, and ``--square``
+adds rows for LoRA-XS. The benchmark needs ``transformers`` and ``peft``. The image task
+reads CIFAR-10 from ``FL_LOWRANK_DATA``, or downloads it. Results are cached in the
 temporary folder.
 """
 
@@ -53,10 +54,11 @@ NUM_CLIENTS, NUM_STEPS = 6, 5
 
 @dataclass(frozen=True)
 class Run:
-    """A training: losses before the first round and after each, and what it saved.
+    """One run: the initial loss and that of each round, the traffic and the time.
 
-    ``kilobytes`` are those of a client in a round, both ways. ``share`` is the part of
-    the clients' processor time that is not training.
+    ``fewer_up`` and ``fewer_down`` are the uplink and downlink compression ratios.
+    ``kilobytes`` is the traffic per client and round, uplink plus downlink. ``share``
+    is the fraction of the clients' CPU time that is not training.
     """
 
     losses: list[float]
@@ -78,11 +80,11 @@ def train(
     segments: int = 1,
     important: float = 1.0,
 ) -> Run:
-    """Fine-tune across clients that have the first model.
+    """Fine-tune on clients that already have the initial global model.
 
-    With several ``segments`` each client sends one part of the arrays in a round, and
-    another one in the next. ``important`` is the part of each adapter's entries that
-    are sent, see `keep_important`.
+    With several ``segments``, each client sends a different subset of the arrays in
+    each round, round-robin. ``important`` is the fraction of each adapter's entries
+    that is sent; see `keep_important`.
     """
     network, samples = task.network, task.samples
     trained = {n: p for n, p in network.named_parameters() if p.requires_grad}
@@ -119,7 +121,7 @@ def train(
             _loss(found, samples.train_y[chosen]).backward()
             optimizer.step()
         arrays = {n: p.detach().clone() for n, p in trained.items()}
-        if segments > 1:  # the mean is over all, of whom few send an array
+        if segments > 1:  # scale up: the mean is over all clients
             for place, (name, begin) in enumerate(
                 received.to_torch_state_dict().items()
             ):
@@ -173,10 +175,10 @@ def _loss(found: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
 def keep_important(
     arrays: dict[str, torch.Tensor], before: Mapping[str, torch.Tensor], share: float
 ) -> None:
-    """Undo the changes of adapters that matter least to the product of both factors.
+    """Revert the adapter changes that matter least to the product of both factors.
 
-    A change counts by its size times the norm of what it is multiplied with. This is
-    how FedSRD thins out updates.
+    A change is scored by its magnitude times the norm of the vector that it is
+    multiplied with. This is the sparsification of FedSRD.
     """
     for name in [name for name in arrays if "lora_A" in name]:
         pair = name, name.replace("lora_A", "lora_B")
@@ -190,10 +192,10 @@ def keep_important(
 
 
 def behind(plain: Sequence[float], losses: Sequence[float]) -> list[float]:
-    """Say after each round by how many rounds a training is behind another one.
+    """Return, for each round, by how many rounds a run trails the baseline `plain`.
 
-    A loss counts for the time at which the other one first reached it; its least losses
-    are joined by straight lines.
+    Each loss is mapped to the time at which the baseline first reached it, by linear
+    interpolation of the baseline's running minimum.
     """
     least = np.minimum.accumulate(plain)
     falls = np.diff(least, prepend=np.inf) < 0
@@ -207,18 +209,18 @@ def behind(plain: Sequence[float], losses: Sequence[float]) -> list[float]:
 
 @dataclass(frozen=True)
 class Trained:
-    """What is trained.
+    """The choice of task and of trainable parameters.
 
     Attributes
     ----------
     kind : str
         One of `TASKS`.
     adapters : bool
-        Whether adapters are, or the last block.
+        Whether to train adapters instead of the last block.
     square : int
-        Rank of square adapters; 0 for those of LoRA.
+        Rank of the LoRA-XS adapters; 0 for ordinary LoRA.
     lr : float, optional
-        Another learning rate than the task's.
+        Overrides the task's learning rate.
     """
 
     kind: str
@@ -238,8 +240,8 @@ def _task(trained: Trained, seed: int) -> Task:
     return replace(task, lr=trained.lr or task.lr)
 
 
-def _kept(trained: Trained, seed: int, uplink: str, **settings: Any) -> Run:
-    """Read a training from the temporary folder, or else run it."""
+def _cached_run(trained: Trained, seed: int, uplink: str, **settings: Any) -> Run:
+    """Return a run's results from the cache in the temporary folder, or run it."""
     what = json.dumps([asdict(trained), seed, uplink, settings])
     name = f"fl-lowrank-run-{hashlib.sha256(what.encode()).hexdigest()[:16]}.json"
     path = Path(tempfile.gettempdir(), name)
@@ -251,27 +253,55 @@ def _kept(trained: Trained, seed: int, uplink: str, **settings: Any) -> Run:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Print a table."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.pretrained")
-    parser.add_argument("task", choices=TASKS)
-    parser.add_argument("uplinks", nargs="*", help="by default the usual one")
-    parser.add_argument("--adapters", action="store_true", help="LoRA of two blocks")
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.pretrained",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("task", choices=TASKS, help="fine-tuning task")
+    parser.add_argument(
+        "uplinks",
+        nargs="*",
+        help="spec strings of the uplink compressors (default: the library's default)",
+    )
+    parser.add_argument(
+        "--adapters",
+        action="store_true",
+        help="train LoRA adapters of the last two blocks",
+    )
     parser.add_argument(
         "--square",
         type=int,
         action="append",
         default=[],
         metavar="RANK",
-        help="also LoRA-XS, against LoRA",
+        help="also train LoRA-XS adapters of this rank, with LoRA as the baseline",
     )
-    parser.add_argument("--square-lr", type=float, help="another rate for it")
-    parser.add_argument("--moments", action="store_true", help="exchange AdamW's")
-    parser.add_argument("--downlink", nargs="?", const=USUAL, help="its compressor")
-    parser.add_argument("--segments", type=int, default=1, help="parts sent by turns")
+    parser.add_argument("--square-lr", type=float, help="learning rate for LoRA-XS")
     parser.add_argument(
-        "--important", type=float, default=1.0, help="part of the adapters' entries"
+        "--moments", action="store_true", help="also exchange AdamW's moments"
     )
-    parser.add_argument("--rounds", type=int, default=10)
-    parser.add_argument("--seeds", type=int, default=1)
+    parser.add_argument(
+        "--downlink",
+        nargs="?",
+        const=USUAL,
+        help="compress the downlink with this spec string, or with the default if "
+        "none follows",
+    )
+    parser.add_argument(
+        "--segments",
+        type=int,
+        default=1,
+        help="send one of this many subsets of the arrays per round, round-robin",
+    )
+    parser.add_argument(
+        "--important",
+        type=float,
+        default=1.0,
+        help="fraction of the adapters' entries to send, by importance (FedSRD)",
+    )
+    parser.add_argument("--rounds", type=int, default=10, help="number of rounds")
+    parser.add_argument("--seeds", type=int, default=1, help="number of seeds")
     given = parser.parse_intermixed_args(arguments)
     torch.set_num_threads(1)
     names = "moments", "downlink", "segments", "important"
@@ -283,24 +313,32 @@ def main(arguments: Sequence[str] | None = None) -> int:
         f"LoRA-XS {rank}, ": Trained(given.task, adapters, rank, given.square_lr)
         for rank in given.square
     }
-    heads = "uplink", "loss", "rounds behind", "fewer up", "down", "kB", "s", "share"
-    table, plain = Table(*heads), list[Run]()
+    headers = (
+        *("Uplink", "Final\nloss", "Max delay\n(rounds)", "Uplink\nratio"),
+        *(
+            "Downlink\nratio",
+            "kB per client\nand round",
+            "CPU\n(s)",
+            "Client time\nnot training",
+        ),
+    )
+    table, plain = Table(*headers), list[Run]()
     for kind, (uplink, of_row) in product(kinds, rows.items()):
         runs = [
-            _kept(kinds[kind], seed, uplink, num_rounds=given.rounds, **of_row)
+            _cached_run(kinds[kind], seed, uplink, num_rounds=given.rounds, **of_row)
             for seed in range(given.seeds)
         ]
         plain = plain or runs
-        whole, own = (
+        baseline_losses, own = (
             np.mean([run.losses for run in of_seeds], axis=0)
             for of_seeds in (plain, runs)
         )
         table.add_row(
             kind + uplink,
             f"{fmean(run.losses[-1] for run in runs):.3f}",
-            f"{max(behind(whole, own)):.2f}",
-            f"{fmean(run.fewer_up for run in runs):.0f}",
-            f"{fmean(run.fewer_down for run in runs):.0f}",
+            f"{max(behind(baseline_losses, own)):.2f}",
+            f"{fmean(run.fewer_up for run in runs):.0f}x",
+            f"{fmean(run.fewer_down for run in runs):.0f}x",
             f"{fmean(run.kilobytes for run in runs):.1f}",
             f"{fmean(run.seconds for run in runs):.0f}",
             f"{fmean(run.share for run in runs):.0%}",

@@ -1,14 +1,14 @@
-"""Parts of pretrained models, and what they are to learn.
+"""The pretrained models and the fine-tuning tasks of `benchmarks.pretrained`.
 
-Only the last blocks are trained. What comes before them is computed once and kept in
-the temporary folder, so that a client's turn takes half a second on one core. Models
-come from Hugging Face.
+Only the last blocks are trained. Their input activations are computed once and cached
+in the temporary folder, so that local training takes half a second on one core. The
+models come from Hugging Face.
 
 ====== =============================================================================
-images dinov2-small on 1,500 images of CIFAR-10, which clients have in unequal classes
+images dinov2-small on 1,500 images of CIFAR-10, with non-IID labels
 text   distilgpt2 on speeches of ten roles of Shakespeare, the text of
-       ``examples/finetuning``; each client has one or two roles. It predicts the next
-       of the 6,000 tokens that the text has
+       ``examples/finetuning``; each client has one or two roles. The task is
+       next-token prediction over the 6,000 tokens that occur in the text
 ====== =============================================================================
 """
 
@@ -29,8 +29,8 @@ from torch.nn.functional import interpolate
 from simulations.data import load_dataset
 
 _SPEECHES = Path(__file__).parents[1] / "examples/finetuning/finetuning/plays.jsonl"
-_LENGTH = 32  # tokens of a sample of text
-_ALPHA = 0.3  # of the Dirichlet distribution of classes
+_LENGTH = 32  # tokens per text sample
+_ALPHA = 0.3  # concentration of the Dirichlet label distribution
 
 
 class LastBlocks(nn.Module):
@@ -45,7 +45,7 @@ class LastBlocks(nn.Module):
         self.only = only  # the positions that the head sees
 
     def forward(self, hidden: Tensor) -> Tensor:
-        """Go on from what the blocks before have made."""
+        """Compute the output from the activations of the preceding blocks."""
         for block in self.blocks:
             found = block(hidden)
             hidden = found[0] if isinstance(found, tuple) else found
@@ -54,12 +54,12 @@ class LastBlocks(nn.Module):
 
 
 class SquareAdapter(nn.Module):
-    """A frozen layer, and a small square matrix between two fixed ones: LoRA-XS.
+    """LoRA-XS: a frozen layer plus a small trainable square between two fixed factors.
 
-    The fixed ones are the layer's leading singular vectors, which each client finds by
-    itself. The mean of the clients' squares is the mean of their changes, which is not
-    so for the two factors of LoRA. K. Balazy, M. Banaei, K. Aberer, J. Tabor, 2024,
-    arXiv 2405.17604.
+    The fixed factors are the layer's leading singular vectors, which each client
+    computes locally. Averaging the square matrices averages the weight deltas exactly,
+    which is not true for LoRA's two factors. K. Balazy, M. Banaei, K. Aberer, J. Tabor,
+    2024, arXiv 2405.17604.
     """
 
     def __init__(self, layer: nn.Module, rank: int) -> None:
@@ -74,13 +74,13 @@ class SquareAdapter(nn.Module):
         self.square = nn.Parameter(torch.zeros(rank, rank))
 
     def forward(self, x: Tensor) -> Tensor:
-        """Add the adapter's change to what the layer gives."""
+        """Add the adapter's output to the layer's."""
         return self.layer(x) + x @ self.down @ self.square @ self.up
 
 
 @dataclass(frozen=True)
 class Samples:
-    """What the first trained block gets, and the labels."""
+    """The input activations of the first trained block, and the labels."""
 
     train_x: Tensor
     train_y: Tensor
@@ -90,7 +90,7 @@ class Samples:
 
 @dataclass(frozen=True)
 class Task:
-    """A network whose arrays that need gradients are trained."""
+    """A network, its data and hyperparameters; frozen parameters are not trained."""
 
     network: nn.Module
     samples: Samples
@@ -100,7 +100,7 @@ class Task:
 
 
 def images(*, adapters: bool, num_clients: int, seed: int, square: int = 0) -> Task:
-    """Make the task of classifying images."""
+    """Build the image classification task."""
     from transformers import AutoModel
 
     model = AutoModel.from_pretrained("facebook/dinov2-small").eval()
@@ -113,10 +113,12 @@ def images(*, adapters: bool, num_clients: int, seed: int, square: int = 0) -> T
             (data.train_x[:1500], data.train_y[:1500]),
             (data.test_x[:500], data.test_y[:500]),
         ):
-            yield _before(model, layers[-count], interpolate(x, 56, mode="bilinear"))
+            yield _block_inputs(
+                model, layers[-count], interpolate(x, 56, mode="bilinear")
+            )
             yield y
 
-    samples = _kept(f"dinov2-cifar10-{count}", read)
+    samples = _cached_samples(f"dinov2-cifar10-{count}", read)
     torch.manual_seed(seed)
     head = nn.Linear(384, 10)
     nn.init.zeros_(head.weight)
@@ -138,7 +140,7 @@ def images(*, adapters: bool, num_clients: int, seed: int, square: int = 0) -> T
 
 
 def text(*, adapters: bool, num_clients: int, seed: int, square: int = 0) -> Task:
-    """Make the task of predicting the next token."""
+    """Build the next-token prediction task."""
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     name = "distilbert/distilgpt2"
@@ -154,10 +156,10 @@ def text(*, adapters: bool, num_clients: int, seed: int, square: int = 0) -> Tas
         size = len(tokens) // (_LENGTH + 1) * (_LENGTH + 1)
         x, y = (t[:size].view(-1, _LENGTH + 1) for t in (known[labels], labels))
         for chosen in (slice(1, None, 5), slice(0, None, 30)):
-            yield _before(model.transformer, layers[-count], x[chosen, :-1])
+            yield _block_inputs(model.transformer, layers[-count], x[chosen, :-1])
             yield y[chosen, 1:]
 
-    samples = _kept(f"distilgpt2-plays-{count}", read)
+    samples = _cached_samples(f"distilgpt2-plays-{count}", read)
     torch.manual_seed(seed)
     head = nn.Linear(768, len(known), bias=False)
     head.weight = nn.Parameter(model.lm_head.weight[known].detach().clone())
@@ -178,7 +180,10 @@ TASKS: dict[str, Callable[..., Task]] = {"images": images, "text": text}
 def _with_adapters(
     network: nn.Module, layers: list[str], whole: list[str], square: int
 ) -> nn.Module:
-    """Give layers adapters, square ones if they have a rank; others stay ``whole``."""
+    """Add LoRA adapters to ``layers``, or LoRA-XS adapters of rank ``square``.
+
+    The modules named in ``whole`` are trained in full.
+    """
     from peft import LoraConfig, get_peft_model
 
     if square:
@@ -196,13 +201,13 @@ def _with_adapters(
         modules_to_save=whole or None,
         fan_in_fan_out=is_gpt,
     )
-    # Any module will do, though the types ask for one of transformers.
+    # Any module works, although the annotation asks for a transformers model.
     return get_peft_model(network, config)  # type: ignore[arg-type]
 
 
 @torch.no_grad()
-def _before(model: nn.Module, block: nn.Module, x: Tensor) -> Tensor:
-    """Give what a block gets if the model is shown some samples."""
+def _block_inputs(model: nn.Module, block: nn.Module, x: Tensor) -> Tensor:
+    """Return the input activations of a block for some samples."""
     found: list[Tensor] = []
     hook = block.register_forward_pre_hook(lambda _, given: found.append(given[0]))
     for part in x.split(64):
@@ -211,8 +216,8 @@ def _before(model: nn.Module, block: nn.Module, x: Tensor) -> Tensor:
     return torch.cat(found)
 
 
-def _kept(name: str, read: Callable[[], Iterator[Tensor]]) -> Samples:
-    """Load samples from the temporary folder, or else make them."""
+def _cached_samples(name: str, read: Callable[[], Iterator[Tensor]]) -> Samples:
+    """Load samples from the cache in the temporary folder, or compute them."""
     path = Path(tempfile.gettempdir(), f"fl-lowrank-{name}.pt")
     if not path.exists():
         torch.save(list(read()), path)

@@ -1,4 +1,4 @@
-"""Measures the processor time that other processes take."""
+"""Measure the CPU time of other processes."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ _PERIOD_SECONDS = 0.1
 
 
 class ProcessorTime:
-    """Measures the processor time of processes for as long as its context lasts."""
+    """A context manager that samples the CPU time of some processes."""
 
     def __init__(self, processes: Sequence[psutil.Process]) -> None:
         self._processes = processes
-        self._moments: list[float] = []
-        self._taken: list[float] = []
+        self._timestamps: list[float] = []
+        self._cpu_seconds: list[float] = []
         self._ends = threading.Event()
-        self._thread = threading.Thread(target=self._look)
+        self._thread = threading.Thread(target=self._sample)
 
     def __enter__(self) -> ProcessorTime:
         self._thread.start()
@@ -37,15 +37,15 @@ class ProcessorTime:
         self._thread.join()
 
     def between(self, begin: float, end: float) -> float:
-        """Give the seconds taken between two moments of the monotonic clock."""
-        before, after = np.interp([begin, end], self._moments, self._taken)
+        """Return the CPU seconds used between two readings of the monotonic clock."""
+        before, after = np.interp([begin, end], self._timestamps, self._cpu_seconds)
         return float(after - before)
 
-    def _look(self) -> None:
+    def _sample(self) -> None:
         while not self._ends.wait(_PERIOD_SECONDS):
             try:
                 times = [process.cpu_times() for process in self._processes]
             except psutil.NoSuchProcess:  # the training has ended
                 return
-            self._moments.append(time.monotonic())
-            self._taken.append(sum(t.user + t.system for t in times))
+            self._timestamps.append(time.monotonic())
+            self._cpu_seconds.append(sum(t.user + t.system for t in times))

@@ -1,15 +1,15 @@
-"""Bits and errors of the methods for vectors, beside Shannon's bound.
+"""Rate and distortion of the vector compressors, against Shannon's bound.
 
-``python -m benchmarks.rate_distortion`` prints, for Gaussian numbers, Student's t with
-three degrees of freedom and the update of a small network after one local epoch, the
-bits an entry of every method at every setting, its relative squared error (NMSE), and
-the ratio to ``log2(1 / NMSE) / 2``, which no code for Gaussian numbers of the same
-energy gets below. Methods that the table of compressors does not have are left out.
+``python -m benchmarks.rate_distortion`` compresses Gaussian values, Student's t values
+with three degrees of freedom, and a small network's update after one local epoch. For
+each compressor it prints the bits per entry, the normalized squared error (NMSE), and
+the ratio of the bits to ``log2(1 / NMSE) / 2``, the rate-distortion bound of a Gaussian
+source. Compressors that are not registered are skipped.
 
-The bars: on 2^20 Gaussian numbers the best method needs at most 1.12, 1.15, 1.18, 1.25
-and 1.36 times the bound at NMSE 0.02, 0.05, 0.1, 0.2 and 0.4; on Student's t an NMSE of
-1e-4 takes at most 6.8 bits. Packing, which codes at the speed of memory, may add 2%.
-The exit code is 1 if one is missed.
+Targets: on 2^20 Gaussian values, the best compressor needs at most 1.12, 1.15, 1.18,
+1.25 and 1.36 times the bound at NMSE 0.02, 0.05, 0.1, 0.2 and 0.4. On Student's t, an
+NMSE of 1e-4 takes at most 6.8 bits. Fast packing, used instead of exact entropy coding,
+may add 2%. The exit code is 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from fl_lowrank.compressors import COMPRESSORS
 from fl_lowrank.report.measuring import nmse
 
 D = 1 << 20
-#: NMSE, and what the best method may cost over Shannon's bound there.
-BARS = {0.02: 1.12, 0.05: 1.15, 0.1: 1.18, 0.2: 1.25, 0.4: 1.36}
+#: By NMSE: the maximum ratio of the best compressor's bits to Shannon's bound.
+TARGETS = {0.02: 1.12, 0.05: 1.15, 0.1: 1.18, 0.2: 1.25, 0.4: 1.36}
 STUDENT_NMSE, STUDENT_BITS = 1e-4, 6.8
-#: A method is held against a bar if its error is within 2% of the bar's.
+#: A compressor counts for a target if its NMSE is within 2% of the target's.
 _NEAR = 0.02
 
-_ALPHAS = tuple(BARS)
-#: Settings of each method that is made for vectors, by its name.
+_ALPHAS = tuple(TARGETS)
+#: The arguments to measure, for each vector compressor by name.
 SETTINGS: dict[str, tuple[str, ...]] = {
     "ecsq": tuple(f"nmse={a}" for a in (STUDENT_NMSE, *_ALPHAS)),
     "dither": tuple(f"nmse={a}" for a in _ALPHAS),
@@ -63,28 +63,28 @@ SETTINGS: dict[str, tuple[str, ...]] = {
 
 @dataclass(frozen=True)
 class Point:
-    """The bits that a method takes for an entry, and its relative squared error."""
+    """A compressor's bits per entry, and its normalized squared error."""
 
     text: str
-    bits: float  # an entry
+    bits: float  # per entry
     nmse: float
 
     @property
     def ratio(self) -> float:
-        """Bits over Shannon's bound at this error; infinite where that is 0."""
+        """Bits divided by Shannon's bound at this error; infinite if the bound is 0."""
         bound = 0.5 * math.log2(1.0 / max(self.nmse, 1e-300))
         return self.bits / bound if bound > 0.0 else math.inf
 
 
 def texts(methods: Iterable[str] | None = None) -> Iterator[str]:
-    """Give the settings of those methods that exist, all or the named ones."""
+    """Yield the spec strings of the named compressors, or of all registered ones."""
     for name in SETTINGS if methods is None else methods:
         for setting in SETTINGS[name] if name in COMPRESSORS else ():
             yield f"{name}({setting})"
 
 
 def measure(text: str, x: Tensor) -> Point:
-    """Send a vector through real bytes."""
+    """Encode a vector to bytes and decode it; return the rate and the error."""
     compressor = fll.parse(text)
     payload, _ = compressor.encode(
         x, compressor.init(tuple(x.shape)), fll.rng.stream(1)
@@ -95,27 +95,31 @@ def measure(text: str, x: Tensor) -> Point:
 
 
 def missed(name: str, points: Sequence[Point]) -> list[str]:
-    """Say which bars of the data called ``name`` no point meets."""
+    """Describe the targets for the input called ``name`` that no point meets."""
     faults = []
     if name == "gaussian":
-        for alpha, bar in BARS.items():
+        for alpha, target in TARGETS.items():
             near = [p.ratio for p in points if abs(p.nmse / alpha - 1.0) <= _NEAR]
-            if min(near, default=math.inf) > bar * PACKING:
+            if min(near, default=math.inf) > target * PACKING:
                 found = f"{min(near):.3f}" if near else "no method"
-                faults.append(f"NMSE {alpha}: at most {bar} times the bound, {found}")
+                faults.append(
+                    f"NMSE {alpha}: at most {target} times the bound, found {found}"
+                )
     if name == "student":
         fine = [p.bits for p in points if p.nmse <= STUDENT_NMSE]
         if min(fine, default=math.inf) > STUDENT_BITS * PACKING:
             found = f"{min(fine):.2f}" if fine else "no method"
-            faults.append(f"NMSE {STUDENT_NMSE}: at most {STUDENT_BITS} bits, {found}")
+            faults.append(
+                f"NMSE {STUDENT_NMSE}: at most {STUDENT_BITS} bits, found {found}"
+            )
     return faults
 
 
 def show(name: str, numel: int, points: Sequence[Point], console: Console) -> None:
     """Print points as a table."""
     table = Table(title=f"{name}, {numel:,} entries")
-    table.add_column("compressor")
-    for column in ("bits/entry", "NMSE", "over the bound"):
+    table.add_column("Compressor")
+    for column in ("Bits per entry", "NMSE", "Bits / bound"):
         table.add_column(column, justify="right")
     for point in points:
         ratio = f"{point.ratio:.3f}" if point.ratio < math.inf else ""
@@ -124,16 +128,20 @@ def show(name: str, numel: int, points: Sequence[Point], console: Console) -> No
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Print the tables; gives the exit code."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.rate_distortion")
+    """Print the tables, and return the exit code."""
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.rate_distortion",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument(
         "--methods",
         nargs="+",
         choices=sorted(SETTINGS),
-        help="compressors to measure (all that exist)",
+        help="compressors to measure (default: all)",
     )
     parser.add_argument(
-        "--size", type=int, default=D, help="number of entries (%(default)s)"
+        "--size", type=int, default=D, help="number of entries (default: %(default)s)"
     )
     options = parser.parse_args(arguments)
     console = Console(width=None if sys.stdout.isatty() else 100)

@@ -1,10 +1,10 @@
-"""Bytes, errors and milliseconds of the compressors, with the bars beside them.
+"""Message size, error and time of the compressors, with their targets.
 
-``python -m benchmarks.sizes`` prints the table for 2^20 Gaussian numbers, and for a
-1024 x 1024 matrix with singular values 1/i; it ends with exit code 1 if a bar is
-missed. Times are the best of five on the threads that torch uses; they are no bars.
-``--device cuda`` encodes where the tensor lies; bytes are always made, read and decoded
-on the host.
+``python -m benchmarks.sizes`` prints one table for 2^20 Gaussian values, and one for a
+1024 x 1024 matrix with singular values 1/i. The exit code is 1 if a target is missed.
+Times are the best of five runs with PyTorch's default threads, and have no targets.
+``--device cuda`` compresses on the GPU; serialization and decoding always run on the
+CPU.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from fl_lowrank.report.measuring import nmse
 from fl_lowrank.types import State
 
 D = 1 << 20
-#: Least NMSE of rank 4 for singular values 1/i, i up to 1024.
+#: The NMSE of the best rank-4 approximation, for singular values 1/i, i up to 1024.
 OPTIMUM_RANK_4 = 0.1340
 
 
@@ -43,24 +43,26 @@ class Row:
     nmse: float | None
     encode_ms: float
     decode_ms: float
-    bar_bytes: float | None = None
-    bar_nmse: float | None = None
+    target_bytes: float | None = None
+    target_nmse: float | None = None
 
     @property
     def bits_per_entry(self) -> float:
-        """Size over the number of entries of the tensor."""
+        """Message size in bits per entry of the tensor."""
         return 8.0 * self.size_bytes / self.numel
 
     @property
     def missed(self) -> bool:
-        """Whether a bar is exceeded."""
-        too_large = self.bar_bytes is not None and self.size_bytes > self.bar_bytes
-        too_far = self.bar_nmse is not None and (self.nmse or 0.0) > self.bar_nmse
+        """Whether a target is missed."""
+        too_large = (
+            self.target_bytes is not None and self.size_bytes > self.target_bytes
+        )
+        too_far = self.target_nmse is not None and (self.nmse or 0.0) > self.target_nmse
         return too_large or too_far
 
 
 def gaussian(device: str = "cpu") -> Tensor:
-    """Draw the Gaussian vector for which the bars are set."""
+    """Draw the Gaussian vector to which the targets apply."""
     return fll.rng.stream(0, "sizes").normal(D).to(device)
 
 
@@ -73,7 +75,7 @@ def harmonic_matrix(size: int = 1024, device: str = "cpu") -> Tensor:
 
 
 def best_ms(action: Callable[[], object], repeats: int = 5) -> float:
-    """Time an action in milliseconds, the best of some repeats."""
+    """Return the shortest time of several calls, in milliseconds."""
     times = []
     for _ in range(repeats):
         start = time.perf_counter()
@@ -87,12 +89,12 @@ def best_ms(action: Callable[[], object], repeats: int = 5) -> float:
 def measure(
     text: str,
     x: Tensor,
-    bar_bytes: float | None = None,
-    bar_nmse: float | None = None,
+    target_bytes: float | None = None,
+    target_nmse: float | None = None,
     warm_rounds: int = 0,
     repeats: int = 5,
 ) -> Row:
-    """Send a tensor through a compressor and its bytes."""
+    """Encode a tensor to bytes and decode it; return size, error and times."""
     compressor = fll.parse(text)
     state: State = compressor.init(tuple(x.shape))
     for turn in range(warm_rounds):
@@ -114,13 +116,13 @@ def measure(
         nmse(x, decode()),
         best_ms(encode, repeats),
         best_ms(decode, repeats),
-        bar_bytes,
-        bar_nmse,
+        target_bytes,
+        target_nmse,
     )
 
 
 def index_set(x: Tensor, fraction: float = 0.01, repeats: int = 5) -> Row:
-    """Code the positions of the largest entries; within 1% and 16 bytes of ideal."""
+    """Encode the top-k indices; the target is the entropy plus 1% and 16 bytes."""
     payload, _ = fll.TopK(fraction=fraction).encode(x, {}, fll.rng.stream(0))
     indices = payload.tensor("indices")
     data = encode_indices(indices, x.numel())
@@ -137,10 +139,10 @@ def index_set(x: Tensor, fraction: float = 0.01, repeats: int = 5) -> Row:
 
 
 def vector_rows(repeats: int = 5, device: str = "cpu") -> Iterator[Row]:
-    """Give the rows of the Gaussian vector."""
+    """Yield the rows for the Gaussian vector."""
     x = gaussian(device)
     yield index_set(x, repeats=repeats)
-    for text, bar in (
+    for text, target in (
         ("topk(fraction=0.01) >> natural()", 13_600),
         ("topk(fraction=0.01) >> natural_stochastic()", None),
         ("topk(fraction=0.01) >> f16()", 32_000),
@@ -149,25 +151,27 @@ def vector_rows(repeats: int = 5, device: str = "cpu") -> Iterator[Row]:
         ("sparse_dithering(nu=0.1)", 2.75 * D / 8 * PACKING),
         ("sparse_dithering_unbiased(omega=0.25)", 2.2 * D / 8 * PACKING),
     ):
-        yield measure(text, x, bar, repeats=repeats)
+        yield measure(text, x, target, repeats=repeats)
 
 
 def matrix_rows(repeats: int = 5, device: str = "cpu") -> Iterator[Row]:
-    """Give the rows of the matrix; a factor of rank 4 has 4 x 2048 numbers."""
+    """Yield the rows for the matrix, whose rank-4 factors have 4 x 2048 values."""
     x = harmonic_matrix(device=device)
-    bar = 4 * 2048 * 4 + 64
-    yield measure("svd(rank=4)", x, bar, 1.005 * OPTIMUM_RANK_4, repeats=1)
-    yield measure("rsvd(rank=4)", x, bar, 1.05 * OPTIMUM_RANK_4, repeats=repeats)
-    yield measure("powersgd(rank=4)", x, bar, repeats=repeats)
+    target = 4 * 2048 * 4 + 64
+    yield measure("svd(rank=4)", x, target, 1.005 * OPTIMUM_RANK_4, repeats=1)
+    yield measure("rsvd(rank=4)", x, target, 1.05 * OPTIMUM_RANK_4, repeats=repeats)
+    yield measure("powersgd(rank=4)", x, target, repeats=repeats)
     text, warm = "powersgd(rank=4)", 1.05 * OPTIMUM_RANK_4
-    yield measure(text, x, bar, warm, warm_rounds=10, repeats=repeats)
-    for text, bar_bytes, bar_nmse in (
+    yield measure(text, x, target, warm, warm_rounds=10, repeats=repeats)
+    for text, target_bytes, target_nmse in (
         ("powersgd(rank=4) >> sparse_dithering(nu=0.005)", 5_500, 0.137),
         ("powersgd(rank=10) >> sparse_dithering(nu=0.035)", 9_000, 0.075),
     ):
-        yield measure(text, x, bar_bytes, bar_nmse, warm_rounds=10, repeats=repeats)
+        yield measure(
+            text, x, target_bytes, target_nmse, warm_rounds=10, repeats=repeats
+        )
         text = text.replace("powersgd", "rsvd")
-        yield measure(text, x, bar_bytes, bar_nmse, repeats=repeats)
+        yield measure(text, x, target_bytes, target_nmse, repeats=repeats)
     for text in (
         "powersgd(rank=4) >> f16()",
         "powersgd(rank=4) >> sparse_dithering(nu=0.001)",
@@ -178,21 +182,24 @@ def matrix_rows(repeats: int = 5, device: str = "cpu") -> Iterator[Row]:
 def show(title: str, rows: list[Row], topk_ms: float, console: Console) -> None:
     """Print rows as a table."""
     table = Table(title=title)
-    table.add_column("compressor")
-    for column in ("bytes", "bar", "bits/entry", "NMSE", "bar", "encode ms"):
+    table.add_column("Compressor")
+    for column in (
+        *("Bytes", "Target\nbytes", "Bits per\nentry"),
+        *("NMSE", "Target\nNMSE", "Encode\n(ms)"),
+    ):
         table.add_column(column, justify="right")
-    table.add_column("/ torch.topk", justify="right")
-    table.add_column("decode ms", justify="right")
+    table.add_column("Encode /\ntorch.topk", justify="right")
+    table.add_column("Decode\n(ms)", justify="right")
     table.add_column("")
     for row in rows:
-        verdict = "" if row.bar_bytes is None and row.bar_nmse is None else "ok"
+        verdict = "" if row.target_bytes is None and row.target_nmse is None else "ok"
         table.add_row(
             row.name,
             f"{row.size_bytes:,}",
-            "" if row.bar_bytes is None else f"{row.bar_bytes:,.0f}",
+            "" if row.target_bytes is None else f"{row.target_bytes:,.0f}",
             f"{row.bits_per_entry:.4f}",
             "" if row.nmse is None else f"{row.nmse:.4f}",
-            "" if row.bar_nmse is None else f"{row.bar_nmse:.4f}",
+            "" if row.target_nmse is None else f"{row.target_nmse:.4f}",
             f"{row.encode_ms:.1f}",
             f"{row.encode_ms / topk_ms:.1f}",
             f"{row.decode_ms:.1f}",
@@ -202,9 +209,15 @@ def show(title: str, rows: list[Row], topk_ms: float, console: Console) -> None:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Print both tables; gives the exit code."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.sizes")
-    parser.add_argument("--device", default="cpu", help="device of torch (%(default)s)")
+    """Print both tables, and return the exit code."""
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.sizes",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument(
+        "--device", default="cpu", help="PyTorch device (default: %(default)s)"
+    )
     device = parser.parse_args(arguments).device
     console = Console(width=None if sys.stdout.isatty() else 160)
     x = gaussian(device).abs()
@@ -212,18 +225,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
     threads = torch.get_num_threads()
     console.print(
         f"torch.topk of 1% of {D:,}: {topk_ms:.1f} ms on {device}, {threads} threads; "
-        "encode is to bytes, decode from bytes to a dense tensor"
+        "encoding includes serialization, and decoding ends with a dense tensor"
     )
     vectors, matrices = (
         list(vector_rows(device=device)),
         list(matrix_rows(device=device)),
     )
-    show(f"{D:,} Gaussian numbers", vectors, topk_ms, console)
-    title = f"1024 x 1024, singular values 1/i; rank 4 at best {OPTIMUM_RANK_4}"
+    show(f"{D:,} Gaussian values", vectors, topk_ms, console)
+    title = (
+        f"1024 x 1024, singular values 1/i; optimal NMSE at rank 4: {OPTIMUM_RANK_4}"
+    )
     show(title, matrices, topk_ms, console)
     missed = [row.name for row in (*vectors, *matrices) if row.missed]
     for name in missed:
-        console.print(f"[red]missed its bar:[/red] {name}")
+        console.print(f"[red]missed its target:[/red] {name}")
     return 1 if missed else 0
 
 

@@ -1,11 +1,13 @@
-"""Sums of sketches: their bytes, whether they are exact, and when they fail.
+"""Sums of sketches: their size, their exactness, and when decoding fails.
 
-``python -m benchmarks.sketch`` sums the updates of 16 clients, the largest 1% of 10^6
-entries each, at several correlations between clients, and prints one row for each:
-bytes of a client's sketch and of its plain ``topk`` message, and bytes of the sums.
-The capacity is what a server would choose: a tenth more than the union of the round
-before. A second table takes cells away from one sum until it cannot be decoded. The
-exit code is 1 if a sum is not exact, or if one that cannot be is not refused.
+``python -m benchmarks.sketch`` sums the updates of 16 clients, each the top 1% of 10^6
+entries, for several correlations between the clients. Each row shows the bytes of one
+client's sketch and of its plain ``topk`` message, and the bytes of the sums. The
+capacity is what a server would choose: 10% more than the previous round's union of
+nonzero positions.
+
+A second table varies the number of cells around the point where decoding fails. The
+exit code is 1 if a sum is not exact, or if an undecodable sum raises no error.
 """
 
 from __future__ import annotations
@@ -30,10 +32,10 @@ D = 10**6
 CLIENTS = 16
 FRACTION = 0.01
 CORRELATIONS = (0.0, 0.5, 0.9, 0.99)
-#: Cells for each entry of the union; up to 1.2 no sum can be decoded whole.
+#: Cells per entry of the union. At 1.2 or below, no sum can be decoded completely.
 RATIOS = (1.0, 1.1, 1.15, 1.2, 1.22, 1.23, 1.25, 1.3)
 HOPELESS = 1.2
-#: A server makes room for so many times the union of the round before.
+#: The capacity that a server chooses, relative to the previous round's union.
 MARGIN = 1.1
 
 
@@ -46,7 +48,7 @@ def updates(correlation: float, turn: int, numel: int, clients: int) -> list[Ten
 
 
 def union_of(payloads: Sequence[fll.Payload]) -> int:
-    """Count the positions that sparse messages hold together."""
+    """Count the distinct positions in some sparse messages."""
     return int(torch.cat([p.tensor("indices") for p in payloads]).unique().numel())
 
 
@@ -76,7 +78,7 @@ class Row:
 
 
 def plain_sum(payloads: Sequence[fll.Payload]) -> bytes:
-    """Write what a relay that decodes would send on: the union in float32."""
+    """Encode what a decoding relay would forward: the sparse sum in float32."""
     dense = torch.zeros(payloads[0].numel, dtype=torch.float64)
     fll.accumulate(payloads, [1.0] * len(payloads), dense)
     support = dense.nonzero().reshape(-1)
@@ -95,7 +97,7 @@ def measure(
     fraction: float = FRACTION,
     repeats: int = 3,
 ) -> Row:
-    """Sum one round, with a capacity known from the round before."""
+    """Sum one round's sketches, with the capacity estimated from the previous round."""
     topk = fll.TopK(fraction=fraction)
     before = updates(correlation, 0, numel, clients)
     seen = union_of([fll.unpack(data) for data in sent(topk, before)])
@@ -144,7 +146,7 @@ class Attempt:
 
     @property
     def missed(self) -> bool:
-        """Whether a loss was not reported, or none occurred where there must be one."""
+        """Whether decoding failed silently, or succeeded with too few cells."""
         hidden = (self.reported or 0) != self.unpeeled
         wrong = not self.unpeeled and self.off > 0.0
         return (
@@ -161,7 +163,7 @@ def attempts(
     fraction: float = FRACTION,
     ratios: Sequence[float] = RATIOS,
 ) -> Iterator[Attempt]:
-    """Sum the same updates with ever more cells."""
+    """Sum the same updates with an increasing number of cells."""
     xs = updates(correlation, 1, numel, clients)
     union = union_of([fll.unpack(d) for d in sent(fll.TopK(fraction=fraction), xs)])
     for ratio in ratios:
@@ -190,19 +192,20 @@ def attempts(
 
 
 def verdict(missed: bool) -> str:
-    """Write a cell of the last column."""
+    """Format the outcome for the last column."""
     return "[red]missed[/red]" if missed else "ok"
 
 
 def show_rows(rows: Sequence[Row], console: Console) -> None:
     """Print bytes and exactness."""
     table = Table(
-        title=f"sums of {CLIENTS} clients, the largest {FRACTION:.0%} of {D:,} entries"
+        title=f"Sums of {CLIENTS} clients, each with the top {FRACTION:.0%} of {D:,} "
+        "entries"
     )
     for column in (
-        *("correlation", "u/k", "R/u", "client: sketch", "client: topk"),
-        *("sum: sketch", "sum: sparse", f"{CLIENTS} topk", "add ms", "peel ms"),
-        *("off float32", "exact"),
+        *("Correlation", "Union / k", "Cells /\nunion", "Client:\nsketch"),
+        *("Client:\ntopk", "Sum:\nsketch", "Sum:\nsparse", f"{CLIENTS} topk\nmessages"),
+        *("Add\n(ms)", "Decode\n(ms)", "Error against\nfloat32", "Exact"),
     ):
         table.add_column(column, justify="right")
     for row in rows:
@@ -225,8 +228,11 @@ def show_rows(rows: Sequence[Row], console: Console) -> None:
 
 def show_attempts(tried: Sequence[Attempt], console: Console) -> None:
     """Print how much of each sum could not be decoded."""
-    table = Table(title="the sum at correlation 0.5, with fewer cells")
-    for column in ("u", "R/u", "rounds", "unpeeled", "error of peel()", "decode()", ""):
+    table = Table(title="The sum at correlation 0.5, with fewer cells")
+    for column in (
+        *("Union", "Cells / union", "Peeling rounds", "Undecoded entries"),
+        *("Error of peel()", "decode()", ""),
+    ):
         table.add_column(column, justify="right")
     for attempt in tried:
         table.add_row(
@@ -242,13 +248,17 @@ def show_attempts(tried: Sequence[Attempt], console: Console) -> None:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Print both tables; gives the exit code."""
-    argparse.ArgumentParser(prog="python -m benchmarks.sketch").parse_args(arguments)
+    """Print both tables, and return the exit code."""
+    argparse.ArgumentParser(
+        prog="python -m benchmarks.sketch",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    ).parse_args(arguments)
     console = Console(width=None if sys.stdout.isatty() else 150)
     begin = time.perf_counter()
     rows = [measure(correlation) for correlation in CORRELATIONS]
     show_rows(rows, console)
-    console.print("bytes; client: one message; sum: what a relay sends on")
+    console.print("Client: bytes of one message. Sum: bytes that a relay forwards.")
     tried = list(attempts())
     show_attempts(tried, console)
     console.print(f"{time.perf_counter() - begin:.0f} s")

@@ -1,11 +1,11 @@
-"""Bytes on a client's socket, beside those that the ledger counts.
+"""The bytes on a client's socket, against the bytes that the ledger counts.
 
 ``python -m benchmarks.sockets`` deploys a SuperLink and a SuperNode on this machine's
-loopback, lets the client train models that are cut into more and more arrays, and
-counts the bytes and the HTTP requests of one exchange: the model down, the update up;
-or two neighbours that mix their models. What a SuperNode sends at any time, and the
-registration of its client, are left out. ``--trip 50`` delays the line by 50 ms a round
-trip.
+loopback interface, and trains models that are split into an increasing number of
+arrays. It counts the bytes and the HTTP requests of one exchange: the global model on
+the downlink and the update on the uplink, or the messages of two neighbours that mix
+their models. The SuperNode's background traffic and the client's registration are
+excluded. ``--trip 50`` adds 50 ms of round-trip latency.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from tests.deployment.counting_proxy import HttpRequest
 from tests.deployment.federation import REPOSITORY, Federation
 
 PACKAGES = ("clients", "fl_lowrank", "strategies")
-#: What a SuperNode asks the SuperLink for to get a message and to send its reply.
-_OF_MESSAGES = {
+#: The SuperLink endpoints that a SuperNode calls to fetch a message and to reply.
+_MESSAGE_ENDPOINTS = {
     *("pull-object", "confirm-message-received", "push-messages", "push-object")
 }
 _APP = """
@@ -56,7 +56,7 @@ checkpoint = ""
 
 @dataclass(frozen=True)
 class Case:
-    """A training of one client, or of neighbours.
+    """A run with one client, or with neighbours that mix their models.
 
     Attributes
     ----------
@@ -71,7 +71,7 @@ class Case:
     num_nodes: int = 1
 
 
-#: Trainings by their name in the table. A downlink is compressed from round 2 on.
+#: The runs, by their name in the table. The downlink is compressed from round 2 on.
 WAYS: Mapping[str, Case] = {
     "FedAvg": Case({"uplink": None}),
     "default": Case(),
@@ -89,7 +89,7 @@ WAYS: Mapping[str, Case] = {
 
 @dataclass(frozen=True)
 class Exchange:
-    """The last message of a training and its reply.
+    """The last message of a run, and its reply.
 
     Attributes
     ----------
@@ -98,9 +98,10 @@ class Exchange:
     num_requests : int
         Number of HTTP requests.
     seconds_down, seconds_up : float
-        From the first request for the message, or for the reply, to the last's end.
+        Time from the start of the first HTTP request to the end of the last, for the
+        message and for the reply.
     processor_seconds : float
-        Processor time of the SuperLink and all SuperNodes.
+        CPU time of the SuperLink and all SuperNodes.
     ledger : Mapping
         Entries of the ledger for that exchange: ``bytes_up`` and ``bytes_down``, and
         its estimates for the sockets, whose names end in ``_socket``.
@@ -118,7 +119,7 @@ class Exchange:
 def measure(
     cases: Sequence[Case], folder: Path, trip_seconds: float = 0.0
 ) -> list[Exchange]:
-    """Train all cases, and give an exchange of one client in the last round of each."""
+    """Run all cases, and return one client's exchange in the last round of each."""
     found = dict[int, Exchange]()
     for number in sorted({case.num_nodes for case in cases}):
         chosen = [i for i, case in enumerate(cases) if case.num_nodes == number]
@@ -130,13 +131,13 @@ def measure(
 
 
 def _deploy(cases: Sequence[Case], folder: Path, trip_seconds: float) -> list[Exchange]:
-    """Deploy the app for trainings of the same number of nodes."""
+    """Deploy the app, and run cases that have the same number of nodes."""
     num_nodes = cases[0].num_nodes
     with Federation(folder, num_nodes, trip_seconds=trip_seconds) as federation:
         federation.start_nodes()
         asked = folder / "cases.json"
         asked.write_text(json.dumps([asdict(case) for case in cases]), "utf-8")
-        with ProcessorTime(_transporting(federation.link.mark)) as processor:
+        with ProcessorTime(_transport_processes(federation.link.mark)) as processor:
             federation.start_run(_make_app(folder / "app"), {"cases": str(asked)})
             status = federation.wait_for_end()
     if status != "finished:completed":
@@ -153,7 +154,7 @@ def _deploy(cases: Sequence[Case], folder: Path, trip_seconds: float) -> list[Ex
     return found
 
 
-def _transporting(mark: str) -> list[psutil.Process]:
+def _transport_processes(mark: str) -> list[psutil.Process]:
     """Find a SuperLink and its SuperNodes, without the apps that they start."""
     names = {"flower-superlink", "flower-supernode"}
     return [
@@ -173,9 +174,9 @@ def _make_app(folder: Path) -> Path:
 
 
 def _exchanges(requests: Sequence[HttpRequest]) -> list[list[HttpRequest]]:
-    """Give the requests of each message that a SuperNode has got, and of its reply.
+    """Group a SuperNode's HTTP requests by message, each with its reply.
 
-    It also asks for messages when there are none; then it pulls no objects.
+    A poll that finds no message is not followed by a pull of objects, and is ignored.
     """
     found: list[list[HttpRequest]] = []
     asked = None
@@ -186,7 +187,7 @@ def _exchanges(requests: Sequence[HttpRequest]) -> list[list[HttpRequest]]:
         elif what == "pull-object" and asked is not None:
             found.append([asked, request])
             asked = None
-        elif what in _OF_MESSAGES and found:
+        elif what in _MESSAGE_ENDPOINTS and found:
             found[-1].append(request)
     return found
 
@@ -214,18 +215,30 @@ def _totals(
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Print the table."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.sockets")
-    parser.add_argument(
-        *("--arrays", "-n"), type=int, nargs="+", default=[2, 20, 122, 400]
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.sockets",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
-        "--entries", type=int, default=270_000, help="number of entries of each model"
+        *("--arrays", "-n"),
+        type=int,
+        nargs="+",
+        default=[2, 20, 122, 400],
+        help="numbers of arrays into which the model is split",
     )
     parser.add_argument(
-        "--ways", nargs="+", choices=WAYS, default=["FedAvg", "default"]
+        "--entries", type=int, default=270_000, help="number of parameters of the model"
     )
     parser.add_argument(
-        "--trip", type=float, default=0.0, help="delay of a round trip in ms"
+        "--ways",
+        nargs="+",
+        choices=WAYS,
+        default=["FedAvg", "default"],
+        help="setups to measure",
+    )
+    parser.add_argument(
+        "--trip", type=float, default=0.0, help="added round-trip latency in ms"
     )
     options = parser.parse_args(arguments)
     rows = [(n, way) for n in options.arrays for way in options.ways]
@@ -235,8 +248,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     with tempfile.TemporaryDirectory() as folder:
         found = measure(cases, Path(folder), options.trip / 1000)
     table = Table(
-        *("arrays", "", "up kB", "ledger", "down kB", "ledger", "requests"),
-        *("s down", "s up", "CPU s"),
+        *("Arrays", "Setup", "Up kB\nsocket", "Up kB\nledger", "Down kB\nsocket"),
+        *("Down kB\nledger", "HTTP\ncalls", "Down\n(s)", "Up\n(s)", "CPU\n(s)"),
         title="One exchange on a client's socket",
         padding=0,
         show_edge=False,

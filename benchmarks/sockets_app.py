@@ -1,4 +1,4 @@
-"""The Flower app that `benchmarks.sockets` deploys: models of many arrays, or few."""
+"""The Flower app that `benchmarks.sockets` deploys, for any number of arrays."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ client = ClientApp(mods=[CompressionMod(), ConsensusMod()])
 
 
 class _Timed:
-    """Notes when a strategy has got the replies of its last round."""
+    """A mixin that records when a strategy received its latest replies."""
 
-    heard = 0.0
+    replied_at = 0.0
 
     def aggregate_train(self, *arguments: Any) -> Any:
-        self.heard = time.monotonic()
+        self.replied_at = time.monotonic()
         # The strategy that this class is mixed with has the method.
         return super().aggregate_train(*arguments)  # type: ignore[misc]
 
@@ -46,18 +46,18 @@ class _Consensus(_Timed, Consensus):
 
 @server.main()
 def main(grid: Grid, context: Context) -> None:
-    """Train one model after another, and write what the ledgers say."""
+    """Run the cases in sequence, and write each one's ledger entries to a file."""
     found = []
     cases = json.loads(Path(str(context.run_config["cases"])).read_text("utf-8"))
     for case in cases:
         strategy = _strategy(case["num_nodes"], case["settings"])
         model = model_of(case["num_arrays"], case["num_entries"])
         begin = time.monotonic()
-        # The first rounds of a longer training: one of a single round is sent whole.
+        # Stop a longer run early, because a single-round run is sent uncompressed.
         last = case["num_rounds"]
         strategy.start(grid, model, last + 1, should_stop=partial(_is_last, last))
-        told = _exchange_in(strategy.ledger)
-        found.append({"span": (begin, strategy.heard), "ledger": told})
+        sizes_counted = _exchange_in(strategy.ledger)
+        found.append({"span": (begin, strategy.replied_at), "ledger": sizes_counted})
     Path(str(context.run_config["out"])).write_text(json.dumps(found), "utf-8")
 
 
@@ -67,7 +67,7 @@ def _is_last(last: int, round_: int, result: object) -> bool:
 
 
 def _exchange_in(ledger: Ledger) -> dict[str, int]:
-    """Sum up what the ledger says of the first client's last training."""
+    """Sum the ledger's entries for the first client's last training round."""
     client = min(e.client for e in ledger.entries)
     entries = [e for e in ledger.entries if (e.client, e.purpose) == (client, "train")]
     last = [e for e in entries if e.round == entries[-1].round]
@@ -82,7 +82,7 @@ def _exchange_in(ledger: Ledger) -> dict[str, int]:
 
 
 def _strategy(num_nodes: int, settings: Mapping[str, Any]) -> _Compressed | _Consensus:
-    """Let several neighbours mix their models, or one client train."""
+    """Return a consensus strategy for several nodes, or FedAvg for one."""
     if num_nodes > 1:
         return _Consensus(metropolis(topology.complete(num_nodes)), **settings)
     least = dict.fromkeys(
@@ -92,7 +92,7 @@ def _strategy(num_nodes: int, settings: Mapping[str, Any]) -> _Compressed | _Con
 
 
 def model_of(num_arrays: int, num_entries: int) -> ArrayRecord:
-    """Cut a vector into arrays of nearly equal sizes, with the names of a network."""
+    """Split a random vector into arrays of nearly equal size, with realistic names."""
     draws = np.random.default_rng(0).standard_normal(num_entries, np.float32)
     return ArrayRecord(
         {
@@ -104,7 +104,7 @@ def model_of(num_arrays: int, num_entries: int) -> ArrayRecord:
 
 @client.train()
 def train(message: Message, context: Context) -> Message:
-    """Add small random numbers to the model, other ones for each client."""
+    """Add small random noise to the model, different for each client."""
     (key,) = message.content.array_records
     draws = np.random.default_rng(int(context.node_config["partition-id"]))
     arrays = {

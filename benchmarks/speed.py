@@ -1,13 +1,15 @@
-"""Milliseconds of encoding and decoding, as a ratio to ``torch.topk``.
+"""Encoding and decoding time of the compressors, relative to ``torch.topk``.
 
-``python -m benchmarks.speed`` sends Gaussian numbers, 2^20 and 11 million of them, to
-bytes and back, on one thread. The unit is ``torch.topk`` of 1% of the magnitudes of the
-same tensor in the same run. Times are the processor's, not the clock's; all actions
-take turns, and each counts by its best turn, so that a busy machine slows them alike.
-With ``--budget`` it measures instead how the time of ``budget(bytes=...)`` grows from
-12 to 118 million entries, and with ``--widths`` what an entry of a transformer's layers
-costs, by their width. The exit code is 1 if a bar is missed. Methods that the table of
-compressors does not have are left out.
+``python -m benchmarks.speed`` encodes 2^20 and 11 million Gaussian values to bytes and
+decodes them, on one thread. The unit is the time of ``torch.topk`` for 1% of the
+magnitudes of the same tensor in the same run. Times are CPU times. The operations run
+round-robin and each reports its fastest repetition, so other load on the machine
+affects them equally.
+
+``--budget`` instead measures how the time of ``budget(bytes=...)`` grows from 12 to 118
+million entries. ``--widths`` measures the time per entry for transformer layers of
+several widths. Compressors that are not registered are skipped. The exit code is 1 if a
+target is missed.
 """
 
 from __future__ import annotations
@@ -28,8 +30,8 @@ from benchmarks.updates import falling, gaussian, layer
 from fl_lowrank.compressors import COMPRESSORS
 
 SIZES = (1 << 20, 11_000_000)
-#: Most that encoding and decoding may take together, in units of ``torch.topk``.
-BARS: dict[str, float | None] = {
+#: Maximum time for encoding plus decoding, in units of ``torch.topk``.
+TARGETS: dict[str, float | None] = {
     "topk(fraction=0.01)": 0.6,
     "topk(fraction=0.01) >> natural()": 0.25,
     "sparse_dithering(nu=0.1)": 0.6,
@@ -48,7 +50,7 @@ BARS: dict[str, float | None] = {
     "natural()": 0.5,
 }
 WIDTHS = (768, 2048, 4096)
-#: Compressors whose cost of an entry could grow with the width.
+#: Compressors whose time per entry could grow with the width.
 WIDE_METHODS = (
     "waterfill(ratio=0.01)",
     "svd(ratio=0.01)",
@@ -56,15 +58,14 @@ WIDE_METHODS = (
     "powersgd(ratio=0.01)",
     "topk(fraction=0.01) >> natural()",
 )
-#: Sizes between which the time of a budget is compared, and how many times as long the
-#: larger one may take.
+#: The two sizes at which ``budget`` is timed, and the maximum ratio of the times.
 BUDGET_SIZES = (11_800_000, 118_000_000)
-MOST_GROWTH = 11.0
+MAX_GROWTH = 11.0
 
 
 @dataclass(frozen=True)
 class Row:
-    """Best times of one method, in milliseconds of the processor."""
+    """The best times of one compressor, in CPU milliseconds."""
 
     text: str
     encode_ms: float
@@ -78,20 +79,20 @@ class Row:
 
     @property
     def missed(self) -> bool:
-        """Whether its bar is exceeded."""
-        bar = BARS.get(self.text)
-        return bar is not None and self.ratio > bar
+        """Whether the target is missed."""
+        target = TARGETS.get(self.text)
+        return target is not None and self.ratio > target
 
 
 def exists(text: str) -> bool:
-    """Whether all methods of a text are in the table."""
+    """Return whether all compressors in a spec string are registered."""
     return all(part.partition("(")[0] in COMPRESSORS for part in text.split(" >> "))
 
 
 def best_in_turns(
     actions: Mapping[str, Callable[[], object]], turns: int
 ) -> dict[str, float]:
-    """Time actions one after the other, several times; the best of each, in ms."""
+    """Time the actions round-robin, `turns` times; return each one's best, in ms."""
     best = dict.fromkeys(actions, float("inf"))
     for _ in range(turns):
         for name, action in actions.items():
@@ -102,7 +103,7 @@ def best_in_turns(
 
 
 def measure(x: Tensor, chosen: Sequence[str], turns: int) -> list[Row]:
-    """Time methods on a vector, to bytes and back."""
+    """Time the encoding and decoding of a vector with each compressor."""
     magnitude = x.abs()
     k = max(x.numel() // 100, 1)
     actions: dict[str, Callable[[], object]] = {
@@ -119,14 +120,14 @@ def measure(x: Tensor, chosen: Sequence[str], turns: int) -> list[Row]:
 
 
 class RoundTrip:
-    """A tensor on its way to bytes and back, by one compressor.
+    """Encodes a tensor to bytes and decodes it, with one compressor.
 
     Attributes
     ----------
     data : bytes
         The last message.
     found : Tensor
-        What it was decoded to.
+        The decoded tensor.
     """
 
     def __init__(self, text: str, x: Tensor) -> None:
@@ -135,17 +136,17 @@ class RoundTrip:
         self.data, self.found = b"", x
 
     def encode(self) -> None:
-        """Make the message."""
+        """Encode the tensor."""
         payload, _ = self._compressor.encode(self._x, self._state, fll.rng.stream(1))
         self.data = fll.pack(payload)
 
     def decode(self) -> None:
-        """Read it."""
+        """Decode the last message."""
         self.found = fll.decode(fll.unpack(self.data))
 
 
 def budget_growth() -> float:
-    """Say how many times as long a budget takes for ten times the entries."""
+    """Return the factor by which the time of ``budget`` grows for 10x the entries."""
     seconds = []
     for size in BUDGET_SIZES:
         x = gaussian(size)
@@ -158,9 +159,9 @@ def budget_growth() -> float:
 
 @dataclass(frozen=True)
 class WideRow:
-    """What a message of a 4 width x width matrix takes.
+    """The results for a matrix of shape (4 * width, width).
 
-    Times are nanoseconds of the processor for each entry, and the best ones.
+    Times are the best CPU times, in nanoseconds per entry.
     """
 
     width: int
@@ -168,12 +169,12 @@ class WideRow:
     encode_ns: float
     decode_ns: float
     num_bytes: int
-    error: float  # squared, over the squared norm
+    error: float  # NMSE
 
 
 def measure_wide(text: str, x: Tensor, turns: int) -> WideRow:
-    """Time a method on a layer, to bytes and back."""
-    RoundTrip(text, x[:100, :100]).encode()  # the first call of all takes longer
+    """Time the encoding and decoding of a layer's update."""
+    RoundTrip(text, x[:100, :100]).encode()  # warm up: the first call is slower
     trip = RoundTrip(text, x)
     best = best_in_turns({"encode": trip.encode, "decode": trip.decode}, turns)
     error = float((trip.found - x).square().sum() / x.square().sum())
@@ -183,9 +184,15 @@ def measure_wide(text: str, x: Tensor, turns: int) -> WideRow:
 
 def show_widths(rows: Sequence[WideRow], console: Console) -> None:
     """Print what was measured for each width."""
-    table = Table(title="Matrices of 4 width x width")
-    table.add_column("compressor")
-    for column in ("width", "encode ns", "decode ns", "bytes", "error"):
+    table = Table(title="Matrices of shape (4 * width, width)")
+    table.add_column("Compressor")
+    for column in (
+        "Width",
+        "Encode\n(ns/entry)",
+        "Decode\n(ns/entry)",
+        "Bytes",
+        "NMSE",
+    ):
         table.add_column(column, justify="right")
     for row in sorted(rows, key=lambda row: row.text):
         times = f"{row.encode_ns:.0f}", f"{row.decode_ns:.0f}"
@@ -198,32 +205,41 @@ def show(numel: int, rows: Sequence[Row], console: Console) -> None:
     """Print rows as a table."""
     unit = f"{rows[0].unit_ms:.1f}" if rows else "no"
     table = Table(title=f"{numel:,} entries; torch.topk of 1%: {unit} ms")
-    table.add_column("compressor")
-    for column in ("encode ms", "decode ms", "/ torch.topk", "bar"):
+    table.add_column("Compressor")
+    for column in ("Encode (ms)", "Decode (ms)", "Both / torch.topk", "Target"):
         table.add_column(column, justify="right")
     for row in rows:
-        bar = BARS.get(row.text)
+        target = TARGETS.get(row.text)
         table.add_row(
             row.text,
             f"{row.encode_ms:.1f}",
             f"{row.decode_ms:.1f}",
             f"[red]{row.ratio:.2f}[/red]" if row.missed else f"{row.ratio:.2f}",
-            "" if bar is None else str(bar),
+            "" if target is None else str(target),
         )
     console.print(table)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Print a table for each size; gives the exit code."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.speed")
+    """Print a table for each size, and return the exit code."""
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.speed",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument(
         "--methods",
         nargs="+",
-        help="compressors to measure (default: those of the table)",
+        help="spec strings of the compressors to measure (default: a standard list)",
     )
-    parser.add_argument("--sizes", nargs="+", type=int, default=SIZES)
     parser.add_argument(
-        "--turns", type=int, default=7, help="number of turns, of which the best counts"
+        "--sizes", nargs="+", type=int, default=SIZES, help="numbers of entries"
+    )
+    parser.add_argument(
+        "--turns",
+        type=int,
+        default=7,
+        help="number of repetitions; the fastest one is reported",
     )
     parser.add_argument(
         "--budget",
@@ -234,15 +250,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "--widths",
         nargs="*",
         type=int,
-        help="measure only an entry's cost in layers of these widths (default: "
+        help="measure only the time per entry for layers of these widths (default: "
         f"{' '.join(map(str, WIDTHS))})",
     )
     parser.add_argument(
         "--falling",
         type=float,
         default=0.0,
-        help="with --widths, singular values that fall as this power of their rank, in "
-        "place of eight and noise",
+        help="with --widths, use singular values i ** -FALLING instead of a rank-8 "
+        "matrix plus noise",
     )
     options = parser.parse_args(arguments)
     torch.set_num_threads(1)
@@ -250,7 +266,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.budget:
         growth = budget_growth()
         console.print(f"budget: {growth:.1f} times as long for ten times the entries")
-        return int(growth > MOST_GROWTH)
+        return int(growth > MAX_GROWTH)
     if options.widths is not None:
         wide = options.methods or WIDE_METHODS
         found = list[WideRow]()
@@ -260,14 +276,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
             found += [measure_wide(text, x, options.turns) for text in wide]
         show_widths(found, console)
         return 0
-    chosen = [text for text in options.methods or BARS if exists(text)]
+    chosen = [text for text in options.methods or TARGETS if exists(text)]
     faults = []
     for size in options.sizes:
         rows = measure(gaussian(size), chosen, options.turns)
         show(size, rows, console)
         faults += [f"{row.text}, {size:,} entries" for row in rows if row.missed]
     for fault in faults:
-        console.print(f"[red]missed its bar:[/red] {fault}")
+        console.print(f"[red]missed its target:[/red] {fault}")
     return 1 if faults else 0
 
 

@@ -1,4 +1,4 @@
-"""Tensors to measure on: drawn ones, and what a client of the simulation sends."""
+"""Input tensors for the benchmarks: synthetic ones, and real client updates."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fl_lowrank.model.exact_arrays import is_exact
 if TYPE_CHECKING:
     from simulations.data import Dataset
 
-#: Bars for bytes are those of the entropy; real messages may be 2% larger.
+#: Size targets are entropies; real messages may be 2% larger.
 PACKING = 1.02
 
 
@@ -24,7 +24,7 @@ def gaussian(d: int) -> Tensor:
 
 
 def layer(width: int, rank: int = 8) -> Tensor:
-    """Draw an update of a transformer's layer: of low rank, with noise of a tenth."""
+    """Draw a synthetic update of a transformer layer: low rank, plus noise of 0.1."""
     rng = fll.rng.stream(0, "layer")
     left, right = rng.child("left"), rng.child("right")
     low = left.normal(4 * width, rank) @ right.normal(rank, width)
@@ -32,7 +32,7 @@ def layer(width: int, rank: int = 8) -> Tensor:
 
 
 def falling(width: int, power: float) -> Tensor:
-    """Draw a layer whose singular values nearly fall as a power of their rank."""
+    """Draw a layer whose i-th singular value is roughly proportional to i ** -power."""
     rng = fll.rng.stream(0, "falling")
     left = rng.child("left").normal(4 * width, width)
     right: Tensor = torch.linalg.qr(rng.child("right").normal(width, width)).Q
@@ -51,12 +51,13 @@ def student(d: int, degrees: int = 3) -> Tensor:
 def local_update(
     name: str, data: Dataset, *, lr: float, batch_size: int, seed: int = 0
 ) -> dict[str, Tensor]:
-    """Train a new model of `MODELS` for one epoch; give how its parameters changed.
+    """Train a new model for one epoch, and return the change of its parameters.
 
-    Running statistics, which travel exactly, are left out. The seed is that of the
-    initial weights and of the batches.
+    Arrays that are sent losslessly, such as BatchNorm running statistics, are omitted.
+    `seed` determines the initial weights and the batches.
     """
-    # Imported here: drawn tensors do without the simulations' libraries.
+    # Imported here, because the synthetic tensors do not need the simulations'
+    # packages.
     from simulations.models import build_model
     from simulations.training import SGD, train_locally
 
@@ -89,5 +90,5 @@ def real_update(model: str = "digits-cnn") -> dict[str, Tensor]:
 
 
 def flattened(update: dict[str, Tensor]) -> Tensor:
-    """Join the tensors of an update to one vector."""
+    """Concatenate the tensors of an update into one vector."""
     return torch.cat([tensor.reshape(-1) for tensor in update.values()])

@@ -1,9 +1,10 @@
-"""Time and memory of a fine-tuning of all numbers of a large pretrained model.
+"""Time and RAM of federated full fine-tuning of a large pretrained model.
 
-``python -m benchmarks.whole_model`` trains GPT-2, 124 million numbers, across two
-clients that have the model, with both directions compressed. Each message is handled in
-a process of its own, as by a SuperNode, so that memory is that of one client. A round
-has one step with a sentence: what is measured is the exchange.
+``python -m benchmarks.whole_model`` trains GPT-2 (124 million parameters) on two
+clients that already have the model, with uplink and downlink compression. Each message
+is handled in a new process, as on a SuperNode, so the RAM is that of one client. Each
+round has one training step on one sentence, because the benchmark measures the
+communication.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ def load(name: str) -> torch.nn.Module:
 
 
 def initial_arrays(context: Context) -> ArrayRecord:
-    """Give the model's arrays; tied ones are named once."""
+    """Return the model's parameters; tied parameters appear once."""
     model = load(str(context.run_config["model"]))
     return ArrayRecord({n: p.detach() for n, p in model.named_parameters()})
 
@@ -50,7 +51,7 @@ def initial_arrays(context: Context) -> ArrayRecord:
 def measured(
     message: Message, context: Context, call_next: ClientAppCallable
 ) -> Message:
-    """Add the seconds and the memory of a whole client to its metrics."""
+    """Add the client process's CPU time and peak RAM to the reply's metrics."""
     reply = call_next(message, context)
     for metrics in reply.content.metric_records.values():
         metrics["seconds"] = time.process_time()
@@ -59,7 +60,7 @@ def measured(
 
 
 def gigabytes() -> float:
-    """Give the most memory that this process has taken."""
+    """Return this process's peak RAM in GB."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e9
 
 
@@ -68,7 +69,7 @@ app = ClientApp(mods=[measured, CompressionMod(initial_arrays=initial_arrays)])
 
 @app.train()
 def train(message: Message, context: Context) -> Message:
-    """Take one step."""
+    """Take one optimizer step."""
     from transformers import AutoTokenizer
 
     begin = time.process_time()
@@ -91,14 +92,22 @@ def train(message: Message, context: Context) -> Message:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Print a table."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.whole_model")
-    parser.add_argument(
-        "--model", default="openai-community/gpt2", help="(%(default)s)"
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.whole_model",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
-        "--uplink", default="waterfill(ratio=0.01)", help="(%(default)s)"
+        "--model",
+        default="openai-community/gpt2",
+        help="Hugging Face model (default: %(default)s)",
     )
-    parser.add_argument("--rounds", type=int, default=2)
+    parser.add_argument(
+        "--uplink",
+        default="waterfill(ratio=0.01)",
+        help="spec string of the uplink compressor (default: %(default)s)",
+    )
+    parser.add_argument("--rounds", type=int, default=2, help="number of rounds")
     options = parser.parse_args(arguments)
     grid = LoopbackGrid(
         app, _NUM_CLIENTS, run_config={"model": options.model}, new_process=True
@@ -109,7 +118,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     with quiet(ERROR):
         result = strategy.start(grid, first, num_rounds=options.rounds)
     seconds = (time.process_time() - begin) / options.rounds
-    table = Table("round", "MB up", "MB down", "client s", "training", "GB", "training")
+    table = Table(
+        *("Round", "Uplink\n(MB)", "Downlink\n(MB)", "CPU time\n(s)"),
+        *("Of which\ntraining", "Peak RAM\n(GB)", "Peak after\ntraining"),
+        title="Per client",
+    )
     for round_, row in enumerate(strategy.ledger.rounds(), 1):
         found = result.train_metrics_clientapp[round_]
         table.add_row(
@@ -126,8 +139,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     console = Console(width=None if sys.stdout.isatty() else 100)
     console.print(table)
     console.print(
-        f"server: {seconds:.0f} s a round, {gigabytes():.1f} GB, "
-        f"of which {before:.1f} GB before the first round"
+        f"server: {seconds:.0f} s per round, peak RAM {gigabytes():.1f} GB, of which "
+        f"{before:.1f} GB before the first round"
     )
     return 0
 

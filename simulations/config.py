@@ -323,7 +323,7 @@ class Settings(TaskSettings):
         )
 
     def lr_in(self, server_round: int) -> float:
-        """Give the clients' learning rate in a round, counted from 1."""
+        """Return the clients' learning rate in a round, counted from 1."""
         if self.num_rounds == 1:
             return self.lr
         end = self.lr * self.lr_end_factor
@@ -331,7 +331,7 @@ class Settings(TaskSettings):
 
 
 def default_run_config() -> dict[str, Any]:
-    """Give every key of the run config with its default."""
+    """Return every key of the run config with its default."""
     return Settings().to_run_config()
 
 

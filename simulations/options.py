@@ -100,7 +100,7 @@ class Options:
 
     @classmethod
     def declared(cls) -> Mapping[str, Option]:
-        """Give all options by key."""
+        """Return all options by key."""
         if "_declared" not in vars(cls):
             kinds = get_type_hints(cls)
             cls._declared = {

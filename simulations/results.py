@@ -44,7 +44,7 @@ class Described(Protocol):
     """Settings that can be stored in a run's files."""
 
     def to_run_config(self) -> dict[str, Any]:
-        """Give the settings by name."""
+        """Return the settings by name."""
         ...
 
 

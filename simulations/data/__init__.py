@@ -1,4 +1,4 @@
-"""Data sets, loaded once per process, and their partitions over clients."""
+"""Datasets, loaded once per process, and their partitions among clients."""
 
 from __future__ import annotations
 

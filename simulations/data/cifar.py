@@ -1,8 +1,8 @@
 """CIFAR-10 and CIFAR-100: 50,000 and 10,000 colour images of 32 x 32.
 
-The data folder may hold them as lossless atlases, which are a third of the size of
-the originals: ``train_1.webp`` to ``train_5.webp`` and ``test.webp``, each a grid of
-images in row-major order, with ``train_labels.npy`` and ``test_labels.npy``.
+The data folder may hold them as lossless WebP atlases, a third of the original size:
+``train_1.webp`` to ``train_5.webp`` and ``test.webp``, each a grid of images in
+row-major order, with ``train_labels.npy`` and ``test_labels.npy``.
 
 References
 ----------
@@ -31,8 +31,8 @@ _ATLASES = {"train": [f"train_{i}" for i in range(1, 6)], "test": ["test"]}
 
 
 @dataclass(frozen=True)
-class _Set:
-    """CIFAR-10 or CIFAR-100; mean and deviation are those of pixels, by channel."""
+class _Variant:
+    """CIFAR-10 or CIFAR-100, with the pixel mean and standard deviation per channel."""
 
     folder: str
     torchvision_class: str
@@ -42,20 +42,20 @@ class _Set:
 
 
 _SETS = {
-    10: _Set(
+    10: _Variant(
         "cifar10", "CIFAR10", (0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616), 10
     ),
-    100: _Set(
+    100: _Variant(
         "cifar100", "CIFAR100", (0.5071, 0.4865, 0.4409), (0.2673, 0.2564, 0.2762), 100
     ),
 }
 
 
 def load_cifar(num_classes: int, side: int = _SIDE) -> Dataset:
-    """Load the set from the data folder, or else download it once.
+    """Load CIFAR-10 or CIFAR-100 from the data folder, or download it if none is set.
 
-    Images are standardized, of shape (3, side, side); there are 10 or 100 classes. A
-    pixel of a smaller image is the mean of a square of pixels, `side` must divide 32.
+    Images are standardized, and have the shape (3, side, side). `side` must divide 32;
+    smaller images are produced by average pooling.
     """
     which = _SETS[num_classes]
     folder = _named_folder(which)
@@ -74,7 +74,7 @@ def load_cifar(num_classes: int, side: int = _SIDE) -> Dataset:
     )
 
 
-def _named_folder(which: _Set) -> Path | None:
+def _named_folder(which: _Variant) -> Path | None:
     folder = data_folder()
     if folder is None:
         return None
@@ -82,13 +82,15 @@ def _named_folder(which: _Set) -> Path | None:
     if not (folder / "test.webp").is_file():
         raise SimulationError(
             f"{which.torchvision_class} not found in {folder}: put its WebP atlases "
-            f"and labels there, let {DATA_VARIABLE} name another folder that has "
-            f"{which.folder}/, or unset it to download them."
+            f"and labels there, set {DATA_VARIABLE} to a folder that contains "
+            f"{which.folder}/, or unset it to download the dataset."
         )
     return folder
 
 
-def _downloaded(which: _Set, split: str) -> tuple[NDArray[np.uint8], NDArray[np.int64]]:
+def _downloaded(
+    which: _Variant, split: str
+) -> tuple[NDArray[np.uint8], NDArray[np.int64]]:
     what = f"the WebP atlases and labels in {which.folder}/"
     found, _ = download(which.torchvision_class, what, train=split == "train")
     return found.data, np.asarray(found.targets, dtype=np.int64)
@@ -110,8 +112,8 @@ def _read(
 
 
 def _read_atlas(path: Path) -> NDArray[np.uint8]:
-    """Cut a grid of images apart: (n, 32, 32, 3)."""
-    # Imported here, since clients of other data sets do not need it.
+    """Split a grid of images into an array of shape (n, 32, 32, 3)."""
+    # Imported here, because the other datasets do not need it.
     from PIL import Image
 
     try:
@@ -122,13 +124,14 @@ def _read_atlas(path: Path) -> NDArray[np.uint8]:
     height, width, _ = atlas.shape
     if height % _SIDE or width % _SIDE:
         raise SimulationError(
-            f"{path} is {height} x {width}, no grid of {_SIDE} x {_SIDE} images."
+            f"{path} is {height} x {width} pixels: expected a grid of {_SIDE} x "
+            f"{_SIDE} images."
         )
     grid = atlas.reshape(height // _SIDE, _SIDE, width // _SIDE, _SIDE, 3)
     return grid.transpose(0, 2, 1, 3, 4).reshape(-1, _SIDE, _SIDE, 3)
 
 
-def _standardized(images: NDArray[np.uint8], which: _Set, side: int) -> Tensor:
+def _standardized(images: NDArray[np.uint8], which: _Variant, side: int) -> Tensor:
     pixels = torch.from_numpy(images).permute(0, 3, 1, 2).to(torch.float32)
     mean, deviation = (
         torch.tensor(values).reshape(3, 1, 1)

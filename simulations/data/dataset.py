@@ -1,4 +1,4 @@
-"""The class of all data sets, and the folder that they lie in."""
+"""The dataset class, and the location of the data folder."""
 
 from __future__ import annotations
 
@@ -11,20 +11,21 @@ import torch
 from torch import Tensor
 
 DATA_VARIABLE = "FL_LOWRANK_DATA"
-# Splits and subsets are part of a data set, so they do not follow a run's seed.
+# Splits and subsets are part of a dataset, so they do not depend on a run's seed.
 SPLIT_SEED = 2010
 
 
 @dataclass(frozen=True)
 class Dataset:
-    """Training and test samples; features float32, labels int64 from 0.
+    """Training and test samples, with float32 features and int64 labels from 0.
 
-    Samples of a text are int64, with a label for each character. `owners` has the
-    number of the person whom each training sample belongs to, if the data set tells.
+    In a text dataset the features are int64 too, and each character has a label.
+    `owners` holds the ID of the person to whom each training sample belongs, if the
+    dataset has that information.
     """
 
     train_x: Tensor  # (n, *sample shape)
-    train_y: Tensor  # (n,), of texts (n, length)
+    train_y: Tensor  # (n,), or (n, length) for text
     test_x: Tensor
     test_y: Tensor
     num_classes: int
@@ -36,9 +37,9 @@ class Dataset:
         return tuple(self.train_x.shape[1:])
 
     def limited(self, train_samples: int) -> Dataset:
-        """Keep a random subset of the training samples, always the same one.
+        """Return the dataset with a fixed random subset of its training samples.
 
-        0, or more than there are, keeps all.
+        If `train_samples` is 0 or exceeds the available number, all samples are kept.
         """
         if not 0 < train_samples < len(self.train_y):
             return self
@@ -53,6 +54,6 @@ class Dataset:
 
 
 def data_folder() -> Path | None:
-    """Give the folder that the environment names for data, absolute, or None."""
+    """Return the absolute path in ``FL_LOWRANK_DATA``, or None if it is not set."""
     named = os.environ.get(DATA_VARIABLE, "")
     return Path(named).expanduser().resolve() if named else None

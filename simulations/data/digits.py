@@ -20,9 +20,9 @@ _LARGEST_PIXEL = 16.0
 def load_digits() -> Dataset:
     """Load 1,437 training and 360 test images of shape (1, 8, 8).
 
-    Both have the classes in the same proportions.
+    The split is stratified by class.
     """
-    # Imported here, since clients of other data sets do not need it.
+    # Imported here, because the other datasets do not need it.
     from sklearn import datasets, model_selection
 
     bunch = datasets.load_digits()

@@ -1,4 +1,4 @@
-"""Downloads by torchvision into the user's cache."""
+"""Download datasets with torchvision into the user's cache folder."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from .dataset import DATA_VARIABLE
 
 
 def download(name: str, what: str, **options: Any) -> tuple[Any, Path]:
-    """Let torchvision download a set once; give it, and the folder of its files.
+    """Download a torchvision dataset unless it is cached; return it and its folder.
 
-    `what` names the files that may lie in the data folder instead, for the error.
+    `what` describes, for the error message, the files that the user can put into the
+    data folder instead.
     """
     # torchvision is slow to import and only the download needs it.
     import torchvision
@@ -27,6 +28,6 @@ def download(name: str, what: str, **options: Any) -> tuple[Any, Path]:
     except Exception as error:
         # The download raises whatever the network layer raised.
         raise SimulationError(
-            f"{name} could not be downloaded to {root} ({type(error).__name__}): let "
-            f"{DATA_VARIABLE} name a folder that has {what}."
+            f"{name} could not be downloaded to {root} ({type(error).__name__}): set "
+            f"{DATA_VARIABLE} to a folder that contains {what}."
         ) from error

@@ -28,9 +28,9 @@ _SIDE = 28
 
 
 def load_fashion_mnist() -> Dataset:
-    """Load the set from the data folder, or else download it once.
+    """Load Fashion-MNIST from the data folder, or download it if none is set.
 
-    Images are standardized, of shape (1, 28, 28).
+    Images are standardized, and have the shape (1, 28, 28).
     """
     named = data_folder()
     folder = _downloaded_folder() if named is None else named / "fashion-mnist"
@@ -57,13 +57,13 @@ def _read(folder: Path, split: str) -> tuple[Tensor, Tensor]:
 
 
 def _find(folder: Path, name: str) -> Path:
-    """Give the packed file, or the unpacked one where there is no other."""
+    """Return the path of the gzipped file, or else of the uncompressed one."""
     found = find_files(folder, [f"{name}.gz", name])
     if not found:
         raise SimulationError(
-            f"Fashion-MNIST not found: {folder} has no {name}.gz; put the four idx .gz "
-            f"files there, let {DATA_VARIABLE} name another folder that has "
-            f"fashion-mnist/, or unset it to download them."
+            f"Fashion-MNIST not found: {folder} has no {name}.gz; put the four idx "
+            f".gz files there, set {DATA_VARIABLE} to a folder that contains "
+            "fashion-mnist/, or unset it to download the dataset."
         )
     return found[0]
 
@@ -72,14 +72,14 @@ def _read_idx(path: Path) -> NDArray[np.uint8]:
     data = read_unpacked(path)
     if len(data) < 4 or data[:3] != bytes([0, 0, _IDX_UINT8]):
         raise SimulationError(f"{path} is not an idx file of bytes.")
-    head = 4 + 4 * data[3]
-    shape = [int.from_bytes(data[i : i + 4], "big") for i in range(4, head, 4)]
-    if len(data) - head != math.prod(shape):
+    header_size = 4 + 4 * data[3]
+    shape = [int.from_bytes(data[i : i + 4], "big") for i in range(4, header_size, 4)]
+    if len(data) - header_size != math.prod(shape):
         raise SimulationError(
-            f"{path} is damaged: it announces {math.prod(shape)} bytes and has "
-            f"{max(len(data) - head, 0)}."
+            f"{path} is corrupted: its header declares {math.prod(shape)} bytes of "
+            f"data, found {max(len(data) - header_size, 0)}."
         )
-    return np.frombuffer(data, dtype=np.uint8, offset=head).reshape(shape)
+    return np.frombuffer(data, dtype=np.uint8, offset=header_size).reshape(shape)
 
 
 def _standardized(images: NDArray[np.uint8]) -> Tensor:

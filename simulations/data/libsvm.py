@@ -23,20 +23,21 @@ from .svmlight import Samples, read_samples
 logger = logging.getLogger("flwr")
 
 _TEST_SHARE = 0.2
-_LEAST = 5  # one of them for the test
+_MIN_ROWS = 5  # so that the test set has at least one row
 
 
 def load_libsvm(name: str, *, num_features: int, frequent: tuple[int, ...]) -> Dataset:
-    """Load one set, four fifths of the rows for training, drawn at random.
+    """Load a LIBSVM dataset, with a fixed random 80/20 train/test split.
 
-    The file may lack the last columns. `frequent` are columns, counted from 1, that
-    many samples have while few have the column before: they tell whether a file that
-    somebody saved anew counts columns from 0.
+    The file may omit the last columns. `frequent` lists 1-based columns that are set in
+    many samples while the preceding column is set in few. They reveal whether a
+    re-exported file numbers its columns from 0.
     """
     samples = read_samples(_find(name))
-    if len(samples.rows) < _LEAST:
+    if len(samples.rows) < _MIN_ROWS:
         raise SimulationError(
-            f"{samples.path} has {len(samples.rows)} rows: expected {_LEAST} or more."
+            f"{samples.path} has {len(samples.rows)} rows: expected {_MIN_ROWS} or "
+            "more."
         )
     x = torch.from_numpy(_dense(samples, num_features, frequent))
     y = torch.from_numpy(_classes(samples))
@@ -61,7 +62,7 @@ def _dense(
 def _first_column(
     samples: Samples, num_features: int, frequent: tuple[int, ...]
 ) -> int:
-    """Tell from where a file counts columns: the collection from 1, others from 0."""
+    """Return a file's first column index: 1 as in the original files, or 0."""
     lowest = samples.column.min(initial=num_features)
     highest = samples.column.max(initial=0)
     if lowest == 0 or highest >= num_features:
@@ -71,8 +72,8 @@ def _first_column(
     )
     if here == before:
         logger.warning(
-            "%s names columns %d to %d of %d: they are taken as counted from 1. If "
-            "they are counted from 0, add 0:0 to its first row.",
+            "%s uses columns %d to %d of %d; assuming that they are counted from 1. "
+            "If they are counted from 0, add 0:0 to the first row.",
             samples.path, lowest, highest, num_features,
         )  # fmt: skip
     return int(here >= before)
@@ -98,13 +99,13 @@ def _find(name: str) -> Path:
     names = [f"{name}.txt.gz", f"{name}.txt", name]
     found = [] if folder is None else find_files(folder / "libsvm", names)
     if not found:
-        looked = f"nowhere, since {DATA_VARIABLE} is not set"
+        reason_missing = f"{DATA_VARIABLE} is not set"
         if folder is not None:
-            looked = str(folder / "libsvm" / names[0])
+            reason_missing = f"looked for {folder / 'libsvm' / names[0]}"
         raise SimulationError(
-            f"data set {name!r} not found (looked for it in {looked}): put the LIBSVM "
-            f"file as libsvm/{name}.txt or libsvm/{name}.txt.gz into a folder and let "
-            f"{DATA_VARIABLE} name that folder."
+            f"dataset {name!r} not found ({reason_missing}): set {DATA_VARIABLE} to a "
+            f"folder that contains the LIBSVM file as libsvm/{name}.txt or "
+            f"libsvm/{name}.txt.gz."
         )
     if len(found) > 1 and len({_content(path) for path in found}) > 1:
         raise SimulationError(

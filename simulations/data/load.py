@@ -1,4 +1,4 @@
-"""The table of data sets, and the cache in front of it."""
+"""The registry of datasets, and a cached loader."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .fashion_mnist import load_fashion_mnist
 from .libsvm import load_libsvm
 from .plays import load_dialogues, load_shakespeare
 
-#: Texts: their models predict the next character, and are measured by the loss.
+#: Text datasets. Their models predict the next character, and are reported by loss.
 TEXTS: dict[str, Callable[[], Dataset]] = {
     "shakespeare": load_shakespeare,
     "dialogues": load_dialogues,
@@ -37,11 +37,12 @@ DATASETS: dict[str, Callable[[], Dataset]] = {
 }
 
 
-# A Ray actor serves many clients one after the other: it loads a data set once.
+# A Ray actor serves many clients in sequence; the cache makes it load the data once.
 @functools.cache
 def load_dataset(name: str, train_samples: int = 0) -> Dataset:
-    """Load a data set of the table, from memory if this process has it already.
+    """Load a dataset by name; the result is cached per process.
 
-    0 training samples are all. Do not write into the tensors.
+    ``train_samples=0`` keeps all samples. The tensors are shared, so do not modify
+    them.
     """
     return choose(DATASETS, name, "dataset")().limited(train_samples)

@@ -1,11 +1,11 @@
-"""Who holds which samples: label skew by flwr-datasets, sizes by a power law.
+"""Partition a dataset: label skew from flwr-datasets, and power-law client sizes.
 
-The sizes fall as rank ** -size_skew (Zipf), in random order, with a floor of
-`MIN_PARTITION_SIZE`. The Dirichlet partition fills clients of these sizes; the
-pathological one has sizes of its own, so there each client keeps its power-law
-share of what it got, and the rest of the samples is not used.
+Client sizes are proportional to rank ** -size_skew (Zipf), in random order, and at
+least `MIN_PARTITION_SIZE`. The Dirichlet partition fills clients of these sizes. The
+pathological partition chooses its own sizes, so each client keeps only its power-law
+fraction of the samples it was assigned, and the rest is unused.
 
-The natural partition is that of the data set: a client has the samples of one owner.
+The natural partition follows the dataset: each client has the samples of one owner.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ MIN_PARTITION_SIZE = 10
 
 @dataclass(frozen=True)
 class Partitioning:
-    """How to split a data set; hashable, so that a process splits it once."""
+    """The settings of a partition; hashable, so that the result can be cached."""
 
     dataset: str
     train_samples: int
@@ -76,25 +76,25 @@ PARTITIONS: dict[str, Callable[[Partitioning, Indices], Partitioner]] = {
     "dirichlet": _dirichlet,
     "pathological": _pathological,
 }
-#: One client for each of the owners that a data set names.
+#: The partition with one client per owner in the dataset.
 NATURAL = "natural"
 
 
 @functools.cache
 def partition_dataset(how: Partitioning, num_clients: int) -> tuple[Indices, ...]:
-    """Split the training samples of a data set over the clients.
+    """Split a dataset's training samples among the clients.
 
-    Each client gets the indices of its samples, disjoint and in random order.
+    Returns each client's sample indices, disjoint and in random order.
     """
     data = load_dataset(how.dataset, how.train_samples)
     rng = np.random.default_rng((how.seed, num_clients))
     if how.scheme == NATURAL:
         return _by_owner(how.dataset, data.owners, num_clients, rng)
     make = choose(PARTITIONS, how.scheme, "partition")
-    # The labels of a text are characters, so that it is split by its owners instead.
+    # The labels of a text are characters, so the owners serve as labels here.
     labels = (data.train_y if data.owners is None else data.owners).numpy()
     sizes = power_law_sizes(len(labels), num_clients, how.size_skew, rng)
-    # Partitioners cut a data set in its own order: shuffle it first.
+    # Partitioners split a dataset in its stored order, so shuffle it first.
     order = rng.permutation(len(labels))
     parts = _apply(make(how, sizes), labels[order], order)
     if how.scheme == "pathological":
@@ -107,7 +107,7 @@ def partition_dataset(how: Partitioning, num_clients: int) -> tuple[Indices, ...
     if smallest < MIN_PARTITION_SIZE:
         raise SimulationError(
             f"partition {how.scheme!r}: a client would hold {smallest} samples, fewer "
-            f"than {MIN_PARTITION_SIZE}: ask for fewer clients or more train-samples."
+            f"than {MIN_PARTITION_SIZE}: use fewer clients or more train-samples."
         )
     return tuple(parts)
 
@@ -115,10 +115,10 @@ def partition_dataset(how: Partitioning, num_clients: int) -> tuple[Indices, ...
 def _by_owner(
     name: str, owners: Tensor | None, num_clients: int, rng: np.random.Generator
 ) -> tuple[Indices, ...]:
-    """Give each client the samples of one owner; the owners with most samples count."""
+    """Assign each client the samples of one owner, largest owners first."""
     if owners is None:
         raise SimulationError(
-            f"partition {NATURAL!r}: {name} does not say whose its samples are: choose "
+            f"partition {NATURAL!r}: {name} has no owner IDs for its samples: choose "
             f"one of {', '.join(PARTITIONS)}."
         )
     counts = np.bincount(owners.numpy())
@@ -137,19 +137,19 @@ def _by_owner(
 def power_law_sizes(
     num_samples: int, num_clients: int, skew: float, rng: np.random.Generator
 ) -> Indices:
-    """Share out samples in proportion to rank ** -skew, in random order.
+    """Return client sizes proportional to rank ** -skew, in random order.
 
-    Sizes are at least `MIN_PARTITION_SIZE`, and equal for a skew of 0.
+    The sizes are at least `MIN_PARTITION_SIZE`, and equal if the skew is 0.
     """
     spare = num_samples - num_clients * MIN_PARTITION_SIZE
     if num_clients < 1 or spare < 0:
         raise SimulationError(
-            f"partition: {num_samples} training samples cannot give each of "
-            f"{num_clients} clients the {MIN_PARTITION_SIZE} that it needs: ask for "
-            f"fewer clients or more train-samples."
+            f"partition: {num_samples} training samples are too few for {num_clients} "
+            f"clients with at least {MIN_PARTITION_SIZE} each: use fewer clients or "
+            "more train-samples."
         )
     weights = np.arange(1, num_clients + 1, dtype=np.float64) ** -skew
-    # Rounded cumulative shares: the sizes sum exactly.
+    # Round the cumulative sums, so that the sizes add up exactly.
     ends = np.rint(np.cumsum(weights) / weights.sum() * spare).astype(np.int64)
     sizes = np.diff(ends, prepend=0) + MIN_PARTITION_SIZE
     shuffled: Indices = rng.permutation(sizes)
@@ -159,7 +159,7 @@ def power_law_sizes(
 def _apply(
     partitioner: Partitioner, labels: NDArray[np.int64], indices: Indices
 ) -> list[Indices]:
-    # datasets and flwr_datasets take seconds to import: only who partitions pays.
+    # Imported here, because datasets and flwr_datasets take seconds to import.
     from datasets import Dataset as Table
 
     partitioner.dataset = Table.from_dict({"label": labels, "index": indices})
@@ -169,4 +169,4 @@ def _apply(
             for i in range(partitioner.num_partitions)
         ]
     except (ValueError, FloatingPointError) as error:
-        raise SimulationError(f"partition: flwr-datasets refused: {error}") from error
+        raise SimulationError(f"partition: flwr-datasets failed: {error}") from error

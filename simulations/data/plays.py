@@ -1,8 +1,8 @@
-"""Texts of plays, cut into samples that belong to the speakers.
+"""Plays as language-modelling datasets, in which each sample belongs to a speaker.
 
-A sample is a window of characters, and its labels are the characters after each: the
-task of a language model. In the file a speech is the speaker's name and a colon, the
-lines, and an empty line.
+A sample is a window of characters, and the label of each character is the next one. In
+the file, each speech consists of the speaker's name with a colon, the spoken lines, and
+an empty line.
 
 References
 ----------
@@ -25,17 +25,17 @@ from .dataset import DATA_VARIABLE, Dataset, data_folder
 from .dialogues import dialogues
 from .reading import find_files, read_lines
 
-#: Characters of a sample.
+#: Number of characters per sample.
 _LENGTH = 64
 #: The last tenth of the text is the test set, as in most work on this text.
 _TRAIN_SHARE = 0.9
-#: Lines without a word between two speeches.
+#: The blank lines between two speeches.
 _BETWEEN = re.compile(r"\n(?:[^\S\n]*\n)+")
 _FOLDER, _FILES = "tinyshakespeare", ("input.txt", "input.txt.gz")
 
 
 def text_dataset() -> str:
-    """Name ``shakespeare`` if the data folder has it, else ``dialogues``."""
+    """Return ``shakespeare`` if the data folder has it, otherwise ``dialogues``."""
     return "shakespeare" if _file() else "dialogues"
 
 
@@ -44,13 +44,13 @@ def load_shakespeare() -> Dataset:
     path = _file()
     if path is None:
         folder = data_folder()
-        looked = f"nowhere, since {DATA_VARIABLE} is not set"
+        reason = f"{DATA_VARIABLE} is not set"
         if folder is not None:
-            looked = str(folder / _FOLDER / _FILES[0])
+            reason = f"looked for {folder / _FOLDER / _FILES[0]}"
         raise SimulationError(
-            f"tiny Shakespeare not found (looked for it in {looked}): let "
-            f"{DATA_VARIABLE} name a folder that has {_FOLDER}/{_FILES[0]}, or choose "
-            "dataset 'dialogues', which is embedded."
+            f"Tiny Shakespeare not found ({reason}): set {DATA_VARIABLE} to a folder "
+            f"that contains {_FOLDER}/{_FILES[0]}, or choose the embedded dataset "
+            "'dialogues'."
         )
     return plays("\n".join(read_lines(path)), str(path))
 
@@ -61,11 +61,11 @@ def load_dialogues() -> Dataset:
 
 
 def plays(text: str, source: str = "the text") -> Dataset:
-    """Cut speeches, with empty lines between, into samples.
+    """Split a text of speeches, separated by blank lines, into samples.
 
-    Samples are windows of 64 characters that do not overlap, and their labels the
-    characters that follow; `owners` numbers the speakers of the training text. An error
-    names the source.
+    Samples are non-overlapping windows of 64 characters, labelled with the next
+    characters. `owners` numbers the speakers of the training text. `source` names the
+    text in error messages.
     """
     alphabet = sorted(set(text))
     codes = {character: code for code, character in enumerate(alphabet)}
@@ -75,12 +75,14 @@ def plays(text: str, source: str = "the text") -> Dataset:
         lines.setdefault(speech.partition("\n")[0].rstrip(), []).append(speech)
     texts = ["\n\n".join(speeches) for speeches in lines.values()]
     windows = [_windows(part, codes) for part in texts]
-    parts = [(x, y) for x, y in windows if len(x)]  # some say next to nothing
+    # Drop speakers without a full window.
+    parts = [(x, y) for x, y in windows if len(x)]
     test_x, test_y = _windows(text[end:], codes)
     if not parts or not len(test_x):
         raise SimulationError(
             f"{source} has {len(text)} characters: too few for samples of {_LENGTH}; "
-            "a speaker and the last tenth of the text must fill one each."
+            "at least one speaker, and the last 10% of the text, must each fill one "
+            "sample."
         )
     return Dataset(
         torch.cat([x for x, _ in parts]),

@@ -1,4 +1,4 @@
-"""Reads data files in the forms that browsers, Windows and editors leave."""
+"""Read data files, tolerating changes made by browsers, editors and Windows."""
 
 from __future__ import annotations
 
@@ -18,18 +18,19 @@ _GZIP = b"\x1f\x8b"
 
 
 def find_files(folder: Path, names: Iterable[str]) -> list[Path]:
-    """Give the files of a folder that have one of the names, in the order of the names.
+    """Return the files in a folder that match `names`, in the order of `names`.
 
-    Names are in lower case; files may have capitals. The folder need not exist.
+    `names` must be lower case; file names are matched case-insensitively. The folder
+    need not exist.
     """
     there = {path.name.lower(): path for path in folder.glob("*") if path.is_file()}
     return [there[name] for name in names if name in there]
 
 
 def read_unpacked(path: Path) -> bytes:
-    """Read a file, and unpack it if it is packed by gzip, whatever its name says.
+    """Read a file, and decompress it if its content is gzip, regardless of its name.
 
-    Some browsers unpack what they download and keep the name.
+    Some browsers decompress a download but keep the .gz suffix.
     """
     try:
         data = path.read_bytes()
@@ -39,9 +40,10 @@ def read_unpacked(path: Path) -> bytes:
 
 
 def read_lines(path: Path) -> list[str]:
-    """Read a text in UTF-8, UTF-16 or UTF-32, packed or not, with any line ends.
+    """Read the lines of a UTF-8, UTF-16 or UTF-32 file, which may be gzipped.
 
-    Bytes that cannot be decoded are replaced, so that an error can name their row.
+    Any line endings are accepted. Undecodable bytes are replaced, so that a later error
+    can name their row.
     """
     data = read_unpacked(path)
     text = data.decode(json.detect_encoding(data), errors="replace")
@@ -51,7 +53,7 @@ def read_lines(path: Path) -> list[str]:
 def checked_labels(
     path: Path, labels: NDArray[Any], count: int, num_classes: int
 ) -> NDArray[np.int64]:
-    """Give a file's labels if there is one from 0 for each image, else refuse them."""
+    """Check that there is one valid class label per image, and return the labels."""
     if labels.shape != (count,):
         raise SimulationError(
             f"{path} has labels of shape {labels.shape} for {count} images."

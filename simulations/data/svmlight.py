@@ -1,4 +1,4 @@
-"""Reads rows ``label column:value ...``, and names the row of a fault."""
+"""Parse the LIBSVM format, ``label column:value ...``, with row numbers in errors."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from numpy.typing import NDArray
 from ..errors import SimulationError
 from .reading import read_lines
 
-# A value such as 0,5; in 1,234 the comma may as well group the digits of an integer.
+# A value with a decimal comma, such as 0,5. In 1,234 the comma could be a thousands
+# separator, so that form does not count.
 _DECIMAL_COMMA = re.compile(r":[+-]?(0,\d+|\d+,(\d{1,2}|\d{4,}))(?!\S)")
 
 _FAILURES = (ValueError, OverflowError)
@@ -23,7 +24,7 @@ _FAILURES = (ValueError, OverflowError)
 
 @dataclass(frozen=True)
 class Samples:
-    """The samples of a file, with the rows where they stand.
+    """The samples of a file, with their row numbers.
 
     Attributes
     ----------
@@ -34,8 +35,8 @@ class Samples:
     labels : NDArray[np.float64]
         Label of each sample, a finite number.
     sample, column, value : NDArray
-        For each entry that the file names, its sample from 0, its column as the file
-        counts it, and its value, a finite float32.
+        For each stored entry: its sample index from 0, its column as numbered in the
+        file, and its value, a finite float32.
     """
 
     path: Path
@@ -51,7 +52,7 @@ class Samples:
 
 
 def read_samples(path: Path) -> Samples:
-    """Read a file in LIBSVM's format, packed or not, with at least one sample.
+    """Read a file in LIBSVM format, which may be gzipped and must not be empty.
 
     Numbers may have decimal commas.
     """
@@ -64,7 +65,7 @@ def read_samples(path: Path) -> Samples:
     if "." not in text and _DECIMAL_COMMA.search(text):
         text = text.replace(",", ".")
     found, labels = _parsed(path, rows, text.encode().split(b"\n"))
-    with np.errstate(over="ignore"):  # infinity is refused below
+    with np.errstate(over="ignore"):  # infinity is rejected below
         value = found.data.astype(np.float32)
     samples = Samples(path, rows, labels, found.row, found.col, value)
     for i in np.flatnonzero(~np.isfinite(labels)):
@@ -76,30 +77,30 @@ def read_samples(path: Path) -> Samples:
 
 
 def _parsed(path: Path, rows: list[int], lines: list[bytes]) -> tuple[Any, Any]:
-    """Give a sparse matrix, with columns as they are counted, and the labels."""
+    """Return a sparse matrix, with the file's column numbers, and the labels."""
     try:
         matrix, labels = _parse(b"\n".join(lines))
     except _FAILURES as error:
-        # The parser does not say where.
+        # The parser does not report the position, so search for it.
         row = _first_failing(lines, b"\n")
         words = lines[row].split()
         word = words[_first_failing(words, b" ")].decode()
         raise SimulationError(
             f"{path}, row {rows[row]}: expected a label and pairs column:value with "
-            f"growing columns, found {word!r} ({error})."
+            f"increasing columns, found {word!r} ({error})."
         ) from error
     return matrix.tocoo(), labels
 
 
 def _parse(text: bytes) -> tuple[Any, Any]:
-    # Imported here, since clients of other data sets do not need it.
+    # Imported here, because the other datasets do not need it.
     from sklearn.datasets import load_svmlight_file
 
     return load_svmlight_file(io.BytesIO(text), zero_based=True)
 
 
 def _first_failing(parts: list[bytes], separator: bytes) -> int:
-    """Find the first part up to which a text cannot be parsed."""
+    """Return the index of the first part that makes parsing fail, by bisection."""
 
     def fails(last: int) -> bool:
         try:

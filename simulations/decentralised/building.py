@@ -51,7 +51,7 @@ class ClientSamples:
         return self.data.train_x[index], self.data.train_y[index]
 
     def lr(self, step: int) -> float:
-        """Give the learning rate of a step, counted from 0."""
+        """Return the learning rate of a step, counted from 0."""
         clients = len(self.shares)
         return learning_rate(self._settings, step, self.steps_per_epoch, clients)
 

@@ -1,4 +1,4 @@
-"""The table of models, and their builder."""
+"""The registry of models, and a function that builds them."""
 
 from __future__ import annotations
 

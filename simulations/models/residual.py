@@ -6,8 +6,8 @@ K. He, X. Zhang, S. Ren, J. Sun, "Deep Residual Learning for Image Recognition",
 2016, arXiv 1512.03385: section 4.2 (ResNet-20: three widths, shortcuts without
 parameters) and table 1 (ResNet-18: four widths, projections).
 
-Differences: ResNet-18 begins with a 3 x 3 convolution of step 1 instead of a 7 x 7 one
-of step 2 and pooling, as is usual for images so small.
+Unlike in the paper, ResNet-18 starts with a 3 x 3 convolution of stride 1 instead of a
+7 x 7 one of stride 2 and pooling, as is common for small images.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from torch.nn import functional
 
 
 class Block(nn.Module):
-    """Two 3 x 3 convolutions beside a shortcut.
+    """A basic residual block: two 3 x 3 convolutions and a shortcut.
 
-    The stride is that of the first convolution and of the shortcut. A shortcut between
-    different shapes is a 1 x 1 convolution (`projection`), or drops pixels and pads
-    channels with zeros.
+    `stride` applies to the first convolution and to the shortcut. If the shapes differ,
+    the shortcut is a 1 x 1 convolution (with `projection`), or subsamples the pixels
+    and pads the channels with zeros.
     """
 
     def __init__(
@@ -59,16 +59,16 @@ class Block(nn.Module):
 
 @dataclass(frozen=True)
 class Residual:
-    """A residual network of stages; each but the first halves the image."""
+    """A ResNet in which each stage after the first halves the resolution."""
 
     widths: tuple[int, ...]
-    blocks: int  # of each stage
+    blocks: int  # per stage
     projections: bool
 
     needs_images = True
 
     def build(self, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
-        """Make the model, with weights from torch's global generator."""
+        """Build the model, initialized from PyTorch's global generator."""
         width = self.widths[0]
         layers: list[nn.Module] = [
             _convolution(input_shape[0], width, 3, 1),

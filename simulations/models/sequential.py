@@ -1,7 +1,7 @@
-"""Convolutions, then hidden layers, then the output layer.
+"""Sequential networks: convolutions, hidden linear layers, and an output layer.
 
-The network of 1,474,550 parameters is the one of federated-averaging papers on
-28 x 28 images with a hidden layer of 452 units.
+The network with 1,474,550 parameters is the CNN of the FedAvg literature for 28 x 28
+images, with a hidden layer of 452 units.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from torch import nn
 
 @dataclass(frozen=True)
 class Convolution:
-    """A convolution that keeps height and width, ReLU, and perhaps 2 x 2 pooling."""
+    """A convolution with "same" padding, ReLU, and optional 2 x 2 max pooling."""
 
     channels: int
     kernel: int  # odd, so that padding keeps the size
@@ -35,7 +35,7 @@ class Sequential:
         return bool(self.convolutions)
 
     def build(self, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
-        """Make the model, with weights from torch's global generator."""
+        """Build the model, initialized from PyTorch's global generator."""
         layers: list[nn.Module] = []
         shape = tuple(input_shape)
         for convolution in self.convolutions:

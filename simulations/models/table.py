@@ -1,4 +1,4 @@
-"""The table of models, and the builder."""
+"""The registry of models, and a function that builds them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Architecture(Protocol):
         ...
 
     def build(self, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
-        """Make the model, with weights from torch's global generator."""
+        """Build the model, initialized from PyTorch's global generator."""
         ...
 
 
@@ -47,9 +47,9 @@ MODELS: dict[str, Architecture] = {
 def build_model(
     name: str, input_shape: tuple[int, ...], num_classes: int, seed: int
 ) -> nn.Module:
-    """Build a model of the table with weights that depend on the seed alone.
+    """Build a model by name, with initial weights that depend only on the seed.
 
-    A sample has the shape (channels, height, width), or (features,) for `logistic`.
+    `input_shape` is (channels, height, width), or (features,) for `logistic`.
     """
     architecture = choose(MODELS, name, "model")
     if architecture.needs_images and len(input_shape) != 3:

@@ -1,10 +1,10 @@
-"""A transformer that predicts the next symbol at every place of a text.
+"""A transformer language model that predicts the next symbol at every position.
 
-The usual decoder of language models (A. Radford et al., "Language Models are
-Unsupervised Multitask Learners", 2019, section 2.3): normalisation before attention and
-before the hidden layer, four times as wide, no dropout. Difference: initial weights are
-those of PyTorch, since the reference's are for networks of many layers, and two layers
-learn later with them.
+This is the standard decoder (A. Radford et al., "Language Models are Unsupervised
+Multitask Learners", 2019, section 2.3): layer normalisation before the attention and
+the feed-forward block, a feed-forward width of four times the model's, and no dropout.
+It uses PyTorch's default initialization, because the paper's is designed for deep
+networks and delays learning with two layers.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 
 class LanguageModel(nn.Module):
-    """Embeddings, layers of attention, and an output layer of its own weights."""
+    """Embeddings, causal transformer layers, and an untied output layer."""
 
     def __init__(
         self, num_symbols: int, length: int, width: int, heads: int, layers: int
@@ -39,12 +39,14 @@ class LanguageModel(nn.Module):
         self.output = nn.Linear(width, num_symbols)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Map texts (n, length) to logits (n, symbols, length), as losses want them."""
+        """Map symbols (n, length) to logits (n, symbols, length), for cross-entropy."""
         length = x.shape[1]
         y = self.symbols(x) + self.places.weight[:length]
-        later = nn.Transformer.generate_square_subsequent_mask(length, device=x.device)
+        causal_mask = nn.Transformer.generate_square_subsequent_mask(
+            length, device=x.device
+        )
         for layer in self.layers:
-            y = layer(y, src_mask=later, is_causal=True)
+            y = layer(y, src_mask=causal_mask, is_causal=True)
         logits: Tensor = self.output(self.norm(y))
         return logits.transpose(1, 2)
 
@@ -60,7 +62,7 @@ class Transformer:
     needs_images = False
 
     def build(self, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
-        """Make the model, with weights from torch's global generator."""
+        """Build the model, initialized from PyTorch's global generator."""
         return LanguageModel(
             num_classes, input_shape[0], self.width, self.heads, self.layers
         )

@@ -18,7 +18,7 @@ _BLOCK = re.compile(r"(?<=<!-- claims: )([\w-]+)( -->\n).*?(?=<!-- end -->)", re
 
 
 def command(name: str) -> str:
-    """Give the command that measures a paper's claims."""
+    """Return the command that measures a paper's claims."""
     return f"python -m simulations papers {name}"
 
 

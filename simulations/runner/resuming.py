@@ -37,7 +37,7 @@ class AskedRun:
     last: Mapping[str, float]
 
     def is_complete(self) -> bool:
-        """Tell whether the folder holds the run's last round."""
+        """Return whether the folder holds the run's last round."""
         return RunFolder(self.folder).reaches(self.last)
 
     def has_checkpoint(self) -> bool:

@@ -1,4 +1,4 @@
-"""The command that measures aggregation; its bars are for idle machines."""
+"""The command that measures aggregation; its targets are for idle machines."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_times_and_memory_are_measured() -> None:
         ([row(99.0, 99.0, 9.0, "powersgd(rank=4)"), row(50.0, 15.0, 3.0)], 0),
     ],
 )
-def test_a_missed_bar_is_named(
+def test_a_missed_target_is_named(
     rows: Sequence[Row],
     code: int,
     monkeypatch: pytest.MonkeyPatch,
@@ -42,4 +42,4 @@ def test_a_missed_bar_is_named(
 ) -> None:
     monkeypatch.setattr(aggregation, "measure", lambda *_: rows)
     assert aggregation.main([]) == code
-    assert (f"missed: {TOPK}" in capsys.readouterr().out) == bool(code)
+    assert (f"missed its target: {TOPK}" in capsys.readouterr().out) == bool(code)

@@ -13,11 +13,11 @@ def test_no_setting_does_better_on_the_digits(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert allocation.main(["digits-cnn"]) == 0
-    assert "budget: bytes" in capsys.readouterr().out
+    assert "Budget:" in capsys.readouterr().out
 
 
 @pytest.mark.slow
-def test_updates_leave_out_what_travels_exactly() -> None:
+def test_updates_omit_lossless_arrays() -> None:
     assert real_models.available("digits-cnn") == ["digits-cnn"]
     update = real_models.real_update("digits-cnn", seed=1)
     assert sum(x.numel() for x in update.values()) == 55_018

@@ -1,4 +1,4 @@
-"""The command that measures memories; its bars are for idle machines."""
+"""The command that measures memories; its targets are for idle machines."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ def folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
 
 
 @pytest.mark.slow
-def test_each_place_of_the_memory_is_measured(folder: Path) -> None:
+def test_each_storage_backend_is_measured(folder: Path) -> None:
     found = memory.measure(folder, num_images=8, turns=1)
-    assert list(found) == ["without the mod", *memory.BARS]
+    assert list(found) == ["without the mod", *memory.TARGETS]
     assert all(0 < client < round_ for client, round_ in found.values())
     assert len(list(folder.glob("partition-0.memory/*.full"))) == 1
 
@@ -31,18 +31,22 @@ def test_each_place_of_the_memory_is_measured(folder: Path) -> None:
     ("context", "file", "missed"),
     [
         ((1.2, 2.09), (1.2, 2.29), []),
-        ((1.0, 2.12), (1.0, 2.0), ["memory in the Context: 1.060"]),
-        ((1.0, 2.0), (1.0, 2.31), ["memory in a durable file: 1.155"]),
+        ((1.0, 2.12), (1.0, 2.0), ["residual in the Context: 1.060"]),
+        ((1.0, 2.0), (1.0, 2.31), ["residual in a durable file: 1.155"]),
     ],
 )
-def test_a_missed_bar_is_named(
+def test_a_missed_target_is_named(
     context: tuple[float, float], file: tuple[float, float], missed: list[str]
 ) -> None:
     found = dict(
-        zip(["without the mod", *memory.BARS], [(1.0, 2.0), context, file], strict=True)
+        zip(
+            ["without the mod", *memory.TARGETS],
+            [(1.0, 2.0), context, file],
+            strict=True,
+        )
     )
     faults = memory.compare(found, Console(quiet=True))
-    assert [fault.partition(" of what")[0] for fault in faults] == missed
+    assert [fault.partition(" times the")[0] for fault in faults] == missed
 
 
 @pytest.mark.slow
@@ -60,4 +64,4 @@ def test_many_clients_are_simulated_with_files(
 
 def test_too_much_memory_is_a_fault() -> None:
     found = Simulated(4, 2, 1.0, 0.5, 12.1, 4, 0.1)
-    assert memory.describe(found, Console(quiet=True)) == ["12.1 GiB of memory"]
+    assert memory.describe(found, Console(quiet=True)) == ["12.1 GiB of RAM"]

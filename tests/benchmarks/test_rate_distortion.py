@@ -1,4 +1,4 @@
-"""The bars of rates, and the command that prints them."""
+"""The targets of rates, and the command that prints them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from benchmarks.updates import flattened, gaussian, real_update, student
 from fl_lowrank.compressors import COMPRESSORS
 
 
-def test_no_bar_is_missed() -> None:
+def test_no_target_is_missed() -> None:
     for name, draw in (("gaussian", gaussian), ("student", student)):
         x = draw(1 << 17)
         points = [
@@ -34,10 +34,10 @@ def test_points_are_measured_on_real_bytes() -> None:
     assert point.ratio == pytest.approx(point.bits / (0.5 * math.log2(1 / point.nmse)))
 
 
-def test_a_missed_bar_is_named() -> None:
+def test_a_missed_target_is_named() -> None:
     good = [
-        Point("a", bar * 0.5 * math.log2(1 / alpha), alpha)
-        for alpha, bar in rate_distortion.BARS.items()
+        Point("a", target * 0.5 * math.log2(1 / alpha), alpha)
+        for alpha, target in rate_distortion.TARGETS.items()
     ]
     assert not rate_distortion.missed("gaussian", good)
     dear = [Point("a", 1.03 * p.bits, p.nmse) for p in good]

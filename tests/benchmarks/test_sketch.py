@@ -1,4 +1,4 @@
-"""The bars of the sketch, at full size, and the command that prints them."""
+"""The targets of the sketch, at full size, and the command that prints them."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_sums_with_too_few_cells_are_refused() -> None:
     assert tried[2].off == 0.0
 
 
-def test_what_is_hidden_is_a_miss() -> None:
+def test_an_unreported_decoding_failure_misses_the_target() -> None:
     few = sketch.Attempt(100, 120, 40, 40, 0.5, 9)
     assert not few.missed
     assert dataclasses.replace(few, reported=None).missed
@@ -53,7 +53,7 @@ ROW = sketch.Row(0.5, 10, 100, 133, 20.0, 9.0, 12345, 99, 160, 1.0, 2.0, True, 1
 @pytest.mark.parametrize(
     ("exact", "reported", "code"), [(True, 40, 0), (False, 40, 1), (True, None, 1)]
 )
-def test_the_exit_code_tells(
+def test_the_exit_code_reports_missed_targets(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
     exact: bool,

@@ -1,4 +1,4 @@
-"""The command that measures speed; its bars are for idle machines and large tensors."""
+"""The speed benchmark; its targets are for idle machines and large tensors."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ def same_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("torch.set_num_threads", lambda count: None)
 
 
-def test_what_is_missing_is_left_out() -> None:
+def test_unregistered_compressors_are_skipped() -> None:
     assert speed.exists("topk(fraction=0.01) >> natural()")
     assert not speed.exists("topk(fraction=0.01) >> nonsense()")
     assert {"ecsq(nmse=0.1)", "dither(nmse=0.1)"} <= set(
-        filter(speed.exists, speed.BARS)
+        filter(speed.exists, speed.TARGETS)
     )
 
 
-def test_the_best_turn_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_fastest_repetition_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = iter([0.0, 0.5, 1.0, 1.1, 2.0, 2.2, 3.0, 3.4])
     monkeypatch.setattr("time.process_time", lambda: next(clock))
     calls: list[str] = []
@@ -32,12 +32,14 @@ def test_the_best_turn_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     assert best == pytest.approx({"a": 200.0, "b": 100.0})
 
 
-def test_a_missed_bar_is_an_error() -> None:
+def test_a_missed_target_is_an_error() -> None:
     row = speed.Row("topk(fraction=0.01)", 4.0, 1.9, 10.0)
     assert row.ratio == pytest.approx(0.59)
     assert not row.missed
     assert speed.Row("topk(fraction=0.01)", 4.0, 2.1, 10.0).missed
-    assert not speed.Row("ecsq(nmse=0.01)", 400.0, 200.0, 10.0).missed  # without a bar
+    assert not speed.Row(
+        "ecsq(nmse=0.01)", 400.0, 200.0, 10.0
+    ).missed  # without a target
 
 
 def test_a_table_for_each_size(capsys: pytest.CaptureFixture[str]) -> None:
@@ -59,6 +61,6 @@ def test_a_row_for_each_width(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_topk_is_faster_than_sorting_everything() -> None:
-    """A coarse form of its bar, on a busy machine: finding the largest is no sort."""
+    """A loose form of the target, for busy machines: top-k must beat a full sort."""
     (row,) = speed.measure(speed.gaussian(1 << 20), ["topk(fraction=0.01)"], 5)
     assert row.ratio < 2.0

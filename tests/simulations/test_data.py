@@ -201,14 +201,14 @@ def test_libsvm_file_and_an_unpacked_one_beside(libsvm: Path) -> None:
         load_dataset("mushrooms")
 
 
-def test_libsvm_columns_whose_start_is_unclear_are_told(
+def test_ambiguous_libsvm_column_numbering_is_logged(
     libsvm: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (libsvm / "w8a.txt").write_text("1 2:1 5:1\n-1 7:1\n" * 5)
     with caplog.at_level("WARNING", "flwr"):
         data = load_dataset("w8a")
     assert data.train_x.sum(0).nonzero().reshape(-1).tolist() == [1, 4, 6]
-    assert "names columns 2 to 7 of 300: they are taken as counted from 1" in (
+    assert "uses columns 2 to 7 of 300; assuming that they are counted from 1" in (
         caplog.text
     )
 
@@ -241,7 +241,9 @@ def test_damaged_idx_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     path = tmp_path / "fashion-mnist" / "t10k-images-idx3-ubyte.gz"
     path.write_bytes(gzip.compress(gzip.decompress(path.read_bytes())[:-1]))
     monkeypatch.setenv(DATA_VARIABLE, str(tmp_path))
-    with pytest.raises(SimulationError, match="announces 9408 bytes and has 9407"):
+    with pytest.raises(
+        SimulationError, match="declares 9408 bytes of data, found 9407"
+    ):
         load_dataset("fashion-mnist")
 
 
@@ -276,7 +278,7 @@ def test_wrong_idx_files_are_named(
         ("images-idx3", labels, r"has shape \(12,\): expected images of 28 x 28"),
         ("images-idx3", images[:-30], "cannot be read"),
         ("images-idx3", images[:60] + bytes(9) + images[69:], "cannot be read"),
-        ("images-idx3", b"\0\0\x08\x03\0\0", "is damaged"),
+        ("images-idx3", b"\0\0\x08\x03\0\0", "is corrupted"),
         ("images-idx3", b"<html>", "is not an idx file"),
         ("labels-idx1", images, r"has labels of shape \(12, 28, 28\) for 12 images"),
         ("labels-idx1", b"\0\0\x08\x01\0\0\0\x0c" + bytes([0, 10] * 6),
@@ -363,7 +365,9 @@ def test_damaged_cifar_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
         with pytest.raises(SimulationError, match=r"test_labels.npy cannot be read"):
             load_dataset("cifar100")
     Image.new("RGB", (64, 40)).save(folder / "train_2.webp", lossless=True)
-    with pytest.raises(SimulationError, match=r"train_2.webp is 40 x 64, no grid"):
+    with pytest.raises(
+        SimulationError, match=r"train_2.webp is 40 x 64 pixels: expected a grid"
+    ):
         load_dataset("cifar100")
     (folder / "train_2.webp").write_bytes(b"RIFF")
     with pytest.raises(SimulationError, match=r"train_2.webp cannot be read"):

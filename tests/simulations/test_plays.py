@@ -52,7 +52,7 @@ def test_a_client_is_a_speaker_and_the_sizes_are_theirs() -> None:
     assert sizes == sorted(np.bincount(owners), reverse=True)[:16]
     with pytest.raises(SimulationError, match=r"20 owners in dialogues .* 21 clients"):
         partition_dataset(_natural("dialogues"), 21)
-    with pytest.raises(SimulationError, match=r"digits does not say whose"):
+    with pytest.raises(SimulationError, match="digits has no owner IDs"):
         partition_dataset(_natural("digits"), 2)
 
 

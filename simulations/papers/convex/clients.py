@@ -84,7 +84,7 @@ class Clients:
         return found
 
     def mean_size(self) -> float:
-        """Give the mean size of a message in bytes."""
+        """Return the mean size of a message in bytes."""
         return sum(self._sizes) / max(len(self._sizes), 1)
 
     def _compress(self, number: int, to_send: Tensor) -> Tensor:

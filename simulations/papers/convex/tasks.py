@@ -43,7 +43,7 @@ class Task:
 
 @functools.cache
 def libsvm(name: str, num_clients: int, seed: int, *, by_label: bool) -> Task:
-    """Give logistic regression, L2 0.01, on 4,000 samples of a LIBSVM set."""
+    """Return logistic regression, L2 0.01, on 4,000 samples of a LIBSVM set."""
     data = load_dataset(name)
     generator = torch.Generator().manual_seed(seed)
     drawn = torch.randperm(len(data.train_y), generator=generator)[:_NUM_SAMPLES]

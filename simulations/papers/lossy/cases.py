@@ -97,7 +97,7 @@ WAYS: dict[str, Callable[[Problem], Ends]] = {
 
 
 def quadratics(dimension: int = 50) -> Problem:
-    """Give heterogeneous quadratics, each of condition number 100."""
+    """Return heterogeneous quadratics, each of condition number 100."""
     return heterogeneous_quadratics(NUM_CLIENTS, dimension)
 
 

@@ -31,7 +31,7 @@ from rich.table import Table
 
 import fl_lowrank as fll
 from benchmarks.cnn_client import cnn_arrays
-from benchmarks.speed import best_in_turns
+from benchmarks.speed import time_round_robin
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.errors import CompressionError, quiet
 from fl_lowrank.flower.arrays import SentModel
@@ -237,7 +237,7 @@ def measure(texts: Sequence[str], turns: int) -> list[Row]:
         actions[f"read {text}"] = partial(read, sums, data)
         actions[f"add {text}"] = partial(add, sums, messages)
         actions[f"both {text}"] = partial(read_and_add, data)
-    best = best_in_turns(actions, turns)
+    best = time_round_robin(actions, turns)
     context = multiprocessing.get_context("spawn")
     with context.Pool(1, maxtasksperchild=1) as pool:
         peaks = pool.map(peak_models, texts, chunksize=1)

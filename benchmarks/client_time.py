@@ -29,7 +29,7 @@ from fl_lowrank.errors import quiet
 from fl_lowrank.flower.internals import ClientAppCallable
 from fl_lowrank.testing import LoopbackGrid
 from simulations import client_app, server_app
-from simulations.connecting import tell_place
+from simulations.connecting import report_partition
 from simulations.experiments import SHAKESPEARE
 
 #: Maximum fraction of a client's time that compression may take.
@@ -63,7 +63,7 @@ def measure(num_rounds: int, uplink: str) -> ClientTime:
 
     app = ClientApp(mods=[CompressionMod(), time_training])
     app.train()(client_app.train)
-    app.query()(tell_place)
+    app.query()(report_partition)
 
     def answer(message: Message, context: Context) -> Message:
         begin = time.process_time()

@@ -31,7 +31,7 @@ from fl_lowrank.errors import quiet
 from fl_lowrank.testing import LoopbackGrid
 from strategies import Compressed, Moments
 
-from .pretrained import behind
+from .pretrained import rounds_behind
 
 APP = Path(__file__).parents[1] / "examples" / "finetuning"
 NUM_CLIENTS = 2
@@ -106,7 +106,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         table.add_row(
             label,
             ", ".join(f"{math.exp(loss):.1f}" for loss in losses),
-            f"{behind(baseline, losses)[-1]:.2f}",
+            f"{rounds_behind(baseline, losses)[-1]:.2f}",
             f"{up:.3g}",
             f"{down:.3g}",
         )

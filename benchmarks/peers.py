@@ -25,7 +25,7 @@ from rich.table import Table
 from torch import Tensor
 
 import fl_lowrank as fll
-from benchmarks.speed import best_in_turns
+from benchmarks.speed import time_round_robin
 from benchmarks.updates import gaussian
 from fl_lowrank.report.measuring import nmse
 
@@ -172,7 +172,7 @@ def measure(x: Tensor, turns: int, console: Console) -> Table:
             found[codec.name] = (codec.size(data), nmse(x, y.reshape(x.shape)))
             if codec.decode:
                 actions[f"decode {codec.name}"] = partial(codec.decode, data)
-    best = best_in_turns(actions, turns)
+    best = time_round_robin(actions, turns)
     table = Table(
         title=f"{x.numel():,} entries; torch.topk of 1%: {best['unit']:.0f} ms"
     )

@@ -191,7 +191,7 @@ def keep_important(
             arrays[one] = before[one] + change * (scores >= least)
 
 
-def behind(plain: Sequence[float], losses: Sequence[float]) -> list[float]:
+def rounds_behind(plain: Sequence[float], losses: Sequence[float]) -> list[float]:
     """Return, for each round, by how many rounds a run trails the baseline `plain`.
 
     Each loss is mapped to the time at which the baseline first reached it, by linear
@@ -336,7 +336,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         table.add_row(
             kind + uplink,
             f"{fmean(run.losses[-1] for run in runs):.3f}",
-            f"{max(behind(baseline_losses, own)):.2f}",
+            f"{max(rounds_behind(baseline_losses, own)):.2f}",
             f"{fmean(run.fewer_up for run in runs):.0f}x",
             f"{fmean(run.fewer_down for run in runs):.0f}x",
             f"{fmean(run.kilobytes for run in runs):.1f}",

@@ -13,7 +13,7 @@ import psutil
 _PERIOD_SECONDS = 0.1
 
 
-class ProcessorTime:
+class CpuTime:
     """A context manager that samples the CPU time of some processes."""
 
     def __init__(self, processes: Sequence[psutil.Process]) -> None:
@@ -23,7 +23,7 @@ class ProcessorTime:
         self._ends = threading.Event()
         self._thread = threading.Thread(target=self._sample)
 
-    def __enter__(self) -> ProcessorTime:
+    def __enter__(self) -> CpuTime:
         self._thread.start()
         return self
 

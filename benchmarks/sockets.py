@@ -24,7 +24,7 @@ import psutil
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.processor_time import ProcessorTime
+from benchmarks.processor_time import CpuTime
 from simulations.runner.processes import marked_processes
 from tests.deployment.counting_proxy import HttpRequest
 from tests.deployment.federation import REPOSITORY, Federation
@@ -137,7 +137,7 @@ def _deploy(cases: Sequence[Case], folder: Path, trip_seconds: float) -> list[Ex
         federation.start_nodes()
         asked = folder / "cases.json"
         asked.write_text(json.dumps([asdict(case) for case in cases]), "utf-8")
-        with ProcessorTime(_transport_processes(federation.link.mark)) as processor:
+        with CpuTime(_transport_processes(federation.link.mark)) as processor:
             federation.start_run(_make_app(folder / "app"), {"cases": str(asked)})
             status = federation.wait_for_end()
     if status != "finished:completed":

@@ -89,7 +89,7 @@ def exists(text: str) -> bool:
     return all(part.partition("(")[0] in COMPRESSORS for part in text.split(" >> "))
 
 
-def best_in_turns(
+def time_round_robin(
     actions: Mapping[str, Callable[[], object]], turns: int
 ) -> dict[str, float]:
     """Time the actions round-robin, `turns` times; return each one's best, in ms."""
@@ -112,7 +112,7 @@ def measure(x: Tensor, chosen: Sequence[str], turns: int) -> list[Row]:
     for text in chosen:
         trip = RoundTrip(text, x)
         actions |= {f"encode {text}": trip.encode, f"decode {text}": trip.decode}
-    best = best_in_turns(actions, turns)
+    best = time_round_robin(actions, turns)
     return [
         Row(text, best[f"encode {text}"], best[f"decode {text}"], best["unit"])
         for text in chosen
@@ -176,7 +176,7 @@ def measure_wide(text: str, x: Tensor, turns: int) -> WideRow:
     """Time the encoding and decoding of a layer's update."""
     RoundTrip(text, x[:100, :100]).encode()  # warm up: the first call is slower
     trip = RoundTrip(text, x)
-    best = best_in_turns({"encode": trip.encode, "decode": trip.decode}, turns)
+    best = time_round_robin({"encode": trip.encode, "decode": trip.decode}, turns)
     error = float((trip.found - x).square().sum() / x.square().sum())
     encode_ns, decode_ns = (1e6 * ms / x.numel() for ms in best.values())
     return WideRow(x.shape[1], text, encode_ns, decode_ns, len(trip.data), error)

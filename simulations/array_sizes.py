@@ -23,7 +23,7 @@ def array_sizes(
     Nothing is decoded, so this takes microseconds per array. Error replies, unreadable
     replies, unchanged arrays and each reply's envelope (about 100 bytes) are not
     counted. `exact` lists name patterns of additional arrays that are sent losslessly.
-    The keys of the result are those of `together`.
+    The keys of the result are those of `merge_groups`.
     """
     model = SentModel({"arrays": sent}, exact)
     total: Counter[tuple[str, ...]] = Counter()
@@ -31,10 +31,10 @@ def array_sizes(
         if not message.has_error():
             with suppress(CompressionError):
                 total.update(_sizes_in(message, model))
-    return together(total)
+    return merge_groups(total)
 
 
-def together(sizes: Mapping[tuple[str, ...], int]) -> dict[str, int]:
+def merge_groups(sizes: Mapping[tuple[str, ...], int]) -> dict[str, int]:
     """Merge the sizes of array groups that overlap.
 
     A message may encode several arrays as one vector, and another message may group

@@ -21,17 +21,17 @@ from clients import CompressionMod, ConsensusMod, load_moments, moments_of
 
 from . import require_packages
 from .config import Settings
-from .connecting import Place, tell_place
+from .connecting import PartitionInfo, report_partition
 from .data import Partitioning, load_dataset, partition_dataset
 from .decentralised import client
-from .decentralised.arguments import from_text
+from .decentralised.arguments import parse_run_arguments
 from .models import build_model
 from .training import (
     OPTIMIZERS,
     evaluate,
     loss_gradient,
+    select_device,
     train_locally,
-    usual_device,
 )
 
 # Fraction of a client's samples that is held out for evaluation.
@@ -49,7 +49,7 @@ def local_gradient(
     The gradient is computed on up to 256 samples, which are redrawn in each round.
     """
     settings = Settings.from_run_config(context.run_config)
-    partition = Place.of(context).partition
+    partition = PartitionInfo.of(context).partition
     server_round = cast(int, msg.content.config_records["config"]["server-round"])
     x, y = _samples(settings, context, held_out=False)
     generator = torch.Generator()
@@ -63,7 +63,7 @@ require_packages()
 
 # `Compressed` needs the first mod, decentralised strategies need the second.
 app = ClientApp(mods=[CompressionMod(gradient=local_gradient), ConsensusMod()])
-app.query()(tell_place)
+app.query()(report_partition)
 
 
 @app.train()
@@ -77,9 +77,9 @@ def train(msg: Message, context: Context) -> Message:
     settings = Settings.from_run_config(context.run_config)
     if settings.decentralised:
         return client.train(
-            msg, context, from_text(settings.decentralised, settings.out)
+            msg, context, parse_run_arguments(settings.decentralised, settings.out)
         )
-    partition = Place.of(context).partition
+    partition = PartitionInfo.of(context).partition
     config = msg.content.config_records["config"]
     x, y = _samples(settings, context, held_out=False)
     model = _received_model(settings, msg)
@@ -118,7 +118,7 @@ def evaluate_locally(msg: Message, context: Context) -> Message:
     settings = Settings.from_run_config(context.run_config)
     if settings.decentralised:
         return client.evaluate_agent(
-            msg, context, from_text(settings.decentralised, settings.out)
+            msg, context, parse_run_arguments(settings.decentralised, settings.out)
         )
     x, y = _samples(settings, context, held_out=True)
     loss, accuracy = evaluate(_received_model(settings, msg), x, y)
@@ -131,16 +131,16 @@ def evaluate_locally(msg: Message, context: Context) -> Message:
 def _samples(
     settings: Settings, context: Context, *, held_out: bool
 ) -> tuple[Tensor, Tensor]:
-    held, used = _partition(settings.partitioning, Place.of(context))
+    held, used = _partition(settings.partitioning, PartitionInfo.of(context))
     x, y = held if held_out else used
     # Move the samples for each message, so that the GPU holds only the data of clients
     # that are training.
-    return x.to(usual_device()), y.to(usual_device())
+    return x.to(select_device()), y.to(select_device())
 
 
 @functools.cache
 def _partition(
-    how: Partitioning, place: Place
+    how: Partitioning, place: PartitionInfo
 ) -> tuple[tuple[Tensor, Tensor], tuple[Tensor, Tensor]]:
     data = load_dataset(how.dataset, how.train_samples)
     parts = partition_dataset(how, place.num_partitions)
@@ -162,7 +162,7 @@ def _model(settings: Settings, state: Mapping[str, Tensor]) -> nn.Module:
         settings.model, data.sample_shape, data.num_classes, settings.seed
     )
     model.load_state_dict(state)
-    return model.to(usual_device())
+    return model.to(select_device())
 
 
 def _seed(seed: int, partition: int, server_round: int) -> int:

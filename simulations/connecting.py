@@ -23,14 +23,14 @@ _MOST_NAMED = 10
 
 
 @dataclass(frozen=True)
-class Place:
+class PartitionInfo:
     """A client's partition ID, and the number of partitions."""
 
     partition: int
     num_partitions: int
 
     @classmethod
-    def of(cls, context: Context) -> Place:
+    def of(cls, context: Context) -> PartitionInfo:
         """Read the partition from a client's node config, or raise an error."""
         if place := cls.read(context.node_config):
             return place
@@ -40,7 +40,7 @@ class Place:
         )
 
     @classmethod
-    def read(cls, config: Mapping[str, object]) -> Place | None:
+    def read(cls, config: Mapping[str, object]) -> PartitionInfo | None:
         """Read the partition from a node config or reply; None if it is invalid."""
         match [config.get(key) for key in _KEYS]:
             case [int(partition), int(count)] if 0 <= partition < count:
@@ -48,9 +48,9 @@ class Place:
         return None
 
 
-def tell_place(msg: Message, context: Context) -> Message:
+def report_partition(msg: Message, context: Context) -> Message:
     """Answer the query of `wait_for_clients` with the client's partition."""
-    place = Place.of(context)
+    place = PartitionInfo.of(context)
     record = ConfigRecord()
     record[_KEYS[0]], record[_KEYS[1]] = place.partition, place.num_partitions
     return Message(RecordDict({"place": record}), reply_to=msg)
@@ -64,7 +64,7 @@ def wait_for_clients(grid: Grid, timeout: float, *, for_all: bool = True) -> int
     reply with errors, the number of nodes is returned.
     """
     deadline = time.monotonic() + timeout
-    places: dict[int, Place | None] = {}
+    places: dict[int, PartitionInfo | None] = {}
     last_logged = ""
     while True:
         connected = set(grid.get_node_ids())
@@ -99,7 +99,7 @@ def wait_for_clients(grid: Grid, timeout: float, *, for_all: bool = True) -> int
 
 def _query_partitions(
     grid: Grid, nodes: Iterable[int], timeout: float
-) -> dict[int, Place | None]:
+) -> dict[int, PartitionInfo | None]:
     """Query the nodes' partitions: None for an error, no entry for a silent node."""
     requests = [
         Message(RecordDict(), node, MessageType.QUERY, ttl=timeout) for node in nodes
@@ -107,10 +107,10 @@ def _query_partitions(
     replies = send_and_receive(grid, requests, timeout=timeout)
     asked = {m.metadata.message_id: m.metadata.dst_node_id for m in requests}
     valid, errors = matched("Waiting for clients", asked, replies)
-    places: dict[int, Place | None] = {}
+    places: dict[int, PartitionInfo | None] = {}
     for request, reply in valid.items():
         about = reply.content.config_records.get("place", ConfigRecord())
-        places[asked[request]] = Place.read(about)
+        places[asked[request]] = PartitionInfo.read(about)
     for request, reply in errors.items():
         if not is_unanswered(reply):
             text = "Node %s has no data: %s"
@@ -119,7 +119,7 @@ def _query_partitions(
     return places
 
 
-def _agreed_num_partitions(places: Iterable[Place]) -> int:
+def _agreed_num_partitions(places: Iterable[PartitionInfo]) -> int:
     """Return the number of partitions that all clients report; 0 without clients."""
     by_number = {place.num_partitions: place.partition for place in places}
     if len(by_number) > 1:

@@ -14,7 +14,7 @@ class SimulationError(Exception):
     """A run cannot start or continue; the message is one sentence for the user."""
 
 
-def chosen(table: Collection[str], name: str, what: str) -> str:
+def match_name(table: Collection[str], name: str, what: str) -> str:
     """Return the entry of a table that matches a name, in any accepted spelling.
 
     An unknown name raises `SimulationError`, which lists the valid entries. `what`
@@ -30,4 +30,4 @@ def chosen(table: Collection[str], name: str, what: str) -> str:
 
 def choose(table: Mapping[str, Value], name: str, what: str) -> Value:
     """Return the value of the table entry that matches a name, in any spelling."""
-    return table[chosen(table, name, what)]
+    return table[match_name(table, name, what)]

@@ -16,7 +16,7 @@ from fl_lowrank.errors import CompressionError
 from fl_lowrank.parsing import values
 from fl_lowrank.parsing.characters import unquoted
 
-from .errors import SimulationError, chosen
+from .errors import SimulationError, match_name
 
 _OUT = "out"
 
@@ -50,7 +50,7 @@ class Option:
                 raise SimulationError(f"{who}: {msg}")
             text = unquoted(str(value))
             if self.choices:
-                return chosen(self.choices, text, self.key)
+                return match_name(self.choices, text, self.key)
             return self.read(text)
         except CompressionError as error:
             why = str(error).removeprefix(f"{who}: ").removeprefix("spec: ")
@@ -63,7 +63,7 @@ class Option:
         """
         if self.kind is str:
             if self.choices and value not in self.choices:
-                chosen(self.choices, value, self.key)
+                match_name(self.choices, value, self.key)
         elif not self.least <= value <= self.most or not math.isfinite(value):
             wanted = f"from {self.least:g} to {self.most:g}"
             if self.most == math.inf:
@@ -122,7 +122,7 @@ class Options:
         """Return the fields that were given on the command line, converted."""
         return {
             key.replace("-", "_"): cls.converted(key, text)
-            for key, text in typed_flags(found, cls).items()
+            for key, text in given_flags(found, cls).items()
         }
 
     def to_run_config(self) -> dict[str, Any]:
@@ -148,7 +148,7 @@ def add_flags(
             )
 
 
-def typed_flags(found: argparse.Namespace, settings: type[Options]) -> dict[str, Any]:
+def given_flags(found: argparse.Namespace, settings: type[Options]) -> dict[str, Any]:
     """Return the raw values of the flags of `add_flags` that were given, by key."""
     texts = {
         key: getattr(found, key.replace("-", "_"))

@@ -33,14 +33,14 @@ _ROUNDS = "rounds.jsonl"
 _FILES = ("config.json", "partition.json", _ROUNDS, "error.json")
 
 #: Settings that are file paths; they do not affect results.
-PLACES = frozenset({"out", "checkpoint"})
+PATH_SETTINGS = frozenset({"out", "checkpoint"})
 #: Settings that may change on resume without making the rounds incomparable.
-LENGTHS = frozenset({"num-rounds", "evaluate-every", "timeout", "evict"})
+DURATION_SETTINGS = frozenset({"num-rounds", "evaluate-every", "timeout", "evict"})
 
 Round = dict[str, Any]
 
 
-class Described(Protocol):
+class StorableSettings(Protocol):
     """Settings that can be stored in a run's files."""
 
     def to_run_config(self) -> dict[str, Any]:
@@ -68,7 +68,7 @@ class RunFolder:
 
     def write_start(
         self,
-        settings: Described,
+        settings: StorableSettings,
         partition: dict[str, Any],
         first_round: float | None = None,
         arrays: Mapping[str, Sequence[int]] | None = None,
@@ -107,8 +107,8 @@ class RunFolder:
         before.pop("arrays", None)  # resuming cannot change the model's shapes
         earlier, since = before.pop("earlier", []), before.setdefault("since", 0)
         others = before["num_clients"] != partition.get("num_clients")
-        changes = changed(before["run_config"], config["run_config"])
-        if others or set(changes) - LENGTHS:
+        changes = changed_settings(before["run_config"], config["run_config"])
+        if others or set(changes) - DURATION_SETTINGS:
             return {"since": first_round, "earlier": [*earlier, before]}
         return {"since": since, "earlier": earlier} if earlier else {}
 
@@ -187,12 +187,12 @@ class RunFolder:
             new.replace(self.path / name)
 
 
-def changed(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
+def changed_settings(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
     """List the settings in which two runs differ.
 
     File paths, and settings that only one of the runs has, are ignored.
     """
-    shared = before.keys() & now.keys() - PLACES
+    shared = before.keys() & now.keys() - PATH_SETTINGS
     return sorted(key for key in shared if before[key] != now[key])
 
 
@@ -222,6 +222,6 @@ def read_names(root: Path) -> dict[str, str]:
     return dict(json.loads(path.read_text("utf-8"))) if path.is_file() else {}
 
 
-def written(checkpoint: Path | None) -> Path | None:
+def existing_checkpoint(checkpoint: Path | None) -> Path | None:
     """Return the path of a checkpoint if the file exists, otherwise None."""
     return checkpoint if checkpoint is not None and checkpoint.exists() else None

@@ -17,11 +17,11 @@ from .config import Settings
 from .data import Dataset
 from .results import Round, RunFolder
 from .strategy import Annealed
-from .training import evaluate, usual_device
+from .training import evaluate, select_device
 
 
 @dataclass(frozen=True)
-class Done:
+class StoredProgress:
     """The progress stored in a checkpoint.
 
     Attributes
@@ -43,7 +43,7 @@ class Done:
     evaluations: dict[int, MetricRecord]
 
     @classmethod
-    def read(cls, checkpoint: Path, initial: ArrayRecord) -> Done:
+    def read(cls, checkpoint: Path, initial: ArrayRecord) -> StoredProgress:
         """Read a checkpoint of `Compressed`.
 
         The stored model must match `initial` in names, shapes and dtypes.
@@ -58,7 +58,7 @@ class Done:
         )
 
 
-class Rounds:
+class RoundRecorder:
     """Writes one line of rounds.jsonl per round, for new and resumed runs."""
 
     def __init__(
@@ -70,7 +70,7 @@ class Rounds:
         settings: Settings,
         clock: TimedGrid | None = None,
     ) -> None:
-        device = usual_device()
+        device = select_device()
         self._model = model.to(device)
         self._test = data.test_x.to(device), data.test_y.to(device)
         self._strategy = strategy
@@ -102,7 +102,7 @@ class Rounds:
         lines = self._folder.read_rounds()
         self._folder.write_rounds([e | ledger.round(e["round"]) for e in lines])
 
-    def go_on(self, done: Done) -> None:
+    def resume_from(self, done: StoredProgress) -> None:
         """Restore any lines that are missing for the rounds of a checkpoint.
 
         A run may have stopped between writing a round's checkpoint and its line, or may

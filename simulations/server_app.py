@@ -18,12 +18,12 @@ from .config import Settings
 from .connecting import wait_for_clients
 from .data import Dataset, load_dataset, partition_dataset
 from .data import partition_statistics as statistics_of
-from .decentralised.arguments import from_text
+from .decentralised.arguments import parse_run_arguments
 from .decentralised.server import run_decentralised
 from .errors import SimulationError
 from .models import build_model
-from .results import RunFolder, written
-from .rounds import Done, Rounds
+from .results import RunFolder, existing_checkpoint
+from .rounds import RoundRecorder, StoredProgress
 from .strategy import build_strategy
 
 require_packages()
@@ -42,7 +42,7 @@ def run_federated(grid: Grid, settings: Settings) -> Result:
     folder = RunFolder.named(settings.out)
     try:
         if settings.decentralised:
-            asked = from_text(settings.decentralised, settings.out)
+            asked = parse_run_arguments(settings.decentralised, settings.out)
             checkpoint = Path(settings.checkpoint) if settings.checkpoint else None
             return run_decentralised(grid, asked, settings.timeout, checkpoint)
         return _run(grid, settings, folder)
@@ -59,17 +59,17 @@ def _run(grid: Grid, settings: Settings, folder: RunFolder) -> Result:
         settings.model, data.sample_shape, data.num_classes, settings.seed
     )
     initial = ArrayRecord(model.state_dict())
-    before = written(strategy.checkpoint)
-    done = None if before is None else Done.read(before, initial)
+    before = existing_checkpoint(strategy.checkpoint)
+    done = None if before is None else StoredProgress.read(before, initial)
     num_clients = wait_for_clients(grid, settings.timeout, for_all=done is None)
     statistics = _partition_statistics(num_clients, settings, data)
     first_round = None if done is None else done.round + 1
     shapes = {name: array.shape for name, array in initial.items()}
     folder.write_start(settings, statistics, first_round, shapes)
     clock = grid if isinstance(grid, TimedGrid) else None
-    rounds = Rounds(model, data, strategy, folder, settings, clock)
+    rounds = RoundRecorder(model, data, strategy, folder, settings, clock)
     if done is not None:
-        rounds.go_on(done)
+        rounds.resume_from(done)
     result = strategy.start(
         grid=grid,
         initial_arrays=initial,

@@ -28,7 +28,10 @@ class Inner:
 
 
 class AnnealedBuffer(FedBuff):
-    """FedBuff that sends the scheduled learning rate of each model version."""
+    """FedBuff that sends the scheduled learning rate of each model version.
+
+    Checkpoints store the name of the inner strategy's class, so this name must stay.
+    """
 
     def __init__(self, settings: Settings, **options: Any) -> None:
         super().__init__(settings.concurrency, settings.buffer_size, **options)

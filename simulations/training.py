@@ -18,7 +18,7 @@ _EVALUATION_BATCH_SIZE = 256
 PRECISIONS = {"float32": torch.float32, "bfloat16": torch.bfloat16}
 
 
-def usual_device() -> torch.device:
+def select_device() -> torch.device:
     """Return the GPU if PyTorch finds one, otherwise the CPU."""
     return torch.device("cuda" if torch.cuda.is_available() else "cpu")
 
@@ -97,7 +97,7 @@ def train_locally(
     num_steps = steps or epochs * math.ceil(len(y) / batch_size)
     for chosen in itertools.islice(_batches(len(y), batch_size, seed), num_steps):
         batch = chosen.to(y.device)
-        with computing_in(precision, y.device):
+        with autocast_to(precision, y.device):
             loss = functional.cross_entropy(model(x[batch]), y[batch])
         optimizer.zero_grad()
         loss.backward()
@@ -141,7 +141,7 @@ def evaluate(model: nn.Module, x: Tensor, y: Tensor) -> tuple[float, float]:
     return loss / y.numel(), correct / y.numel()
 
 
-def computing_in(precision: str, device: torch.device) -> torch.autocast:
+def autocast_to(precision: str, device: torch.device) -> torch.autocast:
     """Return an autocast context for a precision; it is disabled for float32."""
     dtype = choose(PRECISIONS, precision, "precision")
     return torch.autocast(device.type, dtype, enabled=dtype is not torch.float32)

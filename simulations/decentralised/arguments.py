@@ -16,7 +16,7 @@ from fl_lowrank.parsing.names import listed
 from fl_lowrank.parsing.rules import parse_rules
 
 from ..command import add_folder_flags, check_overrides, folder_of
-from ..errors import SimulationError, chosen
+from ..errors import SimulationError, match_name
 from ..options import add_flags
 from .experiments import EXPERIMENTS
 from .graphs import EXAMPLES, read_graph
@@ -50,10 +50,10 @@ def read_arguments(argv: Sequence[str] | None = None) -> DecentralisedArguments:
     if experiment is None:
         experiment = OWN if overrides else _DEFAULT_EXPERIMENT
     table = {**EXPERIMENTS, OWN: {OWN: {}}}
-    experiment = chosen(table, experiment, "experiment")
+    experiment = match_name(table, experiment, "experiment")
     settings = table[experiment]
     asked = listed(found.only) if found.only else list(settings)
-    names = [chosen(settings, name, "setting") for name in asked]
+    names = [match_name(settings, name, "setting") for name in asked]
     root = folder_of(found, f"decentralised-{experiment}")
     tables = {name: settings[name] for name in names}
     complete = {
@@ -75,7 +75,7 @@ def read_arguments(argv: Sequence[str] | None = None) -> DecentralisedArguments:
 
 
 @functools.cache
-def from_text(text: str, out: str) -> DecentralisedSettings:
+def parse_run_arguments(text: str, out: str) -> DecentralisedSettings:
     """Parse the run config's `decentralised` arguments, which must give one run."""
     try:
         runs = list(read_arguments(shlex.split(plain(text))).runs.values())

@@ -8,11 +8,11 @@ from torch import Tensor
 from ..data import Dataset, load_dataset
 from ..errors import SimulationError
 from ..models import build_model
-from ..training import evaluate, usual_device
+from ..training import evaluate, select_device
 from .client_models import ClientModels
 from .graphs import read_graph
 from .rates import learning_rate
-from .samples import Batches, share_out, steps_in_epoch
+from .samples import Batches, assign_samples, steps_in_epoch
 from .settings import DecentralisedSettings
 
 
@@ -35,10 +35,12 @@ class ClientSamples:
         self, settings: DecentralisedSettings, data: Dataset | None = None
     ) -> None:
         loaded = data or load_dataset(settings.dataset, settings.train_samples)
-        self.data = placed(loaded, settings)
+        self.data = to_run_device(loaded, settings)
         num_clients = read_graph(settings.topology).num_nodes
         self.periods = settings.periods_to_train(num_clients)
-        self.shares = share_out(len(self.data.train_y), self.periods, settings.seed)
+        self.shares = assign_samples(
+            len(self.data.train_y), self.periods, settings.seed
+        )
         self.batches = Batches(self.shares, settings.batch_size, settings.seed)
         self.steps_per_epoch = steps_in_epoch(
             self.shares, self.periods, settings.batch_size
@@ -86,11 +88,11 @@ def build_clients(
     )
 
 
-def placed(data: Dataset, settings: DecentralisedSettings) -> Dataset:
+def to_run_device(data: Dataset, settings: DecentralisedSettings) -> Dataset:
     """Move a dataset to the run's device, and convert it to the run's dtype."""
     name = settings.device
     if name == "auto":
-        name = usual_device().type
+        name = select_device().type
     try:
         device = torch.empty(0, device=name).device
     except (RuntimeError, AssertionError) as error:

@@ -76,7 +76,7 @@ def _received(
     models = build_clients(settings, 1, samples.data)
     arrays = msg.content.array_records["arrays"]
     models.model.load_state_dict(arrays.to_torch_state_dict())
-    models.parameters[0], models.statistics[0] = models.held()
+    models.parameters[0], models.statistics[0] = models.flat_state()
     return models
 
 

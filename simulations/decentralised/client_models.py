@@ -13,7 +13,7 @@ from fl_lowrank.consensus import Flows, rounding_residual
 from fl_lowrank.consensus.choco import rows_as_tensors
 from fl_lowrank.wire.payloads import TensorLayout
 
-from ..training import channels_last, computing_in
+from ..training import autocast_to, channels_last
 
 _RECOMPUTE_SAMPLES = 1024
 _RECOMPUTE_BATCH_SIZE = 256
@@ -50,7 +50,7 @@ class ClientModels:
         self.layout = {
             k: TensorLayout(tuple(p.shape), p.dtype) for k, p in self._named.items()
         }
-        parameters, statistics = self.held()
+        parameters, statistics = self.flat_state()
         self.parameters = parameters.repeat(num_clients, 1)
         self.statistics = statistics.repeat(num_clients, 1)
         self.velocities = torch.zeros_like(self.parameters) if momentum else None
@@ -80,7 +80,7 @@ class ClientModels:
             return float(losses.mean())
         return sum(self._train_one(*batch, lr) for batch in batches) / len(batches)
 
-    def gain_all(self, flows: Flows, edges: Tensor) -> None:
+    def mix_all(self, flows: Flows, edges: Tensor) -> None:
         """Mix the parameters and the buffers along `edges`, in the given order."""
         rounding_residual.gain(
             self.parameters,
@@ -88,10 +88,10 @@ class ClientModels:
             lambda part: flows.of(x := self.parameters[:, part], x.shape[1], edges),
             flows.topology.vertices_at(edges),
         )
-        self.gain_statistics(flows, edges)
+        self.mix_statistics(flows, edges)
 
-    def gain_statistics(self, flows: Flows, edges: Tensor) -> None:
-        """Mix only the buffers; the arguments are those of `gain_all`."""
+    def mix_statistics(self, flows: Flows, edges: Tensor) -> None:
+        """Mix only the buffers; the arguments are those of `mix_all`."""
         rounding_residual.gain(
             self.statistics,
             self._statistics_rest,
@@ -114,7 +114,7 @@ class ClientModels:
             self._load_statistics(statistics)
         return self.model
 
-    def held(self) -> tuple[Tensor, Tensor]:
+    def flat_state(self) -> tuple[Tensor, Tensor]:
         """Return a copy of the model's parameters and buffers, as flat rows."""
         parameters = _flat(self._named.values())
         return parameters, _flat(self._buffers).to(parameters)
@@ -152,7 +152,7 @@ class ClientModels:
         # Train in place: with small batches, a copy would take as long as the step.
         rows = rows_as_tensors(self.parameters[client], self.layout)
         leaves = {name: _leaf(value, like=x) for name, value in rows.items()}
-        with computing_in(self.precision, y.device):
+        with autocast_to(self.precision, y.device):
             loss = functional.cross_entropy(functional_call(model, leaves, (x,)), y)
         found = torch.autograd.grad(loss, list(leaves.values()))
         self._sgd_step(client, dict(zip(leaves, found, strict=True)), lr)
@@ -162,7 +162,7 @@ class ClientModels:
 
     def _loss(self, row: Tensor, x: Tensor, y: Tensor) -> Tensor:
         values = rows_as_tensors(row, self.layout)
-        with computing_in(self.precision, y.device):
+        with autocast_to(self.precision, y.device):
             return functional.cross_entropy(
                 functional_call(self.model, values, (x,)), y
             )

@@ -152,7 +152,7 @@ def run(settings: DecentralisedSettings, on_round: Callable[[Round], None]) -> N
             losses = []
 
 
-def told(entry: Round) -> str:
+def format_evaluation(entry: Round) -> str:
     """Format an evaluation as one progress line."""
     return (
         f"epoch {entry['round']:.4g}, accuracy {entry['accuracy']:.4f} ± "
@@ -166,5 +166,7 @@ def run_named(settings: DecentralisedSettings) -> str:
     torch.set_num_threads(1)  # batches are small; other runs use the other cores
     name = Path(settings.out).parent.name
 
-    run(settings, lambda entry: print(f"{name}: {told(entry)}", flush=True))
+    run(
+        settings, lambda entry: print(f"{name}: {format_evaluation(entry)}", flush=True)
+    )
     return settings.out

@@ -17,7 +17,7 @@ from ..command import run_command
 from ..errors import SimulationError
 from ..report.main import write_report
 from ..runner.parallel import process_context
-from ..runner.resuming import AskedRun, runs_to_do
+from ..runner.resuming import RequestedRun, runs_to_do
 from .arguments import OWN, DecentralisedArguments, read_arguments
 from .driver import run_named
 from .experiments import EXPERIMENTS
@@ -77,9 +77,9 @@ def _run_all(runs: Sequence[DecentralisedSettings], num_jobs: int) -> list[str]:
     return failures
 
 
-def _asked(run: DecentralisedSettings) -> AskedRun:
+def _asked(run: DecentralisedSettings) -> RequestedRun:
     last = {"round": run.epochs, "step": run.max_steps or math.inf}
-    return AskedRun(Path(run.out), run.to_run_config(), last)
+    return RequestedRun(Path(run.out), run.to_run_config(), last)
 
 
 def _with_defaults(run_config: Mapping[str, Any]) -> dict[str, Any]:

@@ -80,7 +80,7 @@ class Mixer:
         edges = self.strategy.edges_at(step)
         clients, topology = self._clients, self.mixing.topology
         if self._choco is None:
-            clients.gain_all(self._flows, edges)
+            clients.mix_all(self._flows, edges)
             messages = 2 * torch.bincount(edges, minlength=len(topology.edges))
             return Sent(messages, messages * self.message_bytes)
         active = torch.zeros(len(topology.edges), dtype=torch.bool)
@@ -88,7 +88,7 @@ class Mixer:
         clients.parameters, self._state, sizes = self._choco.step(
             clients.parameters, self._state, self.strategy.draws.child(step), active
         )
-        clients.gain_statistics(self._flows, edges)
+        clients.mix_statistics(self._flows, edges)
         # A message goes to all neighbours, even over inactive edges, so that each keeps
         # an up-to-date public copy of the sender's model.
         first, second = topology.ends()

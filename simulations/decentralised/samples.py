@@ -14,7 +14,7 @@ from fl_lowrank import rng
 from ..errors import SimulationError
 
 
-def share_out(num_samples: int, periods: Sequence[int], seed: int) -> list[Tensor]:
+def assign_samples(num_samples: int, periods: Sequence[int], seed: int) -> list[Tensor]:
     """Assign samples at random, in proportion to 1 / period of each client.
 
     Returns the indices of each client's samples; each sample belongs to one client.

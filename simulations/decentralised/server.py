@@ -13,8 +13,8 @@ from flwr.serverapp.strategy import Result
 from fl_lowrank.flower.internals import log
 from strategies.checkpoint.reading import read_checkpoint
 
-from ..results import RunFolder, written
-from .driver import LocalTraining, told
+from ..results import RunFolder, existing_checkpoint
+from .driver import LocalTraining, format_evaluation
 from .settings import DecentralisedSettings
 
 
@@ -32,7 +32,7 @@ def run_decentralised(
     folder = RunFolder.named(settings.out)
     training = LocalTraining(settings)
     steps_per_epoch = training.samples.steps_per_epoch
-    before = written(checkpoint)
+    before = existing_checkpoint(checkpoint)
     first_round = None
     if before is not None:
         state = read_checkpoint("Decentralised training", before, "room")
@@ -49,7 +49,7 @@ def run_decentralised(
             return None
         clients = training.clients
         clients.model.load_state_dict(arrays.to_torch_state_dict())
-        accuracy = training.accuracy_of_mean(*clients.held())
+        accuracy = training.accuracy_of_mean(*clients.flat_state())
         found = strategy.evaluation.metrics(strategy.relay)
         entry = {
             "round": server_round / steps_per_epoch,
@@ -60,7 +60,7 @@ def run_decentralised(
             "seconds": time.perf_counter() - start,
         }
         folder.append_round(entry)
-        log(INFO, "%s: %s", strategy.name, told(entry))
+        log(INFO, "%s: %s", strategy.name, format_evaluation(entry))
         return MetricRecord({"accuracy": accuracy})
 
     return strategy.start(

@@ -13,7 +13,7 @@ from ..report.drawing import Curve, Panel, draw_panels
 from ..results import RunFolder
 from .measured import Figures, Measured
 from .study import Claim, Finding, Judge, Settings, Study, or_shorter
-from .training import is_left
+from .training import reset_if_incomplete
 from .verdict import Verdict
 
 _SEEDS = range(3)
@@ -74,7 +74,7 @@ def _train(dataset: str, changes: Mapping[str, Any], folder: Path) -> Figures:
         done = RunFolder(folder / f"seed-{seed}")
         own = {"dataset": dataset, "seed": seed, "out": str(done.path)}
         settings = DecentralisedSettings(**{**_RESNET, **changes, **own})
-        if is_left(done, settings.epochs):
+        if reset_if_incomplete(done, settings.epochs):
             run(settings, lambda _: None)
         accuracies.append(100 * done.read_rounds()[-1]["accuracy"])
     return {"accuracy": accuracies}

@@ -12,7 +12,7 @@ from fl_lowrank.defaults import DEFAULT_UPLINK, USUAL
 
 from .measured import Measured, Sample
 from .study import Claim, Finding, Judge, Settings, Study, or_shorter
-from .training import RUNS, draw_trainings, train, train_shorter
+from .training import RUNS, plot_runs, train, train_shorter
 from .verdict import Verdict
 
 _ROUNDS = 150
@@ -139,7 +139,7 @@ def _judge(name: str, task: _Task) -> Judge:
 def _draw(measured: Measured, path: Path) -> None:
     del measured  # the curves are in the files of the runs
     names = {f"Fashion-MNIST: {method}": method for method in _METHODS}
-    draw_trainings(names, path.parent / RUNS / path.stem, path)
+    plot_runs(names, path.parent / RUNS / path.stem, path)
 
 
 FEDERATED = Study(

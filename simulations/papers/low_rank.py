@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 
 from .measured import Figures, Measured, Sample
 from .study import Claim, Finding, Judge, Settings, Study, or_shorter
-from .training import RUNS, draw_trainings, train, train_shorter
+from .training import RUNS, plot_runs, train, train_shorter
 from .verdict import Verdict
 
 _ROUNDED_FACTORS = "powersgd(rank=10) >> natural()"
@@ -191,7 +191,7 @@ def _draw(measured: Measured, path: Path) -> None:
         for uplink, *_ in families:
             setting = _setting(_FASHION, feedback, uplink)
             names[setting] = f"{_LABELS[feedback]}, {uplink}"
-    draw_trainings(names, path.parent / RUNS / path.stem, path)
+    plot_runs(names, path.parent / RUNS / path.stem, path)
 
 
 def _claims(

@@ -66,15 +66,15 @@ def train_shorter(
 
 def _train(num_clients: int, run_config: Mapping[str, Any]) -> None:
     # Flower takes seconds to import, and listing the claims does not need it.
-    from ..runner.in_process import train_here
+    from ..runner.in_process import train_over_loopback
 
     settings = Settings.from_run_config(run_config)
-    if is_left(RunFolder(Path(settings.out)), settings.num_rounds):
+    if reset_if_incomplete(RunFolder(Path(settings.out)), settings.num_rounds):
         with quiet(ERROR):
-            train_here(num_clients, settings)
+            train_over_loopback(num_clients, settings)
 
 
-def is_left(run: RunFolder, num_rounds: int) -> bool:
+def reset_if_incomplete(run: RunFolder, num_rounds: int) -> bool:
     """Return whether a run is incomplete, and if so remove its partial files."""
     if run.reaches({"round": num_rounds}):
         return False
@@ -82,7 +82,7 @@ def is_left(run: RunFolder, num_rounds: int) -> bool:
     return True
 
 
-def draw_trainings(names: Mapping[str, str], study: Path, path: Path) -> None:
+def plot_runs(names: Mapping[str, str], study: Path, path: Path) -> None:
     """Plot accuracy against rounds and against traffic.
 
     `names` maps each setting to its label. If the folders of the runs are missing, the

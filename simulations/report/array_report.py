@@ -8,7 +8,7 @@ from collections import Counter
 from rich.table import Table
 from rich.text import Text
 
-from ..array_sizes import together
+from ..array_sizes import merge_groups
 from ..errors import SimulationError
 from .summary import Summary
 
@@ -33,7 +33,7 @@ def array_table(summary: Summary) -> Table:
     for entry in rounds:
         for names, size in entry["array_bytes"].items():
             measured[tuple(names.split(", "))] += size
-    sizes = together(measured)
+    sizes = merge_groups(measured)
     total = sum(entry["bytes_up"] for entry in rounds)
     shapes = summary.config.get("arrays", {})
     table = Table(title=Text(summary.name), title_justify="left", padding=0)

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from ..results import LENGTHS, RunFolder, changed
+from ..results import DURATION_SETTINGS, RunFolder, changed_settings
 from .summary import Summary, read_summary
 
 NAME = "plain Flower"
@@ -26,7 +26,7 @@ def baseline_of(summaries: Sequence[Summary]) -> Summary | None:
     plain = baseline.config["run_config"]
     for summary in summaries:
         settings = summary.config.get("run_config", {})
-        differences = set(changed(plain, settings)) - LENGTHS
+        differences = set(changed_settings(plain, settings)) - DURATION_SETTINGS
         if (
             not settings
             or summary.config.get("earlier")

@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from ..results import LENGTHS, changed
+from ..results import DURATION_SETTINGS, changed_settings
 from .summary import Summary
 
 #: Settings that define the task. Runs that differ in one are not comparable.
@@ -59,8 +59,8 @@ def _changes(summary: Summary) -> Iterator[str]:
         old, new = before["run_config"], now["run_config"]
         descriptions = [
             f"{key} {old[key]!r}, now {new[key]!r}"
-            for key in changed(old, new)
-            if key not in LENGTHS
+            for key in changed_settings(old, new)
+            if key not in DURATION_SETTINGS
         ]
         if before["num_clients"] != now["num_clients"]:
             descriptions.append(

@@ -19,10 +19,10 @@ from fl_lowrank.parsing.names import find
 
 from ..command import FREE, add_folder_flags, folder_of
 from ..config import Settings, find_key
-from ..errors import SimulationError, chosen
+from ..errors import SimulationError, match_name
 from ..experiments import EXPERIMENTS, Experiment, Run
 from ..main import COMMANDS, PAPERS
-from ..options import add_flags, typed_flags
+from ..options import add_flags, given_flags
 from ..results import RunFolder
 from ..strategy import build_strategy
 from .gpus import check_gpus
@@ -56,14 +56,14 @@ def read_arguments(argv: Sequence[str] | None = None) -> Arguments:
             given.setdefault(key, []).append(value)
     if "out" in given:
         raise SimulationError("run config: out is set by --out and --name.")
-    for key, texts in typed_flags(found, Settings).items():
+    for key, texts in given_flags(found, Settings).items():
         given[key] = [_converted(key, text) for text in texts]
     if "=" in found.experiment:
         raise SimulationError(
             "expected an experiment name, found a setting: write --set before "
             f"{found.experiment!r} too."
         )
-    name = chosen(EXPERIMENTS, found.experiment, "experiment")
+    name = match_name(EXPERIMENTS, found.experiment, "experiment")
     experiment = EXPERIMENTS[name]
     root = folder_of(found, name)
     if found.resume:

@@ -15,23 +15,23 @@ _RAY_LATE = "node timed out during startup"
 _CLIENT_ERROR = re.compile(r"Received error in reply from node \d+: (.*)")
 
 
-class LateRayError(SimulationError):
+class RayTimeoutError(SimulationError):
     """Ray's startup timed out, which happens on a temporarily busy machine."""
 
 
 def check_ray(log_path: Path, begin: int) -> None:
-    """Raise `LateRayError` if the log reports a timeout after byte offset `begin`.
+    """Raise `RayTimeoutError` if the log reports a timeout after byte offset `begin`.
 
     The log before that offset belongs to earlier attempts.
     """
     if _RAY_LATE in _read(log_path, begin):
-        raise LateRayError(
+        raise RayTimeoutError(
             "Ray did not start within its limit of 30 s, in two attempts: reduce the "
             f"load on this machine, or use --engine loopback; see {log_path}."
         )
 
 
-def raise_written_error(folder: Path) -> None:
+def raise_recorded_error(folder: Path) -> None:
     """Raise the error that the ServerApp recorded in error.json, if there is one.
 
     The first client error in the log is appended as a hint.

@@ -14,10 +14,10 @@ from ..experiments import Run
 from ..results import RunFolder
 from .failures import (
     LOG_NAME,
-    LateRayError,
+    RayTimeoutError,
     check_ray,
     last_line,
-    raise_written_error,
+    raise_recorded_error,
 )
 from .gpus import gpu_share
 from .processes import has_process
@@ -48,7 +48,7 @@ def run_with_flower(
     """
     try:
         _run_once(link, run, folder, on_round, num_gpus_per_client)
-    except LateRayError:
+    except RayTimeoutError:
         # Wait for the first ServerApp, or its exit would be mistaken for the second's.
         end = time.monotonic() + _EXIT_TIMEOUT_SECONDS
         while time.monotonic() < end and has_process(link.mark, _SERVER_PROCESS):
@@ -80,7 +80,7 @@ def _run_once(
     results = RunFolder(folder)
     _watch(link, process, results, on_round)
     check_ray(log_path, begin)
-    raise_written_error(folder)
+    raise_recorded_error(folder)
     if process.returncode != 0:
         raise SimulationError(
             f"flwr run failed: {last_line(log_path)} (see {log_path})."

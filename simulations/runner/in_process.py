@@ -12,14 +12,14 @@ from ..config import Settings
 from ..errors import SimulationError
 from ..experiments import Run
 from ..results import RunFolder
-from .failures import LOG_NAME, raise_written_error
+from .failures import LOG_NAME, raise_recorded_error
 from .parallel import process_context
 from .progress import OnRound
 
 _POLL_SECONDS = 0.2
 
 
-def run_side_by_side(runs: Sequence[tuple[Run, Path, OnRound]], num_jobs: int) -> None:
+def run_in_parallel(runs: Sequence[tuple[Run, Path, OnRound]], num_jobs: int) -> None:
     """Execute runs over the loopback grid, each in a separate process.
 
     At most `num_jobs` run at a time, each on one core. If one fails, the others are
@@ -56,10 +56,10 @@ def run_in_process(run: Run, folder: Path) -> None:
     import torch
 
     torch.set_num_threads(1)  # batches are small; other runs use the other cores
-    train_here(run.num_clients, run.settings)
+    train_over_loopback(run.num_clients, run.settings)
 
 
-def train_here(num_clients: int, settings: Settings) -> None:
+def train_over_loopback(num_clients: int, settings: Settings) -> None:
     """Train over the loopback grid, with server and clients in this process."""
     # Imported here, because the process that only monitors runs does not need them.
     from fl_lowrank.testing import LoopbackGrid, TimedGrid
@@ -99,7 +99,7 @@ class _RunMonitor:
 
     def check(self, exit_code: int | None) -> None:
         """Raise if the run failed."""
-        raise_written_error(self._folder)
+        raise_recorded_error(self._folder)
         if exit_code != 0:
             raise SimulationError(
                 f"a run's process ended with code {exit_code} without giving a "

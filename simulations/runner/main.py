@@ -21,9 +21,9 @@ from ..report.main import write_report
 from ..results import write_names
 from .arguments import Arguments, read_arguments
 from .flower import run_with_flower
-from .in_process import run_side_by_side
+from .in_process import run_in_parallel
 from .progress import Display
-from .resuming import NUM_CLIENTS, AskedRun, runs_to_do
+from .resuming import NUM_CLIENTS, RequestedRun, runs_to_do
 from .superlink import LocalSuperLink
 
 _CHECKPOINT = "run.ckpt"
@@ -73,10 +73,10 @@ def _with_folder(run: Run, folder: Path, *, alone: bool) -> Run:
     return dataclasses.replace(run, settings=settings)
 
 
-def _asked(run: Run) -> AskedRun:
+def _asked(run: Run) -> RequestedRun:
     settings = run.settings.to_run_config() | {NUM_CLIENTS: run.num_clients}
     last = {"round": run.settings.num_rounds}
-    return AskedRun(Path(run.settings.out), settings, last)
+    return RequestedRun(Path(run.settings.out), settings, last)
 
 
 def _with_defaults(run_config: Mapping[str, Any]) -> dict[str, Any]:
@@ -111,7 +111,7 @@ def _with_loopback(
     runs: Sequence[Run], root: Path, arguments: Arguments, console: Console
 ) -> None:
     with Display(console) as display:
-        run_side_by_side(
+        run_in_parallel(
             [
                 (
                     run,

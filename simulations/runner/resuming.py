@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from ..command import check_unused
 from ..errors import SimulationError
-from ..results import RunFolder, changed
+from ..results import RunFolder, changed_settings
 
 AnyRun = TypeVar("AnyRun")
 
@@ -18,7 +18,7 @@ NUM_CLIENTS = "num-clients"
 
 
 @dataclass(frozen=True)
-class AskedRun:
+class RequestedRun:
     """A requested run, with its folder and its stopping condition.
 
     Attributes
@@ -44,7 +44,7 @@ class AskedRun:
         """Return whether the run has a checkpoint to resume from."""
         return Path(self.settings.get("checkpoint", "")).is_file()
 
-    def check_beside(
+    def check_comparable(
         self, found: Path, settings: Mapping[str, Any], compared: Collection[str]
     ) -> None:
         """Check that this run is comparable with an existing run of the experiment.
@@ -68,7 +68,7 @@ class AskedRun:
         wanted = self.settings
         other = [
             f"{key} ({settings[key]!r}, now {wanted[key]!r})"
-            for key in changed(settings, wanted)
+            for key in changed_settings(settings, wanted)
             if key not in free
         ]
         if other:
@@ -79,7 +79,7 @@ class AskedRun:
 
 
 def runs_to_do(
-    runs: Sequence[tuple[AnyRun, AskedRun]],
+    runs: Sequence[tuple[AnyRun, RequestedRun]],
     root: Path,
     read: Callable[[Mapping[str, Any]], Mapping[str, Any]],
     compared: Collection[str],
@@ -98,7 +98,7 @@ def runs_to_do(
 
 
 def incomplete(
-    runs: Sequence[tuple[AnyRun, AskedRun]],
+    runs: Sequence[tuple[AnyRun, RequestedRun]],
     root: Path,
     read: Callable[[Mapping[str, Any]], Mapping[str, Any]],
     compared: Collection[str],
@@ -112,7 +112,7 @@ def incomplete(
     for path in sorted(root.rglob("config.json")):
         settings = _settings_in(RunFolder(path.parent), read)
         for _, asked in runs:
-            asked.check_beside(path.parent, settings, compared)
+            asked.check_comparable(path.parent, settings, compared)
     left = [(run, asked) for run, asked in runs if not asked.is_complete()]
     for _, asked in left:
         folder = RunFolder(asked.folder)

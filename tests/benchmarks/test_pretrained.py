@@ -12,8 +12,8 @@ from benchmarks.pretrained_models import Samples, SquareAdapter, Task
 
 def test_rounds_behind_are_read_off_the_plain_training() -> None:
     plain = [2.0, 1.0, 1.5, 0.5]
-    assert pretrained.behind(plain, plain) == [0.0, 0.0, 0.0]
-    assert pretrained.behind(plain, [2.0, 1.5, 1.5, 0.75]) == [0.5, 0.0, 1.0]
+    assert pretrained.rounds_behind(plain, plain) == [0.0, 0.0, 0.0]
+    assert pretrained.rounds_behind(plain, [2.0, 1.5, 1.5, 0.75]) == [0.5, 0.0, 1.0]
 
 
 def test_adapters_keep_what_changes_their_product_most() -> None:

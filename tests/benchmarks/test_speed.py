@@ -27,7 +27,7 @@ def test_the_fastest_repetition_is_reported(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr("time.process_time", lambda: next(clock))
     calls: list[str] = []
     actions = {name: lambda n=name: calls.append(n) for name in "ab"}
-    best = speed.best_in_turns(actions, 2)
+    best = speed.time_round_robin(actions, 2)
     assert calls == ["a", "b", "a", "b"]
     assert best == pytest.approx({"a": 200.0, "b": 100.0})
 

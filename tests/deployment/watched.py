@@ -18,7 +18,7 @@ from clients import CompressionMod
 from fl_lowrank.flower.internals import ClientAppCallable
 from fl_lowrank.wire.requests import REQUEST_KEY, TRAIN, Request
 from simulations.client_app import evaluate_locally, local_gradient, train
-from simulations.connecting import tell_place
+from simulations.connecting import report_partition
 
 
 class WatchedMod(CompressionMod):
@@ -79,4 +79,4 @@ watched = WatchedMod(gradient=local_gradient)
 app = ClientApp(mods=[watched, watched.see_update])
 app.train()(train)
 app.evaluate()(evaluate_locally)
-app.query()(tell_place)
+app.query()(report_partition)

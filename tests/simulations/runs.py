@@ -15,7 +15,7 @@ from pathlib import Path
 
 import psutil
 
-from simulations.decentralised.arguments import from_text
+from simulations.decentralised.arguments import parse_run_arguments
 from simulations.decentralised.driver import LocalTraining
 from simulations.results import Round, RunFolder
 from simulations.runner.flower import to_toml
@@ -120,7 +120,7 @@ def marked(mark: str) -> list[psutil.Process]:
 
 def decentralised_in_process(text: str) -> LocalTraining:
     """Do what ``python -m simulations.decentralised`` would, to the last step."""
-    training = LocalTraining(from_text(text, ""))
+    training = LocalTraining(parse_run_arguments(text, ""))
     for _ in range(training.total_steps):
         training.step()
     return training

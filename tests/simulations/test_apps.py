@@ -21,12 +21,12 @@ from fl_lowrank.wire.requests import Request
 from simulations import client_app as client_module
 from simulations.client_app import app as client_app
 from simulations.config import Settings, default_run_config
-from simulations.connecting import Place
+from simulations.connecting import PartitionInfo
 from simulations.data import partition_dataset
 from simulations.errors import SimulationError
 from simulations.report.main import write_report
 from simulations.results import RunFolder
-from simulations.runner.in_process import train_here
+from simulations.runner.in_process import train_over_loopback
 from simulations.server_app import run_federated
 from simulations.speeds import training_seconds
 
@@ -229,7 +229,7 @@ def test_fedbuff_does_not_wait_for_stragglers(tmp_path: Path, uplink: str) -> No
         num_rounds=4,
         client_speed=10.0,
     )
-    train_here(NUM_CLIENTS, settings)
+    train_over_loopback(NUM_CLIENTS, settings)
     first, *rounds = RunFolder(tmp_path).read_rounds()
     assert [entry["round"] for entry in rounds] == [1, 2, 3, 4]
     hours = [entry["hours"] for entry in (first, *rounds)]
@@ -360,13 +360,13 @@ def test_a_gpu_holds_the_data_of_clients_at_work_alone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     # Any other device will do: this one needs no hardware.
-    monkeypatch.setattr(client_module, "usual_device", lambda: torch.device("meta"))
+    monkeypatch.setattr(client_module, "select_device", lambda: torch.device("meta"))
     settings = _settings()
     grid = _grid(settings)
     for context in grid.contexts.values():
         x, y = client_module._samples(settings, context, held_out=False)
         assert x.is_meta
         assert y.is_meta
-        place = Place.of(context)
+        place = PartitionInfo.of(context)
         for part in client_module._partition(settings.partitioning, place):
             assert not any(tensor.is_meta for tensor in part)

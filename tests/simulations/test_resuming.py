@@ -16,7 +16,7 @@ from simulations.client_app import app as client_app
 from simulations.config import Settings, default_run_config
 from simulations.errors import SimulationError
 from simulations.results import Round, RunFolder
-from simulations.runner.resuming import AskedRun, incomplete
+from simulations.runner.resuming import RequestedRun, incomplete
 from simulations.server_app import run_federated
 
 SMALL = {"train-samples": 100, "local-epochs": 1, "model": "logistic", "num-rounds": 4}
@@ -142,10 +142,12 @@ def write_run(folder: Path, num_clients: int = 3, **settings: Any) -> None:
     RunFolder(folder).append_round({"round": 2})
 
 
-def asked(folder: Path, num_clients: int = 3, **settings: Any) -> tuple[Path, AskedRun]:
+def asked(
+    folder: Path, num_clients: int = 3, **settings: Any
+) -> tuple[Path, RequestedRun]:
     config = {"uplink": "a", "lr": 0.1, "seed": 0, "out": str(folder), "new": 1}
     config |= {**settings, "num-clients": num_clients}
-    return folder, AskedRun(folder, config, {"round": 2})
+    return folder, RequestedRun(folder, config, {"round": 2})
 
 
 @pytest.mark.parametrize(

@@ -16,15 +16,15 @@ from .quadratics import Problem
 
 #: Returns the model update of a round, or None for no update. The arguments are the
 #: round number (from 0), the model, and all clients' gradients at the model.
-Turn = Callable[[int, Tensor, Tensor], Tensor | None]
+UpdateRule = Callable[[int, Tensor, Tensor], Tensor | None]
 
 #: Error feedback works on named tensors; one tensor holds all clients' vectors.
 _VECTOR = "x"
 _SIZED_ROUNDS = 10  # bytes are counted in every tenth round
 
 
-def points(
-    problem: Problem, turn: Turn, num_rounds: int
+def iterates(
+    problem: Problem, turn: UpdateRule, num_rounds: int
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """Run gradient descent from 0 in float64; yield each iterate and its gradients."""
     x = torch.zeros(problem.dimension, dtype=torch.float64)

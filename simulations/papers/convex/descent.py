@@ -13,7 +13,7 @@ import fl_lowrank as fll
 from fl_lowrank.errors import InputError
 from fl_lowrank.feedback import named
 
-from .clients import Clients, points
+from .clients import Clients, iterates
 from .quadratics import Problem
 
 #: Returns new importance weights from the iterates, the updates and the previous
@@ -103,7 +103,7 @@ def descend(
     trace = Trace()
     span = problem.loss(torch.zeros(problem.dimension, dtype=torch.float64)) - least
     try:
-        for x, _ in points(problem, turn, num_rounds):
+        for x, _ in iterates(problem, turn, num_rounds):
             gap = (problem.loss(x) - least) / span
             trace.gaps.append(gap if gap < _DIVERGED else math.inf)
             if not goal < gap < _DIVERGED:

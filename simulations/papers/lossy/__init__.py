@@ -9,22 +9,22 @@ state and the server's stay consistent, and stalls if they diverge.
 
 from __future__ import annotations
 
-from .cases import FATES, SETTINGS, WAYS, Fate, LossyProblem, run
+from .cases import COMMIT_RULES, SCENARIOS, SETTINGS, FaultScenario, LossyProblem, run
 from .commit_on_send import CommitOnSend
 from .descent import Descent, descend
-from .ends import Ends
-from .settling import Settling
+from .ends import CommitRule
+from .settling import CommitOnAck
 
 __all__ = [
-    "FATES",
+    "COMMIT_RULES",
+    "SCENARIOS",
     "SETTINGS",
-    "WAYS",
+    "CommitOnAck",
     "CommitOnSend",
+    "CommitRule",
     "Descent",
-    "Ends",
-    "Fate",
+    "FaultScenario",
     "LossyProblem",
-    "Settling",
     "descend",
     "run",
 ]

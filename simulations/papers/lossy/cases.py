@@ -15,8 +15,8 @@ from ...data import load_dataset
 from ..convex.quadratics import Problem, heterogeneous_quadratics, logistic_regression
 from .commit_on_send import CommitOnSend
 from .descent import Descent, descend
-from .ends import Ends
-from .settling import Settling
+from .ends import CommitRule
+from .settling import CommitOnAck
 
 NUM_CLIENTS = 20
 COMPRESSOR = fll.TopK(fraction=0.1)
@@ -48,7 +48,7 @@ class LossyProblem:
 
 
 @dataclass(frozen=True)
-class Fate:
+class FaultScenario:
     """A fault scenario.
 
     Attributes
@@ -68,26 +68,28 @@ def _one_lost_memory(setting: LossyProblem) -> Faults:
     return ScriptedFaults({(setting.loses_at, 0): Fault(lose_memory=True)})
 
 
-FATES = {
-    "no faults": Fate(lambda _: Faults(), parts=False),
-    "20% of requests lost": Fate(
+SCENARIOS = {
+    "no faults": FaultScenario(lambda _: Faults(), parts=False),
+    "20% of requests lost": FaultScenario(
         lambda _: RandomFaults(_SEED, lose_request=RATE), parts=False
     ),
-    "20% of replies lost": Fate(lambda _: RandomFaults(_SEED, lose_reply=RATE)),
-    "20% killed after the reply": Fate(
+    "20% of replies lost": FaultScenario(
+        lambda _: RandomFaults(_SEED, lose_reply=RATE)
+    ),
+    "20% killed after the reply": FaultScenario(
         lambda _: RandomFaults(_SEED, crash_after_reply=RATE)
     ),
-    "one client loses its state": Fate(_one_lost_memory),
+    "one client loses its state": FaultScenario(_one_lost_memory),
 }
 
 
-def _settling(problem: Problem, *, save_first: bool = True) -> Ends:
+def _settling(problem: Problem, *, save_first: bool = True) -> CommitRule:
     n, d = problem.num_clients, problem.dimension
-    return Settling(EF21(), COMPRESSOR, n, d, save_first=save_first)
+    return CommitOnAck(EF21(), COMPRESSOR, n, d, save_first=save_first)
 
 
 #: Rules by which client and server commit changes to the error-feedback state.
-WAYS: dict[str, Callable[[Problem], Ends]] = {
+COMMIT_RULES: dict[str, Callable[[Problem], CommitRule]] = {
     "protocol": _settling,
     "protocol, saved late": lambda p: _settling(p, save_first=False),
     "commit on send": lambda p: CommitOnSend(
@@ -142,8 +144,8 @@ def run(
     """
     return descend(
         setting.problem,
-        WAYS[way](setting.problem),
-        FATES[fate].faults(setting),
+        COMMIT_RULES[way](setting.problem),
+        SCENARIOS[fate].faults(setting),
         step=setting.step,
         num_rounds=setting.num_rounds if num_rounds is None else num_rounds,
     )

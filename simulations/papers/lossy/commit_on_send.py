@@ -10,11 +10,11 @@ from torch import Tensor
 
 from fl_lowrank.testing import Fault
 
-from .ends import VECTOR, Ends, replies
+from .ends import VECTOR, CommitRule, replies
 
 
 @dataclass
-class CommitOnSend(Ends):
+class CommitOnSend(CommitRule):
     """The client commits an update when it sends it, and the server when it arrives.
 
     This is the paper's algorithm line by line. The client saves its state after the
@@ -36,7 +36,9 @@ class CommitOnSend(Ends):
         for i in asked:
             if not faults[i].request:
                 continue
-            after, sent = self._take_turn(number, i, self.saved[i], gradients[i])
+            after, sent = self._compress_gradient(
+                number, i, self.saved[i], gradients[i]
+            )
             if faults[i].crash is None:
                 memory = self.feedback.settle(after.memory, sent, applied=True)
                 self.saved[i] = replace(after, memory=memory)

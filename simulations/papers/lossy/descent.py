@@ -9,9 +9,9 @@ from torch import Tensor
 import fl_lowrank as fll
 from fl_lowrank.testing import Faults
 
-from ..convex.clients import points
+from ..convex.clients import iterates
 from ..convex.quadratics import Problem
-from .ends import Ends
+from .ends import CommitRule
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,7 @@ class Descent:
 
 def descend(
     problem: Problem,
-    ends: Ends,
+    ends: CommitRule,
     faults: Faults,
     *,
     step: float,
@@ -73,7 +73,7 @@ def descend(
         return None if estimate is None else -step * estimate
 
     norms: list[float] = []
-    for _, gradients in points(problem, turn, num_rounds):
+    for _, gradients in iterates(problem, turn, num_rounds):
         norms.append(float(gradients.mean(dim=0).norm()))
         if norms[-1] <= tolerance:
             break

@@ -36,7 +36,7 @@ class Saved:
 
 
 @dataclass
-class Ends(ABC):
+class CommitRule(ABC):
     """The error-feedback state of all clients, and its sum on the server.
 
     Each client compresses one vector of length `dimension`. `seed` seeds the
@@ -88,7 +88,7 @@ class Ends(ABC):
             self.feedback.init({VECTOR: zero}), self.compressor.init(zero.shape)
         )
 
-    def _take_turn(
+    def _compress_gradient(
         self, number: int, client: int, saved: Saved, gradient: Tensor
     ) -> tuple[Saved, Tensors]:
         """Compress a gradient; return the client's new state and the decoded vector."""

@@ -16,7 +16,7 @@ from fl_lowrank.parsing import command
 
 from ...command import run_command
 from ...errors import SimulationError
-from .cases import FATES, SETTINGS, WAYS, LossyProblem, run
+from .cases import COMMIT_RULES, SCENARIOS, SETTINGS, LossyProblem, run
 from .descent import Descent
 
 #: Runs with inconsistent state must stall above this gradient norm; otherwise the
@@ -28,7 +28,7 @@ FAR = 1e-3
 class LossyRun:
     """One run, with its step size and the names of its problem, faults and commit rule.
 
-    `problem`, `fate` and `way` are keys of `SETTINGS`, `FATES` and `WAYS`.
+    `problem`, `fate` and `way` are keys of `SETTINGS`, `SCENARIOS` and `COMMIT_RULES`.
     """
 
     problem: str
@@ -47,7 +47,7 @@ class LossyRun:
         match self.way:
             case "protocol":
                 return self.descent.reached
-            case "commit on send" if FATES[self.fate].parts:
+            case "commit on send" if SCENARIOS[self.fate].parts:
                 return self.descent.floor >= FAR
         return None
 
@@ -118,7 +118,7 @@ def _cases(
 ) -> Iterator[tuple[str, LossyProblem, str, str]]:
     """Yield all cases, except late saving in scenarios without crashes."""
     for name, setting in settings.items():
-        for fate in FATES:
-            for way in WAYS:
+        for fate in SCENARIOS:
+            for way in COMMIT_RULES:
                 if way != "protocol, saved late" or "killed" in fate:
                     yield name, setting, fate, way

@@ -16,13 +16,13 @@ from fl_lowrank.model.codec import layout_of
 from fl_lowrank.testing import Fault
 from fl_lowrank.wire.requests import Reply, Request
 
-from .ends import VECTOR, Ends, Saved, replies
+from .ends import VECTOR, CommitRule, Saved, replies
 
 _EXACT = fll.ModelCodec("identity()")
 
 
 @dataclass
-class Settling(Ends):
+class CommitOnAck(CommitRule):
     """The client commits an update only after the server has acknowledged it.
 
     The server side is that of ``Compressed`` with ``memory="sum"``.
@@ -57,7 +57,7 @@ class Settling(Ends):
             if not faults[i].request:
                 continue
             before = self.settled(self.saved[i], request)
-            after, sent = self._take_turn(number, i, before, gradients[i])
+            after, sent = self._compress_gradient(number, i, before, gradients[i])
             turn = new_turn()
             crash = faults[i].crash
             if crash is None or (crash == "after_reply" and self.save_first):

@@ -70,10 +70,10 @@ class TextTraining:
     ) -> tuple[list[SampledMoments], list[SampledMoments]]:
         """Train; return the snapshots of the run, and then those of the hosts."""
         steps, seed = settings.num_steps, settings.seed
-        on_the_way = list(self.moments_on_the_way(steps, NUM_TURNS, seed))
+        on_the_way = list(self.take_snapshots(steps, NUM_TURNS, seed))
         return on_the_way, self.moments_of_hosts(HOST_COUNTS[-1], seed)
 
-    def moments_on_the_way(
+    def take_snapshots(
         self, steps: int, times: int, seed: int
     ) -> Iterator[SampledMoments]:
         """Train the model, and yield `times` evenly spaced snapshots of the moments."""

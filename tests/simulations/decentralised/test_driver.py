@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from simulations.data import Dataset, load_dataset
 from simulations.decentralised.driver import LocalTraining
 from simulations.decentralised.rates import learning_rate
-from simulations.decentralised.samples import Batches, share_out
+from simulations.decentralised.samples import Batches, assign_samples
 from simulations.decentralised.settings import DecentralisedSettings
 from simulations.errors import SimulationError
 from simulations.models import MODELS
@@ -317,10 +317,10 @@ def test_statistics_can_be_recomputed() -> None:
 
 
 def test_shares_are_disjoint_and_proportional_to_speed() -> None:
-    shares = share_out(1201, [1, 1, 2, 4], seed=3)
+    shares = assign_samples(1201, [1, 1, 2, 4], seed=3)
     assert sorted(torch.cat(shares).tolist()) == list(range(1201))
     assert [len(share) for share in shares] == [437, 436, 219, 109]
-    again = share_out(1201, [1, 1, 2, 4], seed=3)
+    again = assign_samples(1201, [1, 1, 2, 4], seed=3)
     assert all(torch.equal(a, b) for a, b in zip(shares, again, strict=True))
     training = LocalTraining(settings(topology="cycle:4", train_periods="1,2"))
     sizes = [len(share) for share in training.samples.shares]

@@ -14,14 +14,14 @@ from fl_lowrank.testing import RandomFaults
 from simulations.data.dataset import DATA_VARIABLE
 from simulations.papers.convex.quadratics import heterogeneous_quadratics
 from simulations.papers.lossy import (
-    FATES,
+    COMMIT_RULES,
+    SCENARIOS,
     SETTINGS,
-    WAYS,
+    CommitOnAck,
     CommitOnSend,
+    CommitRule,
     Descent,
-    Ends,
     LossyProblem,
-    Settling,
     descend,
     run,
 )
@@ -31,7 +31,7 @@ from simulations.papers.lossy.main import FAR, main
 QUICK = "20% of replies lost"
 EACH = [
     fate if fate == QUICK else pytest.param(fate, marks=pytest.mark.slow)
-    for fate in FATES
+    for fate in SCENARIOS
 ]
 needs_data = pytest.mark.skipif(
     not os.environ.get(DATA_VARIABLE), reason=f"{DATA_VARIABLE} names no data folder"
@@ -60,7 +60,7 @@ def test_commit_on_send_converges_only_while_the_state_stays_consistent(
     fate: str,
 ) -> None:
     """Then bit for bit; else it stops at 0.1 to 0.6, of 0.85 at the start."""
-    if FATES[fate].parts:
+    if SCENARIOS[fate].parts:
         found = descent("quadratics", fate, "commit on send", 800)
         assert found.num_rounds == 800
         assert found.floor > 100 * FAR
@@ -80,8 +80,8 @@ def test_a_client_that_saves_after_its_reply_makes_all_start_anew() -> None:
 #: Who saves late and is killed in between is out of step until the server hears of it.
 IN_STEP = [
     (fate, way)
-    for fate in FATES
-    for way in WAYS
+    for fate in SCENARIOS
+    for way in COMMIT_RULES
     if way != "protocol, saved late" or "killed" not in fate
 ]
 
@@ -93,23 +93,23 @@ def test_the_servers_sum_matches_the_clients_states(fate: str, way: str) -> None
     this = LossyProblem(
         setting("quadratics").problem, setting("quadratics").step, 50, 25
     )
-    ends = WAYS[way](this.problem)
-    faults = FATES[fate].faults(this)
+    ends = COMMIT_RULES[way](this.problem)
+    faults = SCENARIOS[fate].faults(this)
     descend(this.problem, ends, faults, step=this.step, num_rounds=this.num_rounds)
     vectors = torch.stack([_newest(ends, i) for i in range(ends.num_clients)])
-    total = ends.memories.total if isinstance(ends, Settling) else ends.total
+    total = ends.memories.total if isinstance(ends, CommitOnAck) else ends.total
     difference = float((vectors.sum(dim=0) - total["x"]).norm() / vectors.norm())
     assert int(vectors.any(dim=1).sum()) > ends.num_clients / 3
-    if way == "commit on send" and FATES[fate].parts:
+    if way == "commit on send" and SCENARIOS[fate].parts:
         assert difference > 0.01
     else:
         assert difference < 1e-12
 
 
-def _newest(ends: Ends, client: int) -> torch.Tensor:
+def _newest(ends: CommitRule, client: int) -> torch.Tensor:
     """A memory as it is once the client hears from the server again."""
     saved = ends.saved[client]
-    if isinstance(ends, Settling):
+    if isinstance(ends, CommitOnAck):
         saved = ends.settled(saved, ends.memories.open(str(client)))
     return saved.memory["x"]
 
@@ -124,7 +124,7 @@ def test_a_client_killed_before_it_saves_is_one_that_was_not_reached() -> None:
             step=1.0 / problem.smoothness,
             num_rounds=40,
         ).norms
-        for ends in (Settling, CommitOnSend)
+        for ends in (CommitOnAck, CommitOnSend)
         for faults in (
             RandomFaults(3, crash_before_save=1.0),
             RandomFaults(3, lose_request=1.0),
@@ -148,14 +148,14 @@ def test_the_command_shows_all_and_fails_where_a_bar_is_missed(
     monkeypatch.setitem(SETTINGS, "quadratics", lambda: small)
     assert main(["--problem", "quadratics"]) == code
     out, err = capsys.readouterr()
-    assert all(word in out for fate in FATES for word in fate.split())
+    assert all(word in out for fate in SCENARIOS for word in fate.split())
     assert ("FAILED" in out) == ("expected outcome" in err) == bool(code)
 
 
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("fate", FATES)
+@pytest.mark.parametrize("fate", SCENARIOS)
 def test_the_theorems_step_is_safe_and_slow(fate: str) -> None:
     found = descent("quadratics-proven-step", fate, "protocol")
     assert found.norms[-1] <= 1e-10
@@ -165,14 +165,14 @@ def test_the_theorems_step_is_safe_and_slow(fate: str) -> None:
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("fate", FATES)
+@pytest.mark.parametrize("fate", SCENARIOS)
 def test_mushrooms_sorted_by_label(fate: str) -> None:
     """In 4387 to 4405 rounds; committed on send, at 0.015 to 0.08 for ever."""
     found = descent("mushrooms", fate, "protocol")
     assert found.norms[-1] <= 1e-10
     assert found.num_rounds <= 5000
     wrong = descent("mushrooms", fate, "commit on send")
-    if FATES[fate].parts:
+    if SCENARIOS[fate].parts:
         assert wrong.floor > FAR
     else:
         assert wrong.norms == found.norms

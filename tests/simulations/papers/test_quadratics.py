@@ -10,7 +10,7 @@ from torch import Tensor
 
 import fl_lowrank as fll
 from fl_lowrank.feedback import EF, EF21, EF21SGDM, Dasha, Diana, Feedback, Plain
-from simulations.papers.convex.clients import Clients, points
+from simulations.papers.convex.clients import Clients, iterates
 from simulations.papers.convex.quadratics import (
     Problem,
     heterogeneous_quadratics,
@@ -52,7 +52,7 @@ def run_feedback(
         return -step * clients.estimate(number, gradients)
 
     history: list[float] = []
-    for _, gradients in points(problem, turn, num_rounds):
+    for _, gradients in iterates(problem, turn, num_rounds):
         history.append(float(gradients.mean(dim=0).square().sum()))
         if history[-1] <= tolerance:
             break

@@ -26,7 +26,7 @@ def test_the_step_is_that_of_the_optimizer() -> None:
     batch = {"steps": 3, "batch_size": 4, "seed": 0}
     train_locally(model, training.optimizer, data.train_x, data.train_y, **batch)
     before = {name: p.detach().clone() for name, p in model.named_parameters()}
-    (moments,) = training.moments_on_the_way(steps=1, times=1, seed=1)
+    (moments,) = training.take_snapshots(steps=1, times=1, seed=1)
     assert moments.steps == 4
     moved = {
         name: (before[name] - p.detach()) / LEARNING_RATE

@@ -32,7 +32,7 @@ SMALL = (
     [
         (["--uplink", "topk(fraction=2)"], r"fraction in \(0, 1\], found 2"),
         (["--uplink", "nonsense()"], "unknown compressor 'nonsense'.*topk"),
-        (["--feedback", "magic"], "no feedback 'magic'.*ef21"),
+        (["--feedback", "magic"], "unknown feedback 'magic'.*ef21"),
         (["--dataset", "nope"], "unknown dataset 'nope'"),
         (["--model", "nope"], "unknown model 'nope'"),
         (["--strategy", "nope"], "unknown strategy 'nope'"),

@@ -17,6 +17,7 @@ from fl_lowrank.default_device import cpu_by_default, device_of_app
 from fl_lowrank.errors import CompressionError, WireError
 from fl_lowrank.flower.coalescing import coalesce, is_coalesced, separate
 from fl_lowrank.flower.internals import (
+    NUMPY,
     ClientAppCallable,
     ErrorCode,
     is_deployed,
@@ -41,6 +42,10 @@ _UNASKED = (
     "{}: the server asks for nothing, so whole models are sent, uncompressed. If that "
     "is not intended, wrap its strategy, and without uplink=None: Compressed(FedAvg()) "
     "with CompressionMod, or Consensus(...) with ConsensusMod"
+)
+#: Records by which the messages of Flower's legacy API are recognized.
+_LEGACY_RECORDS = frozenset(
+    ("fitins.config", "evaluateins.config", "getpropertiesins.config")
 )
 #: Key of a record in a deployed client's Context. It maps each text that is logged once
 #: in a run to the last run that logged it.
@@ -72,6 +77,10 @@ class RequestMod(ABC):
     ) -> Message:
         """Answer a message; coalesced ones get a coalesced reply. Flower calls this."""
         call_next = device_of_app()(call_next)
+        if not _LEGACY_RECORDS.isdisjoint(message.content):
+            from fl_lowrank.legacy.mod import serve
+
+            return serve(self, self._answer, message, context, call_next)
         if not is_coalesced(message.content):
             return self._answer(message, context, call_next)
         try:
@@ -201,6 +210,7 @@ def _has_weights(message: Message) -> bool:
     """Whether a message holds an array that could be compressed."""
     return any(
         array.dtype.startswith(("float", "complex"))
+        or (not array.dtype and array.stype == NUMPY)  # as in the legacy API
         for record in message.content.array_records.values()
         for array in record.values()
     )

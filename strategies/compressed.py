@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import fields, replace
+from functools import cache
 from logging import INFO, WARNING
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
@@ -17,6 +18,7 @@ from fl_lowrank.defaults import DEFAULT_UPLINK, USUAL
 from fl_lowrank.downlink.leader import Downlink
 from fl_lowrank.errors import ProtocolError, SettingError
 from fl_lowrank.flower.arrays import check_initial
+from fl_lowrank.flower.compatibility import missing_error
 from fl_lowrank.flower.internals import is_deployed, log
 from fl_lowrank.memory.create import MemoryMode, memory_mode
 from fl_lowrank.moments.settings import Moments
@@ -41,6 +43,9 @@ from .nodes.sampling import OrderedGrid
 from .nodes.waiting import tells_of_nobody
 from .run import Run
 from .settings import ArraySelection, Settings
+
+if TYPE_CHECKING:
+    from flwr.server.strategy import Strategy as LegacyStrategy
 
 #: Settings that can be read and set as attributes of the wrapper.
 _SETTINGS = frozenset(field.name for field in fields(Settings)) - {"who", "resume"}
@@ -177,9 +182,14 @@ class Compressed(Strategy):
     True
     """
 
+    def __new__(cls, inner: Any = None, *args: Any, **kwargs: Any) -> Self:
+        """Create a wrapper that has the same API as ``inner``."""
+        is_legacy = inners.is_legacy(inner)
+        return object.__new__(_with_legacy_api(cls) if is_legacy else cls)
+
     def __init__(
         self,
-        inner: Strategy,
+        inner: Strategy | LegacyStrategy,
         uplink: str | Compressor | None = DEFAULT_UPLINK,
         feedback: str | None = "ef",
         *,
@@ -206,10 +216,13 @@ class Compressed(Strategy):
                 "write one Compressed(...) with all settings, outermost"
             )
             raise SettingError(msg)
-        self.inner = inner
-        if memory_mode(memory) == "sum" and inners.has_own_loop(inner):
-            memory = "per-node"  # a custom loop receives individual replies
+        self.inner = inner = cast(Strategy, inner)
+        is_legacy = inners.is_legacy(inner)
+        if memory_mode(memory) == "sum" and (is_legacy or inners.has_own_loop(inner)):
+            memory = "per-node"  # the strategy receives individual replies
         linear = values.optional(values.truth, "Compressed", "linear", linear)
+        if is_legacy or linear is None:
+            linear = not is_legacy and inners.is_linear(inner)
         self._run_settings = Settings.parse(
             "Compressed",
             uplink=uplink,
@@ -218,8 +231,8 @@ class Compressed(Strategy):
             exact=exact,
             personal=personal,
             scale_key=scale_key,
-            weight_key=inners.weight_key(inner),
-            linear=inners.is_linear(inner) if linear is None else linear,
+            weight_key="num-examples" if is_legacy else inners.weight_key(inner),
+            linear=linear,
             seed=seed,
             node_timeout=node_timeout,
             checkpoint=checkpoint,
@@ -387,6 +400,10 @@ class Compressed(Strategy):
             result = run_rounds(*about, overlaps=exchange.can_overlap)
         log(INFO, "Compressed: %s", exchange.ledger.summary())
         return result
+
+    def _new_run(self) -> Run:
+        """Create the state of a run; the legacy API calls this in place of `start`."""
+        return Run(self._run_settings, self.inner)
 
     def _is_loop(self, initial: ArrayRecord) -> bool:
         """Whether a loop calls `start` for every round or a few; say what it costs."""
@@ -561,3 +578,22 @@ class Compressed(Strategy):
             name = type(self.inner).__name__
             inners.check_singly(name, exchange.memories.feedback)
         return messages
+
+
+@cache
+def _with_legacy_api(cls: type) -> type:
+    """Return a subclass of ``cls`` that is a strategy of Flower's legacy API.
+
+    The legacy methods replace those of `Compressed`, but not those of its subclasses.
+    """
+    try:
+        from fl_lowrank.legacy.strategy import LegacyStrategy
+    except ImportError as error:
+        effect = "Compressed cannot wrap a strategy with aggregate_fit"
+        raise missing_error("the legacy API", effect) from error
+    bases = (
+        (LegacyStrategy, cls)
+        if cls is Compressed
+        else (cls, _with_legacy_api(Compressed))
+    )
+    return type(cls.__name__, bases, {"__module__": cls.__module__, "_base": cls})

@@ -135,6 +135,10 @@ class Run:
             exchange.evict(self._to_evict)
         return progress
 
+    def note_initial(self, initial: ArrayRecord) -> None:
+        """Record the initial model's form, which a run that resumes must match."""
+        self.progress.first = form_of(initial)
+
     def log_settings(self) -> None:
         """Log the uplink compressor and the error-feedback method in one line."""
         if self.exchange.uplink is not None:

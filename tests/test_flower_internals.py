@@ -45,6 +45,13 @@ PUBLIC = {
     *("flwr.serverapp", "flwr.serverapp.strategy", "flwr.simulation"),
     "flwr.server.strategy",  # of its former API
 }
+#: These use the legacy API, and go when Flower removes it.
+LEGACY = (
+    "fl_lowrank/legacy/",
+    "tests/legacy/",
+    "examples/numpy-client/",
+    "benchmarks/legacy",
+)
 #: These compare with what Flower itself writes and reads.
 BESIDE_FLOWER = {
     "tests/test_hub.py",
@@ -261,6 +268,8 @@ def test_no_other_file_imports_what_is_private(folder: str) -> None:
         where = path.relative_to(ROOT).as_posix()
         for module, name, line in imported(path.read_text("utf-8")):
             count += 1
+            if where.startswith(LEGACY):
+                continue
             if module not in PUBLIC and where not in {INTERNALS, *BESIDE_FLOWER}:
                 faults.append(f"{where}:{line}: take {module}.{name} from {INTERNALS}")
     assert count

@@ -32,6 +32,8 @@ PACKAGES: dict[str, set[str]] = {
 #: Folders that may import more than their package.
 FOLDERS = {
     "fl_lowrank/flower/": {"flwr"},
+    # `strategies` for type checking only, as tests/legacy/test_removal.py verifies.
+    "fl_lowrank/legacy/": {"flwr", "strategies"},
     "fl_lowrank/testing/": {"flwr", "pytest"},
 }
 
@@ -54,7 +56,7 @@ TIERS: tuple[tuple[str, ...], ...] = (
     ("memory",),
     ("consensus", "downlink", "moments"),
     ("checks", "ddp_comm_hooks", "older", "report", "testing"),
-    ("__main__", "vendor"),
+    ("__main__", "legacy", "vendor"),
 )
 TIER = {name: number for number, names in enumerate(TIERS) for name in names}
 

@@ -249,6 +249,7 @@ class Inbox:
                 turns.append(answer.turn)
             self.deliver(answer)
             restored.append(answer.whole())
+            answer.update = {}  # or the server would hold every model twice
             last = answer
         if last is not None:
             exchange.recovery.record_success(None, last.lossy_names)

@@ -62,6 +62,15 @@ _EVALUATES = "evaluate_metrics_aggr_fn"
 TREES = (FedXgbBagging, FedXgbCyclic)
 
 
+def is_legacy(strategy: object) -> bool:
+    """Return whether an object is a strategy of Flower's legacy API."""
+    return (
+        hasattr(strategy, "aggregate_fit")
+        and not hasattr(strategy, "aggregate_train")
+        and not isinstance(strategy, type)
+    )
+
+
 def is_linear(strategy: Strategy) -> bool:
     """Whether the strategy averages by one of `LINEAR`, unchanged."""
     cls = type(strategy)
@@ -79,7 +88,7 @@ def is_users(strategy: Strategy) -> bool:
 
 def has_own_loop(strategy: Strategy) -> bool:
     """Whether a strategy has a ``start`` of its own."""
-    return type(strategy).start is not Strategy.start
+    return not is_legacy(strategy) and type(strategy).start is not Strategy.start
 
 
 def check_kind(strategy: object) -> None:
@@ -93,13 +102,8 @@ def check_kind(strategy: object) -> None:
     name = type(strategy).__name__
     if isinstance(strategy, type):
         found = f"its class; write {strategy.__name__}()"
-    elif hasattr(strategy, "aggregate_train"):
+    elif hasattr(strategy, "aggregate_train") or is_legacy(strategy):
         return
-    elif hasattr(strategy, "aggregate_fit"):
-        found = (
-            f"a {name} of Flower's former API; import it from flwr.serverapp.strategy, "
-            "and write the client with @app.train() in place of a NumPyClient"
-        )
     else:
         found = f"a {name}; write for example Compressed(FedAvg(), uplink=...)"
     raise SettingError(f"Compressed: expected a strategy, found {found}")
@@ -189,7 +193,9 @@ def check_moments(strategy: Strategy, *, linear: bool) -> None:
         do so for moments.
     """
     name, reason = type(strategy).__name__, ""
-    if has_layer(strategy, PRIVATE):
+    if is_legacy(strategy):
+        reason = f"{name} uses the legacy API, whose clients cannot load moments"
+    elif has_layer(strategy, PRIVATE):
         reason = f"{name} would neither clip them nor add noise"
     elif not linear and not is_users(strategy):
         reason = f"{name} does not average replies, and moments would be averaged"
@@ -252,7 +258,12 @@ def averages_by_flower(strategy: Strategy) -> bool:
 
 def has_layer(strategy: Strategy, kinds: tuple[type, ...]) -> bool:
     """Whether a strategy, or one that it wraps, is an instance of these classes."""
-    return any(isinstance(layer, kinds) for layer in layers(strategy))
+    names = {kind.__name__ for kind in kinds}  # the same in both of Flower's APIs
+    return any(
+        cls.__name__ in names and cls.__module__.startswith("flwr.")
+        for layer in layers(strategy)
+        for cls in type(layer).__mro__
+    )
 
 
 def layers(strategy: object) -> Iterator[object]:

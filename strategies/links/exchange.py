@@ -203,6 +203,7 @@ class Exchange:
         number: int = 0,
         *,
         reads_replies: bool = False,
+        compresses: bool = True,
     ) -> list[Asked]:
         """Add requests for the clients' mods to messages, and note who was asked what.
 
@@ -226,9 +227,11 @@ class Exchange:
             Number of the model, which grows with each new one.
         reads_replies : bool
             Whether arrays of replies are read though they are no updates.
+        compresses : bool
+            False leaves the messages unchanged, and only counts their bytes.
         """
         asked, trains = self._asked(messages, purpose, round_), purpose == "train"
-        if self.uplink is not None and messages:
+        if self.uplink is not None and messages and compresses:
             single, has_several = self._single(messages, asked, trains=trains)
             differ = trains and (has_several or len({id(a.sent) for a in asked}) > 1)
             singly = differ or not self.linear

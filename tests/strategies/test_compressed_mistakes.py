@@ -11,7 +11,6 @@ import pytest
 import torch
 from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
-from flwr.server.strategy import FedAvg as FormerFedAvg
 from flwr.serverapp.strategy import FedAvg, Strategy
 from torch import Tensor
 
@@ -280,7 +279,6 @@ def test_an_own_loop_sends_models_as_they_are() -> None:
     ("given", "named"),
     [
         ("topk(fraction=0.1)", r"found a str; write .*Compressed\(FedAvg\(\), uplink="),
-        (FormerFedAvg(), r"import it from flwr\.serverapp\.strategy"),
         (Compressed(FedAvg()), "is compressed already"),
     ],
 )

@@ -1,0 +1,90 @@
+"""`CompressedClient`: `CompressionMod` for clients of Flower's legacy API."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from fl_lowrank.errors import SettingError
+from fl_lowrank.flower.compatibility import missing_error
+
+from .compression import CompressionMod
+from .storage import Home
+
+#: Most characters of a name; the server accepts client keys of up to 128.
+_MAX_NAME = 100
+
+if TYPE_CHECKING:
+    from fl_lowrank.legacy.client import ClientWithMod
+else:
+    try:
+        from fl_lowrank.legacy.client import ClientWithMod
+    except ImportError:
+
+        class ClientWithMod:
+            """Replaces the base class if Flower no longer has the legacy API."""
+
+            def __init__(self, *args: Any) -> None:
+                raise missing_error("the legacy API", "CompressedClient cannot run")
+
+
+class CompressedClient(ClientWithMod):
+    """Wrap a ``NumPyClient`` or ``Client`` so that it sends compressed updates.
+
+    ::
+
+        client = CompressedClient(FlowerClient())
+
+    The wrapper is a ``Client``: pass it to ``start_client``, or return it from
+    ``client_fn``. The server needs ``Compressed(strategy)``, which holds all
+    compression settings; with a plain server the client works uncompressed. The wrapped
+    client gets and returns full models, and its attributes can be read on the wrapper.
+
+    A ``ClientApp`` can use ``mods=[CompressionMod()]`` instead, and must do so if its
+    other mods read the model, as those for differential privacy do.
+
+    Parameters
+    ----------
+    client : NumPyClient or Client
+        The app's client.
+    name : str or int, optional
+        A name that is unique among the clients, and stays the same after a restart. By
+        default a client is known by its ``partition-id`` or node ID. ``start_client``
+        has neither, so a restarted process without a name is a new client.
+    memory : str or Home
+        Where the residual is stored; see `CompressionMod`. With an absolute path and a
+        ``name``, the residual survives a restart of the process.
+    **options
+        Other arguments of `CompressionMod`, such as ``device``.
+
+    Raises
+    ------
+    SettingError
+        If an argument is invalid, or Flower no longer has the legacy API.
+
+    Examples
+    --------
+    >>> from flwr.client import Client, NumPyClient
+    >>> from fl_lowrank.clients import CompressedClient
+    >>> class FlowerClient(NumPyClient):
+    ...     def fit(self, parameters, config):
+    ...         return [(x + 1) / 2 for x in parameters], 10, {}
+    >>> isinstance(CompressedClient(FlowerClient()), Client)
+    True
+    """
+
+    def __init__(
+        self,
+        client: Any,
+        *,
+        name: str | int | None = None,
+        memory: Home | str | None = "auto",
+        **options: Any,
+    ) -> None:
+        text = None if name is None else str(name)
+        if text is not None and not (0 < len(text) <= _MAX_NAME and text.isprintable()):
+            msg = (
+                f"CompressedClient: expected a name of 1 to {_MAX_NAME} printable "
+                f"characters, found {text!r:.120}; choose another name"
+            )
+            raise SettingError(msg)
+        super().__init__(client, CompressionMod(memory=memory, **options), text)

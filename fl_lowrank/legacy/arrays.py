@@ -1,0 +1,155 @@
+"""Converts between the unnamed tensors of the legacy API and named arrays."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from io import BytesIO
+from itertools import groupby
+from tokenize import TokenError
+from typing import Any
+
+from flwr.app import Array, ArrayRecord
+from numpy.lib import format as npy
+from numpy.typing import NDArray
+
+from ..errors import InputError, SettingError
+from ..flower.arrays import views_of
+from ..flower.internals import NUMPY
+
+_COUNTER = ".num_batches_tracked"
+
+
+def to_record(
+    tensors: Sequence[bytes], tensor_type: str, names: Sequence[str] = ()
+) -> ArrayRecord | None:
+    """Return the tensors as a record, without a copy; None if they are not numeric.
+
+    The first arrays get the ``names``, and the others are named by their indices.
+    """
+    if tensor_type != NUMPY:
+        return None
+    record = ArrayRecord()
+    try:
+        for i, data in enumerate(tensors):
+            file = BytesIO(data)
+            if npy.read_magic(file) != (1, 0):
+                return None
+            shape, _, dtype = npy.read_array_header_1_0(file)
+            name = names[i] if i < len(names) else str(i)
+            record[name] = Array(str(dtype), shape, NUMPY, data)
+        views_of(record)  # checks the sizes and dtypes
+    except (InputError, SyntaxError, TokenError, TypeError, ValueError):
+        return None
+    return record
+
+
+def to_tensors(record: ArrayRecord) -> list[bytes]:
+    """Return the arrays of a record as tensors of the legacy API, without a copy."""
+    return [array.data for array in record.values()]
+
+
+class ModelNamer:
+    """Gives the models of a run stable names and dtypes.
+
+    An array is named by its index. BatchNorm statistics and counters also get the
+    suffix that PyTorch gives them, as in ``"4.running_var"``, so that they are sent
+    losslessly like those of a named model.
+
+    Legacy strategies often change dtypes: FedAdam returns float64, and averaging turns
+    counters into floats. This would double the byte budget and restart the downlink. As
+    in the Message API, floats and counters are therefore sent in their initial dtypes.
+
+    Parameters
+    ----------
+    keeps_dtypes : bool
+        Whether arrays are converted to their initial dtypes.
+    """
+
+    def __init__(self, *, keeps_dtypes: bool) -> None:
+        self._keeps_dtypes = keeps_dtypes
+        #: The name and dtype of each array, by the shapes of a model.
+        self._forms: dict[tuple[tuple[int, ...], ...], list[tuple[str, str]]] = {}
+
+    def remember(self, model: ArrayRecord) -> None:
+        """Use the names and dtypes of ``model`` for all models with the same shapes."""
+        form = [(name, array.dtype) for name, array in model.items()]
+        self._forms.setdefault(_shapes(model), form)
+
+    def name(self, record: ArrayRecord) -> ArrayRecord:
+        """Return a record from `to_record` with the names and dtypes of its model."""
+        shapes, arrays = _shapes(record), list(record.values())
+        if shapes not in self._forms:
+            names = name_statistics(list(views_of(record).values()))
+            self.remember(ArrayRecord(dict(zip(names, arrays, strict=True))))
+        named = ArrayRecord()
+        for array, (name, dtype) in zip(arrays, self._forms[shapes], strict=True):
+            are_floats = array.dtype.startswith("float") and dtype.startswith("float")
+            may_convert = are_floats or name.endswith(_COUNTER)
+            if self._keeps_dtypes and may_convert and array.dtype != dtype:
+                array = Array(array.numpy().astype(dtype))
+            named[name] = array
+        return named
+
+
+def name_statistics(arrays: Sequence[NDArray[Any]]) -> list[str]:
+    """Name arrays by their indices, with suffixes for BatchNorm statistics.
+
+    PyTorch and Keras list a BatchNorm layer as vectors of one length: scale and offset
+    if the layer has them, then mean and variance. PyTorch adds a scalar counter. A
+    variance is recognized by its position, and by having no negative entry. A vector
+    that is mistaken for one only costs its bytes.
+    """
+    names = [str(i) for i in range(len(arrays))]
+    for shape, group in groupby(range(len(arrays)), lambda i: arrays[i].shape):
+        vectors = list(group)
+        if len(shape) != 1:
+            continue
+        after = vectors[-1] + 1
+        has_counter = after < len(arrays) and _is_count(arrays[after])
+        # Keras may list several layers in a row, each with four vectors.
+        while len(vectors) >= 3 - has_counter and _is_variance(arrays[vectors[-1]]):
+            names[vectors[-2]] += ".running_mean"
+            names[vectors[-1]] += ".running_var"
+            if has_counter:
+                names[after] += _COUNTER
+            vectors, has_counter = vectors[:-4], False
+    return names
+
+
+def resolve_indices(
+    setting: str, patterns: Iterable[str], model: Mapping[str, Array]
+) -> tuple[str, ...]:
+    """Replace indices, which may be negative, by array names; keep other patterns.
+
+    Raises
+    ------
+    SettingError
+        If an index is out of range.
+    """
+    names, resolved = list(model), []
+    for pattern in patterns:
+        if re.fullmatch(r"-?[0-9]{1,18}", pattern):
+            if not -len(names) <= int(pattern) < len(names):
+                msg = (
+                    f"Compressed: expected {setting} to hold indices of the model's "
+                    f"{len(names)} arrays, found {pattern}; count from 0, or from -1 "
+                    "for the last array"
+                )
+                raise SettingError(msg)
+            pattern = names[int(pattern)]
+        resolved.append(pattern)
+    return tuple(resolved)
+
+
+def _shapes(model: ArrayRecord) -> tuple[tuple[int, ...], ...]:
+    return tuple(tuple(array.shape) for array in model.values())
+
+
+def _is_variance(x: NDArray[Any]) -> bool:
+    return x.dtype.kind == "f" and bool((x >= 0.0).all() and x.any())
+
+
+def _is_count(x: NDArray[Any]) -> bool:
+    """Return whether an array is one integer; floats may be trained scalars."""
+    return x.size == 1 and x.dtype.kind in "iu"

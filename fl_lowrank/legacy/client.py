@@ -1,0 +1,135 @@
+"""The legacy ``Client`` methods of `CompressedClient`."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from functools import lru_cache
+from typing import Any
+
+from flwr.app import DEFAULT_TTL, Context, Message, Metadata, RecordDict
+from flwr.client import Client, NumPyClient
+from flwr.clientapp import ClientApp
+from flwr.common import (
+    EvaluateIns,
+    EvaluateRes,
+    FitIns,
+    FitRes,
+    GetParametersIns,
+    GetParametersRes,
+    GetPropertiesIns,
+    GetPropertiesRes,
+    Parameters,
+)
+from flwr.compat.common import recorddict_compat as records
+
+from ..errors import SettingError
+from ..flower.internals import Mod, make_message
+from . import wire
+from .stack import calling_methods
+
+#: Most clients of one process whose state is kept outside a Context of Flower.
+_MAX_CLIENTS = 1024
+
+
+class ClientWithMod(Client):
+    """A legacy client that passes its instructions through a mod.
+
+    Parameters
+    ----------
+    client : NumPyClient or Client
+        The app's client.
+    mod : callable
+        The mod.
+    name : str, optional
+        Replaces the ``partition-id`` in the client key.
+    """
+
+    def __init__(
+        self, client: Client | NumPyClient, mod: Mod, name: str | None
+    ) -> None:
+        if isinstance(client, type) or not hasattr(client, "to_client"):
+            found = f"the class {client.__name__}" if isinstance(client, type) else ""
+            msg = (
+                "CompressedClient: expected a NumPyClient or a Client, found "
+                f"{found or type(client).__name__}; write for example "
+                "CompressedClient(FlowerClient()), inside client_fn if the app has one"
+            )
+            raise SettingError(msg)
+        self.client, self._name = client, name
+        self._mod, self._node_id = mod, secrets.randbits(63)
+
+    def __getattr__(self, name: str) -> Any:
+        """Return an attribute of the wrapped client."""
+        if name == "client" or name.startswith("__"):
+            raise AttributeError(name)
+        return getattr(self.client, name)
+
+    def get_parameters(self, ins: GetParametersIns) -> GetParametersRes:
+        """Return the wrapped client's parameters, uncompressed."""
+        return self.client.to_client().get_parameters(ins)
+
+    def get_properties(self, ins: GetPropertiesIns) -> GetPropertiesRes:
+        """Answer the server's registration, or return the client's properties."""
+        reply = self._call(
+            "get_properties", records.getpropertiesins_to_recorddict(ins)
+        )
+        return records.recorddict_to_getpropertiesres(reply)
+
+    def fit(self, ins: FitIns) -> FitRes:
+        """Restore the global model, train it, and compress the update."""
+        content = records.fitins_to_recorddict(ins, keep_input=True)
+        reply = self._call("train", content, ins.parameters)
+        return records.recorddict_to_fitres(reply, keep_input=False)
+
+    def evaluate(self, ins: EvaluateIns) -> EvaluateRes:
+        """Restore the global model and evaluate it."""
+        content = records.evaluateins_to_recorddict(ins, keep_input=True)
+        reply = self._call("evaluate", content, ins.parameters)
+        return records.recorddict_to_evaluateres(reply)
+
+    def _call(
+        self, message_type: str, content: RecordDict, sent: Parameters | None = None
+    ) -> RecordDict:
+        def client_fn(context: Context) -> Client:
+            return self.client.to_client()
+
+        metadata = Metadata(0, "", 0, 0, "", "", time.time(), DEFAULT_TTL, message_type)
+        message: Message = make_message(metadata=metadata, content=content)
+        app = ClientApp(client_fn, mods=[self._mod])
+        return app(message, self._context(sent)).content
+
+    def _context(self, sent: Parameters | None) -> Context:
+        """Return the Context that identifies this client and holds its state.
+
+        Simulations and SuperNodes have one for each client. ``start_client`` has no
+        client identity: the client then registers under a random ID, and finds its
+        state by the key in each request, even if ``client_fn`` has built a new object.
+        """
+        context = _find_context_of_flower()
+        if context is None or not (context.node_id > 0 or context.node_config):
+            key = f"node-{self._node_id}"
+            if sent is not None and sent.tensor_type == wire.REQUEST_TYPE:
+                key = wire.read_client_key(sent.tensors)
+            config = {} if sent is None else {"partition-id": key}
+            context = Context(0, self._node_id, dict(config), _state_of(key), {})
+        if self._name is None:
+            return context
+        named = {**context.node_config, "partition-id": self._name}
+        about = context.run_id, context.node_id, named
+        return Context(*about, context.state, context.run_config)
+
+
+def _find_context_of_flower() -> Context | None:
+    """Return the Context of the running ClientApp, which a Client is not given."""
+    for caller, variables in calling_methods():
+        context = variables.get("context")
+        if isinstance(caller, ClientApp) and isinstance(context, Context):
+            return context
+    return None
+
+
+@lru_cache(maxsize=_MAX_CLIENTS)
+def _state_of(client_key: str) -> RecordDict:
+    """Return the state that this process keeps for a client."""
+    return RecordDict()

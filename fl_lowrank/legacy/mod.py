@@ -1,0 +1,177 @@
+"""Lets a mod serve the messages of a legacy ``ClientApp``.
+
+Flower puts the fields of a ``FitIns`` into records named ``fitins.parameters`` and
+``fitins.config``, and likewise for other instructions and for results.
+"""
+
+from __future__ import annotations
+
+import re
+from copy import copy
+from itertools import takewhile
+from logging import WARNING
+
+from flwr.app import (
+    Array,
+    ArrayRecord,
+    ConfigRecord,
+    Context,
+    Message,
+    MetricRecord,
+    RecordDict,
+)
+from flwr.clientapp import ClientApp
+
+from ..errors import WireError
+from ..flower.internals import NUMPY, ClientAppCallable, Mod, log
+from ..wire.requests import REFUSAL_KEY, REQUEST_KEY
+from . import wire
+from .arrays import to_record, to_tensors
+from .stack import calling_methods
+
+#: Flower's status codes: success, and those that reject ``fit`` and ``evaluate``.
+_OK, _FAILED = 0, {"fit": 3, "evaluate": 4}
+#: Modules of Flower's mods that read the model in a legacy message.
+_READS_MODEL = re.compile(r"flwr\..*(dp_mod|secagg)")
+
+
+def serve(
+    mod: Mod, answer: Mod, message: Message, context: Context, app: ClientAppCallable
+) -> Message:
+    """Answer a legacy message; one without a request reaches the app unchanged.
+
+    Parameters
+    ----------
+    mod : callable
+        The mod, as it is listed in the ClientApp.
+    answer : callable
+        The mod's handler for messages of the Message API.
+    message, context, app
+        The arguments with which Flower has called the mod.
+    """
+    content = message.content
+    if REQUEST_KEY in content.config_records.get("getpropertiesins.config", ()):
+        return _register(mod, answer, message, context, app)
+    for task in _FAILED:
+        record = content.array_records.get(f"{task}ins.parameters", ArrayRecord())
+        if any(array.stype == wire.REQUEST_TYPE for array in record.values()):
+            return _serve_request(task, answer, message, context, app)
+    return answer(message, context, app)
+
+
+def _register(
+    mod: Mod, answer: Mod, message: Message, context: Context, app: ClientAppCallable
+) -> Message:
+    """Return the mod's registration as the client's properties."""
+    if (blocker := _find_blocking_mod(mod)) is not None:
+        reason = (
+            f"{blocker} comes before the compression and cannot read compressed "
+            "models; write ClientApp(client_fn, mods=[CompressionMod(), ...])"
+        )
+        properties = ConfigRecord({REFUSAL_KEY: reason})
+    elif (reply := answer(message, context, app)).has_error():
+        properties = ConfigRecord({REFUSAL_KEY: str(reply.error.reason)})
+    else:
+        properties = reply.content.config_records[REQUEST_KEY]
+    content = RecordDict(
+        {
+            "getpropertiesres.properties": properties,
+            "getpropertiesres.status": _status(_OK, "Success"),
+        }
+    )
+    return Message(content, reply_to=message)
+
+
+def _find_blocking_mod(mod: Mod) -> str | None:
+    """Name a privacy mod of Flower that would get the message before ``mod`` does."""
+    for caller, _ in calling_methods():
+        mods = getattr(caller, "_mods", ()) if isinstance(caller, ClientApp) else ()
+        for other in takewhile(lambda other: other is not mod, mods):
+            if _READS_MODEL.match(getattr(other, "__module__", "")):
+                return str(getattr(other, "__name__", type(other).__name__))
+    return None
+
+
+def _serve_request(
+    task: str, answer: Mod, message: Message, context: Context, app: ClientAppCallable
+) -> Message:
+    """Translate a request for the mod, and the mod's calls for the app."""
+    ins, res, original = f"{task}ins", f"{task}res", message.content
+    try:
+        tensors = to_tensors(original.array_records[f"{ins}.parameters"])
+        request, model = wire.unpack_request(tensors)
+    except WireError as error:
+        log(WARNING, "CompressionMod: %s", error)
+        return _reject(task, message, str(error))
+    results: list[Message] = []
+
+    def call_app(restored: Message, context: Context) -> Message:
+        model = restored.content.array_records["arrays"]
+        records = {f"{ins}.parameters": _unnamed(to_tensors(model), NUMPY)}
+        content = RecordDict({**original, **records})
+        result = app(_with_content(message, content), context)
+        results.append(result)
+        if result.has_error():
+            return result
+        return Message(_translate_result(res, result.content, model), reply_to=restored)
+
+    config = ConfigRecord({**original.config_records[f"{ins}.config"]})
+    config[REQUEST_KEY] = request
+    content = RecordDict({"arrays": model, "config": config})
+    reply = answer(_with_content(message, content), context, call_app)
+    if reply.has_error():
+        return reply
+    if REQUEST_KEY in reply.content.config_records:
+        return _reject(task, message, str(reply.content[REQUEST_KEY][REFUSAL_KEY]))
+    for record in reply.content.array_records.values():
+        (array,) = record.values()
+        results[-1].content[f"{res}.parameters"] = _unnamed([array.data], array.stype)
+    return results[-1]
+
+
+def _translate_result(res: str, result: RecordDict, model: ArrayRecord) -> RecordDict:
+    """Return what the mod needs of a result; omit arrays that it cannot compress."""
+    examples = result.metric_records[f"{res}.num_examples"]["num_examples"]
+    content = RecordDict({"metrics": MetricRecord({"num-examples": examples})})
+    record = result.array_records.get(f"{res}.parameters")
+    if record and result.config_records[f"{res}.status"]["code"] == _OK:
+        tensor_type = next(iter(record.values())).stype
+        if trained := to_record(to_tensors(record), tensor_type, list(model)):
+            content["arrays"] = trained
+    return content
+
+
+def _reject(task: str, message: Message, reason: str) -> Message:
+    """Return a result that Flower counts as a failure, without raising an exception.
+
+    An exception would end the process of a client that uses ``start_client``.
+    """
+    res = f"{task}res"
+    content = RecordDict(
+        {
+            f"{res}.status": _status(_FAILED[task], wire.REJECTED + reason),
+            f"{res}.num_examples": MetricRecord({"num_examples": 0}),
+            f"{res}.metrics": ConfigRecord(),
+        }
+    )
+    if task == "fit":
+        content[f"{res}.parameters"] = ArrayRecord()
+    else:
+        content[f"{res}.loss"] = MetricRecord({"loss": 0.0})
+    return Message(content, reply_to=message)
+
+
+def _status(code: int, text: str) -> ConfigRecord:
+    return ConfigRecord({"code": code, "message": text})
+
+
+def _unnamed(tensors: list[bytes], tensor_type: str) -> ArrayRecord:
+    """Return tensors in the record that Flower makes of ``Parameters``."""
+    arrays = (Array("", (), tensor_type, data) for data in tensors)
+    return ArrayRecord({str(i): array for i, array in enumerate(arrays)})
+
+
+def _with_content(message: Message, content: RecordDict) -> Message:
+    message = copy(message)
+    message.content = content
+    return message

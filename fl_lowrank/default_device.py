@@ -1,7 +1,7 @@
-"""Keeps a default device of the app, as ``torch.set_default_device`` sets it, outside.
+"""Isolate the library from the app's ``torch.set_default_device``.
 
-Code of this package makes its tensors on the CPU unless it names a device. The app's
-own functions, which it calls in between, find the default that the app has chosen.
+Library code creates its tensors on the CPU unless it specifies a device. Callbacks into
+the app run with the default device that the app has chosen.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ import torch
 
 
 class _Thread(local):
-    """What runs in a thread: torch has one default for each."""
+    """Per-thread state, since PyTorch's default device is thread-local."""
 
     is_ours = False
-    #: The default that was put above the app's, if that is another one.
+    #: The active CPU override; None unless the app has chosen another default device.
     device: torch.device | None = None
 
     def enter(self, *, ours: bool) -> None:
-        """Set the default for our code, or give the app's code its own again."""
+        """Override the default device for library code, or restore it for app code."""
         if self.device is not None:
             self.device.__exit__(None, None, None)
             self.device = None
         self.is_ours = ours
-        # It costs time in every call to torch, so only where it is needed.
+        # An override slows down every call to PyTorch, so set it only if needed.
         if ours and torch.empty(0).device.type != "cpu":
             self.device = torch.device("cpu")
             self.device.__enter__()
@@ -46,7 +46,7 @@ def _running(*, ours: bool) -> Iterator[None]:
         _thread.enter(ours=before)
 
 
-#: Runs code of this package; also a decorator, but not for generators.
+#: Context manager for library code; also usable as a decorator, except on generators.
 cpu_by_default = partial(_running, ours=True)
-#: Runs code of the app in the midst of ours; it may change the default.
+#: Context manager for app code called by the library; the app may change the default.
 device_of_app = partial(_running, ours=False)

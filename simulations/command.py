@@ -1,4 +1,4 @@
-"""Exit codes, flags for the results' folder, and checks that several commands share."""
+"""Exit codes, output folder flags and argument checks shared by the commands."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from fl_lowrank.system import STOP_SIGNALS, escape_unencodable_output
 
 from .errors import SimulationError
 
-#: Settings that may be changed for all rows of a table at once, and are never compared.
+#: Settings that may be overridden for all rows of a table, and are never compared.
 FREE = ("num-rounds", "evaluate-every", "seed")
 
 
 def run_command(action: Callable[[], None]) -> int:
-    """Run a command, and give its exit code.
+    """Run a command and return its exit code.
 
-    A `SimulationError` is printed as one sentence. The action should also read the
-    arguments, so that their errors are printed like this too.
+    A `SimulationError` is printed as a single line. The action should also parse the
+    arguments, so that parsing errors are printed in the same form.
     """
     escape_unencodable_output()
     for number in STOP_SIGNALS:
@@ -37,26 +37,26 @@ def run_command(action: Callable[[], None]) -> int:
         print(f"Error: {error}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
-        print("Interrupted; everything that was started is stopped.", file=sys.stderr)
+        print("Interrupted; all child processes were stopped.", file=sys.stderr)
         return 130
     return 0
 
 
 def add_folder_flags(parser: argparse.ArgumentParser, num_jobs: int, jobs: str) -> None:
-    """Add the flags for the results' folder and for the number of runs side by side."""
+    """Add the flags for the output folder and for the number of parallel runs."""
     parser.add_argument(
         "--name",
-        help="name of the results' folder (default: the experiment and the time)",
+        help="name of the output folder (default: experiment name and current time)",
     )
     parser.add_argument(
         "--resume",
         action="store_true",
-        help="go on in the folder --name: complete runs in it are not repeated",
+        help="resume in the folder given by --name, skipping completed runs",
     )
     parser.add_argument(
         "--out",
         default="runs",
-        help="folder in which the folder --name lies (%(default)s)",
+        help="parent of the output folder (%(default)s)",
     )
     parser.add_argument(
         "--num-jobs", type=command.whole, default=num_jobs, help=f"{jobs} (%(default)s)"
@@ -64,34 +64,34 @@ def add_folder_flags(parser: argparse.ArgumentParser, num_jobs: int, jobs: str) 
 
 
 def folder_of(found: argparse.Namespace, experiment: str) -> Path:
-    """Give the folder that the flags of `add_folder_flags` name.
+    """Return the output folder that the flags of `add_folder_flags` specify.
 
-    Without ``--name`` the folder is named after the experiment and the time.
+    Without ``--name``, the folder is named after the experiment and the current time.
     """
     if found.num_jobs < 1:
         raise SimulationError(f"--num-jobs must be at least 1, found {found.num_jobs}.")
     if found.resume and not found.name:
-        raise SimulationError("--resume needs the --name of what to go on with.")
+        raise SimulationError("--resume needs the --name of the folder to resume.")
     name = found.name or f"{experiment}-{time.strftime('%Y%m%d-%H%M%S')}"
     return (path(found.out) or Path()).resolve() / name
 
 
 def check_unused(folder: Path) -> None:
-    """Refuse a folder that is not empty: the results of two runs would mix."""
+    """Reject a non-empty folder, in which the results of two runs would be mixed."""
     if folder.exists() and any(folder.iterdir()):
         raise SimulationError(
-            f"{folder} holds another run already: choose another --name, remove it, or "
-            "go on with it by --resume."
+            f"{folder} holds another run already: choose another --name, remove the "
+            "folder, or continue that run with --resume."
         )
 
 
 def check_overrides(
     settings: Mapping[str, Mapping[str, Any]], overrides: Iterable[str], advice: str
 ) -> None:
-    """Refuse to override a setting in which the rows of a table differ.
+    """Reject overrides of settings in which the rows of a table differ.
 
-    `settings` has all settings of each row, by the row's name. Those of `FREE` may
-    always be overridden. The advice ends the error message.
+    `settings` maps each row's name to all of its settings. The settings in `FREE` may
+    always be overridden. `advice` is appended to the error message.
     """
     first, *others = settings
     for key in overrides:
@@ -102,10 +102,10 @@ def check_overrides(
             if found[0] != found[1]:
                 raise SimulationError(
                     f"--{key.replace('_', '-')} is what {first} ({found[0]!r}) and "
-                    f"{other} ({found[1]!r}) differ in: leave it out, or {advice}."
+                    f"{other} ({found[1]!r}) differ in: omit the flag, or {advice}."
                 )
 
 
 def _leave(number: int, frame: FrameType | None) -> None:
-    # An exception lets context managers stop every process that was started.
+    # An exception lets context managers stop all child processes.
     raise SystemExit(128 + number)

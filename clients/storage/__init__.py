@@ -1,10 +1,11 @@
-"""Where a client's memory lives: in Flower's Context, or in a file.
+"""Storage backends for client state: Flower's Context, or files.
 
-A home gives the memory of one training to one request at a time. `FileHome` writes it
-to disk before the reply leaves, so that a restart costs nothing. `ContextHome` keeps it
-as long as Flower's Context lives: with the process of a SuperNode, or with a
-simulation. `choose` decides if the app does not. The server never decides: no message
-names a path.
+Client state (a `Memory`) consists of the error-feedback residual and the protocol
+state. A storage backend (a `Home`) gives one request at a time access to the state of a
+run. `FileHome` writes the state to disk before the reply is sent, so it survives a
+restart. `ContextHome` keeps the state for as long as Flower's Context exists, that is,
+until the SuperNode or the simulation exits. `choose` selects a backend if the app does
+not. The server has no influence on the location: no message contains a path.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The interface of a home, which stores the memories of clients."""
+"""The interface of storage backends for client state."""
 
 from __future__ import annotations
 
@@ -10,53 +10,53 @@ from flwr.app import Context
 
 from fl_lowrank.memory.client import Memory
 
-#: Key in a node's config, and environment variable: each names the folder of the files.
+#: Node config key and environment variable that set the folder for client state.
 NODE_KEY = "fl-lowrank-memory-dir"
 VARIABLE = "FL_LOWRANK_MEMORY_DIR"
 
-#: Parts that a client stores of a training: the memory of its feedback, the reference
-#: model that compressed models are relative to, the memory of exchanged moments, and
-#: moments that are not exchanged.
+#: Parts of a client's state: the error-feedback state of model updates, the reference
+#: model of downlink compression, the error-feedback state of exchanged optimizer
+#: moments, and the moments that stay on the client.
 Kept: TypeAlias = Literal["memory", "reference", "moments", "own-moments"]
 
 
 def client_key(context: Context) -> str:
-    """Give this client's name, which stays the same from run to run."""
+    """Return this client's identifier, which is the same in every run."""
     partition = context.node_config.get("partition-id")
     return f"node-{context.node_id}" if partition is None else f"partition-{partition}"
 
 
 class Slot(ABC):
-    """One client's memory of one training, while a request works with it.
+    """One client's state for one run, held open by a request.
 
     Attributes
     ----------
     memory : Memory, optional
-        As last saved; None if there is none, or it is lost.
+        The state as last saved; None if there is none, or if it is unreadable.
     """
 
     memory: Memory | None
 
     @abstractmethod
     def save(self, memory: Memory) -> None:
-        """Replace the memory, entirely or not at all.
+        """Replace the stored state atomically.
 
-        It is safe when this returns, as far as the home is. On a full disk the older
-        memory stays, and the log says so. The reply may leave all the same: the
-        server's next request names a turn that the older memory does not know, so that
-        it counts as lost.
+        When this method returns, the state is as durable as the backend allows. On a
+        full disk the previous state is kept, and a warning is logged. The reply can
+        still be sent: the server's next request then acknowledges an update that the
+        stored state does not know, so the client treats its state as lost.
         """
 
 
 class Home(ABC):
-    """Stores memories, one for each client and training."""
+    """Base class of storage backends, which store a state for each client and run."""
 
     @abstractmethod
     def peek(self, context: Context, fid: bytes) -> Memory | None:
-        """Give the state of a memory without its tensors, and without a lock.
+        """Return the protocol state of a run without its tensors, and without locking.
 
-        It may be outdated by the time it is used. It only spares a client a training
-        whose result would be refused.
+        The result may be outdated by the time it is used. It serves only to skip local
+        training whose result would be rejected.
 
         Raises
         ------
@@ -68,12 +68,12 @@ class Home(ABC):
     def open(
         self, context: Context, fid: bytes, part: Kept = "memory"
     ) -> AbstractContextManager[Slot]:
-        """Open one part of a memory; other requests wait until the block ends.
+        """Open one part of a client's state; other requests wait until the block ends.
 
         Raises
         ------
         ProtocolError
-            If another request has held the memory for too long.
+            If another request has held the state for too long.
         SettingError
-            If the home has a folder that cannot be used.
+            If the backend's folder cannot be used.
         """

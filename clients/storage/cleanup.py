@@ -1,4 +1,4 @@
-"""Removes files of old trainings when a client begins a new memory."""
+"""Remove the files of old runs when a client starts a new run."""
 
 from __future__ import annotations
 
@@ -13,29 +13,29 @@ from fl_lowrank.files import TEMPORARY
 
 from . import locked_files
 
-#: Endings of a client's folder, and of its files: a memory, its newer state, and the
-#: memory before.
+#: Suffixes of a client's folder and of its files: the complete state, a newer protocol
+#: state, and the complete state before the last update.
 FOLDER, MEMORY, STATE, BEFORE = ".memory", ".full", ".state", ".before"
 LOCK = "lock"  # name of the lock file
-#: Files are kept for this long after a training's last use: it may still go on.
+#: Files are kept for this long after a run's last use, since the run may be resumed.
 MAX_AGE_SECONDS = 30 * 86_400.0
-#: Folders of other clients that are removed at a time, at most.
+#: Maximum number of other clients' folders that one call removes.
 _MAX_REMOVED = 64
 
 
 def remove_unfinished(folder: Path) -> None:
-    """Remove files that a process was writing when it died; needs the lock."""
+    """Remove temporary files of killed processes; the caller must hold the lock."""
     for path in _files(folder):
         if path.suffix == TEMPORARY:
             path.unlink(missing_ok=True)
 
 
 def remove_old(path: Path) -> None:
-    """Remove old files before a new memory is made; needs the lock on its folder.
+    """Remove old files before ``path`` is created; the caller must hold the lock.
 
-    Files of this client's other trainings go, and folders of other clients, if nothing
-    was written there for 30 days. However many trainings take turns, each keeps its
-    memories.
+    This removes the files of this client's other runs, and the folders of other
+    clients, if they were not written for 30 days. There is no limit on the number of
+    runs.
     """
     trainings: dict[str, list[Path]] = {}
     for file in _files(path.parent):
@@ -58,7 +58,7 @@ def remove_old(path: Path) -> None:
 
 
 def _remove_folder(folder: Path) -> None:
-    """Remove another client's folder, unless that client is being served."""
+    """Remove another client's folder, unless that client is serving a request."""
     with suppress(OSError, ProtocolError):
         with locked_files.locked(folder / LOCK, patience=0.0, remove=True):
             for path in _files(folder):
@@ -68,7 +68,7 @@ def _remove_folder(folder: Path) -> None:
 
 
 def _training(path: Path) -> str:
-    """Give the training that a file belongs to; a training may have several files."""
+    """Return the id of the run that a file belongs to."""
     return path.stem.partition("-")[0]
 
 
@@ -79,7 +79,7 @@ def _files(folder: Path) -> Iterator[Path]:
 
 
 def age(path: Path) -> float:
-    """Seconds since a path was last written; 0 if it is gone."""
+    """Return the seconds since a path was last modified, or 0 if it does not exist."""
     try:
         return time.time() - path.lstat().st_mtime
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""`ContextHome`, and the choice of a home for clients whose app names none."""
+"""`ContextHome`, and the automatic choice of a storage backend."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from .file import FileHome
 from .memory_format import read_body, read_head, to_parts
 from .simulation_folder import SCRATCH
 
-#: Memories of models above this size are files: Flower keeps every Context in one
-#: process, and ships it with every message.
+#: Simulated clients store their state in files for models above this size, because
+#: Flower keeps all Contexts in one process and copies one with every message.
 LARGE_BYTES = 1_000_000
 _NAME_KEY = "fl-lowrank-name"
 STATE_KEY = "fl-lowrank"
@@ -40,7 +40,7 @@ _STYPE = "fl-lowrank-memory/1"
 
 
 def home_of(memory: Home | str | None) -> Home | Literal["auto"]:
-    """Read an app's setting: a home, the folder of a `FileHome`, or "auto"."""
+    """Parse ``memory=``: a backend, the folder of a `FileHome`, or "auto"."""
     if isinstance(memory, Home):
         return memory
     if is_none(memory) or folded(str(memory)) == "auto":
@@ -51,27 +51,26 @@ def home_of(memory: Home | str | None) -> Home | Literal["auto"]:
 def choose(
     home: Home | Literal["auto"], context: Context, fid: bytes, model_bytes: int
 ) -> Home:
-    """Decide where the memory of a client lives in one training.
+    """Select the storage backend for a client's state in one run.
 
-    The app decides first, then whoever runs the node: by the folder in the node's
-    config, or else in the environment. Without a folder, a deployed client keeps files
-    in the user's state folder (``$XDG_STATE_HOME/fl-lowrank``, or
-    ``~/.local/state/fl-lowrank``). In a simulation the memories of models above 1 MB
-    are files in a temporary folder of that simulation; smaller ones stay in the
-    Context, unless it holds another training's memory. All requests of a training have
-    the same model, so a memory never moves.
+    The app's choice takes precedence, followed by the folder in the node config, and
+    then the folder in the environment. Without any of these, a deployed client stores
+    files in the user's state folder (see `FileHome`). A simulated client stores files
+    in a temporary folder if the model is larger than 1 MB, or if its Context already
+    holds the state of another run; otherwise it uses the Context. The model size is
+    constant within a run, so the state never moves between backends.
 
     Parameters
     ----------
     home : Home or "auto"
-        The home that the app names.
+        The backend that the app has chosen.
     context : Context
-        The client's Context. Its node config is set where the node is started. The run
-        config is ignored, since it comes with the run.
+        The client's Context. Only its node config is consulted, which the node's
+        operator sets. The run config is ignored, because it comes from the server.
     fid : bytes
-        Id of the training.
+        Id of the run.
     model_bytes : int
-        Size of the arrays that are compressed.
+        Total size of the arrays to compress.
     """
     if home != "auto":
         return home
@@ -89,20 +88,23 @@ def choose(
 
 
 def _name_of(context: Context) -> str:
-    """Give a Context a name of its own, for a folder that no other one uses."""
+    """Return a random name that is stored in the Context, for use as a folder name."""
     new = ConfigRecord({"name": secrets.token_hex(8)})
     return str(context.state.config_records.setdefault(_NAME_KEY, new)["name"])
 
 
 class ContextHome(Home):
-    """Keeps a memory in ``context.state``, under keys that begin with ``fl-lowrank``.
+    """Store client state in Flower's ``context.state``.
 
-    Flower hands the Context to the client with every message, and takes it back after
-    the reply has left. So a client that dies in between forgets its turn, and a
-    restarted SuperNode forgets everything; the protocol notices both. Two requests that
-    a simulation serves at once have a Context each, and the last one to end is kept.
+    All keys start with ``fl-lowrank``. Flower passes the Context to the client with
+    every message, and stores it again after the reply was sent. A client that crashes
+    in between therefore forgets its last update, and a restarted SuperNode loses all
+    state; the protocol detects both cases. If a simulation serves two requests
+    concurrently, each gets a copy of the Context, and the copy of the last request to
+    finish is kept.
 
-    There is room for one training: if several take turns, the others need files.
+    A Context holds the state of only one run. Further interleaved runs need a
+    `FileHome`.
 
     Examples
     --------
@@ -113,13 +115,13 @@ class ContextHome(Home):
 
     @staticmethod
     def has_room(context: Context, fid: bytes) -> bool:
-        """Whether the context holds no other training's memory."""
+        """Return whether the Context is free of other runs' state."""
         keys = _KEYS.values()
         states = (load(context, key, with_body=False) for key in keys)
         return all(state is None or state.fid == fid for state in states)
 
     def peek(self, context: Context, fid: bytes) -> Memory | None:
-        """Read only the memory's head."""
+        """Return the protocol state, reading only the header."""
         del fid
         return load(context, with_body=False)
 
@@ -127,7 +129,7 @@ class ContextHome(Home):
     def open(
         self, context: Context, fid: bytes, part: Kept = "memory"
     ) -> Iterator[Slot]:
-        """Give the memory in the Context, whichever training it belongs to."""
+        """Open the state in the Context, regardless of which run it belongs to."""
         del fid
         key = _KEYS[part]
         yield _ContextSlot(load(context, key), context, key)
@@ -148,14 +150,14 @@ class _ContextSlot(Slot):
 def load(
     context: Context, key: str = STATE_KEY, *, with_body: bool = True
 ) -> Memory | None:
-    """Give the memory that a `ContextHome` left in the Context, or None.
+    """Return the state that a `ContextHome` stored in the Context, or None.
 
-    ``with_body=False`` leaves out its tensors.
+    ``with_body=False`` omits the tensors.
 
     Raises
     ------
     WireError
-        If something else stands under the key.
+        If the key holds other data.
     """
     record = context.state.get(key)
     if record is None:
@@ -163,8 +165,8 @@ def load(
     array = record.get("memory") if isinstance(record, ArrayRecord) else None
     if array is None or array.stype != _STYPE:
         msg = (
-            f"context.state[{key!r}] is not a memory of CompressionMod; "
-            "use another key for your own state"
+            f"expected the state of CompressionMod in context.state[{key!r}], found "
+            "other data; use another key for your own state"
         )
         raise WireError(msg)
     file = BytesIO(array.data)

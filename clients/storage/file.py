@@ -1,4 +1,4 @@
-"""`FileHome`: a folder for each client, in it a file for each of its trainings."""
+"""`FileHome`, which stores client state in one folder per client."""
 
 from __future__ import annotations
 
@@ -26,36 +26,42 @@ _PLAIN = re.compile(r"[a-z0-9][a-z0-9_-]{0,63}", re.ASCII)
 
 
 class FileHome(Home):
-    """Keeps memories in files below a folder, durable before a reply leaves.
+    """Store client state in files, which are written before each reply is sent.
 
-    Each client has a folder ``<client key>.memory`` that its owner alone can open. In
-    it ``<training>.full`` is one memory with a checksum, replaced as a whole or not at
-    all. If models come compressed, ``<training>-reference.full`` belongs to the
-    reference, whose model is a link to a file that all its followers share. A request
-    that changes only the state of the protocol, as most evaluations do, writes only
-    that, to ``<training>.state``. ``<training>.before`` is the memory before the last
-    turn, until a request says that this has arrived. A file that is damaged, cut or of
-    another client counts as a lost memory: it is logged, and the protocol recovers. The
-    file ``lock`` keeps other processes away while a memory is read, changed and
-    written.
+    Each client has a folder ``<client key>.memory`` that only its owner can access. It
+    contains these files:
 
-    A client keeps the memories of all trainings that it has taken part in during the
-    last 30 days. On disk that takes two memories for each training, and one more while
-    a memory is replaced. On a full disk the older memory stays, and later changes are
+    - ``<run>.full`` holds the complete state of a run, with a checksum. It is replaced
+      atomically.
+    - ``<run>.state`` holds a newer protocol state. Requests that change no tensors,
+      such as most evaluations, write only this file.
+    - ``<run>.before`` holds the state before the last update, for use if that update
+      does not reach the server.
+    - ``<run>-reference.full`` describes the reference model of downlink compression.
+      The model itself is a hard link to a file that the machine's clients share.
+    - ``lock`` excludes other processes while the state is read, changed and written.
+
+    If a file is corrupted, truncated or belongs to another client, a warning is logged,
+    the state is reset, and the protocol recovers.
+
+    A client keeps the state of all runs in which it participated during the last 30
+    days. Each run takes two copies of the state on disk, and a third while the state is
+    being replaced. On a full disk the previous state is kept, and later changes are
     lost.
 
     Parameters
     ----------
     folder : path, optional
-        An absolute path, or one that begins with ``~``; made if need be. Several
-        clients can share it. If its file system has no locks (``flock``), two requests
-        of a client at once may cost its memory. By default it is ``fl-lowrank`` in the
-        user's state folder.
+        An absolute path, or a path that starts with ``~``; it is created if necessary.
+        Several clients can share the folder. On a file system without locks, two
+        concurrent requests to a client may cause the loss of its state. The default is
+        ``fl-lowrank`` in ``$XDG_STATE_HOME`` if that is set, and otherwise in
+        ``~/.local/state``, or in ``%LOCALAPPDATA%`` on Windows.
     durable : bool
-        False: a loss of power may lose memories, but not damage them.
+        Whether to flush files to disk. If false, a power loss may reset the state.
     patience : float
-        Seconds to wait while another request of the same client uses the memory. That
-        is during compression, not during training: two requests can train at once.
+        Seconds to wait for the lock while another request to the same client holds it.
+        The lock is held during compression, but not during local training.
 
     Raises
     ------
@@ -66,7 +72,7 @@ class FileHome(Home):
     --------
     >>> from flwr.clientapp import ClientApp
     >>> from fl_lowrank.clients import CompressionMod, FileHome
-    >>> app = ClientApp(mods=[CompressionMod(memory=FileHome("/var/lib/fl"))])
+    >>> app = ClientApp(mods=[CompressionMod(memory=FileHome("~/fl-state"))])
     """
 
     def __init__(
@@ -81,19 +87,19 @@ class FileHome(Home):
         self.patience = patience
         if not self.folder.is_absolute():
             msg = (
-                f"memory: expected an absolute path, found {str(folder)!r}; clients "
-                "are started in folders that are not theirs"
+                f"memory: expected an absolute path, found {str(folder)!r}; give the "
+                "full path, since a client's working directory is not predictable"
             )
             raise SettingError(msg)
 
     def path(self, context: Context, fid: bytes, part: Kept = "memory") -> Path:
-        """Give the path of a memory's file, which need not exist."""
+        """Return the path of a state file, which need not exist."""
         folder = self.folder / f"{_folder_name(client_key(context))}{FOLDER}"
         name = fid.hex() if part == "memory" else f"{fid.hex()}-{part}"
         return folder / f"{name}{MEMORY}"
 
     def peek(self, context: Context, fid: bytes) -> Memory | None:
-        """Read the state without the lock; `SettingError` as for `open`."""
+        """Return the protocol state without locking; see `Home.peek`."""
         path = self.path(context, fid)
         with self._usable(fid):
             locked_files.make_folder(path.parent, durable=self.durable)
@@ -107,7 +113,7 @@ class FileHome(Home):
     def open(
         self, context: Context, fid: bytes, part: Kept = "memory"
     ) -> Iterator[Slot]:
-        """Open a memory under the lock of its client."""
+        """Open one part of a client's state while holding the client's lock."""
         path, lock = self.path(context, fid, part), None
         with self._usable(fid):
             lock = self._lock(path.parent)
@@ -130,20 +136,20 @@ class FileHome(Home):
                 locked_files.release(lock)
 
     def _usable(self, fid: bytes) -> AbstractContextManager[None]:
-        """Refuse an unusable folder, unless this training already has files there."""
+        """Reject an unusable folder, unless this run already has files there."""
         files = f"*{FOLDER}/{fid.hex()}*{MEMORY}"
         return locked_files.usable(self.folder, lambda: any(self.folder.glob(files)))
 
     def _lock(self, folder: Path) -> int:
         while True:
             locked_files.make_folder(folder, durable=self.durable)
-            # A process that cleans can take the folder away before it is locked.
+            # Another process's cleanup may remove the folder before it is locked.
             with suppress(FileNotFoundError):
                 return locked_files.acquire(folder / LOCK, self.patience)
 
 
 def _state_folder() -> Path:
-    """Give the default folder of memories.
+    """Return the default folder for client state.
 
     Raises
     ------
@@ -154,14 +160,14 @@ def _state_folder() -> Path:
         return user_state_folder() / "fl-lowrank"
     except RuntimeError as error:
         msg = (
-            "memory: expected a home folder of the user who runs the node, found none; "
-            f"name a folder: --node-config '{NODE_KEY}=\"/a/folder\"' or {VARIABLE}"
+            "memory: expected a home folder for the node's user, found none; set "
+            f"{VARIABLE}, or pass --node-config '{NODE_KEY}=\"/a/folder\"'"
         )
         raise SettingError(msg) from error
 
 
 def _folder_name(key: str) -> str:
-    """Give a folder name that any file system accepts, a different one for each key."""
+    """Return a folder name that is unique to a key and valid on any file system."""
     if _PLAIN.fullmatch(key):
         return key
     return f"={hashlib.sha256(key.encode(errors='surrogatepass')).hexdigest()}"

@@ -1,4 +1,4 @@
-"""A memory's file, and those beside it: a newer state, and what was before."""
+"""Read and write the files that hold one client's state for one run."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ from .base import VARIABLE, Slot
 from .cleanup import BEFORE, STATE
 
 _UNSAVED = (
-    "CompressionMod: cannot save %s; training goes on without the memory of %s. "
-    "Make room, or name another folder by %s"
+    "CompressionMod: cannot save %s; training continues without saving the state of "
+    "%s. Make room, or name another folder in %s"
 )
-#: Folders and trainings whose failure to save this process has logged already.
+#: Folders and runs for which this process has already logged a failed save.
 _told: set[tuple[Path, bytes]] = set()
 
 
 class Earlier(Mapping[str, Tensor]):
-    """Tensors of an earlier file, which is read only if somebody wants them.
+    """The tensors of a previous state file, read on first access.
 
-    That may raise `WireError`.
+    Accessing a tensor raises `WireError` if the file is missing or corrupted.
     """
 
     def __init__(self, names: list[str], read: Callable[[], Memory]) -> None:
@@ -58,10 +58,11 @@ class Earlier(Mapping[str, Tensor]):
 
 
 class FileSlot(Slot):
-    """The file of a memory, with up to two files beside it.
+    """A state file and its two optional companion files.
 
-    One has a newer state. The other is the file before, for as long as a turn may be
-    lost: it still has what was remembered then, which need not be written again.
+    The ``.state`` file holds a newer protocol state. The ``.before`` file is a hard
+    link to the previous state file. It provides the tensors to roll back to if an
+    update is lost, so that these tensors need not be written twice.
     """
 
     def __init__(self, path: Path, owner: str, fid: bytes, durable: bool) -> None:
@@ -82,20 +83,23 @@ class FileSlot(Slot):
         return self.path.with_suffix(BEFORE)
 
     def load(self) -> None:
-        """Read the memory; one that cannot be read is logged and counts as lost."""
+        """Read the state; if it is unreadable, log a warning and treat it as lost."""
         try:
             head, self.memory = self.read()
             self._ident, self._earlier = head.ident, head.earlier
         except FileNotFoundError:
             pass
         except (WireError, OSError) as error:
-            msg = "CompressionMod: the memory of %s in %s is lost and reset: %s"
+            msg = (
+                "CompressionMod: the state of %s in %s is lost (%s); the client "
+                "continues with a new state"
+            )
             log(WARNING, msg, self._owner, self.path, error)
 
     def read(
         self, *, with_body: bool = True
     ) -> tuple[memory_format.Head, Memory | None]:
-        """Read the memory with its newest state, as strictly as from a stranger."""
+        """Read and validate the state, combined with the newest protocol state."""
         with locked_files.opened(self.path) as file:
             head = self._read_head(file)
             with (
@@ -117,12 +121,12 @@ class FileSlot(Slot):
         with locked_files.opened(self._before_path) as file:
             head = self._read_head(file)
             if head.ident != ident:
-                msg = f"memory: expected the file {ident}, found {head.ident}"
+                msg = f"memory: expected the file with id {ident}, found {head.ident}"
                 raise WireError(msg)
             return memory_format.read_body(head, file)
 
     def save(self, memory: Memory) -> None:
-        """Write the whole memory, or only its state if nothing else has changed."""
+        """Write the complete state, or only the header if the body is unchanged."""
         is_new = self.memory is None or not _same_body(self.memory, memory)
         path = self.path if is_new else self._state_path
         ident = secrets.token_hex(16) if is_new else self._ident
@@ -141,7 +145,7 @@ class FileSlot(Slot):
                 log(WARNING, _UNSAVED, refusal, self._owner, VARIABLE)
             return
         if is_new:
-            with suppress(OSError):  # void already: its ident is another one
+            with suppress(OSError):  # a leftover is ignored, since its id differs
                 self._state_path.unlink(missing_ok=True)
                 if not earlier:
                     self._before_path.unlink(missing_ok=True)
@@ -149,14 +153,15 @@ class FileSlot(Slot):
         self.memory, self._ident = memory, ident
 
     def _keep(self, before: Mapping[str, Tensor]) -> str:
-        """Keep the file that has these tensors, and give its ident; empty if none has.
+        """Keep the file that holds these tensors, and return its id; "" if none does.
 
-        It is the last one or, if the last turn was lost, the one before.
+        That file is the current state file or, if the last update was lost, the
+        ``.before`` file.
         """
         if self.memory is None:
             return ""
         if _are_among(before, self.memory.tensors):
-            with suppress(OSError):  # some file systems have no links
+            with suppress(OSError):  # some file systems have no hard links
                 self._before_path.unlink(missing_ok=True)
                 os.link(self.path, self._before_path)
                 return self._ident
@@ -167,15 +172,19 @@ class FileSlot(Slot):
     def _read_head(self, file: BufferedIOBase) -> memory_format.Head:
         head = memory_format.read_head(file)
         if (head.owner, head.memory.fid) != (self._owner, self._fid):
-            msg = f"memory: it is that of {head.owner} in {head.memory.fid.hex()}"
+            msg = (
+                f"memory: expected the state of {self._owner} in run "
+                f"{self._fid.hex()}, found that of {head.owner} in run "
+                f"{head.memory.fid.hex()}; do not copy state files between clients"
+            )
             raise WireError(msg)
         return head
 
 
 def _same_body(before: Memory, after: Memory) -> bool:
-    """Whether the tensors are the same objects, and no new payload is pending.
+    """Return whether the tensors are the same objects, and no new payload is pending.
 
-    What was before a pending turn means nothing once that is settled.
+    `Memory.before` is ignored once the pending update is committed or rolled back.
     """
     return (
         _same(before.tensors, after.tensors)

@@ -1,20 +1,19 @@
-"""A memory as bytes, in files and in Flower's Context.
+"""The binary format of client state, in files and in Flower's Context.
 
 ======  ==========================================================================
-bytes   what
+bytes   contents
 ======  ==========================================================================
-8       ``FLM1`` and the length n of the head, little-endian
-n       head: JSON, with the state of the protocol and the sizes of all that follows
+8       ``FLM1`` and the length n of the header, little-endian
+n       header: JSON with the protocol state and the sizes of the body's parts
 4       CRC-32 of the above, little-endian
-...     body: tensors as they lie in the machine, each filled up to 8 bytes; payload
+...     body: tensors in native byte order, each padded to 8 bytes; then the payload
 4       CRC-32 of the body
 ======  ==========================================================================
 
-A file with a head and no body holds a newer state of the protocol; its ``ident`` is
-that of the memory to which it belongs. Tensors that an earlier file has need not be
-written again: the head then names them, and the ``ident`` of that file. Reading
-allocates no more than there are bytes. Anything that is cut, damaged or of another kind
-raises `WireError`.
+A file with only a header holds a newer protocol state for the body with the same
+``ident``. Tensors that are in a previous file need not be written again: the header
+then lists their names and that file's ``ident``. Reading allocates no more memory than
+the size of the input. Truncated, corrupted or foreign data raise `WireError`.
 """
 
 from __future__ import annotations
@@ -40,18 +39,18 @@ from fl_lowrank.wire.framing import CHECKSUM_SIZE, DTYPES, checked, checksum
 FRAME = struct.Struct("<4sI")
 _MAGIC = b"FLM1"
 _ALIGNMENT = 8
-#: Dtypes by name. Memories of updates are real; reference models have integers too.
+#: Dtypes by name. Residuals are floating-point; reference models may hold integers.
 _MODEL_DTYPES = {str(t).removeprefix("torch."): t for t in DTYPES.values()}
 _FLOATS = {n: _MODEL_DTYPES[n] for n in ("float16", "bfloat16", "float32", "float64")}
 
-#: Fields of a `Memory` that a head holds under the same names.
+#: Fields of a `Memory` that the header stores under the same names.
 _STATE = ("feedback", "epoch", "seen", "base")
-#: The name of `Memory.error_dropped` in stored memories of all releases.
+#: The name of `Memory.error_dropped` in the stored state of all releases.
 _ERROR_DROPPED = "gave_up"
-#: Fields of a `Memory` that hold tensors, by their names in a head. One that is None is
-#: left out, as in memories of older releases.
+#: Fields of a `Memory` that hold tensors, by their names in the header. A field that is
+#: None is omitted, as in the state of earlier releases.
 _PARTS = {"tensors": "tensors", "before": "before", "codec": "state"}
-#: In a head: where the tensors of `Memory.before` stand, if not in its own body.
+#: Header key that locates the tensors of `Memory.before` if they are in another file.
 _EARLIER = "earlier"
 #: Name, dtype and shape of a tensor.
 Entry: TypeAlias = tuple[str, torch.dtype, list[int]]
@@ -66,17 +65,16 @@ def to_parts(
     has_checksum: bool = True,
     earlier: str = "",
 ) -> list[bytes | memoryview]:
-    """Give the bytes of a memory in parts, without copying its tensors.
+    """Serialize client state as a list of buffers, without copying its tensors.
 
-    ``has_checksum=False`` writes zeros in place of the body's checksum. That is enough
-    for bytes that no disk or network handles without a checksum of its own. If the
-    tensors of `Memory.before` are among those of another file, ``earlier`` is its
-    ``ident``.
+    ``has_checksum=False`` writes zeros in place of the body's checksum, which is
+    sufficient where the transport has its own checksum. If another file already holds
+    the tensors of `Memory.before`, pass that file's ``ident`` as ``earlier``.
 
     Raises
     ------
     InputError
-        If memories cannot hold the dtype of a tensor.
+        If the format does not support the dtype of a tensor.
     """
     head: dict[str, object] = {"ident": ident, "owner": owner, "fid": memory.fid.hex()}
     head |= {name: getattr(memory, name) for name in _STATE}
@@ -110,25 +108,24 @@ def to_parts(
 
 @dataclass(frozen=True)
 class Head:
-    """A memory without its numbers.
+    """The parsed header of stored client state.
 
     Attributes
     ----------
     ident : str
-        Name of the body that the state belongs to.
+        Id of the body that the header belongs to.
     owner : str
         Client key; empty in a Context, which belongs to one client.
     memory : Memory
-        The memory without tensors; its pending payload is empty.
+        The state without tensors; its pending payload is empty.
     parts : dict
-        Names, dtypes and shapes of the tensors in the body, by the field of the memory.
+        Names, dtypes and shapes of the tensors in the body, by field of `Memory`.
     body_size : int
-        Bytes that follow the head, checksum included; 0 for a head without a body.
+        Number of bytes after the header, including the checksum; 0 without a body.
     earlier : str
-        Ident of the file that has the tensors of `Memory.before`; empty if it is this
-        one.
+        Id of the file that holds the tensors of `Memory.before`; empty for this file.
     names : list of str
-        Names of these tensors.
+        Names of the tensors in that file.
     """
 
     ident: str
@@ -141,7 +138,7 @@ class Head:
 
 
 def read_head(file: BufferedIOBase) -> Head:
-    """Read a head, as strictly as from a stranger, and leave the file at the body."""
+    """Read and validate a header, leaving the file positioned at the body."""
     size = file.seek(0, os.SEEK_END)
     file.seek(0)
     frame = file.read(FRAME.size)
@@ -150,25 +147,25 @@ def read_head(file: BufferedIOBase) -> Head:
         raise WireError(msg)
     end = FRAME.size + FRAME.unpack(frame)[1] + CHECKSUM_SIZE
     if end > size:
-        msg = f"memory: announces a head of {end} bytes, has {size}"
+        msg = f"memory: expected a header of {end} bytes, found {size} bytes in total"
         raise WireError(msg)
     data = frame + file.read(end - FRAME.size)
     checked(data, "memory")
     try:
         head = _head_of(json.loads(data[FRAME.size : -CHECKSUM_SIZE]))
     except (AttributeError, KeyError, TypeError, ValueError, RecursionError) as error:
-        msg = f"memory: the head makes no sense: {error!r}"
+        msg = f"memory: found an invalid header: {error!r}"
         raise WireError(msg) from error
     if head.body_size != size - end:
-        msg = f"memory: announces {head.body_size} bytes, has {size - end}"
+        msg = f"memory: expected a body of {head.body_size} bytes, found {size - end}"
         raise WireError(msg)
     return head
 
 
 def _head_of(plain: Mapping[str, Any]) -> Head:
-    """Read the JSON of a head; `ValueError` or the like if it makes no sense."""
+    """Parse the JSON of a header; raise `ValueError` or similar if it is invalid."""
     if plain.get("order", sys.byteorder) != sys.byteorder:
-        raise ValueError("written by a machine of the other byte order")
+        raise ValueError("expected this machine's byte order, found the opposite")
     dtypes = _MODEL_DTYPES if plain["feedback"] == REFERENCE else _FLOATS
     parts = {
         field: [(name, dtypes[dtype], [*shape]) for name, dtype, shape in plain[part]]
@@ -186,7 +183,7 @@ def _head_of(plain: Mapping[str, Any]) -> Head:
         *names,
     ]
     if not all(isinstance(text, str) for text in texts):
-        raise TypeError(f"expected texts, found {texts}")
+        raise TypeError(f"expected strings, found {texts}")
     if not isinstance(plain[_ERROR_DROPPED], bool):
         raise TypeError(f"expected true or false, found {plain[_ERROR_DROPPED]!r}")
     inc, seq = plain["seen"]
@@ -196,10 +193,10 @@ def _head_of(plain: Mapping[str, Any]) -> Head:
         numbers, (inc, seq, payload), *(shape for *_, shape in entries)
     ):
         if type(number) is not int or not 0 <= number < 2**64:
-            raise ValueError(f"{number!r} is no number of 64 bits")
+            raise ValueError(f"expected an unsigned 64-bit integer, found {number!r}")
     fid = bytes.fromhex(plain["fid"])
     if len(fid) != 16:
-        raise ValueError(f"a training id of {len(fid)} bytes")
+        raise ValueError(f"expected a run id of 16 bytes, found {len(fid)}")
     sizes = [prod(shape) * dtype.itemsize for _, dtype, shape in entries]
     filled = sum(size + -size % _ALIGNMENT for size in sizes)
     epoch, base, turn = numbers
@@ -223,10 +220,10 @@ def _head_of(plain: Mapping[str, Any]) -> Head:
 
 
 def read_body(head: Head, file: BufferedIOBase, *, has_checksum: bool = True) -> Memory:
-    """Read the body that follows a head; its tensors are views of one buffer."""
+    """Read the body that follows a header; the tensors are views of one buffer."""
     body = np.empty(head.body_size, np.uint8).data
     if file.readinto(body) < len(body):
-        msg = f"memory: fewer than {len(body)} bytes are left; it was cut"
+        msg = f"memory: expected a body of {len(body)} bytes, found a truncated one"
         raise WireError(msg)
     if has_checksum:
         checked(body, "memory")
@@ -242,7 +239,9 @@ def read_body(head: Head, file: BufferedIOBase, *, has_checksum: bool = True) ->
             try:
                 parts[part][name] = flat.reshape(shape)
             except (RuntimeError, TypeError) as error:
-                msg = f"memory: no tensor {name!r} has the shape {shape}"
+                msg = (
+                    f"memory: expected a valid shape for tensor {name!r}, found {shape}"
+                )
                 raise WireError(msg) from error
             place += flat.nbytes + -flat.nbytes % _ALIGNMENT
     pending = head.memory.pending

@@ -1,8 +1,9 @@
-"""Reference models on the disk: each once, however many clients follow it.
+"""Store each reference model once per machine, shared by all clients.
 
-All clients of a machine follow the same models. Each has a hard link to a file that is
-named by the model's fingerprint, so a file lasts as long as somebody needs it, whoever
-dies meanwhile. Where a file system has no such links, each client has a copy.
+With downlink compression, the clients on a machine hold the same reference models. Each
+model is a file named after its fingerprint, and each client has a hard link to that
+file. The contents therefore exist as long as any client needs them, even if processes
+are killed. On file systems without hard links, each client has a copy.
 """
 
 from __future__ import annotations
@@ -20,19 +21,19 @@ from .base import Slot
 from .cleanup import LOCK, MEMORY
 from .file_slot import FileSlot
 
-#: Folder of the shared files, beside those of the clients.
+#: Folder of the shared files, next to the clients' folders.
 SHARED = "models"
 
 
 class ReferenceSlot(Slot):
-    """A client's reference: a link to its model, and a file with what is its own.
+    """A client's reference: a link to the shared model, and a file with the rest.
 
     Parameters
     ----------
     own : FileSlot
-        The client's own file. Those of earlier releases hold the model, too.
+        The client's own file. In earlier releases it also held the model.
     fid : bytes
-        Id of the training.
+        Id of the run.
     durable, patience
         See `FileHome`.
     """
@@ -47,7 +48,7 @@ class ReferenceSlot(Slot):
         self._patience = patience
 
     def load(self) -> None:
-        """Read the reference; one that cannot be read is logged and counts as lost."""
+        """Read the reference; if it is unreadable, log that and treat it as lost."""
         self._own.load()
         self.memory = self._own.memory
         if self.memory is not None and not self.memory.tensors:
@@ -59,7 +60,7 @@ class ReferenceSlot(Slot):
                 self.memory = replace(self.memory, tensors=model.memory.tensors)
 
     def save(self, memory: Memory) -> None:
-        """Link to the model, which is written if nobody has it, then save the rest."""
+        """Link to the shared model, writing it if necessary, and save the rest."""
         link = self._link(memory)
         shared = link.parent.parent / SHARED
         try:
@@ -68,7 +69,7 @@ class ReferenceSlot(Slot):
                 self._share(memory, link, shared / link.name)
         except (OSError, ProtocolError):
             self._file(link).save(_model_of(memory))
-        if not link.exists():  # on a full disk the older reference stays
+        if not link.exists():  # on a full disk the previous reference is kept
             return
         self._own.save(replace(memory, tensors={}))
         self.memory = memory
@@ -82,7 +83,7 @@ class ReferenceSlot(Slot):
             _remove_unused(shared)
 
     def _share(self, memory: Memory, link: Path, shared: Path) -> None:
-        """Link to a shared file; needs the lock."""
+        """Link to a shared model file; the caller must hold the lock."""
         if link.exists():
             if self.memory is not None and self.memory.base == memory.base:
                 return
@@ -103,12 +104,12 @@ class ReferenceSlot(Slot):
 
 
 def _model_of(memory: Memory) -> Memory:
-    """Give the part of a reference that is the same for all who follow it."""
+    """Return the part of a reference that is the same for all clients."""
     return Memory(memory.fid, memory.feedback, base=memory.base, tensors=memory.tensors)
 
 
 def _remove_unused(shared: Path) -> None:
-    """Remove models to which no client has a link; needs the lock."""
+    """Remove models that no client links to; the caller must hold the lock."""
     for path in shared.glob(f"*{MEMORY}"):
         if path.stat().st_nlink == 1:
             path.unlink()

@@ -1,4 +1,4 @@
-"""Find and stop every process of a run, also those that Ray detaches."""
+"""Find and stop all processes of a run, including those that Ray detaches."""
 
 from __future__ import annotations
 
@@ -7,30 +7,30 @@ from collections.abc import Iterable
 
 import psutil
 
-# Whatever a run starts inherits this variable, through sessions and process groups.
+# All processes of a run inherit this variable, even in new sessions or process groups.
 MARK = "FL_LOWRANK_RUN_MARK"
 _GRACE_SECONDS = 5.0
 
 
 def marked_processes(mark: str) -> list[psutil.Process]:
-    """Find the living processes that carry a run's mark, and their descendants."""
+    """Return the live processes whose `MARK` has this value, and their descendants."""
     found: set[psutil.Process] = set()
     for process in psutil.process_iter():
-        # Other users' processes cannot be read, and any may end meanwhile.
+        # Other users' processes cannot be read, and any process may exit meanwhile.
         with contextlib.suppress(psutil.Error):
             if process.environ().get(MARK) == mark:
                 found.add(process)
-                # A process that retitles itself may overwrite its environment.
+                # A process that changes its title may overwrite its environment.
                 found.update(process.children(recursive=True))
     return [process for process in found if _is_alive(process)]
 
 
 def stop_marked_processes(mark: str) -> None:
-    """Ask a run's processes to end, then end them."""
+    """Terminate a run's processes, and kill those that outlast a grace period."""
     processes = marked_processes(mark)
     _signal_all(processes, "terminate")
     psutil.wait_procs(processes, timeout=_GRACE_SECONDS)
-    # Look again: a process that was asked to end may have started another.
+    # Search again: a terminating process may have started another.
     for _ in range(3):
         processes = marked_processes(mark)
         if not processes:
@@ -40,7 +40,7 @@ def stop_marked_processes(mark: str) -> None:
 
 
 def has_process(mark: str, word: str) -> bool:
-    """Say whether one of a run's processes has a word in its command line."""
+    """Return whether one of a run's processes has a word in its command line."""
     for process in marked_processes(mark):
         with contextlib.suppress(psutil.Error):
             if word in " ".join(process.cmdline()):

@@ -1,11 +1,11 @@
-"""A SuperLink with a home, a port and a folder of its own, and an end to all of it.
+"""Start and stop an isolated local SuperLink, with its own Flower home and port.
 
-By default it simulates; with other options it serves SuperNodes.
+By default the SuperLink runs simulations; with other options it serves SuperNodes.
 
-The managed one that ``flwr run`` starts by itself keeps a fixed port, outlives the
-run, is reused by other checkouts with its old environment, and installs the newest
-dependencies for each run. Ray workers import from its working folder before the
-app's own code, hence the empty folder.
+The managed SuperLink that ``flwr run`` starts is unsuitable: it has a fixed port,
+outlives the run, is reused by other checkouts with its old environment, and installs
+the newest dependencies for each run. The working directory is an empty folder, because
+Ray workers import modules from there in preference to the app's own code.
 """
 
 from __future__ import annotations
@@ -29,17 +29,18 @@ from .processes import MARK, stop_marked_processes
 
 CONNECTION = "fl-lowrank-local"
 SIMULATION = ("--insecure", "--simulation")
-_START_SECONDS = 600.0  # one that has failed is noticed at once
+_START_SECONDS = 600.0  # a crashed SuperLink is detected immediately
 _POLL_SECONDS = 0.1
-# A Unix socket's path has room for about 100 characters, most of them Ray's.
+# A Unix socket's path is limited to about 100 characters, of which Ray uses most.
 _LONGEST_RAY_FOLDER = 40
 
 
 class LocalSuperLink:
-    """A SuperLink, as a context manager; all that carries its mark ends with it.
+    """Context manager that runs a SuperLink, and stops all its processes on exit.
 
-    The options are those of ``flower-superlink``, by default for Flower's simulation
-    runtime; `trust` is the line of Flower's config.toml by which ``flwr`` trusts it.
+    `options` are passed to ``flower-superlink``; the default selects Flower's
+    simulation runtime. `trust` is the line of Flower's config.toml that tells ``flwr``
+    how to verify the connection.
     """
 
     def __init__(
@@ -74,10 +75,7 @@ class LocalSuperLink:
         self._stop()
 
     def start_flwr(self, *arguments: str, log_path: Path) -> subprocess.Popen[bytes]:
-        """Start Flower's command against this SuperLink.
-
-        Its output is appended to the log.
-        """
+        """Start ``flwr`` for this SuperLink, and append its output to a log."""
         with log_path.open("ab") as log:
             return subprocess.Popen(
                 [command("flwr"), *arguments],
@@ -90,9 +88,9 @@ class LocalSuperLink:
             )
 
     def last_run(self) -> dict[str, Any]:
-        """Ask how the latest run stands; the exit code of ``flwr run`` does not say.
+        """Return the latest run as ``flwr list`` describes it; empty if there is none.
 
-        It is as ``flwr list`` describes it, or empty if there is none.
+        The exit code of ``flwr run`` does not tell whether the run succeeded.
         """
         answer = subprocess.run(
             [command("flwr"), "list", CONNECTION, "--limit", "1", "--format", "json"],
@@ -113,23 +111,24 @@ class LocalSuperLink:
         return latest
 
     def is_alive(self) -> bool:
-        """Say whether the SuperLink's own process still runs."""
+        """Return whether the SuperLink process is still running."""
         return self._process is not None and self._process.poll() is None
 
     @property
     def neutral_folder(self) -> Path:
-        """An empty folder, which hides nobody's modules."""
+        """An empty working directory, which cannot shadow any module."""
         return self._home / "empty"
 
     def environment(self) -> dict[str, str]:
-        """Give the environment of processes that belong to this SuperLink.
+        """Return the environment for the processes that belong to this SuperLink.
 
-        It is the caller's, with a home of its own for Flower, and the mark.
+        It extends the caller's environment with a separate Flower home, and with the
+        mark that identifies these processes.
         """
         environment = dict(os.environ)
-        # Ray would join a cluster that it is told of.
+        # With this variable, Ray would join an existing cluster.
         environment.pop("RAY_ADDRESS", None)
-        # The SuperLink starts its helpers by name, also if no environment is active.
+        # The SuperLink starts its helpers by name, even outside an active environment.
         path = [str(Path(sys.executable).parent), environment.get("PATH", os.defpath)]
         environment |= {
             "PATH": os.pathsep.join(path),
@@ -139,7 +138,7 @@ class LocalSuperLink:
             "FLWR_TELEMETRY_ENABLED": "0",
             "FLWR_DISABLE_UPDATE_CHECK": "1",
             "RAY_USAGE_STATS_ENABLED": "0",
-            # Else Ray hides the GPU from clients that reserve no share of one.
+            # Otherwise Ray hides the GPU from clients that reserve no share of it.
             "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
         }
         ray_folder = str(self._home / "ray")

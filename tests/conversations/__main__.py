@@ -1,6 +1,6 @@
-"""Tell whether clients and server still say the same in all of the small trainings.
+"""Check whether clients and server still exchange the same bytes in small test runs.
 
-Without options: a line for each training, with a hash of all its messages.
+Without options, print one line for each run, with a hash of all its messages.
 """
 
 from __future__ import annotations
@@ -34,19 +34,22 @@ ROOT = HERE.parents[1]
 
 
 def main() -> int:
-    """Do what the command line says; gives the exit code."""
+    """Run the command and return the exit code."""
     parser = argparse.ArgumentParser(prog=COMMAND, description=__doc__)
     parser.add_argument(
-        "names", nargs="*", metavar="NAME", help=f"of {', '.join(TRAININGS)}; or all"
+        "names",
+        nargs="*",
+        metavar="NAME",
+        help=f"any of {', '.join(TRAININGS)} (default: all)",
     )
     does = parser.add_mutually_exclusive_group()
     does.add_argument(
         "--against",
         metavar="COMMIT",
-        help="run that commit too and print what differs; exit code 1 if anything does",
+        help="also run that commit and print the differences; exit with 1 if any",
     )
     does.add_argument(
-        "--write", action="store_true", help="renew the hashes that the tests compare"
+        "--write", action="store_true", help="rewrite the hashes in golden.json"
     )
     does.add_argument(
         "--json", action="store_true", help="print a line for each message, as JSON"
@@ -54,18 +57,18 @@ def main() -> int:
     does.add_argument(
         "--functions",
         action="store_true",
-        help=f"print which functions of the product round {ROUND} enters, by file; "
-        "for a training of Compressed",
+        help=f"print the library functions called in round {ROUND}, by file; only "
+        "for runs that use Compressed",
     )
     arguments = parser.parse_args()
     if arguments.write and arguments.names:
         parser.error(
-            f"--write renews all; found {', '.join(arguments.names)}: no NAMEs"
+            f"--write updates all runs, found {', '.join(arguments.names)}; omit NAME"
         )
     names = arguments.names or list(TRAININGS)
     if unknown := set(names) - TRAININGS.keys():
         parser.error(
-            f"expected NAMEs of {', '.join(TRAININGS)}; found {', '.join(unknown)}"
+            f"expected a NAME among {', '.join(TRAININGS)}; found {', '.join(unknown)}"
         )
     for package in (clients, fl_lowrank, simulations, strategies):
         if ROOT not in Path(str(package.__file__)).resolve().parents:
@@ -92,7 +95,7 @@ def main() -> int:
 
 
 def show_functions(name: str) -> None:
-    """Print what a round enters: the fullest files first, the sum last."""
+    """Print the functions that one round calls, by file, followed by the total."""
     files = entered(TRAININGS[name])
     for file, functions in sorted(files.items(), key=lambda item: -len(item[1])):
         print(f"{len(functions):4} {file}: {', '.join(functions)}")
@@ -101,7 +104,7 @@ def show_functions(name: str) -> None:
 
 
 def told(name: str) -> list[str]:
-    """Give what is said in a training, or why it fails."""
+    """Return the transcript of a run, or its error message."""
     try:
         return listen(TRAININGS[name])
     except Exception as error:
@@ -109,7 +112,7 @@ def told(name: str) -> list[str]:
 
 
 def compare(commit: str, names: Sequence[str]) -> int:
-    """Run trainings with a commit and with this tree; 1 if anything differs."""
+    """Compare the runs of a commit and of this tree; return 1 if any differs."""
     with checked_out(commit) as tree:
         processes = [started(folder, names) for folder in (tree, ROOT)]
         outputs = [process.communicate()[0] for process in processes]
@@ -120,7 +123,7 @@ def compare(commit: str, names: Sequence[str]) -> int:
     for name in names:
         difference = first_difference(before[name], after[name])
         num_different += bool(difference)
-        # Of a training that fails there is one line, which says why.
+        # The transcript of a failed run is a single line with the error.
         equal = summary(after[name]) if len(after[name]) > 1 else after[name][0]
         print(f"{name:22}{difference or f'equal, {equal}'}")
     print(f"{num_different} of {len(names)} differ from {commit}")
@@ -128,7 +131,7 @@ def compare(commit: str, names: Sequence[str]) -> int:
 
 
 def first_difference(before: Sequence[str], after: Sequence[str]) -> str:
-    """Describe the first message that is another one; empty if there is none."""
+    """Describe the first message that differs; return an empty string if none does."""
     for number, (old, new) in enumerate(zip(before, after, strict=False), 1):
         if old != new:
             return f"differs from message {number} on\n  was {old}\n  is  {new}"
@@ -139,13 +142,13 @@ def first_difference(before: Sequence[str], after: Sequence[str]) -> str:
 
 @contextmanager
 def checked_out(commit: str) -> Iterator[Path]:
-    """Give a temporary checkout of a commit, with the trainings of this tree."""
+    """Yield a temporary checkout of a commit, with the test runs of this tree."""
     git = ["git", "-C", str(ROOT), "worktree"]
     with tempfile.TemporaryDirectory() as folder:
         tree = Path(folder, "tree")
         added = subprocess.run([*git, "add", "--quiet", "--detach", tree, commit])
         if added.returncode:
-            sys.exit(2)  # git has said why
+            sys.exit(2)  # git has printed the reason
         try:
             shutil.copytree(HERE, tree / HERE.relative_to(ROOT), dirs_exist_ok=True)
             yield tree
@@ -154,13 +157,13 @@ def checked_out(commit: str) -> Iterator[Path]:
 
 
 def started(tree: Path, names: Sequence[str]) -> subprocess.Popen[str]:
-    """Start this command in a checkout, whose own packages it imports."""
+    """Start this command in a checkout, importing that checkout's packages."""
     return subprocess.Popen(
         [sys.executable, "-m", "tests.conversations", "--json", *names],
         cwd=tree,
         env=os.environ | {"PYTHONPATH": str(tree)},
         stdout=subprocess.PIPE,
-        text=True,
+        encoding="utf-8",
     )
 
 

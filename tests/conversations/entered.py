@@ -1,7 +1,8 @@
-"""Which functions of the product one round of a training enters."""
+"""Find the library functions that one round of a run calls."""
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 from collections import defaultdict
@@ -15,13 +16,13 @@ from tests.conversations.trainings import Training
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("fl_lowrank", "clients", "strategies")
-#: By now each process has met every text and every client.
+#: By this round, all spec strings are parsed and all clients are known.
 ROUND = 3
 
 
 def entered(training: Training) -> dict[str, list[str]]:
-    """The named functions that a round of a `Compressed` training enters, by file."""
-    folders = tuple(str(ROOT / package) + "/" for package in PACKAGES)
+    """Return the functions that one round of a `Compressed` run calls, by file."""
+    folders = tuple(str(ROOT / package) + os.sep for package in PACKAGES)
     functions = defaultdict(set)
     current = 0
     configure = Compressed.configure_train

@@ -1,4 +1,4 @@
-"""The hashes of trainings that are the same on all processors, in ``golden.json``."""
+"""Read and write ``golden.json``, the hashes of runs that are equal on all CPUs."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ NAMES = [name for name in TRAININGS if name not in ROUNDED]
 
 
 def read() -> dict[str, str]:
-    found: dict[str, str] = json.loads(PATH.read_text())
+    found: dict[str, str] = json.loads(PATH.read_text("utf-8"))
     return found
 
 
 def write() -> None:
     found = {name: summary(listen(TRAININGS[name])) for name in NAMES}
-    PATH.write_text(json.dumps(found, indent=1) + "\n")
+    PATH.write_text(json.dumps(found, indent=1) + "\n", "utf-8", newline="\n")

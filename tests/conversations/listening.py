@@ -1,4 +1,4 @@
-"""What is said in a training, to the last byte, with clock and random numbers fixed."""
+"""Record a byte-exact transcript of a run, with a fixed clock and random numbers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from flwr.serverapp.strategy import Result
 from fl_lowrank.flower.coalescing import is_coalesced, separate
 from tests.conversations.trainings import Training
 
-#: When all trainings begin. Flower's own clock goes on, and must not get there.
+#: Start time of all runs. It must stay ahead of the real clock, which Flower uses.
 START = 4_000_000_000.0
 #: Metrics whose values are not hashed. They are floating-point reductions, whose last
 #: bits depend on the PyTorch version and the CPU; no message depends on them.
@@ -23,9 +23,10 @@ INEXACT_METRICS = frozenset({"consensus_distance"})
 
 
 class World:
-    """A clock that goes on by messages and sleep alone, and repeatable draws.
+    """A clock that advances only with messages and sleeps, and seeded random numbers.
 
-    Draws begin anew with each message, so that one more or less changes no later one.
+    The generator is reseeded at each message, so an additional draw does not affect
+    later messages.
     """
 
     def __init__(self) -> None:
@@ -50,12 +51,12 @@ class World:
 
     @contextmanager
     def entered(self) -> Iterator[None]:
-        """Let the product see this world, and a version that is never raised."""
-        random.seed(0)  # Flower samples nodes with the global one
+        """Patch in this clock and generator, and a constant package version."""
+        random.seed(0)  # Flower samples nodes with the global generator
         compress = zlib.compress
         with (
             patch("fl_lowrank.__version__", "0"),
-            # Builds of zlib differ in how they compress, but not in plain blocks.
+            # Builds of zlib compress differently, but store level 0 alike.
             patch("zlib.compress", lambda data, *_: compress(data, 0)),
             patch.multiple(
                 "time",
@@ -76,7 +77,7 @@ class World:
 
 
 def listen(training: Training) -> list[str]:
-    """Give a line for each message that arrives, and one for the result."""
+    """Return one line for each delivered message, and one for the result."""
     lines = []
     world = World()
 
@@ -100,13 +101,13 @@ def listen(training: Training) -> list[str]:
 
 
 def summary(lines: list[str]) -> str:
-    """Give one line for all of them."""
+    """Return the number of messages and a hash of the transcript."""
     digest = hashlib.sha256("\n".join(lines).encode()).hexdigest()
     return f"{len(lines) - 1} messages, {digest[:32]}"
 
 
 def _line(who: str, records: Mapping[str, Mapping[str, object]]) -> str:
-    """Describe records by their size and a hash of all that is in them."""
+    """Describe records by their size and a hash of their contents."""
     digest, size = hashlib.sha256(), 0
     for name, record in sorted(records.items()):
         for key, value in sorted(record.items()):
@@ -121,7 +122,7 @@ def _line(who: str, records: Mapping[str, Mapping[str, object]]) -> str:
 
 
 def _records(result: Result) -> Iterator[tuple[str, Mapping[str, object]]]:
-    """Give the last model, and the metrics of all rounds."""
+    """Yield the final model, and the metrics of all rounds."""
     yield "arrays", result.arrays
     for name in ("train_metrics_clientapp", "evaluate_metrics_clientapp"):
         for round_, metrics in getattr(result, name).items():

@@ -1,4 +1,4 @@
-"""Clients and server say what they said when ``golden.json`` was written."""
+"""Clients and server exchange the same bytes as when ``golden.json`` was written."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from tests.conversations.trainings import TRAININGS
 @pytest.mark.parametrize("name", NAMES)
 def test_every_byte_is_as_it_was(name: str) -> None:
     assert summary(listen(TRAININGS[name])) == read().get(name), (
-        f"clients and server say something else in the training {name!r}. "
-        f"`{COMMAND} --against COMMIT {name}` tells from which message on. If that is "
-        f"intended, `{COMMAND} --write` renews the file"
+        f"the messages of the run {name!r} have changed. "
+        f"`{COMMAND} --against COMMIT {name}` shows the first difference. If it is "
+        f"intended, `{COMMAND} --write` updates the hashes"
     )
 
 

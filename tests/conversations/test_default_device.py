@@ -1,4 +1,4 @@
-"""Apps may choose torch's default device and dtype: no message depends on them."""
+"""No message depends on PyTorch's default device and dtype."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.conversations.trainings import TRAININGS
 
 @pytest.fixture
 def _chosen() -> Iterator[None]:
-    """Choose other defaults; tensors on "meta" have no numbers, and fail when read."""
+    """Set other defaults; tensors on "meta" have no data, and fail when read."""
     torch.set_default_device("meta")
     torch.set_default_dtype(torch.bfloat16)
     yield

@@ -1,7 +1,8 @@
-"""Small trainings in which clients and server say all that they can say to each other.
+"""Small runs that together cover all kinds of messages between clients and server.
 
-They use public names alone, so that earlier commits can run them, too. Clients train
-without sums, and their step is a power of two: all processors round that equally.
+The runs use only public names, so that earlier commits can execute them too. Local
+training has no reductions and its learning rate is a power of two, so all CPUs round
+alike.
 """
 
 from __future__ import annotations
@@ -67,25 +68,25 @@ FAULTS = RandomFaults(
     lose_memory=0.05,
     offline=0.05,
 )
-#: What may happen where nobody sees a reply twice, or one that is not awaited.
+#: The faults without duplicate or late messages.
 LOSSES = replace(FAULTS, duplicate_request=0.0, duplicate_reply=0.0, delay=0.0)
 
 TOPK = "topk(fraction=0.05) >> natural()"
-#: Of the model, whatever torch's defaults are.
+#: Device and dtype of the model, independent of PyTorch's defaults.
 KIND: Mapping[str, Any] = {"device": "cpu", "dtype": torch.float32}
 Optimizer = Callable[[nn.Module], torch.optim.Optimizer]
 
 
 @dataclass(frozen=True)
 class Training:
-    """One training: a strategy over a grid of its own.
+    """One test run: a strategy on its own loopback grid.
 
     Attributes
     ----------
     optimizer
-        Of clients that exchange its moments; others take plain steps.
+        Builds the optimizer of clients that exchange moments; by default, plain SGD.
     settings
-        Of a `CompressedGrid` round the grid, if there is to be one.
+        Arguments of a `CompressedGrid` that wraps the grid; None for no wrapper.
     """
 
     strategy: Callable[[], Strategy]
@@ -97,7 +98,7 @@ class Training:
     settings: Mapping[str, Any] | None = None
 
     def run(self, on_message: Callable[[Message], None]) -> Result:
-        """Train, and let each message that arrives be heard."""
+        """Train, and call ``on_message`` for each delivered message."""
         grid = LoopbackGrid(
             client_app(self.optimizer),
             self.num_nodes,
@@ -115,9 +116,10 @@ class Training:
 
 @cache
 def numbers(name: str, shape: torch.Size) -> Tensor:
-    """Draw numbers between -8 and 8 by a name; they are the same on every machine.
+    """Draw values between -8 and 8, seeded by a name and equal on every machine.
 
-    Ties are rare: which entries `topk` takes of equal ones depends on the processor.
+    Ties are rare, which matters because `topk` breaks them differently on different
+    CPUs.
     """
     data = random.Random(name).randbytes(4 * shape.numel())
     drawn = (np.frombuffer(data, "<i4") >> 8).astype(np.float32) / 2**20
@@ -125,7 +127,7 @@ def numbers(name: str, shape: torch.Size) -> Tensor:
 
 
 def make_model() -> nn.Module:
-    """Give layers with weights, biases, running statistics and a count."""
+    """Return a model with weights, biases, BatchNorm statistics and a counter."""
     model = nn.Sequential(
         nn.Linear(20, 60, **KIND), nn.BatchNorm1d(60, **KIND), nn.Linear(60, 10, **KIND)
     )
@@ -138,7 +140,7 @@ def make_model() -> nn.Module:
 def gradient(
     parameters: Mapping[str, Tensor], message: Message, context: Context
 ) -> dict[str, Tensor]:
-    """Give the gradient of half the squared distance to a client's own optimum."""
+    """Return the gradient of half the squared distance to a client's own optimum."""
     partition = context.node_config["partition-id"]
     return {
         name: x.detach() - numbers(f"{name} of {partition}", x.shape)
@@ -148,7 +150,7 @@ def gradient(
 
 
 def client_app(optimizer: Optimizer | None) -> ClientApp:
-    """Give an app that takes some steps towards a client's own optimum."""
+    """Return an app that takes a few steps towards a client's own optimum."""
     home = ContextHome()
     mods = [CompressionMod(gradient=gradient, memory=home), ConsensusMod(memory=home)]
     app = ClientApp(mods=mods)
@@ -189,7 +191,7 @@ def client_app(optimizer: Optimizer | None) -> ClientApp:
 
 
 def fedavg(kind: type[FedAvg] = FedAvg) -> FedAvg:
-    """Give a strategy that samples, and goes on whoever answers."""
+    """Return a strategy that samples clients, and tolerates missing replies."""
     return kind(
         fraction_train=0.7,
         fraction_evaluate=0.4,
@@ -210,7 +212,7 @@ def compressed(
     optimizer: Optimizer | None = None,
     **settings: Any,
 ) -> Training:
-    """Describe a training with `Compressed`."""
+    """Describe a run with `Compressed`."""
     return Training(
         lambda: Compressed(fedavg(inner), uplink, feedback, **settings),
         num_rounds,
@@ -221,7 +223,7 @@ def compressed(
 
 
 def decentralised(strategy: Callable[[], Strategy], num_rounds: int = 3) -> Training:
-    """Describe a training of four nodes that mix."""
+    """Describe a decentralized run with four nodes."""
     return Training(strategy, num_rounds, num_nodes=4)
 
 
@@ -291,7 +293,7 @@ TRAININGS = {
     ),
 }
 
-#: Products of matrices and AdamW's steps, which processors round otherwise.
+#: Runs with matrix products or optimizer steps, whose rounding depends on the CPU.
 ROUNDED = {
     "low-rank",
     "waterfill",

@@ -401,7 +401,7 @@ def test_a_folder_that_cannot_be_written_ends_no_training_that_has_begun(
 def assert_lost(home: FileHome, warnings: pytest.LogCaptureFixture) -> None:
     warnings.clear()
     assert kept(home) is None
-    assert f"memory of node-{NODE} in" in warnings.messages[0]
+    assert f"state of node-{NODE} in" in warnings.messages[0]
     assert "is lost" in warnings.messages[0]
 
 

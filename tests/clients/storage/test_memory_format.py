@@ -102,7 +102,7 @@ def test_every_cut_is_refused() -> None:
     for size in range(len(DATA)):
         with pytest.raises(WireError):
             from_bytes(DATA[:size])
-    with pytest.raises(WireError, match="announces"):
+    with pytest.raises(WireError, match=r"expected a (header|body) of"):
         from_bytes(DATA + b"\0")
 
 
@@ -174,14 +174,14 @@ def test_shapes_that_no_tensor_has_are_refused() -> None:
     text = json.dumps(head).encode()
     framed = memory_format.FRAME.pack(b"FLM1", len(text)) + text
     data = framed + checksum(framed) + body
-    with pytest.raises(WireError, match="has the shape"):
+    with pytest.raises(WireError, match="expected a valid shape"):
         from_bytes(data)
 
 
 def test_deep_nesting_is_refused() -> None:
     text = b"[" * 200_000
     framed = memory_format.FRAME.pack(b"FLM1", len(text)) + text
-    with pytest.raises(WireError, match="makes no sense"):
+    with pytest.raises(WireError, match="invalid header"):
         from_bytes(framed + checksum(framed))
 
 

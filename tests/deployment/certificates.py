@@ -11,7 +11,7 @@ _PAGE = Path(__file__).parents[2] / "docs" / "deployment.md"
 
 
 def make_certificates(home: Path) -> Path:
-    """Make them as the manual says; give the folder of the authority and the server."""
+    """Run the manual's commands; return the folder with the CA's and server's files."""
     blocks = re.findall(r"^```sh\n(.*?)^```", _PAGE.read_text("utf-8"), re.M | re.S)
     (commands,) = (block for block in blocks if "openssl" in block)
     _run(home, "sh", "-ec", commands)
@@ -19,7 +19,7 @@ def make_certificates(home: Path) -> Path:
 
 
 def make_key(path: Path) -> Path:
-    """Make a SuperNode's pair of keys."""
+    """Generate a SuperNode's key pair."""
     _run(path.parent, "ssh-keygen", "-q", "-t", "ecdsa", "-N", "", "-f", path.name)
     return path
 

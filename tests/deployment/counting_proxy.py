@@ -1,4 +1,4 @@
-"""A relay of TCP connections that counts what passes: payload bytes of the sockets."""
+"""A TCP relay that counts the payload bytes on a node's sockets."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from tests.deployment.traffic import Traffic
 
 @dataclass
 class HttpRequest:
-    """One request with its response, heads included; times are of the monotonic clock.
+    """One request and its response, with headers; times are from the monotonic clock.
 
-    HTTP/1.1 sends nothing more on a connection until a response is there: a request is
-    what goes up until something comes down, and then goes up again.
+    HTTP/1.1 sends nothing more on a connection until the response has arrived, so a new
+    request begins whenever data goes up after data has come down.
     """
 
     path: str
@@ -35,14 +35,14 @@ class Relay:
     Parameters
     ----------
     target : int
-        The other port.
+        The port to relay to.
     trip_seconds : float
-        Time that a round trip takes on the line.
+        Simulated round-trip time.
 
     Attributes
     ----------
     port : int
-        To connect to.
+        The port on which the relay listens.
     requests : list of HttpRequest
         In the order in which they began. With TLS they have no paths.
     """
@@ -81,7 +81,7 @@ class Relay:
         self._listener.close()
 
     def traffic(self) -> Traffic:
-        """Give what has passed so far, without the heads of TCP and IP."""
+        """Return the bytes relayed so far, without TCP and IP headers."""
         with self._lock:
             return Traffic(self._up, self._down, time.monotonic())
 
@@ -100,7 +100,7 @@ class Relay:
             self._start(self._serve, near)
 
     def _serve(self, near: socket.socket) -> None:
-        """Pass on one connection, in both directions, until both have ended."""
+        """Relay one connection in both directions, until both have closed."""
         time.sleep(2 * self._delay)  # the handshake
         with near, suppress(OSError):
             far = socket.create_connection(("127.0.0.1", self._target))
@@ -121,7 +121,7 @@ class Relay:
         count: Callable[[bytes, list[HttpRequest]], None],
         last: list[HttpRequest],
     ) -> None:
-        """Pass on what comes, each piece when its time has come."""
+        """Forward incoming data, each chunk after the simulated latency."""
         line: SimpleQueue[tuple[float, bytes]] = SimpleQueue()
         writer = self._start(self._write, line, sink)
         with suppress(OSError):

@@ -20,7 +20,7 @@ PACKAGES = ("clients", "fl_lowrank", "simulations", "strategies")
 
 
 def make_app(folder: Path) -> Path:
-    """Copy the project as an app whose clients are watched."""
+    """Copy the project as an app whose clients run the mod of ``watched.py``."""
     for name in PACKAGES:
         ignored = shutil.ignore_patterns("__pycache__")
         shutil.copytree(REPOSITORY / name, folder / name, ignore=ignored)
@@ -33,7 +33,7 @@ def make_app(folder: Path) -> Path:
 
 
 class Federation:
-    """The processes, and the one run that they serve."""
+    """A SuperLink and its SuperNodes, which serve one run."""
 
     def __init__(
         self,
@@ -124,16 +124,16 @@ class Federation:
         wait_for(ended, f"round {number} has ended")
 
     def wait_for_end(self) -> str:
-        """Wait until the run has ended, and tell how."""
+        """Wait until the run has ended, and return its status."""
         assert self._run is not None
         self._run.wait(PATIENCE_SECONDS)
         return str(self.link.last_run()["status"])
 
     def _flwr(self, *arguments: str) -> None:
-        """Let ``flwr`` do something that must succeed."""
+        """Run a ``flwr`` command, and check that it succeeds."""
         done = self.link.start_flwr(*arguments, log_path=self.log_path)
         assert done.wait(PATIENCE_SECONDS) == 0, self.log_path.read_text("utf-8")
 
     def said(self) -> str:
-        """Give what ``flwr run`` has printed."""
+        """Return the output of ``flwr run``."""
         return self.log_path.read_text("utf-8")

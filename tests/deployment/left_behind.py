@@ -1,8 +1,7 @@
-"""The turns of a deployed federation, from the files that it has left.
+"""The updates of a deployed run, read from the files that the run has left.
 
-That memories and sums agree in numbers is shown in one process, by the oracle of
-`tests.strategies.memory_law`; here processes have died, and ids tell who went on from
-what.
+The oracle of `tests.strategies.memory_law` checks the values of the residuals in one
+process. Here processes are killed, and update IDs show from which state each resumed.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from tests.deployment.federation import Federation
 
 @dataclass(frozen=True)
 class Turn:
-    """One training that a client has brought to its end."""
+    """One local training job that a client has completed."""
 
     round: int
     request: Request
@@ -28,16 +27,16 @@ class Turn:
 
 
 class LeftBehind:
-    """What a federation has left behind.
+    """The checkpoint and the clients' records after a run.
 
     Attributes
     ----------
     state : dict
         The server's checkpoint.
     turns : dict
-        By client key, in the order of tickets.
+        The updates of each client key, in the order of their requests.
     applied : dict
-        By client key, the turns of which the server says that it has applied them.
+        The updates of each client key that the server has acknowledged.
     """
 
     def __init__(self, federation: Federation) -> None:

@@ -1,4 +1,4 @@
-"""One SuperNode with all that belongs to it."""
+"""One SuperNode process, with its supervisor, relay and folders."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from simulations.runner.local import command, free_port
 from simulations.runner.superlink import LocalSuperLink
 from tests.deployment.counting_proxy import Relay
 
-#: Everything that is waited for comes within this time, on a busy machine too.
+#: Timeout of every wait, long enough for a busy machine.
 PATIENCE_SECONDS = 600.0
-#: A SuperNode that has ended is started again after so long.
+#: Delay before the supervisor restarts a SuperNode.
 RESTART_SECONDS = 5
 _LOOP = 'while true; do "$@"; sleep "$PAUSE"; done'
 
@@ -60,7 +60,7 @@ class Node:
         self._loop: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Start it and all that keeps it alive."""
+        """Start the SuperNode under its supervisor loop."""
         with self.log_path.open("ab") as log:
             self._loop = subprocess.Popen(
                 self._command,
@@ -73,32 +73,32 @@ class Node:
             )
 
     def wait_until_connected(self, times: int = 1) -> None:
-        """Wait until it has joined the federation for the n-th time."""
+        """Wait until the SuperNode has connected ``times`` times."""
         wait_for(lambda: len(self.ids()) >= times, f"{self.key} has connected")
 
     def ids(self) -> list[str]:
-        """Give the node ids that it has had."""
+        """Return all node IDs that the SuperNode has had."""
         if not self.log_path.exists():
             return []
         return re.findall(r"SuperNode ID: (\d+)", self.log_path.read_text("utf-8"))
 
     def stop_at(self, place: str) -> None:
-        """Let the client wait when it comes to a place."""
+        """Make the client pause at the breakpoint ``place``."""
         (self.records_folder / place).touch()
 
     def wait_until_at(self, place: str) -> None:
-        """Wait until the client waits at a place."""
+        """Wait until the client has paused at the breakpoint ``place``."""
         path = self.records_folder / f"{place}.reached"
         wait_for(path.exists, f"{self.key} is at {place!r}")
 
     def go_on(self) -> None:
-        """Let the client wait nowhere any more."""
+        """Remove the breakpoints that the client has reached."""
         for path in self.records_folder.glob("*.reached"):
             path.with_suffix("").unlink()
             path.unlink()
 
     def kill(self, *, for_good: bool) -> None:
-        """Kill the SuperNode and all that it has started, and maybe its supervisor."""
+        """Kill the SuperNode and its children; with ``for_good``, the supervisor."""
         assert self._loop is not None
         loop = psutil.Process(self._loop.pid)
         processes = loop.children(recursive=True)
@@ -118,8 +118,8 @@ class Node:
 
 
 def wait_for(done: Callable[[], bool], what: str) -> None:
-    """Wait until something is so."""
+    """Wait until ``done()`` is true."""
     deadline = time.monotonic() + PATIENCE_SECONDS
     while not done():
-        assert time.monotonic() < deadline, f"waited in vain until {what}"
+        assert time.monotonic() < deadline, f"timed out waiting until {what}"
         time.sleep(0.2)

@@ -1,4 +1,4 @@
-"""What the tests put a federation through, and what must be so afterwards."""
+"""The failure scenario of the deployment tests, and the checks that follow it."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ CONFIG = {
 def two_nodes_die(
     federation: Federation, folder: Path, config: Mapping[str, Any]
 ) -> Traffic:
-    """Kill two of three nodes in round 2, of which one comes back.
+    """Kill two of three nodes in round 2, and restart one of them.
 
-    That one has saved its turn, which will never arrive; the other one is killed before
-    it could save anything. The third one's reply waits until the first is back.
+    The restarted node has saved an update that never arrives. The other node is killed
+    before it saves anything. The third node's reply waits until the first is back.
 
     Returns
     -------
     Traffic
-        Of the third node since round 1.
+        The third node's traffic after round 1.
     """
     app = make_app(folder / "app")
     with federation:
@@ -61,7 +61,7 @@ def two_nodes_die(
 
 
 def check_what_is_left(federation: Federation, traffic: Traffic) -> None:
-    """Check who took part, with which turns, and the bytes of the node that stayed."""
+    """Check the participants, their updates, and the surviving node's traffic."""
     returning, dying, staying = federation.nodes
     rounds = federation.results.read_rounds()
     replies = [entry["num_replies"] for entry in rounds]

@@ -1,4 +1,4 @@
-"""Bytes on a node's socket, beside those of the ledger."""
+"""Compares the bytes on a node's socket with those in the ledger."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from fl_lowrank.wire.requests import Reply
 from strategies.ledger import Ledger
 
-#: What Flower may add to an exchange of coalesced messages, both ways together.
+#: Flower's maximum overhead per coalesced request and reply, uplink plus downlink.
 MOST_PER_EXCHANGE = 16_000
-#: And to each second: a node asks for messages every 3 s, and tells that it lives.
+#: Its maximum overhead per second, from heartbeats and a poll every 3 s.
 MOST_PER_SECOND = 600
 
 
@@ -36,11 +36,11 @@ def check_traffic(
     *,
     after_round: int,
 ) -> str:
-    """Compare what a node's socket has carried with the ledger, and tell it in words.
+    """Compare a node's socket traffic with the ledger, and return a summary.
 
-    Everything that the ledger counts must have passed, and Flower may add so much. The
-    ledger of a checkpoint has sums for each round, in which all nodes get as much; what
-    one of them has sent is in its ``replies``.
+    The socket must carry at least the ledger's bytes, plus Flower's bounded overhead. A
+    checkpoint's ledger has only totals per round. All nodes download the same amount,
+    and the node's upload is taken from ``replies``.
     """
     up, number = sum(len(reply.pack()) for reply in replies), len(replies)
     down = sum(

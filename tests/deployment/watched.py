@@ -1,7 +1,7 @@
-"""The project's ClientApp with a mod that can be watched, as the tests deploy it.
+"""The project's ClientApp with an instrumented mod, for the deployment tests.
 
-Each request and reply to train is written to a folder of the node's. At two places the
-client waits as long as the test wants it to, so that it can be killed there.
+Each training request and reply is written to the node's folder. The client can pause at
+two breakpoints, so that a test can kill it there.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from simulations.connecting import report_partition
 
 
 class WatchedMod(CompressionMod):
-    """Writes down what it is asked, and what it answers.
+    """Records each training request and its reply.
 
-    Other mods that saw the bytes would keep messages from being coalesced.
+    This is a subclass, because another mod before it would disable coalescing.
     """
 
     def see_update(

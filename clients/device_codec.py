@@ -1,4 +1,4 @@
-"""Encodes a client's updates as a request asks: on its CPU, and large ones on a GPU."""
+"""Encodes a client's updates on the CPU, or on a GPU if they are large."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from fl_lowrank.wire.requests import Request
 
 DEVICES = ("auto", "cpu", "cuda")
 
-#: Seconds that a core takes to encode an entry: 9 to 20 ns with most compressors.
+#: Seconds that a CPU core needs to encode one entry: 9 to 20 ns with most compressors.
 _ENTRY_SECONDS = 10e-9
-#: Seconds that a GPU takes for a tensor of any size: some 20 kernels and 4 waits.
+#: Fixed GPU cost per tensor, in seconds: about 20 kernels and 4 synchronizations.
 _TENSOR_SECONDS = 2e-4
-_BUS_BYTES = 10e9  # a second, between the memories of CPU and GPU
+_BUS_BYTES = 10e9  # bytes per second between host and GPU
 
 
 def device_named(name: str) -> str:
-    """Give the member of `DEVICES` that a text names; `SettingError` if none fits."""
+    """Parse the name of one of `DEVICES`; raise `SettingError` for any other."""
     device = find(str(name), DEVICES)
     if device is None:
         msg = f"device: found {name!r}; {choices(str(name), DEVICES)}"
@@ -37,7 +37,7 @@ def device_named(name: str) -> str:
 
 
 def is_quicker_on_gpu(update: Mapping[str, Tensor]) -> bool:
-    """Whether a GPU encodes the update sooner, with the transfer and its waits."""
+    """Estimate whether a GPU encodes the update faster, including the transfer."""
     numel = sum(x.numel() for x in update.values())
     size = sum(x.nbytes for x in update.values())
     on_cores = _ENTRY_SECONDS * numel / torch.get_num_threads()
@@ -45,7 +45,7 @@ def is_quicker_on_gpu(update: Mapping[str, Tensor]) -> bool:
 
 
 def check_gpu() -> None:
-    """Say before training that there is no GPU for ``cuda``; `SettingError` then."""
+    """Raise `SettingError` if CUDA is unavailable; called before training starts."""
     if not torch.cuda.is_available():
         msg = (
             "CompressionMod: expected a GPU for device='cuda', found none that "
@@ -55,18 +55,18 @@ def check_gpu() -> None:
 
 
 class DeviceCodec(ModelCodec):
-    """The codec that a request asks for; it encodes on the CPU or the GPU.
+    """The codec that a request specifies, running on the CPU or the GPU.
 
     Parameters
     ----------
     request : Request
-        Names the compressor, and the step if clients share one.
+        Names the compressor, and the quantization step if clients share one.
     device : str
         One of `DEVICES`. ``auto`` uses the GPU for large updates if this process
         already uses CUDA, usually for training: starting CUDA takes longer than
         encoding most updates, and occupies GPU memory that others may need.
     weight : float
-        Number by which updates were multiplied.
+        Factor by which the update was multiplied.
     prefixes : sequence of str
         See `ModelCodec.apart`.
     """
@@ -95,13 +95,14 @@ class DeviceCodec(ModelCodec):
         lossless: Collection[str] = (),
         relative: Collection[str] = (),
     ) -> Encoded:
-        """Like `ModelCodec.encode`; the returned state is in CPU memory.
+        """Encode like `ModelCodec.encode`; the returned state is on the CPU.
 
-        Whatever fails on the GPU, usually for want of memory, the CPU does.
+        If encoding fails on the GPU, usually because it is out of memory, it is
+        repeated on the CPU.
         """
         takes_gpu = self.device == "cuda"
         if self.device == "auto":
-            # PyTorch gives this function no types.
+            # PyTorch has no type annotations for this function.
             in_use = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
             takes_gpu = in_use and is_quicker_on_gpu(update)
         if takes_gpu:
@@ -112,12 +113,12 @@ class DeviceCodec(ModelCodec):
                 data, after = encoded
                 after = {name: x.cpu() for name, x in after.items()}
                 groups = (group for group, _ in encoded.parts)
-                # Read back, payloads are in the memory of the CPU.
+                # Parse the bytes again to get payloads on the CPU.
                 read = read_payloads(data, layout_of(update))
                 payloads = (payload for _, payload in read)
                 parts = list(zip(groups, payloads, strict=True))
                 return Encoded(data, after, parts, encoded.tied)
-            except RuntimeError as error:  # cuBLAS and others have no class for it
+            except RuntimeError as error:  # cuBLAS and others raise no specific class
                 text = (
                     "CompressionMod: compression failed on the GPU, using the CPU: %s"
                 )

@@ -1,7 +1,8 @@
-"""Importance weights on a client: solved for when they are due.
+"""Computes importance weights on a client whenever they are due.
 
-The weights of a tensor are part of its compressor's state, which the client's memory
-stores. A new solution starts from the last one, and a lost memory loses the weights.
+A tensor's weights are part of its compressor's state, which is stored with the client's
+state. Each solution is warm-started from the previous one. If the client's state is
+lost, the weights are lost too.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from fl_lowrank.types import Importance, State
 
 from .trained import Trained
 
-#: The user's function: parameters, request and context in, gradients by name out.
+#: The user's function: takes parameters, request and context; returns gradients by
+#: name.
 GradientFn: TypeAlias = Callable[
     [dict[str, Tensor], Message, Context], Mapping[str, Tensor]
 ]
@@ -30,12 +32,12 @@ GradientFn: TypeAlias = Callable[
 
 @dataclass
 class Weighing:
-    """Renews the importance weights for one update.
+    """Refreshes the importance weights for one update.
 
     Attributes
     ----------
     needs : Mapping
-        Tensors that need weights, and where the compressors' state holds them.
+        The tensors that need weights, with the weights' keys in the compressor state.
     gradient : callable, optional
         The user's function, see `CompressionMod`.
     message, context
@@ -77,11 +79,11 @@ class Weighing:
         to_send: Mapping[str, Tensor],
         known: Mapping[str, Tensor],
     ) -> State:
-        """Solve for the weights that are due, and give the state with them.
+        """Solve for the weights that are due, and return the updated state.
 
-        They minimise the loss after the coming step, which is ``known`` plus what is
-        decoded from ``to_send``. One sequence of gradients serves all due tensors; the
-        others take their whole step meanwhile.
+        The weights minimize the loss after the coming step, which is ``known`` plus the
+        decoded ``to_send``. One sequence of gradients serves all tensors that are due,
+        while the other tensors take their full step.
 
         Parameters
         ----------
@@ -96,7 +98,7 @@ class Weighing:
         Raises
         ------
         InputError
-            If the user's function gives no usable gradients.
+            If the user's function returns no usable gradients.
         """
         due = {
             name: where
@@ -134,7 +136,7 @@ class Weighing:
 
 
 def _is_due(state: State, where: Importance, x: Tensor) -> bool:
-    """Whether a tensor has no weights of its size, or their time is over."""
+    """Return whether a tensor's weights are missing, of another size, or expired."""
     weights, age = state.get(where.weights), state.get(where.age)
     fits = weights is not None and weights.numel() == x.numel()
     return not fits or age is None or not bool(age.any())

@@ -1,6 +1,6 @@
-"""Restores a model that arrives compressed, before other mods or the app see it.
+"""Decodes a compressed global model before other mods or the app see it.
 
-The client keeps the model that it was sent last, and gets the changes of it.
+The client stores a reference model, and the server sends compressed deltas against it.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from fl_lowrank.wire.requests import REQUEST_KEY, STYPE, Request
 
 from .storage import Home, choose
 
-#: Gives the initial arrays of a training, as the server begins with.
+#: Returns the initial global model of a run.
 InitialFn: TypeAlias = Callable[[Context], ArrayRecord]
 
-#: Prefix of the names under which a stored reference notes its complex arrays.
+#: Prefix of the state keys that mark the complex arrays of a stored reference model.
 _COMPLEX = "complex/"
 
 
 def tell_initial(initial: InitialFn, context: Context) -> bytes:
-    """Give the fingerprints of the arrays that the client has by itself."""
+    """Return the fingerprints of the initial arrays that the client already has."""
     arrays = _made(initial, context)
     each = (tensors_of(ArrayRecord({name: arrays[name]})) for name in arrays)
     return b"".join(fingerprint(tensor).to_bytes(8, "little") for tensor in each)
@@ -55,16 +55,16 @@ def restore_model(
     request: Request,
     initial: InitialFn | None = None,
 ) -> None:
-    """Restore a message's compressed model in place; leave other messages alone."""
+    """Decode a message's compressed model in place; other messages stay unchanged."""
     records = list(message.content.array_records.items())
     array = records[0][1].get(REQUEST_KEY) if len(records) == 1 else None
     if array is None or array.stype != STYPE:
         return
     key, every = records[0]
     sent = Broadcast.unpack(array.data)
-    # A new record without that array, since several messages may share the old one.
+    # Build a new record, because several messages may share the old one.
     record = ArrayRecord({n: a for n, a in every.items() if n != REQUEST_KEY})
-    # The reference stores complex arrays as pairs of real numbers: note which ones.
+    # The reference stores complex arrays as pairs of reals, so record their names.
     pairs = {n for n, array in record.items() if array.dtype.startswith("complex")}
     notes = {
         _COMPLEX + name: torch.empty(0, dtype=torch.float32)
@@ -86,7 +86,7 @@ def restore_model(
         notes = memory.state
     arrays = {name: x.numpy() for name, x in model.items()}
     arrays |= {n: as_complex(x) for n, x in arrays.items() if _COMPLEX + n in notes}
-    sent.manifest.layout(layout_of_views(arrays))  # refuses names that are not there
+    sent.manifest.layout(layout_of_views(arrays))  # raises for unknown array names
     del message.content[key]
     for own in sent.manifest.records or [Record(key, tuple(arrays))]:
         views = {name: arrays[own.prefix + name] for name in own.names}

@@ -1,4 +1,4 @@
-"""What the log tells users of their settings, each thing once in a training."""
+"""Warnings about costly settings and app behavior, each logged once per run."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _SEVERAL = (
     "%s: %s receives several models at once, which are therefore sent uncompressed; to "
     "compress them, send them in one message"
 )
-#: Normalised squared error of an update from which on first rounds learn clearly less.
+#: With a larger NMSE per update, the first rounds learn noticeably less.
 _MUCH = 0.4
 _LOSS = (
     "%s: %s defers %.0f%% of each update's squared norm to later rounds. If that slows "
@@ -33,8 +33,7 @@ _ERROR_FLOOR = (
 )
 #: An update with a smaller NMSE is practically lossless, and causes no error floor.
 _NEGLIGIBLE_NMSE = 1e-4
-#: Smaller arrays cost next to nothing, however they are sent: entries, and their part
-#: of the model.
+#: Arrays below this number of entries, or this fraction of the model, are not reported.
 _LEAST_ENTRIES, _LEAST_FRACTION = 100, 0.01
 #: Warnings about models that the downlink does not compress, by reason. Each names the
 #: arrays, because other messages of the same run may well be compressed.
@@ -54,9 +53,9 @@ _WHOLE = {
         "arrays are still compressed lossily, unless exact=[...] lists those arrays"
     ),
 }
-#: Models of fewer bytes cost next to nothing.
+#: Uncompressed models below this total size in bytes are not reported.
 _SMALL_MODEL = 1 << 14
-#: Texts by the reason that a client tells, for arrays that it sends in another way.
+#: Warnings about arrays with a special encoding, by the reason that the client reports.
 _LOSSLESS = {
     "own": (
         "%s: what %s returns in %s does not depend on the model that it received, so "
@@ -111,12 +110,12 @@ _LOSSLESS = {
 
 @dataclass
 class Advice:
-    """Warns of what a setting costs, and names a better one.
+    """Warns about what a setting costs, and names a better one.
 
     Attributes
     ----------
     who : str
-        Name of the strategy.
+        Name of the strategy or wrapper, which prefixes each warning.
     """
 
     who: str = "Compressed"
@@ -124,17 +123,17 @@ class Advice:
     _floor: ErrorFloorDetector = field(default_factory=ErrorFloorDetector)
 
     def once(self, text: str, *about: object) -> None:
-        """Log a text, unless that was done before, whatever it was about."""
+        """Log a warning, unless the same template has been logged before."""
         if text not in self._said:
             self._said.add(text)
             log(WARNING, text, self.who, *about)
 
     def of_several_models(self, client: str) -> None:
-        """Say that a client gets several models at once, so that none is compressed."""
+        """Warn that a client receives several models at once, all uncompressed."""
         self.once(_SEVERAL, client)
 
     def of_loss(self, codec: ModelCodec, error: float) -> None:
-        """Say that a budget is so small that training is slower."""
+        """Warn if the byte budget is so small that it slows down training."""
         asked = codec.common
         if asked is not None and asked.nmse is None and error > _MUCH:
             better = replace(asked, nmse=_MUCH / 2.0)
@@ -155,9 +154,10 @@ class Advice:
             self.once(_ERROR_FLOOR, WINDOW, 100.0 * jitter)
 
     def of_whole_models(self, reason: str, asked: Collection[Asked]) -> None:
-        """Say why models travel whole, once that costs much.
+        """Warn that the downlink sends large models uncompressed, and why.
 
-        The first time it may be an exception, as a stored model that was better.
+        The first occurrence is ignored, because it may be an exception, such as a
+        return to an earlier, better model.
         """
         size = sum(about.sent.num_bytes for about in asked)
         is_first = reason not in self._said
@@ -166,7 +166,7 @@ class Advice:
             self.once(_WHOLE[reason], shown([*next(iter(asked)).sent.arrays]))
 
     def of_lossless_arrays(self, answer: Answer) -> None:
-        """Name the large arrays of a reply that are sent without loss, and say why."""
+        """Warn about a reply's large arrays that are sent losslessly, and say why."""
         layout = answer.parts.layout
         least = _LEAST_FRACTION * sum(t.numel for t in layout.values())
         by_reason = dict[str, list[str]]()
@@ -185,5 +185,5 @@ class Advice:
 
 
 def shown(names: Sequence[str]) -> str:
-    """Write the first names of arrays."""
+    """Format the first five array names for the log."""
     return ", ".join(map(repr, names[:5])) + (", ..." if names[5:] else "")

@@ -1,6 +1,6 @@
-"""Matches replies with requests, and tells compressed ones, refusals and errors apart.
+"""Matches replies with requests, and classifies compressed replies and errors.
 
-What a compressed reply says is read in `replies`.
+The module `replies` parses the contents of a compressed reply.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from fl_lowrank.wire.requests import REFUSAL_KEY, STYPE, TRAIN, Request
 
 from .ledger import Addressee, Purpose
 
-#: The request of a client that is to answer as it would without fl-lowrank.
+#: Placeholder request for a client that replies as it would without fl-lowrank.
 NO_REQUEST = Request(TRAIN, bytes(16), 0, (0, 0), 0, 0, 1.0, 0.0)
 NO_ARRAYS = "found 0 arrays in the reply; expected those of the trained model"
 OTHER_FORM = (
@@ -28,8 +28,8 @@ OTHER_FORM = (
     "same keys from all clients"
 )
 
-#: Flower's errors if no ClientApp has answered: the message or its reply was lost, the
-#: node has gone, or the app's process has died (``UNKNOWN`` in a simulation).
+#: Flower's error codes when no ClientApp replied: the message or its reply was lost,
+#: the node disconnected, or the app's process died (``UNKNOWN`` in a simulation).
 _UNANSWERED = (
     ErrorCode.UNKNOWN,
     ErrorCode.MESSAGE_UNAVAILABLE,
@@ -41,16 +41,16 @@ _UNANSWERED = (
 
 @dataclass(frozen=True)
 class Asked(Addressee):
-    """A message to a client that has not been answered yet.
+    """A message to a client whose reply is still outstanding.
 
     Attributes
     ----------
     sent : SentModel
-        The arrays for the client, before compression.
+        The model for the client, before compression.
     request : Request
         The request to the client's mod; `NO_REQUEST` if there is none.
     singly : bool
-        Whether the strategy needs this reply by itself, not only the mean of all.
+        Whether the strategy needs this client's individual update, not only the mean.
     """
 
     sent: SentModel
@@ -58,12 +58,12 @@ class Asked(Addressee):
     singly: bool = False
 
 
-#: A client's request, and its reply.
+#: A request with its reply.
 Heard: TypeAlias = tuple[Asked, Message]
 
 
 def purpose_of(message: Message) -> Purpose | None:
-    """Say what a message asks for; None if it holds no model, or is of another type."""
+    """Return a message's task; None unless it has a model to train or evaluate."""
     kind = message.metadata.message_type.partition(".")[0]
     if not message.content.array_records:
         return None
@@ -77,17 +77,17 @@ def purpose_of(message: Message) -> Purpose | None:
 def matched(
     who: str, asked: Collection[str], replies: Iterable[Message]
 ) -> tuple[dict[str, Message], dict[str, Message]]:
-    """Match replies with requests: give valid replies and errors by the requests' ids.
+    """Match replies with requests; return valid replies and errors by request ID.
 
-    A reply belongs to the client that the request went to, whatever the reply says.
-    Late and repeated replies are left out.
+    A reply is attributed to the client that the request was sent to, whatever the reply
+    claims. Late and repeated replies are discarded.
 
     Parameters
     ----------
     who : str
         Name of the strategy, for the log.
     asked : collection of str
-        Ids of the open requests.
+        Message IDs of the open requests.
     replies : iterable of Message
         Replies of any clients.
     """
@@ -96,7 +96,7 @@ def matched(
     for message in map(as_error, replies):
         request = message.metadata.reply_to_message_id
         if not request and message.has_error():
-            # Flower has not accepted the request, so it has no id.
+            # Flower did not accept the request, so it has no ID.
             text = (
                 "%s: a node disconnected after it was sampled, so its message was not "
                 "sent"
@@ -112,19 +112,19 @@ def matched(
 
 
 def is_unanswered(reply: Message) -> bool:
-    """Whether an error says that no ClientApp has answered, though one may later."""
+    """Return whether an error means that no ClientApp has replied so far."""
     return reply.has_error() and reply.error.code in _UNANSWERED
 
 
 def is_ours(reply: Message) -> bool:
-    """Whether a mod of fl-lowrank has written a reply, even if it is a refusal."""
+    """Return whether an fl-lowrank mod wrote a reply, which may be a refusal."""
     if reply.has_error():
         return False
     return is_compressed(reply) or as_error(reply) is not reply
 
 
 def as_error(reply: Message) -> Message:
-    """Turn an ordinary reply that holds the reason of a refusal into an error."""
+    """Convert a mod's refusal, which is sent as an ordinary reply, into an error."""
     if reply.has_error() or reply.content.array_records:
         return reply
     for record in reply.content.config_records.values():
@@ -134,18 +134,18 @@ def as_error(reply: Message) -> Message:
 
 
 def failed(reply: Message, reason: str) -> Message:
-    """Give an error in place of a reply."""
+    """Return an error message that replaces a reply."""
     error = Error(ErrorCode.MOD_FAILED_PRECONDITION, reason)
     return make_message(metadata=reply.metadata, error=error)
 
 
 def reply_bytes(message: Message) -> bytes:
-    """Give the one compressed array of a reply.
+    """Return the bytes of a reply's single compressed array.
 
     Raises
     ------
     WireError
-        If the reply is not one of `CompressionMod`.
+        If `CompressionMod` did not write the reply.
     """
     records = list(message.content.array_records.values())
     arrays = [array for record in records for array in record.values()]
@@ -164,16 +164,16 @@ def reply_bytes(message: Message) -> bytes:
 
 
 def is_compressed(message: Message) -> bool:
-    """Whether `CompressionMod` has written the arrays of a reply."""
+    """Return whether `CompressionMod` wrote the arrays of a reply."""
     records = message.content.array_records.values()
     return any(array.stype == STYPE for record in records for array in record.values())
 
 
 def most_common(forms: Sequence[Hashable]) -> list[bool]:
-    """Say which replies have the form that most of them have.
+    """Return for each reply whether it has the most common structure.
 
-    Flower ends the whole run when replies differ, so the others are left out. If no two
-    replies are alike, the app is at fault, and Flower decides.
+    Flower aborts the run when replies differ, so the minority is rejected. If no two
+    replies agree, the app is at fault, and all of them are left for Flower to report.
     """
     usual, count = max(Counter(forms).items(), key=lambda i: i[1], default=((), 0))
     if count == 1 and len(forms) > 2:
@@ -182,7 +182,7 @@ def most_common(forms: Sequence[Hashable]) -> list[bool]:
 
 
 def form_of_metrics(message: Message, *, lengths: bool) -> Hashable:
-    """Give the names of a reply's metrics, and of their lists the ``lengths``."""
+    """Return a reply's metric names, and optionally the ``lengths`` of its lists."""
     return tuple(
         (
             key,

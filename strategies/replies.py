@@ -1,4 +1,4 @@
-"""A compressed reply: what it says of itself, and the arrays as its client had them."""
+"""Parses compressed replies, and reconstructs the arrays that clients returned."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from fl_lowrank.wire.requests import Reply
 from .aggregation.restored import RestoredOnRead
 from .matching import Asked, is_compressed, reply_bytes
 
-#: No honest array changes by this much.
+#: No genuine array has entries of this magnitude, unless it had them before.
 _IMPOSSIBLE = 1e18
 _OF_NOTHING = "it holds a model that was trained on 0 examples"
 
@@ -39,7 +39,7 @@ def with_records(
     records: Mapping[str, ArrayRecord],
     weight: tuple[str, float] | None = None,
 ) -> Message:
-    """Give a reply like ``message`` with other arrays, and another weight."""
+    """Copy a reply with other arrays, and optionally another weight."""
     others = {
         key: record
         for key, record in message.content.items()
@@ -60,23 +60,23 @@ def with_records(
 
 @dataclass
 class Answer:
-    """A client's reply to a request to train, read but not yet decoded.
+    """A client's reply to a training request, parsed but not yet decoded.
 
     Attributes
     ----------
     asked : Asked
-        What is answered: the client, its request, and the model that it got.
+        The client, its request, and the model that it received.
     message, reply : Message and Reply
         The message from Flower, and what `CompressionMod` wrote in it.
     parts : Parts
-        Layouts of the reply's arrays, by the way in which they travel.
+        Layouts of the reply's compressed and exact arrays.
     num_examples : float
-        Examples of the training; 1 if the strategy weighs replies itself and the reply
-        has no number.
+        Number of training examples; 1 if the reply has none and the strategy weights
+        replies itself.
     weight : float
-        Number by which the client has multiplied the update.
+        Factor by which the client multiplied its update.
     update : Mapping
-        The decoded update; empty if only the sum of all is needed.
+        The decoded update; empty if only the sum of all updates is needed.
     """
 
     asked: Asked
@@ -89,12 +89,12 @@ class Answer:
 
     @classmethod
     def read(cls, asked: Asked, message: Message) -> Self:
-        """Read a reply's own description, and find its weights.
+        """Parse a reply's header and manifest, and determine its weights.
 
         Raises
         ------
         WireError
-            If the reply makes no sense, or lacks a number of examples that is needed.
+            If the reply is malformed, or lacks a required number of examples.
         """
         reply = Reply.unpack(reply_bytes(message))
         metrics, request = message.content.metric_records, asked.request
@@ -109,25 +109,26 @@ class Answer:
 
     @property
     def turn(self) -> Staged:
-        """The client's turn, which is applied if the reply counts as delivered."""
+        """The record of this update, which is committed if the reply is accepted."""
         return Staged(self.asked.client, self.reply.turn, self.weight)
 
     @property
     def lossy_names(self) -> list[str]:
-        """Names of the arrays that were compressed with loss."""
+        """Names of the arrays that were compressed lossily."""
         names = ModelCodec(self.asked.request.codec).lossy_names(self.parts.lossy)
         return [n for n in names if self.reply.manifest.way(n).travel != "lossless"]
 
     def exact(self) -> dict[str, Tensor]:
-        """Decode the exact arrays that have changed; `WireError` if damaged."""
+        """Decode the changed exact arrays; raise `WireError` if they are corrupted."""
         reply = self.reply
         return decode_exact(reply.exact, self.parts.exact, reply.manifest.bits)
 
     @cached_property
     def degenerate(self) -> frozenset[str]:
-        """Exact arrays in which sane numbers have become NaN, infinite or absurd.
+        """Exact arrays in which ordinary values have become NaN, infinite or huge.
 
-        Counters and statistics may otherwise differ between clients.
+        No stricter test applies, because counters and running statistics may differ
+        widely between clients.
         """
         names = set()
         for name, tensor in self.exact().items():
@@ -145,12 +146,13 @@ class Answer:
         return frozenset(names)
 
     def content_on_read(self) -> RecordDict:
-        """Give the content that the client had written; arrays are decoded when read.
+        """Return the reply's original content, with arrays that are decoded lazily.
 
-        With a feedback that has a sum of memories they hold only what this reply sent.
+        With an aggregated feedback state, as in EF21, the arrays reflect only what this
+        reply sent.
         """
 
-        @cpu_by_default()  # since the app's code reads
+        @cpu_by_default()  # the app's code calls this
         def restore(key: str) -> ArrayRecord:
             if not self.update:
                 lossy = self.parts.lossy
@@ -163,7 +165,7 @@ class Answer:
         return with_records(self.message, arrays).content
 
     def whole(self) -> Message:
-        """Give the reply as its client had written it, but for compression errors."""
+        """Return the reply as the client's app wrote it, up to compression error."""
         updates = {name: [x.reshape(-1)] for name, x in self.update.items()}
         sent, factor = self.asked.sent, self.asked.request.unit / self.weight
         records = records_of(sent, self.parts, self.exact(), updates, factor, [self])
@@ -171,7 +173,7 @@ class Answer:
 
 
 def evaluated(reply: Message, sent: SentModel) -> Message:
-    """Give a reply to an evaluation with the arrays that its client had written."""
+    """Restore the arrays of a reply to an evaluation."""
     if not is_compressed(reply):
         return reply
     answer = Reply.unpack(reply_bytes(reply))
@@ -189,11 +191,12 @@ def records_of(
     factor: float = 1.0,
     answers: Sequence[Answer] = (),
 ) -> dict[str, ArrayRecord]:
-    """Give a reply's arrays: exact ones, and others plus ``factor`` times an update.
+    """Reconstruct a reply's records from its exact arrays and its updates.
 
-    An update comes flat, in parts, and is the mean of those of the ``answers``.
-    Unchanged arrays, and those that clients keep, are as they were sent to the client.
-    Compressed ones stay in the range to which all clients have clamped them.
+    A compressed array is the sent array plus ``factor`` times its update, clamped to
+    the range that all clients clamped it to. Each update is flat, comes in slices, and
+    is the mean over ``answers``. Unchanged and personalized arrays are those that the
+    client was sent.
     """
     arrays = {}
     for name, layout in parts.layout.items():

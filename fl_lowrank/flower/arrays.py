@@ -1,6 +1,6 @@
-"""Reads Flower's arrays in place, names them, and writes them.
+"""Reads Flower's arrays without copying, names them across records, and writes them.
 
-Complex numbers are read as pairs of real ones, in an additional last dimension of two.
+A complex array is read as a real array with an additional last dimension of size two.
 """
 
 from __future__ import annotations
@@ -32,25 +32,25 @@ from ..wire.requests import REQUEST_KEY, STYPE
 from .coalescing import tied_in
 from .internals import NUMPY
 
-#: Most heads of arrays that are cached; a model's arrays come again in every message.
+#: Number of cached ``.npy`` headers; every message of a run repeats the same ones.
 _MAX_HEADS = 4096
-#: A reply may add arrays with this many times the model's entries, or `_MOST_NEW`.
+#: A reply may add this many times the model's entries, or `_MOST_NEW` if that is more.
 _MOST_NEW_SHARE = 8
 _MOST_NEW = 1 << 20
-#: Entries that are converted at a time.
+#: Number of entries that are converted at a time.
 _PIECE = 1 << 16
 #: An array with a larger squared norm is a mask, such as one of ``finfo.min``.
 _MASK_SQUARE = 1e36
 
 
 class Model:
-    """The arrays of one message, by names that both ends use.
+    """A snapshot of all arrays of a message, under names that both ends agree on.
 
     Attributes
     ----------
     records : tuple of Record
-        The message's ArrayRecords. Arrays of the first one keep their names, those of
-        others are called ``record/name``.
+        The message's ArrayRecords. Arrays of the first record keep their names; the
+        others are named ``record/name``.
     arrays : dict
         Arrays by these names.
 
@@ -59,7 +59,7 @@ class Model:
     records : Mapping
         ArrayRecords of the message.
     asked : Model, optional
-        The arrays of the request, if the message is a reply; records keep its prefixes.
+        If the message is a reply, the model of its request, whose prefixes are reused.
     """
 
     def __init__(
@@ -85,12 +85,12 @@ class Model:
 
     @cached_property
     def views(self) -> dict[str, NDArray[Any]]:
-        """The arrays' numbers, as views of their bytes that cannot be changed.
+        """Read-only NumPy views of the arrays' bytes.
 
         Raises
         ------
         InputError
-            If torch has no dtype for an array.
+            If PyTorch does not support an array's dtype.
         """
         out = {}
         for name, array in self.arrays.items():
@@ -128,7 +128,7 @@ class Model:
 
     @cached_property
     def num_bytes(self) -> int:
-        """Uncompressed size of the arrays; Flower sends equal ones once."""
+        """Uncompressed size of the arrays; Flower sends equal arrays only once."""
         tied = tied_in(self.arrays)
         arrays = (array for name, array in self.arrays.items() if name not in tied)
         return sum(prod(a.shape) * np.dtype(a.dtype).itemsize for a in arrays)
@@ -136,18 +136,19 @@ class Model:
 
 @dataclass(frozen=True)
 class Parts:
-    """The arrays of a reply, by the way in which they travel.
+    """The layout of a reply, split into compressed and exact arrays.
 
     Attributes
     ----------
     manifest : Manifest
-        The reply's description.
+        The reply's manifest.
     records : tuple of Record
         Records of the reply.
     layout : Mapping
         Layouts of all arrays.
     lossy, exact : Mapping
-        Layouts of the compressed arrays, and of the exact ones that were sent.
+        Layouts of the compressed arrays, and of the exact arrays that the reply
+        contains.
     """
 
     manifest: Manifest
@@ -157,7 +158,7 @@ class Parts:
     exact: Layout
 
     def new_form(self, name: str) -> tuple[str, tuple[int, ...]]:
-        """Give dtype and shape of an array whose form the request does not give."""
+        """Return the dtype and shape of an array that is new or has changed them."""
         dtype, shape = self.layout[name].dtype, self.layout[name].shape
         kind = torch.empty(0, dtype=dtype).numpy().dtype
         if name in self.manifest.complex and shape[-1:] == (2,) and kind.kind == "f":
@@ -165,7 +166,7 @@ class Parts:
         return str(kind), tuple(shape)
 
     def unlike(self, most: Parts) -> str | None:
-        """Say how the arrays differ from those of most replies; None if they do not."""
+        """Describe how the arrays differ from those of most replies, or return None."""
         own, usual = (
             {record.key + "/" + name for record in p.records for name in record.names}
             for p in (self, most)
@@ -185,16 +186,17 @@ class Parts:
 
 
 class SentModel(Model):
-    """The arrays that clients were sent, with the patterns of the request.
+    """The model that was sent to clients, with the array patterns of the request.
 
     Parameters
     ----------
     records : Mapping
         ArrayRecords of the request.
     patterns : iterable of str
-        Patterns of arrays that travel exactly.
+        Patterns of the arrays that are sent exactly.
     personal : iterable of str
-        Patterns of arrays that clients keep; those of the server do not change.
+        Patterns of personalized arrays, which clients keep and the server never
+        changes.
     """
 
     def __init__(
@@ -209,12 +211,12 @@ class SentModel(Model):
         self.personal = {n for n in self.arrays if any(fnmatchcase(n, p) for p in kept)}
 
     def parts_of(self, manifest: Manifest, key: str = "") -> Parts:
-        """Say how the arrays of a reply travel; ``key`` is that of its first record.
+        """Work out a reply's layout from its manifest; ``key`` names its first record.
 
         Raises
         ------
         WireError
-            If the manifest does not fit the arrays that were sent.
+            If the manifest does not match the model that was sent.
         """
         layout = manifest.layout(self.layout)
         new = sum(t.numel for t in manifest.new.values())
@@ -259,13 +261,13 @@ def snapshot(arrays: Mapping[str, Array]) -> ArrayRecord:
 
 
 def views_of(arrays: Mapping[str, Array]) -> dict[str, NDArray[Any]]:
-    """Give the numbers of one record; see `Model.views`."""
+    """Return read-only views of one record's arrays; see `Model.views`."""
     return Model({"": arrays}).views
 
 
 @lru_cache(maxsize=_MAX_HEADS)
 def _read_head(head: bytes) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
-    """Read the head before the numbers, in the first version of NumPy's format."""
+    """Parse a header of version 1.0 of the ``.npy`` format."""
     file = BytesIO(head)
     npy.read_magic(file)
     shape, is_fortran, dtype = npy.read_array_header_1_0(file)
@@ -276,7 +278,7 @@ def _read_head(head: bytes) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
 
 
 def layout_of_views(views: Mapping[str, NDArray[Any]]) -> dict[str, TensorLayout]:
-    """Names, shapes and dtypes of a model, in order."""
+    """Return the names, shapes and dtypes of a model's arrays, in order."""
     return {
         name: TensorLayout(view.shape, _torch_dtype(view.dtype))
         for name, view in views.items()
@@ -285,7 +287,7 @@ def layout_of_views(views: Mapping[str, NDArray[Any]]) -> dict[str, TensorLayout
 
 @lru_cache(maxsize=_MAX_HEADS)
 def _torch_dtype(dtype: np.dtype[Any]) -> torch.dtype:
-    """Give torch's name for a dtype; `TypeError` or `ValueError` if it has none."""
+    """Convert a NumPy dtype; raise `TypeError` or `ValueError` if PyTorch lacks it."""
     return torch.from_numpy(np.empty(0, dtype)).dtype
 
 
@@ -300,13 +302,13 @@ def tensors_of(record: ArrayRecord) -> dict[str, Tensor]:
     Raises
     ------
     InputError
-        If torch has no dtype for an array.
+        If PyTorch does not support an array's dtype.
     """
     return copies_of(views_of(record))
 
 
 def check_initial(who: str, arrays: object) -> None:
-    """Refuse a model that is no ArrayRecord; `SettingError` says how to make one."""
+    """Raise `SettingError` unless the initial model is an ArrayRecord."""
     if not isinstance(arrays, ArrayRecord):
         kind = type(arrays).__name__
         msg = (
@@ -317,7 +319,7 @@ def check_initial(who: str, arrays: object) -> None:
 
 
 def only_arrays(message: Message, what: str) -> ArrayRecord:
-    """Give the only ArrayRecord; `ProtocolError` if there is not exactly one."""
+    """Return a message's only ArrayRecord, or raise `ProtocolError`."""
     records = list(message.content.array_records.values())
     if len(records) != 1:
         msg = (
@@ -331,12 +333,12 @@ def only_arrays(message: Message, what: str) -> ArrayRecord:
 def check_same_model(
     before: Layout, after: Layout, names: Iterable[str] | None = None
 ) -> None:
-    """Refuse a reply whose arrays differ from the received ones.
+    """Check that a reply's arrays have the layout of the received ones.
 
     Raises
     ------
     ProtocolError
-        If arrays differ, out of all or of ``names``; the message names the first.
+        If any array differs, or any of ``names`` if given; the message names the first.
     """
     names = before.keys() | after.keys() if names is None else names
     wrong = sorted(name for name in names if before.get(name) != after.get(name))
@@ -351,15 +353,16 @@ def check_same_model(
 
 
 def in_array(data: bytes, key: str = REQUEST_KEY) -> ArrayRecord:
-    """Put bytes into the only array of a record, which Flower carries unchanged."""
+    """Wrap bytes in a record with a single array, which Flower sends unchanged."""
     array = Array(dtype="uint8", shape=(len(data),), stype=STYPE, data=data)
     return ArrayRecord({key: array})
 
 
 def record_of_views(views: Mapping[str, NDArray[Any]]) -> ArrayRecord:
-    """Write arrays as `Array(view)` does, but in a third of the time.
+    """Build a record as `Array(view)` would, but in a third of the time.
 
-    Flower makes each of them anew for the dictionary, and once more for the record.
+    Flower's constructors create each array twice: for the dictionary, and for the
+    record.
     """
     record = ArrayRecord()
     for name, view in views.items():
@@ -370,7 +373,7 @@ def record_of_views(views: Mapping[str, NDArray[Any]]) -> ArrayRecord:
 
 @lru_cache(maxsize=_MAX_HEADS)
 def _head(dtype: np.dtype[Any], shape: tuple[int, ...]) -> bytes:
-    """Write what stands before the numbers, as `_read_head` reads it."""
+    """Write the ``.npy`` header that `_read_head` parses."""
     head = BytesIO()
     fields = {"descr": npy.dtype_to_descr(dtype), "fortran_order": False}
     npy.write_array_header_1_0(head, fields | {"shape": shape})
@@ -378,27 +381,27 @@ def _head(dtype: np.dtype[Any], shape: tuple[int, ...]) -> bytes:
 
 
 def array_of(parts: Iterable[Tensor], dtype: str, shape: Iterable[int]) -> Array:
-    """Write the parts of a flat tensor as an array; complex numbers come as pairs.
+    """Build an Array from the slices of a flat tensor; complex values come as pairs.
 
-    The bytes are those of Flower's own arrays, and the only memory that is taken.
+    The bytes equal those that Flower would write, and are the only large allocation.
     """
     kind, shape = np.dtype(dtype), tuple(shape)
     head = _head(kind, shape)
-    # Allocated at once, since growing takes several times as much; zeros take no memory
-    # until something is written.
+    # Preallocate, because a growing buffer needs several times the RAM. Zero pages take
+    # no RAM until they are written.
     file = BytesIO(bytes(len(head) + prod(shape) * kind.itemsize))
     file.write(head)
     real = np.empty(0, kind).real.dtype
-    with np.errstate(over="ignore"):  # overflow gives infinity, as in plain strategies
+    with np.errstate(over="ignore"):  # overflow gives infinity, as in plain Flower
         for piece in chain.from_iterable(torch.split(part, _PIECE) for part in parts):
             file.write(piece.numpy().astype(real).data)
     return Array(dtype, shape, NUMPY, file.getvalue())
 
 
 def record_of(tensors: Mapping[str, Tensor], like: ArrayRecord) -> ArrayRecord:
-    """Convert tensors to arrays, with the order and dtypes of ``like``.
+    """Convert tensors to a record with the order and dtypes of ``like``.
 
-    Integers lose their fraction, as when torch loads the means of plain strategies.
+    Conversion to integers truncates, as when PyTorch loads a mean from plain Flower.
     """
     return ArrayRecord(
         {
@@ -411,10 +414,10 @@ def record_of(tensors: Mapping[str, Tensor], like: ArrayRecord) -> ArrayRecord:
 def conformed(
     record: ArrayRecord, like: ArrayRecord, floats: Collection[str] = ()
 ) -> ArrayRecord:
-    """Give a record the order and dtypes of ``like``; arrays that fit are not copied.
+    """Return a record in the order and dtypes of ``like``, copying only to convert.
 
-    Arrays that only ``like`` has are left out; those that only the record has stay.
-    Arrays named in ``floats`` do not become integers.
+    Arrays that only ``like`` has are omitted, and arrays that only ``record`` has are
+    kept. Arrays named in ``floats`` are not converted to integers.
     """
     order = [name for name in like if name in record]
     ordered = ArrayRecord({n: record[n] for n in dict.fromkeys([*order, *record])})
@@ -430,11 +433,11 @@ def conformed(
 
 
 def as_real(array: NDArray[Any]) -> NDArray[Any]:
-    """Convert complex numbers to pairs in a last dimension."""
+    """Convert complex values to pairs of reals in a new last dimension."""
     return np.stack((array.real, array.imag), -1)
 
 
 def as_complex(array: NDArray[Any]) -> NDArray[Any]:
-    """Join the pairs that `as_real` has made to complex numbers."""
+    """Convert pairs of reals back to complex values; the inverse of `as_real`."""
     pairs = np.ascontiguousarray(array)
     return pairs.view(np.result_type(pairs.dtype, np.complex64))[..., 0]

@@ -33,7 +33,7 @@ _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
 
 
 def is_plain(value: Plain) -> bool:
-    """Whether `pack` can write a value."""
+    """Return whether `pack` can serialize a value."""
     if value is None or isinstance(value, bool | int | float | str):
         return True
     if isinstance(value, np.ndarray):
@@ -52,7 +52,7 @@ def is_plain(value: Plain) -> bool:
 
 
 def pack(value: Plain) -> list[bytes]:
-    """Write a plain value; give the bytes in pieces, to spare a copy."""
+    """Serialize a plain value; the bytes are returned in pieces to avoid a copy."""
     blobs: list[bytes] = []
     head = json.dumps(_described(value, blobs)).encode()
     parts = [_HEAD.pack(_MAGIC, VERSION, len(head)), head, *blobs]
@@ -60,12 +60,12 @@ def pack(value: Plain) -> list[bytes]:
 
 
 def unpack(data: bytes) -> Plain:
-    """Read what `pack` has written.
+    """Deserialize what `pack` wrote.
 
     Raises
     ------
     WireError
-        If the bytes are anything else, or damaged.
+        If the bytes are corrupted, or have another format.
     """
     body = checked(data, "checkpoint")
     if len(body) < _HEAD.size:
@@ -83,7 +83,7 @@ def unpack(data: bytes) -> Plain:
 
 
 def _described(value: Plain, blobs: list[bytes]) -> Any:
-    """Give a value as JSON, and append its arrays to ``blobs``."""
+    """Return the JSON form of a value, and append its arrays to ``blobs``."""
     match value:
         case np.generic():
             return value.item()
@@ -137,7 +137,7 @@ def _name_in_torch(value: torch.dtype | torch.layout) -> str:
 
 
 class _Reader:
-    """Rebuilds values, taking their arrays in the order in which they were written."""
+    """Rebuilds values, reading their arrays in the order in which they were written."""
 
     def __init__(self, blobs: memoryview) -> None:
         self._blobs = blobs

@@ -1,1 +1,1 @@
-"""Memories of clients and server, and the protocol that keeps them in agreement."""
+"""Error-feedback state of clients and server, and the protocol that synchronizes it."""

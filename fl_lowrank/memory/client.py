@@ -1,8 +1,8 @@
-"""The client's side of the memory protocol, as a value and pure functions.
+"""The client's side of the error-feedback protocol: its state, and pure functions.
 
-A turn is one encoded update. It stays *pending* until a later request tells whether the
-server has applied it; only then is the memory settled. Ids of turns are random, so two
-different payloads never share one.
+Each encoded update (a *turn*) has a random ID, so that two different payloads never
+share one. An update stays *pending* until a later request says whether the server
+applied it. Only then does the client commit the update to its state, or roll it back.
 """
 
 from __future__ import annotations
@@ -23,32 +23,34 @@ from ..wire.manifest import Manifest
 from ..wire.older_texts import without_ahead
 from ..wire.requests import Request, Ticket
 
-#: In place of a feedback's name: the memory is a reference, a whole model.
+#: Stored instead of a method's name if the state is the downlink's reference model.
 REFERENCE = "reference"
-_NOTE = b"FN"  # before the names of the arrays in a pending payload
+_NOTE = b"FN"  # marks a pending payload that begins with its layout
 
 
 @dataclass(frozen=True)
 class Memory:
-    """What a client remembers between messages; saved before a reply leaves.
+    """The state that a client keeps between messages; saved before a reply is sent.
 
     Attributes
     ----------
     fid, epoch, seen
-        Training, reset and last request that the memory belongs to.
+        ID of the run, state generation, and ID of the last request.
     base : int
-        Id of the last settled turn that the memory contains; 0 for none.
+        ID of the last committed update; 0 for none.
     tensors : dict
-        Memory of the feedback: changes of the model, divided by `Request.scale`, and
-        times the client's weight if the server keeps a sum of memories.
+        State of the error-feedback method, such as the residual. The unit is a model
+        delta divided by `Request.scale`, and multiplied by the client's weight if the
+        server keeps an aggregated feedback state.
     pending : tuple of int and bytes, optional
-        Id and payload of the turn that the server may or may not have applied. Without
-        a payload the tensors are already what the turn leaves if it is applied.
+        ID and payload of the update that the server may or may not have applied. If the
+        payload is empty, ``tensors`` already assumes that the update is applied.
     before : Mapping, optional
-        The tensors as they were before the pending turn, and will be again if it is
-        lost. None if a lost turn leaves them as they are.
+        The tensors before the pending update, which a rollback restores. None if a
+        rollback leaves ``tensors`` unchanged.
     error_dropped : bool
-        An error was dropped, and no reply that says so has arrived yet.
+        Whether a residual was discarded, and the server has not yet acknowledged a
+        reply that reports it.
     state : dict
         State of the compressors (warm starts, importance weights).
     """
@@ -66,7 +68,7 @@ class Memory:
 
 
 def new_turn() -> int:
-    """Draw 64 random bits, never 0."""
+    """Draw an update ID: 64 random bits, never 0."""
     return secrets.randbits(64) or 1
 
 
@@ -82,7 +84,7 @@ def check_deadline(request: Request) -> None:
 
 
 def tell_loss(who: str, error: WireError) -> None:
-    """Log that a memory is lost, since its pending turn cannot be read."""
+    """Log that the state was reset because its pending update cannot be read."""
     text = (
         "%s: the error-feedback state was reset, because its last update cannot be "
         "read: %s"
@@ -91,12 +93,12 @@ def tell_loss(who: str, error: WireError) -> None:
 
 
 def admit(memory: Memory | None, request: Request) -> Memory:
-    """Accept a request; begin a new memory if it is of another training or feedback.
+    """Accept a request; start a new state if the run or the method has changed.
 
     Raises
     ------
     ProtocolError
-        If the request is old or repeated.
+        If the request is outdated or repeated.
     """
     if memory is None or memory.fid != request.fid:
         memory = Memory(request.fid, request.feedback, request.epoch)
@@ -112,19 +114,19 @@ def admit(memory: Memory | None, request: Request) -> Memory:
 
 
 def settle(memory: Memory | None, request: Request, layout: Layout) -> Memory:
-    """Admit a request, and bring the memory in line with what it says was applied.
+    """Accept a request, and commit or roll back the pending update accordingly.
 
-    An update that was lost is not sent again: training has gone on since, and makes up
-    for it by itself. What was remembered before stays.
+    A lost update is not sent again, because training has continued and makes up for it.
+    The residual from before that update is kept.
 
-    An error that cannot be kept is dropped, and every reply says so until one has
-    arrived. The memory is lost if its pending turn is from an older version and cannot
-    be read.
+    A residual that cannot be kept is discarded, and every reply reports this until one
+    is acknowledged. The state is reset if its pending update was written by an older
+    release and cannot be read.
 
     Returns
     -------
     Memory
-        The memory, without a pending turn.
+        The state, without a pending update.
 
     Raises
     ------
@@ -165,10 +167,10 @@ def settle(memory: Memory | None, request: Request, layout: Layout) -> Memory:
 def under_way(
     memory: Memory, feedback: Feedback, turn: int, layout: Layout, sent: Encoded
 ) -> Memory:
-    """Make a turn the pending one.
+    """Record an update as pending.
 
-    An error is stored as the turn leaves it: that is most likely what counts next, and
-    then it need not be computed, or written, again.
+    A residual is stored as if the update were applied. That is the likely outcome, so
+    the residual usually need not be computed or written again.
     """
     if feedback.has_share:
         return replace(memory, pending=(turn, closed(layout, sent[0])))
@@ -177,24 +179,21 @@ def under_way(
 
 
 def _left(memory: Memory, feedback: Feedback, sent: Tensors) -> dict[str, Tensor]:
-    """Give what an update leaves of the tensors if it is applied."""
+    """Return the state's tensors after an update has been applied."""
     own = {key: memory.tensors[key] for key in feedback.keys(sent)}
     return memory.tensors | feedback.after(own, sent)
 
 
 def closed(layout: Layout, payload: bytes) -> bytes:
-    """Join a payload with the layout of its arrays, as a pending turn keeps it.
-
-    The next request may have other arrays.
-    """
+    """Pack a pending payload with its layout, since the next request's may differ."""
     inside = Manifest(new=layout).pack()
     return b"".join((_NOTE, len(inside).to_bytes(4, "little"), inside, payload))
 
 
 def opened(data: bytes, layout: Layout) -> tuple[Layout, bytes]:
-    """Split a pending payload into the layout of its arrays and their bytes.
+    """Split a packed pending payload into its layout and its bytes.
 
-    Older releases stored no layout if the arrays were those of the request.
+    Older releases stored no layout if it equaled that of the request.
     """
     if not data.startswith(_NOTE):
         return layout, data
@@ -204,16 +203,16 @@ def opened(data: bytes, layout: Layout) -> tuple[Layout, bytes]:
 
 
 def _emptied(memory: Memory) -> Memory:
-    """Empty a memory, except for its training, epoch and last request."""
+    """Return an empty state with the same run, generation and last request."""
     return Memory(memory.fid, memory.feedback, memory.epoch, memory.seen)
 
 
 def _lost(memory: Memory, request: Request, feedback: Feedback) -> Memory:
-    """Continue with an empty memory after the last turn that the server has applied.
+    """Return an empty state that continues from the server's last applied update.
 
-    If the server keeps a sum of memories, base 0 tells it of the loss. Otherwise an
-    empty memory may follow any turn. It takes that turn as its base, or it would count
-    as lost again when the next turn does not arrive.
+    If the server keeps an aggregated feedback state, a base of 0 signals the loss.
+    Otherwise an empty state may follow any update. It adopts the last applied update as
+    its base, so that it is not reset again if the next update is lost.
     """
     if feedback.has_share:
         return _emptied(memory)
@@ -222,9 +221,9 @@ def _lost(memory: Memory, request: Request, feedback: Feedback) -> Memory:
 
 
 def _has_other_shapes(memory: Memory, feedback: Feedback, layout: Layout) -> bool:
-    """Whether arrays of a request have another shape than in the memory.
+    """Return whether an array has different shapes in the request and in the state.
 
-    Arrays that only the memory or only the request has do not matter.
+    Arrays that occur in only one of the two are ignored.
     """
     shapes = {
         key: tuple(t.shape)

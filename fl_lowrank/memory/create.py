@@ -1,4 +1,4 @@
-"""Creates the server's memories for the setting ``memory`` of `Compressed`."""
+"""Creates the server's error-feedback state for the ``memory`` setting."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MemoryMode: TypeAlias = Literal["sum", "per-node"]
 
 
 def memory_mode(given: str) -> MemoryMode:
-    """Give the mode that a text names; `SettingError` if there is none."""
+    """Parse the ``memory`` setting; raise `SettingError` for an unknown mode."""
     modes = get_args(MemoryMode)
     return cast(MemoryMode, word("Compressed", "memory", given, modes))
 
@@ -28,12 +28,12 @@ def memory_mode(given: str) -> MemoryMode:
 def memory_folder(
     mode: MemoryMode, folder: Path | None, checkpoint: Path | None
 ) -> Path | None:
-    """Choose the folder for the vectors of single clients; None in mode ``sum``.
+    """Choose the folder for the per-client state; None in mode ``sum``.
 
     Raises
     ------
     SettingError
-        If a folder is named in mode ``sum``.
+        If a folder is given in mode ``sum``.
     """
     if mode == "sum":
         if folder is not None:
@@ -54,7 +54,7 @@ def memory_folder(
 def memories_of(
     feedback: Feedback, folder: Path | None, plain: Mapping[str, Any] | None
 ) -> Memories:
-    """Create the memories of a new training, or restore what ``plain`` gives of one."""
+    """Create the state of a new run, or restore it from the state dict ``plain``."""
     if folder is None or not feedback.has_share:
         return Memories.resumed(feedback, plain) if plain else Memories(feedback)
     if not plain:

@@ -1,4 +1,4 @@
-"""Mode ``per-node``: the server also keeps every client's shared vectors, on disk."""
+"""Mode ``per-node``: the server keeps a copy of each client's state on disk."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from .vector_files import VectorFiles
 
 @dataclass
 class PerClientMemories(Memories):
-    """Memories that know the vectors of each client, not only their sum.
+    """Server state that holds each client's vectors in addition to their sum.
 
-    A lost memory or an evicted client is subtracted from the sum exactly, and costs
-    nobody else. The mean is over the clients that answer. A strategy that looks at
-    single replies gets each client's own estimate.
+    A client that loses its state or is evicted is subtracted from the sum exactly, so
+    other clients are unaffected. The mean is taken over the responding clients. A
+    strategy that needs individual updates gets the estimate for each client.
 
     Attributes
     ----------
@@ -36,7 +36,7 @@ class PerClientMemories(Memories):
     _gone: dict[str, Tensor] = field(default_factory=dict)
 
     def check_memories(self) -> None:
-        """Reset all memories if vectors are gone, as with an old checkpoint."""
+        """Reset all clients if any vectors are missing, as with an old checkpoint."""
         gone = [c for c, m in self._applied().items() if not self.files.has(c, m)]
         if gone:
             text = (
@@ -47,12 +47,12 @@ class PerClientMemories(Memories):
             self.reset()
 
     def open(self, client: str, asked: Request = UNADDRESSED) -> Request:
-        """Address a request; its reply tells anew whether the memory is lost."""
+        """Open a request; only its reply shows whether the client's state is lost."""
         self._lost.discard(client)
         return super().open(client, asked)
 
     def _other_memory(self, client: str, base: int, applied: int) -> None:
-        """Let a client with an empty memory join anew; refuse all others."""
+        """Let a client with an empty state rejoin; reject any other mismatch."""
         if base == 0:
             self._lost.add(client)
         else:
@@ -65,28 +65,30 @@ class PerClientMemories(Memories):
         sent: Mapping[str, Tensor],
         per_weight: float = 1.0,
     ) -> dict[str, Tensor]:
-        """Move a client's vectors by what it has sent, exactly as the client does.
+        """Apply a client's message to the copy of its state, as the client does.
+
+        The result is bit for bit the client's own.
 
         Parameters
         ----------
         client : str
             Key of the client.
         turn : int
-            Id of the turn.
+            ID of the update.
         sent : Mapping
             Decoded tensors of its message.
         per_weight : float
-            The client's examples in this round, for each that its vectors count for.
+            The client's number of examples in this round, divided by its weight.
 
         Returns
         -------
         dict
-            The client's own estimate of its update, float64, in weighted units.
+            The estimate of the client's update, in float64 and weighted units.
 
         Raises
         ------
         ProtocolError
-            If the vectors are damaged; all memories are reset after this round.
+            If the stored vectors are corrupted; all clients are reset after this round.
         """
         old: dict[str, Tensor] = {}
         applied = self.clients.get(client, AppliedTurn()).applied
@@ -97,7 +99,7 @@ class PerClientMemories(Memories):
                 self._reset = True
                 raise
         joins = not applied or client in self._lost
-        known = {} if joins else old  # lacks arrays that travelled exactly so far
+        known = {} if joins else old  # omits arrays that were always sent exactly
         before = {k: known.get(k, torch.zeros_like(v)) for k, v in sent.items()}
         moved = {k: v for k, v in old.items() if k not in sent and not joins}
         moved |= self.feedback.moved(before, sent)
@@ -111,11 +113,11 @@ class PerClientMemories(Memories):
         return {k: before[k].to(torch.float64) + v for k, v in sent.items()}
 
     def learn(self, examples: Mapping[str, float]) -> None:
-        """Learn how many examples clients had; no sum needs to be reset for it."""
+        """Record the clients' numbers of examples; this mode never needs a reset."""
         self.examples.learn(examples)
 
     def estimate(self, name: str) -> Iterator[Tensor]:
-        """Give the mean update of one tensor over the clients that answered."""
+        """Yield the mean update of one tensor over the responding clients."""
         if self.feedback.over_members:
             yield from super().estimate(name)
             return
@@ -125,7 +127,7 @@ class PerClientMemories(Memories):
             yield self.feedback.estimate(old, new, weight, weight)[name]
 
     def _total_of(self, name: str) -> dict[str, Tensor]:
-        """Give the sum without the vectors of clients that have lost their memory."""
+        """Return the sum without the vectors of clients that lost their state."""
         summed = super()._total_of(name)
         return {
             k: v - self._gone[k] if k in self._gone else v for k, v in summed.items()
@@ -135,7 +137,7 @@ class PerClientMemories(Memories):
         _add(self.total, self._change)
 
     def apply(self, turns: Iterable[Staged], round_: int) -> None:
-        """Apply all turns that were tracked."""
+        """Apply all tracked updates."""
         super().apply(turns, round_)
         self._forget()
         self.settled()
@@ -145,7 +147,7 @@ class PerClientMemories(Memories):
         super()._end_round()
 
     def _forget(self) -> None:
-        """Forget what was tracked."""
+        """Clear the sums of the tracked updates."""
         self._lost.clear()
         self._before, self._arrived, self._change, self._gone = {}, {}, {}, {}
 

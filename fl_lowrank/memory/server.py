@@ -1,8 +1,9 @@
-"""The server's side of the memory protocol.
+"""The server's side of the error-feedback protocol.
 
-`Memories` knows the last applied turn of each client and, for feedbacks with a share,
-the sum of all clients' memories. A round is a transaction: its turns are staged, then
-all applied or none.
+The server tracks the last applied update (*turn*) of each client. For methods such as
+EF21 and DIANA (`Feedback.has_share`), it also keeps the aggregated feedback state: the
+sum of all clients' states. A round is a transaction: its updates are staged, and then
+either all committed or all rolled back.
 """
 
 from __future__ import annotations
@@ -23,37 +24,37 @@ from ..feedback import Feedback
 from ..wire.requests import TRAIN, Reply, Request, Ticket
 from .usual import UsualExamples
 
-#: Entries of a tensor that are handled at a time.
+#: Number of tensor entries that are processed at a time.
 SLICE = 2**16
-#: What is asked of all clients of a round begins with this; see `Memories.open`.
+#: Template of all requests; `Memories.open` fills in a client's IDs.
 UNADDRESSED = Request(TRAIN, bytes(16), 0, (0, 0), 0, 0, 1.0, math.inf)
-#: A sum of memories is reset if its weights are this many times more unequal than the
-#: clients' numbers of examples.
+#: The aggregated state is reset if the ratio of weight to number of examples differs by
+#: more than this factor between clients.
 _MOST_UNEQUAL = 4.0
 
 
 def keep(part: Tensor) -> None:
-    """Default for ``give_back``: frees nothing."""
+    """Do nothing; the default for ``give_back``."""
     del part
 
 
 def new_fid() -> bytes:
-    """Give a new training its id, 128 random bits."""
+    """Draw the ID of a new run: 128 random bits."""
     return secrets.token_bytes(16)
 
 
 @dataclass
 class AppliedTurn:
-    """The server's notes on one client: O(1), whatever the model.
+    """The server's record of a client's last applied update; its size is constant.
 
     Attributes
     ----------
     applied : int
-        Id of the client's last applied turn in this epoch; 0 for none.
+        ID of the update; 0 if there is none in this state generation.
     num_examples : float
-        Weight of the client's memory in the sum.
+        Weight of the client in the aggregated state.
     round : int
-        Round in which the turn was applied.
+        Round in which the update was applied.
     """
 
     applied: int = 0
@@ -63,7 +64,7 @@ class AppliedTurn:
 
 @dataclass(frozen=True)
 class Staged:
-    """A turn that is applied if the round succeeds."""
+    """An update that is applied if the round succeeds."""
 
     client: str
     turn: int
@@ -72,33 +73,34 @@ class Staged:
 
 @dataclass
 class Memories:
-    """State of all memories of one training, in mode ``sum``.
+    """The server's error-feedback state of one run, in mode ``sum``.
 
     Attributes
     ----------
     feedback : Feedback
-        The feedback around the clients' compressors.
+        The error-feedback method.
     fid : bytes
-        Id of the training.
+        ID of the run.
     epoch : int
-        Random id; a new one resets all memories.
+        State generation: a random ID whose change makes all clients reset their state.
     start : int
-        First part of all tickets; grows with each start of the server.
+        First part of all request IDs; increases with each start of the server.
     clients : dict
-        The last applied turn of each client, by client key.
+        The last applied update of each client, by client key.
     total : dict
-        Sum of all memories in weighted units, float64; only for feedbacks with a share.
+        The aggregated state: the weighted sum of all clients' states, in float64. Empty
+        unless `Feedback.has_share`.
     num_resets : int
-        How often all memories were reset.
+        Number of times that the state of all clients was reset.
     examples : UsualExamples
-        Usual numbers of examples of the clients, for their weights in the sum.
+        The clients' typical numbers of examples, which determine their weights.
     weighted : bool
-        Whether errors that clients keep are multiplied by their numbers of examples, as
-        in trainings that began with a release before 0.6.
+        Whether clients multiply their residuals by their numbers of examples, as in
+        runs that started before release 0.6.
     divisor : float
-        Weight by which the sum of this round's updates is divided.
+        Total weight by which the sum of this round's updates is divided.
     staged : list of Staged
-        Turns of this round.
+        The updates of this round.
     """
 
     feedback: Feedback
@@ -119,7 +121,7 @@ class Memories:
     _reset: bool = False
 
     def plain(self) -> dict[str, Any]:
-        """Give the state that must survive a restart; tickets need not."""
+        """Return the state dict for a checkpoint; open requests are not saved."""
         return {
             "fid": self.fid.hex(),
             "epoch": self.epoch,
@@ -135,7 +137,7 @@ class Memories:
 
     @classmethod
     def resumed(cls, feedback: Feedback, plain: Mapping[str, Any], **more: Any) -> Self:
-        """Continue from what `plain` gave; all tickets are newer than before."""
+        """Restore a state dict; all new request IDs are greater than earlier ones."""
         return cls(
             feedback,
             bytes.fromhex(plain["fid"]),
@@ -150,13 +152,14 @@ class Memories:
         )
 
     def weight(self, client: str, *, singly: bool) -> float:
-        """Give the weight of a client's next update; 0 for its number of examples.
+        """Return the weight of a client's next update; 0 means its number of examples.
 
-        An error that its client keeps counts by the examples of the round in which it
-        is sent, so that the server weighs such updates; a strategy that looks at single
-        replies does so itself. In a sum of memories a client keeps the weight of its
-        first turn. In trainings that are `weighted` it has its usual one, and keeps it
-        where the strategy weighs replies.
+        With classic error feedback the weight is 1, and the server (or a strategy that
+        needs individual updates) weights the update. A residual thus counts by the
+        examples of the round in which it is sent. In an aggregated state, a client
+        keeps the weight of its first update. In `weighted` runs a client uses its
+        typical number of examples, and keeps its weight if the strategy needs
+        individual updates.
         """
         if not (self.feedback.has_share or self.weighted):
             return 1.0
@@ -167,8 +170,8 @@ class Memories:
         return 1.0 if singly else self.examples.of(client)
 
     def open(self, client: str, asked: Request = UNADDRESSED) -> Request:
-        """Address a request to a client, for its next turn, and close its older one."""
-        if self._reset:  # left to do if no round has ended since
+        """Open a request for a client's next update, and close its previous request."""
+        if self._reset:  # still due if no round has ended since
             self.reset()
         self._seq += 1
         ticket = self._open[client] = self.start, self._seq
@@ -187,8 +190,8 @@ class Memories:
         Raises
         ------
         ProtocolError
-            If the reply is late, repeated or of another training or epoch, or was made
-            with another memory than the server knows.
+            If the reply is late, repeated, from another run or state generation, or
+            based on a different client state than the server expects.
         """
         if self._open.get(client) != reply.ticket:
             msg = f"it is late or repeated: request {reply.ticket} is not open"
@@ -202,7 +205,7 @@ class Memories:
             self._other_memory(client, reply.base, applied)
 
     def _other_memory(self, client: str, base: int, applied: int) -> None:
-        """Refuse a turn that was made with another memory than the one in the sum."""
+        """Reject an update whose base is not the client's part of the aggregate."""
         del client
         if base == 0:
             self._reset = True
@@ -223,20 +226,20 @@ class Memories:
         *,
         weight: float = 0.0,
     ) -> None:
-        """Note the turns of this round, and the float64 sum of their updates.
+        """Stage the updates of this round, with their float64 sum ``arrived``.
 
-        ``weight`` is what the updates count for in the sum. ``give_back`` frees parts
-        of the sum while estimates are made, unless the sum is to be committed.
+        ``weight`` is the total weight of the updates. ``give_back`` frees parts of the
+        sum as `estimate` consumes them, unless the sum is needed for the commit.
         """
         self.divisor, self.staged = weight, staged
-        self._arrived |= arrived  # beside what was summed as it came, if anything was
+        self._arrived |= arrived  # in addition to what was summed on arrival
         self._give_back = keep if self.feedback.has_share else give_back
 
     def estimate(self, name: str) -> Iterator[Tensor]:
-        """Yield the mean update of one tensor, in units of what was summed, once.
+        """Yield the mean update of one tensor, in the units of the sum; call it once.
 
-        It comes flat, in slices of `SLICE` entries, since models are large. Parts of
-        the sum that need not be committed are freed on the way.
+        To save RAM, the tensor is yielded flat, in slices of `SLICE` entries. Parts of
+        the sum that the commit does not need are freed along the way.
         """
         if not self.feedback.has_share:
             for part in torch.split(self._arrived.pop(name).reshape(-1), SLICE):
@@ -254,12 +257,12 @@ class Memories:
         return {name: self.total[name]} if name in self.total else {}
 
     def commit(self, round_: int) -> None:
-        """Apply the staged turns."""
+        """Apply the staged updates, and end the round."""
         self.apply(self.staged, round_)
         self._end_round()
 
     def apply(self, turns: Iterable[Staged], round_: int) -> None:
-        """Apply turns, while other requests stay open."""
+        """Apply updates, while other requests stay open."""
         if self.feedback.has_memory:
             for turn in turns:
                 self.clients[turn.client] = AppliedTurn(turn.turn, turn.weight, round_)
@@ -267,15 +270,15 @@ class Memories:
             self._add_shares()
 
     def _add_shares(self) -> None:
-        """Add to the sum what clients have added to their memories."""
+        """Add to the aggregated state what the clients have added to theirs."""
         for name, share in self.feedback.share(self._arrived).items():
             known = self.total.get(name)
             self.total[name] = share if known is None else known.add_(share)
 
     def learn(self, examples: Mapping[str, float]) -> None:
-        """Learn how many examples the clients of a committed round had.
+        """Record the clients' numbers of examples in a committed round.
 
-        The sum of memories is reset if its weights no longer fit the clients' data.
+        The aggregated state is reset if its weights no longer match these numbers.
         """
         self.examples.learn(examples)
         ratios = [
@@ -292,7 +295,7 @@ class Memories:
             self.reset()
 
     def roll_back(self) -> None:
-        """Apply none of the staged turns; the clients will take them back."""
+        """Discard the staged updates; the clients will roll them back."""
         self._end_round()
 
     def _end_round(self) -> None:
@@ -304,26 +307,26 @@ class Memories:
             self.reset()
 
     def evict(self, clients: Iterable[str]) -> None:
-        """Take clients' memories out of the sum, between rounds.
+        """Discard the state of some clients, between rounds.
 
-        The server does not know one client's part of the sum, so all memories are
-        reset.
+        The server cannot subtract a single client from an aggregated state, so in that
+        case the state of all clients is reset.
         """
         known = [c for c in clients if self.clients.pop(c, None) is not None]
         if known and self.feedback.has_share:
             self.reset()
         elif self.feedback.has_memory:
-            # Told of a turn that is not theirs, these clients begin anew. Told of none,
-            # a client whose only turn was applied would take it for lost, and send it
-            # again.
+            # An unknown update ID makes these clients reset their state. With ID 0, a
+            # client whose only update was applied would consider it lost, and roll it
+            # back.
             self.clients |= {c: AppliedTurn(secrets.randbits(64) or 1) for c in known}
 
     def silent_since(self, round_: int) -> list[str]:
-        """Name the clients whose last applied turn is older than a round."""
+        """List the clients whose last applied update is older than a round."""
         return [c for c, m in self.clients.items() if m.round < round_]
 
     def reset(self) -> None:
-        """Reset all memories: a new epoch."""
+        """Reset the state of all clients by starting a new state generation."""
         self.epoch = secrets.randbits(64)
         self.clients.clear()
         self.total = {}
@@ -334,7 +337,7 @@ class Memories:
 def slices(
     first: Mapping[str, Tensor], second: Mapping[str, Tensor]
 ) -> Iterator[tuple[dict[str, Tensor], dict[str, Tensor]]]:
-    """Cut tensors of one size into slices, in pairs; ``first`` may hold none."""
+    """Yield matching slices of equally sized tensors; ``first`` may be empty."""
     a, b = ({k: v.reshape(-1) for k, v in t.items()} for t in (first, second))
     for begin in range(0, max(v.numel() for v in b.values()), SLICE):
         end = begin + SLICE

@@ -1,9 +1,7 @@
-"""What is usual of a training's clients, learned from their replies.
+"""Statistics of the clients' replies: typical numbers of examples and update norms.
 
-Their numbers of examples: in a sum of memories each client has a weight, and a client
-that joins anew must get the one that fits its data.
-
-An update whose norm is far above the usual ones cannot be true, and is refused.
+The numbers of examples determine the clients' weights in an aggregated feedback state,
+also when a client rejoins. The norms let the server reject absurdly large updates.
 """
 
 from __future__ import annotations
@@ -17,12 +15,11 @@ from typing import Any, NamedTuple, TypeVar
 
 from ..errors import ProtocolError, SettingError, WireError
 
-#: A new number counts for at least this part of a usual one. With less, a client whose
-#: data have shrunk to a hundredth decides for too long; with more, numbers that vary
-#: make the mean vary.
+#: Minimum weight of a new number of examples in its running mean. A smaller weight
+#: reacts too slowly when a client's data shrink 100-fold; a larger one makes the mean
+#: noisy.
 _LEAST_WEIGHT = 0.3
-#: No true update is this long for each example; sums of such numbers are still finite
-#: in float32.
+#: No genuine update has a larger norm, and sums of such values are finite in float32.
 _IMPOSSIBLE = 1e18
 _NUM_REMEMBERED = 1000
 #: The typical norm is at least this fraction of the model's norm, and of the largest
@@ -38,12 +35,12 @@ _Update = TypeVar("_Update")
 def num_examples(
     metrics: Mapping[str, Mapping[str, Any]], key: str, *, optional: bool = False
 ) -> float:
-    """Read a reply's number of examples; 1 if it has none and that is ``optional``.
+    """Read a reply's number of examples; 1 if it is missing and ``optional``.
 
     Raises
     ------
     WireError
-        If the number is missing or unusable; the message says what to write.
+        If the number is missing or invalid.
     """
     if optional and not any(key in record for record in metrics.values()):
         return 1.0
@@ -72,33 +69,33 @@ def num_examples(
 
 @dataclass
 class UsualExamples:
-    """Usual numbers of examples of clients, whose memories are in a sum.
+    """Each client's typical number of examples, for an aggregated feedback state.
 
     Attributes
     ----------
     clients : dict
-        Geometric mean of each client's numbers, and how many there were, by client key:
-        ten times as many examples and a tenth of them are then equally unusual.
+        Running geometric mean of each client's numbers, and their count, by client key.
+        The geometric mean treats a tenfold increase and decrease alike.
     """
 
     clients: dict[str, tuple[float, int]] = field(default_factory=dict)
 
     def plain(self) -> dict[str, Any]:
-        """Give the state that must survive a restart."""
+        """Return the state dict for a checkpoint."""
         return {"clients": {client: [*mean] for client, mean in self.clients.items()}}
 
     @classmethod
     def resumed(cls, plain: Mapping[str, Any] | None) -> UsualExamples:
-        """Continue from what `plain` gave; older checkpoints have none of it."""
+        """Restore a state dict; older checkpoints have none."""
         means = plain["clients"] if plain else {}
         return cls({client: tuple(mean) for client, mean in means.items()})
 
     def of(self, client: str) -> float:
-        """Give a client's usual number of examples, or 0 before its first reply."""
+        """Return a client's typical number of examples; 0 before its first reply."""
         return self.clients.get(client, (0.0, 0))[0]
 
     def learn(self, examples: Mapping[str, float]) -> None:
-        """Learn from the numbers of examples in a round's replies."""
+        """Update the means with the numbers of examples of one round."""
         for client, number in examples.items():
             usual, count = self.clients.get(client, (number, 0))
             weight = max(1.0 / (count + 1), _LEAST_WEIGHT)

@@ -1,11 +1,11 @@
-"""The clients' shared vectors on the server's disk, one file for each applied turn.
+"""Stores the server's copy of each client's state, in one file per applied update.
 
-A turn's file is written before the turn is applied, under the turn's id; the file of
-the turn before is removed afterwards. So a checkpoint always finds the files that it
-names. Only files of clients in the round are touched.
+The file is written under the update's ID before the update is applied, and the previous
+file is removed afterwards. A checkpoint therefore always finds the files that it refers
+to. Only the files of participating clients are touched.
 
-On a full disk a client's vectors are lost. The memories notice that when they next read
-the vectors; then all are reset, and the training goes on.
+If the disk is full, a client's vectors are lost. The server notices at the next read,
+resets the state of all clients, and continues the run.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from ..flower.serialization import pack, unpack
 
 
 class VectorFiles:
-    """Vectors of one training's clients.
+    """The files with the clients' vectors of one run.
 
     Parameters
     ----------
     folder : Path
-        Folder of this server alone; made if need be.
+        A folder that only this server uses; created if necessary.
     fid : bytes
-        Id of the training.
+        ID of the run.
 
     Raises
     ------
     SettingError
-        If the folder cannot be made, for another reason than a full disk.
+        If the folder cannot be created, for any reason other than a full disk.
     """
 
     def __init__(self, folder: Path, fid: bytes) -> None:
@@ -54,7 +54,7 @@ class VectorFiles:
                 raise SettingError(msg) from error
 
     def write(self, client: str, turn: int, vectors: Mapping[str, Tensor]) -> None:
-        """Write a client's vectors as they are after a turn, if there is room."""
+        """Write a client's vectors after an update; log the first failure."""
         path, parts = self._path(client, turn), pack(dict(vectors))
         try:
             write_atomically(path, parts)
@@ -69,12 +69,12 @@ class VectorFiles:
             self._told = True
 
     def read(self, client: str, turn: int) -> dict[str, Tensor]:
-        """Give a client's vectors after a turn.
+        """Read a client's vectors after an update.
 
         Raises
         ------
         ProtocolError
-            If their file is gone or damaged.
+            If the file is missing or corrupted.
         """
         try:
             vectors: dict[str, Tensor] = unpack(self._path(client, turn).read_bytes())
@@ -84,17 +84,17 @@ class VectorFiles:
         return vectors
 
     def has(self, client: str, turn: int) -> bool:
-        """Whether there is a file of a client's turn."""
+        """Return whether the file of a client's update exists."""
         return self._path(client, turn).exists()
 
     def note_checkpoint(self, turns: Mapping[str, int]) -> None:
-        """Keep the files that the newest checkpoint names, until the next one."""
+        """Protect the files of the newest checkpoint until the next one is written."""
         self._in_checkpoint = self._paths(turns)
 
     def keep_only(self, turns: Mapping[str, int]) -> None:
-        """Remove all files except those of these turns, and of the checkpoint."""
+        """Remove all files except those of these updates and of the checkpoint."""
         kept = self._paths(turns) | self._in_checkpoint
-        with suppress(OSError):  # a file that stays only takes room
+        with suppress(OSError):  # a leftover file only takes disk space
             for path in self.folder.iterdir():
                 if path not in kept:
                     path.unlink()
@@ -103,6 +103,6 @@ class VectorFiles:
         return {self._path(client, turn) for client, turn in turns.items()}
 
     def _path(self, client: str, turn: int) -> Path:
-        # A client chooses its key, which may hold anything.
+        # The client chooses its key, so the key is not safe as a file name.
         name = hashlib.sha256(client.encode()).hexdigest()[:32]
         return self.folder / f"{name}-{turn:016x}"

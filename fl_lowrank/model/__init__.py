@@ -1,4 +1,4 @@
-"""A whole model's update as one byte string: encoding, decoding and sums."""
+"""Encodes, decodes and sums the update of a complete model as one byte string."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tells by their numbers what arrays are; `travel` says what follows from that."""
+"""Classifies arrays by their values: masks, symmetric matrices, moments and others.
+
+The encoding policy uses these predicates to find arrays that must be lossless.
+"""
 
 from __future__ import annotations
 
@@ -11,32 +14,32 @@ from numpy.typing import NDArray
 
 from ..sampling import Arrays, Entries, sample
 
-#: An array counts as pruned if more than this share of it has become 0.
+#: An array counts as pruned if more than this fraction of its entries has become 0.
 _PRUNED = 0.05
-#: Largest difference between a symmetric matrix and its transpose, over its largest
-#: entry, or of a sum from one: what rounding leaves.
+#: Rounding tolerance for symmetry, relative to the largest entry, and for a sum of one.
 _ROUNDING = 1e-4
-_MOST_LEFT = 0.25  # of what varies in mean squares, once squared means are taken away
-_EPSILON = 1e-6  # what rounding leaves of a mean in float32
-#: The constant c for both moments of Adam is 53 with its usual rates.
+#: Fraction of the mean squares' variance that squared means may leave unexplained.
+_MOST_LEFT = 0.25
+_EPSILON = 1e-6  # relative rounding error of a mean in float32
+#: Bound c in ``m^2 <= c v`` for Adam's moments; it is 53 with the default betas.
 _MOMENTS = 60.0
-#: Of a root mean square: the median of ordinary weights is 0.3 to 1 of it.
+#: Threshold on the median magnitude over the RMS; ordinary weights have 0.3 to 1.
 _SMALL = 0.25
-#: Mean squared part of its numbers that the other end may lack of an array with many
-#: small ones. Ordinary networks, which have none, lack up to 0.1 of theirs.
+#: Tolerable mean squared relative error in an array with many small entries. Ordinary
+#: networks, which have no such arrays, reach up to 0.1.
 _MOST_LOST = 0.25
-_FIRST = 4096  # entries that tell most arrays apart
-_NEARER = 4.0  # times, by squares, than the array of the same name
-_FEWEST = 8  # entries of an array that may come from another one
-_MOST = 32  # entries by which moments are recognised
-#: No app has this many models of one form, but a model may have this many layers.
+_FIRST = 4096  # entries tested first; they rule out most arrays
+_NEARER = 4.0  # required ratio of squared distances in `nearest`
+_FEWEST = 8  # smaller arrays are not matched with others
+_MOST = 32  # entries sampled to recognize moments
+#: Beyond this many arrays of one shape, they are layers rather than alternative models.
 _MOST_ALIKE = 1000
 
 
 def is_infinite(old: NDArray[Any], new: NDArray[Any]) -> bool:
-    """Whether an array holds infinite numbers, which have no distance to others.
+    """Return whether an array has infinite entries, for which no delta exists.
 
-    A NaN that training has made is left to be refused later.
+    A NaN that training has produced does not count, so that it is rejected later.
     """
     with np.errstate(invalid="ignore", over="ignore"):
         total = old.sum() + new.sum()
@@ -47,15 +50,16 @@ def is_infinite(old: NDArray[Any], new: NDArray[Any]) -> bool:
 
 
 def is_no_update(old: NDArray[Any], new: NDArray[Any]) -> bool:
-    """Whether a part of an array's change is of no use in this turn.
+    """Return whether an array is a changed binary mask, or has just been pruned.
 
-    Masks jump between 0 and 1, and pruned entries must be 0, not nearly 0.
+    An approximate update is useless for both: masks jump between 0 and 1, and pruned
+    entries must be exactly 0.
     """
     if all(
         holds(x, lambda part: (part == 0.0) | (part == 1.0)) for x in (new, old)
     ) and not np.array_equal(old, new):
         return True
-    # Training hardly ever hits 0, so the second count is rare.
+    # Training rarely produces exact zeros, so the second count is seldom needed.
     least = _PRUNED * new.size
     if np.count_nonzero(new == 0.0) <= least:
         return False
@@ -65,10 +69,11 @@ def is_no_update(old: NDArray[Any], new: NDArray[Any]) -> bool:
 def nearest(
     names: Iterable[str], sent: Arrays, trained: Arrays
 ) -> dict[str, Literal["zero", "other"]]:
-    """Name arrays that are much nearer to something else than to the one that was sent.
+    """Find trained arrays that are much closer to something else than to their input.
 
-    Near to ``"zero"`` are changes of the model. Near to an ``"other"`` array is the
-    answer of a client that chooses among several models, and returns the best one.
+    ``"zero"`` means that the client returned a delta instead of new values. ``"other"``
+    means that the array is close to a received array of another name, as when a client
+    picks the best of several models.
     """
     alike: dict[tuple[int, ...], list[str]] = {}
     for name, x in sent.items():
@@ -80,19 +85,20 @@ def nearest(
             continue
         parts = [sample(sent[name]) for name in every]
         parts += [sample(trained[every[i]]) for i in own]
-        # Infinite entries, as in masks, count as 0, which is near to none.
+        # Infinite entries, as in attention masks, are treated as 0.
         both = np.nan_to_num(np.stack(parts), posinf=0.0, neginf=0.0)
         before, after = both[: len(every)], both[len(every) :]
         to_own, to_zero = np.sum((after - before[own]) ** 2, 1), np.sum(after**2, 1)
         to_other = np.full(len(own), np.inf)
         if math.prod(shape) >= _FEWEST and 1 < len(every) <= _MOST_ALIKE:
-            # One product for all pairs takes less time than all the rest; around their
-            # mean equal arrays have no distance.
+            # One matrix product gives the distances of all pairs cheaply. Centering
+            # first avoids cancellation, so that equal arrays have distance 0.
             after, before = after - before.mean(0), before - before.mean(0)
             squares = np.sum(after**2, 1)[:, None] + np.sum(before**2, 1)
             to_other = np.min(squares - 2.0 * after @ before.T, 1).clip(0.0)
         for place, i in enumerate(own):
-            # A small array is near to all small ones, and made from none of them.
+            # A small array is close to every small array without being derived from
+            # one.
             if _NEARER * to_other[place] < min(to_own[place], to_zero[place]):
                 bases[every[i]] = "other"
             elif _NEARER * to_zero[place] < to_own[place]:
@@ -101,16 +107,15 @@ def nearest(
 
 
 def statistics(names: Collection[str], sent: Arrays, trained: Arrays) -> dict[str, str]:
-    """Find arrays whose entries must fit each other, or those of another array.
+    """Find arrays whose entries must be consistent with each other or another array.
 
     Returns
     -------
     dict
-        The reason by name. ``"symmetric"`` matrices, as covariances, must stay positive
-        definite. Second ``"moments"``, by which an optimizer divides its steps, must
-        not be zero where first ones are not.
-        ``"squares"`` are means of numbers, and of their squares: the small difference
-        of the two is a variance, and its users take its root.
+        The reason, by array name. ``"symmetric"``: matrices such as covariances, which
+        must stay positive definite. ``"moments"``: an optimizer's second moments, which
+        must not be zero where the first moments are nonzero. ``"squares"``: means and
+        mean squares, whose small difference is a variance and must not become negative.
     """
     reasons = dict[str, str]()
     firsts: dict[tuple[int, ...], list[Entries]] = {}
@@ -127,7 +132,7 @@ def statistics(names: Collection[str], sent: Arrays, trained: Arrays) -> dict[st
             firsts.setdefault(new.shape, []).append(part**2)
         elif new.any() and (new >= 0.0).all() and (old >= 0.0).all() and not old.all():
             squares[name] = part
-    # By Cauchy and Schwarz, m^2 <= c v for the moments m and v of one array.
+    # By the Cauchy-Schwarz inequality, the moments of one array satisfy m^2 <= c v.
     stacked = {shape: np.stack(parts) for shape, parts in firsts.items()}
     for name, part in squares.items():
         beside = stacked.get(trained[name].shape)
@@ -137,9 +142,10 @@ def statistics(names: Collection[str], sent: Arrays, trained: Arrays) -> dict[st
 
 
 def _means_of_squares(names: Collection[str], trained: Arrays) -> set[str]:
-    """Name arrays of means and of mean squares of the same numbers, by pairs.
+    """Find pairs of arrays that hold the means and the mean squares of the same data.
 
-    The squares of the means make up most of the mean squares, and never exceed them.
+    In such a pair, the squared means explain most of the mean squares, and never exceed
+    them.
     """
     alike, pairs = dict[tuple[int, ...], list[str]](), set[str]()
     for name in names:
@@ -147,7 +153,7 @@ def _means_of_squares(names: Collection[str], trained: Arrays) -> set[str]:
             alike.setdefault(trained[name].shape, []).append(name)
     for group in alike.values():
         x = np.stack([sample(trained[name], _MOST) for name in group])
-        # How the differences of all pairs vary, beside the entries of the first one.
+        # Compare the variance of each pair's difference with that of its first array.
         first, second = (part - part.mean(1, keepdims=True) for part in (x, x * x))
         varies, others = ((part * part).sum(1) for part in (first, second))
         unexplained = varies[:, None] + others - 2.0 * first @ second.T
@@ -161,35 +167,35 @@ def _means_of_squares(names: Collection[str], trained: Arrays) -> set[str]:
 
 
 def is_positive(x: NDArray[Any]) -> bool:
-    """Whether all entries are above zero."""
+    """Return whether all entries are greater than zero."""
     return holds(x, lambda part: part > 0.0)
 
 
 def leaves_range(x: NDArray[Any], arrives: NDArray[Any]) -> bool:
-    """Whether numbers that are not below zero arrive there, or as zeros."""
+    """Return whether a non-negative array is decoded with negatives or new zeros."""
     if not holds(x, lambda part: part >= 0.0):
         return False
     return bool(((arrives < 0.0) | ((arrives <= 0.0) & (x > 0.0))).any())
 
 
 def has_one_sign(x: NDArray[Any]) -> bool:
-    """Whether no two entries have different signs."""
+    """Return whether all entries are non-negative, or all are non-positive."""
     return holds(x, lambda part: part >= 0.0) or holds(x, lambda part: part <= 0.0)
 
 
 def leaves_sign(x: NDArray[Any], arrives: NDArray[Any], most: float) -> bool:
-    """Whether numbers of one sign arrive off by more than a part of themselves.
+    """Return whether an array of one sign has a relative error above ``most``.
 
-    They may be variances, probabilities or non-negative factors.
+    Such arrays may be variances, probabilities or non-negative factors.
     """
     if not has_one_sign(x):
         return False
-    with np.errstate(invalid="ignore"):  # of infinite numbers
+    with np.errstate(invalid="ignore"):  # for infinite entries
         return bool((np.abs(arrives - x) > most * np.abs(x)).any())
 
 
 def is_no_weight(x: NDArray[Any]) -> bool:
-    """Whether an array holds symmetric matrices, or shares that sum to one."""
+    """Return whether an array holds symmetric matrices, or vectors that sum to one."""
     if x.size < 2 or not np.isfinite(x).all() or not x.any():
         return False
     sums = (x.sum(axis, dtype=np.float64) for axis in (0, -1))
@@ -200,10 +206,10 @@ def is_no_weight(x: NDArray[Any]) -> bool:
 
 
 def is_uneven(x: Entries, lost: Entries) -> bool:
-    """Whether most numbers are small beside the largest, and do not arrive.
+    """Return whether most entries are small relative to the RMS, and are being lost.
 
-    So it is with weights of features in their own units. A step that all entries share
-    is too coarse for most, so that they would never be sent, or not in time.
+    This is typical of the weights of unscaled features. A shared quantization step is
+    too coarse for most of them, so they would be sent late or never.
     """
     size, lost = abs(x), abs(lost)
     there = np.isfinite(size) & (size > 0.0)
@@ -214,10 +220,10 @@ def is_uneven(x: Entries, lost: Entries) -> bool:
 
 
 def is_symmetric(x: NDArray[Any]) -> bool:
-    """Whether an array holds square matrices that equal their transposes."""
+    """Return whether an array holds symmetric matrices in its last two dimensions."""
     if x.ndim < 2 or x.shape[-1] != x.shape[-2] or x.shape[-1] < 2 or not x.size:
         return False
-    row, column = x[..., 0, :], x[..., :, 0]  # which tell most apart
+    row, column = x[..., 0, :], x[..., :, 0]  # a quick test that rules out most arrays
     if np.abs(row - column).max() > 0.1 * np.abs(row).max():
         return False
     difference = np.abs(x - x.swapaxes(-1, -2)).max()
@@ -225,5 +231,5 @@ def is_symmetric(x: NDArray[Any]) -> bool:
 
 
 def holds(x: NDArray[Any], test: Callable[[NDArray[Any]], Any]) -> bool:
-    """Whether a test holds everywhere; most arrays fail it in their first entries."""
+    """Return whether all entries pass a test, trying the first entries first."""
     return bool(test(x.reshape(-1)[:_FIRST]).all() and test(x).all())

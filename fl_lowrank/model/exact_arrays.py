@@ -1,4 +1,4 @@
-"""Arrays that travel exactly by their names or dtypes, which both ends know."""
+"""Selects the arrays that are sent exactly because of their name or dtype."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ import torch
 from ..numerics.entries import working_dtype
 from ..wire.payloads import TensorLayout
 
-#: Arrays that are statistics rather than parameters, by the names torch gives them.
+#: BatchNorm running statistics, by their names in PyTorch.
 BUFFERS = ("*running_mean", "*running_var", "*num_batches_tracked")
-#: Names of statistics in other frameworks, and those of spectral normalisation. Clients
-#: of the first release must be told of them.
+#: Running statistics in other frameworks, and the vectors of spectral normalization.
+#: Requests list these patterns, because clients of the first release do not know them.
 OTHER_STATISTICS = (
     *("*moving_mean", "*moving_var", "*moving_variance", "*batch_stats*"),
     *("*weight_u", "*weight_v", "*parametrizations.*._u", "*parametrizations.*._v"),
@@ -22,14 +22,14 @@ OTHER_STATISTICS = (
 
 
 def is_exact(name: str, dtype: torch.dtype, patterns: Iterable[str] = ()) -> bool:
-    """Whether an array travels exactly, by its dtype or its name."""
+    """Return whether an array is sent exactly because of its dtype or name."""
     if not dtype.is_floating_point:
         return True
     return any(fnmatchcase(name, p) for p in (*BUFFERS, *patterns))
 
 
 def is_statistic(name: str, dtype: str) -> bool:
-    """Whether an array counts or averages, and is trained by nobody."""
+    """Return whether an array is a counter or running statistic, not a parameter."""
     names = (*BUFFERS, *OTHER_STATISTICS)
     return not dtype.startswith(("float", "complex")) or any(
         fnmatchcase(name, pattern) for pattern in names
@@ -41,7 +41,7 @@ def split_layout(
     patterns: Iterable[str] = (),
     ruled: Collection[str] = (),
 ) -> tuple[dict[str, TensorLayout], dict[str, TensorLayout]]:
-    """Give the layouts of the compressed arrays and of the exact ones.
+    """Split a layout into the compressed arrays and the exact arrays.
 
     Updates of float16 arrays are computed and sent in float32.
 
@@ -52,13 +52,14 @@ def split_layout(
     patterns : iterable of str
         Patterns of exact arrays.
     ruled : collection of str
-        Arrays that a rule names: statistics among them are compressed.
+        Arrays that a rule names explicitly. Running statistics among them are
+        compressed.
     """
     lossy, exact = _split(tuple(model.items()), tuple(patterns), frozenset(ruled))
     return dict(lossy), dict(exact)
 
 
-# Remembered, since all messages of a training have the same arrays.
+# Cached, because all messages of a run have the same arrays.
 @lru_cache(maxsize=16)
 def _split(
     model: tuple[tuple[str, TensorLayout], ...],
@@ -78,7 +79,7 @@ def _split(
 
 
 def named_by(patterns: Iterable[str], names: Iterable[str]) -> frozenset[str]:
-    """Give the arrays whose rule names them; ``*`` names none, since it fits all."""
+    """Return the arrays whose first matching pattern is more specific than ``*``."""
     patterns = tuple(patterns)
     first = ((n, next((p for p in patterns if fnmatchcase(n, p)), "*")) for n in names)
     return frozenset(name for name, pattern in first if pattern.strip("*"))

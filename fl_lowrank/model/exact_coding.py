@@ -1,7 +1,8 @@
-"""Arrays that travel exactly, as bytes.
+"""Encodes the arrays that are sent exactly.
 
-Payloads refuse numbers that are not finite, and know no unsigned integers above a byte:
-such arrays are sent as the integers of their bits, and named in the `Manifest`.
+Payloads support neither non-finite values nor unsigned integers wider than a byte. Such
+arrays are sent as their bit patterns, viewed as signed integers, and are listed in the
+`Manifest`.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 def encode_exact(
     tensors: Mapping[str, Tensor], reads: int = CLASSED
 ) -> tuple[bytes, frozenset[str]]:
-    """Encode arrays exactly; also name those that are sent as bits.
+    """Encode arrays losslessly; also return the names of those sent as bit patterns.
 
-    ``reads`` is that of `ModelCodec`.
+    ``reads`` is the receiver's protocol version, as in `ModelCodec`.
     """
     coded = {name: as_payload(x) for name, x in tensors.items()}
     bits = frozenset(name for name, x in tensors.items() if coded[name] is not x)
@@ -34,7 +35,7 @@ def encode_exact(
 
 
 def as_payload(x: Tensor) -> Tensor:
-    """Give an array as a payload holds it: itself, or the integers of its bits."""
+    """Return an array unchanged if payloads support it, else its bit patterns."""
     if x.dtype in DTYPES.values():
         needs_bits = x.is_floating_point() and not all_finite(x)
     else:
@@ -45,12 +46,12 @@ def as_payload(x: Tensor) -> Tensor:
 def decode_exact(
     data: Buffer, layout: Layout, bits: Collection[str] = ()
 ) -> dict[str, Tensor]:
-    """Read the arrays that `encode_exact` has written.
+    """Decode the arrays that `encode_exact` encoded.
 
     Raises
     ------
     WireError
-        If the bytes are not exactly these arrays.
+        If the bytes do not hold exactly these arrays.
     """
     coded = {
         name: TensorLayout(t.shape, _INTEGERS[t.dtype.itemsize]) if name in bits else t

@@ -1,4 +1,4 @@
-"""Checks whether a feedback and the compressors of a model fit each other."""
+"""Checks that an error-feedback method is compatible with a model's compressors."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ from .codec import ModelCodec
 def fitted(
     feedback: Feedback, codecs: Sequence[ModelCodec], layout: Layout
 ) -> Feedback:
-    """Check a feedback against a model's compressors, and complete its settings.
+    """Check a method against a model's compressors, and fill in its defaults.
 
     Parameters
     ----------
     feedback : Feedback
-        The feedback around the compressors.
+        The error-feedback method.
     codecs : sequence of ModelCodec
-        One codec, or those of different rounds. The feedback's settings are the same in
-        all rounds, so the weakest guarantee decides.
+        One codec, or the codecs of a schedule. The method's settings are the same in
+        all rounds, so the weakest guarantee determines them.
     layout : Layout
         Layout of the compressed arrays.
 
     Raises
     ------
     SettingError
-        If a compressor cannot be used with the feedback; the message names a tensor.
+        If a compressor is incompatible with the method; the message names a tensor.
     """
     for group in (group for codec in codecs for group in codec.groups(layout)):
         guarantee = group.compressor.guarantee(group.layout.shape)

@@ -1,9 +1,10 @@
-"""Finds arrays that training replaces: centroids, means, a layer that a client keeps.
+"""Detects arrays that training recomputes: centroids, means, a personalized layer.
 
-If the array with which a client begins moves by ``d``, the trained one moves by
-``slope * d``: by all of it where small steps are taken, by nothing where the array is
-computed anew. Two turns tell: the trained array's movement is fitted, by least squares,
-by that of the array before it, and by what training had added.
+If the array that a client starts from moves by ``d``, the trained array moves by
+``slope * d``. The slope is near 1 for small gradient steps, and 0 for an array that is
+computed from scratch. Two consecutive updates suffice to estimate it: the movement of
+the trained array is regressed, by least squares, on the movement of the received array
+and on the previous update.
 """
 
 from __future__ import annotations
@@ -17,13 +18,13 @@ from numpy.typing import NDArray
 from ..sampling import Arrays, Entries, sample
 from ..types import State
 
-_FEWEST = 4  # entries that have moved, to judge an array by
-_LEAST_SLOPE = 0.2  # of a movement that training takes along where it replaces nothing
-_CERTAINTY = 8.0  # standard errors by which a slope is known
-_ROUNDING = 1e-5  # of the largest movement
-_UNLIKE = 1e-6  # least independence of two movements; 1 if they are orthogonal
+_FEWEST = 4  # minimum number of moved entries for an estimate
+_LEAST_SLOPE = 0.2  # an array with a smaller slope is recomputed
+_CERTAINTY = 8.0  # width of the confidence interval, in standard errors
+_ROUNDING = 1e-5  # relative size of movements that are only rounding noise
+_UNLIKE = 1e-6  # minimum 1 - cos^2 between the two regressors
 
-#: Entries before and after the last turn, and 1 for each array that is replaced.
+#: State keys: sampled entries before and after the last training, and a flag per array.
 _KEYS = "lossless/before", "lossless/after", "lossless/own"
 _NOTHING = np.empty(0)
 
@@ -31,18 +32,18 @@ _NOTHING = np.empty(0)
 def replaced(
     names: Sequence[str], begun: Arrays, trained: Arrays, state: State
 ) -> tuple[set[str], State]:
-    """Name the arrays that are replaced; also give the state for the next turn.
+    """Return the recomputed arrays, and the state for the next call.
 
-    What was found of an array holds until another turn tells otherwise.
+    An array keeps its classification until a later update gives a confident estimate.
 
     Parameters
     ----------
     names : sequence of str
-        The arrays to look at.
+        The arrays to examine.
     begun, trained : Mapping
         All arrays, before and after training.
     state : State
-        State after the last call; it may hold entries of others.
+        State after the last call; unrelated keys are ignored.
     """
     names = [name for name in names if begun[name].size]
     if not names:
@@ -52,12 +53,12 @@ def replaced(
     *before, known = (state[key].numpy() if key in state else _NOTHING for key in _KEYS)
     flags = known if known.shape == sizes.shape else np.zeros(len(names))
     if [part.shape for part in before] == [part.shape for part in now]:
-        with np.errstate(invalid="ignore"):  # infinite entries are left out
+        with np.errstate(invalid="ignore"):  # infinite entries are ignored
             moves = now[0] - before[0], before[1] - before[0]
             slope, error = _fitted(now[1] - before[1], *moves, sizes)
         is_replaced = (slope + error < _LEAST_SLOPE).astype(np.float64)
         flags = np.where(error <= _LEAST_SLOPE, is_replaced, flags)
-    # `cat` gives empty tensors a stride, which memories need and NumPy's have not.
+    # Storing a tensor needs a stride, which `cat` adds to empty NumPy arrays.
     kept = (torch.cat([torch.from_numpy(part)]) for part in (*now, flags))
     which = {name for name, is_own in zip(names, flags == 1.0, strict=True) if is_own}
     return which, dict(zip(_KEYS, kept, strict=True))
@@ -66,10 +67,10 @@ def replaced(
 def _fitted(
     y: Entries, x: Entries, beside: Entries, sizes: NDArray[np.int64]
 ) -> tuple[Entries, Entries]:
-    """Fit ``y = a x + b beside`` in each part: give a and its error.
+    """Fit ``y = a x + b beside`` for each array; return ``a`` and its error bound.
 
-    Entries in which ``x`` is zero, but for rounding, say nothing. Where too few are
-    left, the error is infinite.
+    Entries in which ``x`` is zero up to rounding are ignored. If too few remain, the
+    error bound is infinite.
     """
     begins = np.cumsum(sizes) - sizes
     moved = np.where(np.isfinite(y + x + beside), abs(x), 0.0)

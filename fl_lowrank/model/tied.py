@@ -1,7 +1,7 @@
-"""Tensors that equal others of their update, as tied weights do, and travel once.
+"""Detects equal tensors in an update, such as tied weights, to send them only once.
 
-A model may have one tensor under two names, as GPT-2 has its embedding. Only numbers
-tell, so tensors that an app unties are told apart from then on.
+A model may have one tensor under two names, like GPT-2's embedding and output layer.
+Ties are detected by value in every update, so an app may untie tensors at any time.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from ..errors import WireError
 from ..wire.framing import Reader
 from ..wire.payloads import TensorLayout, layout_of
 
-#: Smaller tensors cost next to nothing, however often they travel.
+#: Smaller tensors are cheap enough to send twice.
 _LEAST = 256
-_SAMPLED = 32  # entries that tell most tensors apart
+_SAMPLED = 32  # entries compared first; they rule out most pairs
 
 
 def tied_in(update: Mapping[str, Tensor], excluded: Collection[str]) -> dict[str, str]:
-    """Name the tensors that equal earlier ones, with these; leave out some."""
+    """Map each tensor that equals an earlier one to that tensor's name."""
     alike: dict[TensorLayout, list[str]] = {}
     for name, t in layout_of(update).items():
         if t.numel >= _LEAST and name not in excluded:
@@ -46,14 +46,14 @@ def tied_in(update: Mapping[str, Tensor], excluded: Collection[str]) -> dict[str
 
 
 def write_tied(names: Sequence[str], tied: Mapping[str, str]) -> bytes:
-    """Write which tensors of a model equal which others."""
+    """Encode the pairs of tied tensors by their positions in the model."""
     place = {name: i for i, name in enumerate(names)}
     pairs = [(place[name], place[tied[name]]) for name in names if name in tied]
     return b"".join(map(write_varint, (len(pairs), *chain.from_iterable(pairs))))
 
 
 def read_tied(reader: Reader, names: Sequence[str]) -> dict[str, str]:
-    """Read what `write_tied` wrote; `WireError` if it makes no sense."""
+    """Decode what `write_tied` encoded; raise `WireError` if it is inconsistent."""
     ties, last = dict[str, str](), 0
     for _ in range(reader.varint(len(names) - 1, "the number of equal tensors")):
         place = reader.varint(len(names) - 1, "the place of a tensor")

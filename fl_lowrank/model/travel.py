@@ -1,9 +1,11 @@
-"""How each array travels: one table before encoding, and one check after it.
+"""The encoding policy: decides which arrays are compressed, and which are lossless.
 
-Most arrays are compressed. The table, which docs/apps.md has in the same order, names
-those that bear no loss by what they are (`ways_up`; for models `lossless_down` and what
-clients report). Then the sender looks at what its own payload decodes to, and sends
-again what that would harm (`checked_up`, `checked_down`). Such an array stays so.
+Most arrays are compressed lossily. Before encoding, a list of rules selects the arrays
+that must be lossless: `ways_up` for updates, and `lossless_down` with the clients'
+reports for the global model. docs/lossless-arrays.md lists the rules in the same order.
+After encoding, the sender checks its own decoded payload (`checked_up`,
+`checked_down`), and encodes again any array that compression has harmed. Such an array
+keeps its new encoding in later rounds.
 """
 
 from __future__ import annotations
@@ -29,13 +31,13 @@ from .codec import ModelCodec
 from .exact_arrays import is_exact, named_by, split_layout
 from .replaced import replaced
 
-#: Reasons that a client notes, since its next turns must know them from the start.
+#: Reasons that a client stores, because its later updates need them before encoding.
 _NOTED = "changes", "positive", "uneven"
-#: Reasons of clients to send arrays without loss that hold for the model as well.
+#: Clients' reasons for lossless encoding that also apply to the downlink.
 _OF_MODELS = "positive", "moments", "squares", "symmetric"
-#: Numbers of one sign arrive within this part of themselves. What an update lacks comes
-#: later; but the update to a number that a client was sent too large could lead the
-#: server's own below zero.
+#: Largest relative error of an array of one sign. The downlink is stricter: an uplink
+#: error is corrected later, but an update computed from too large a value could make
+#: the server's value negative.
 _MOST_OFF_UP, _MOST_OFF_DOWN = 0.5, 0.1
 
 
@@ -46,14 +48,14 @@ class TrainedArrays:
     Attributes
     ----------
     layout : Layout
-        Of all arrays of the reply.
+        Layout of all arrays of the reply.
     before, after : Mapping
-        These arrays. Those that were not received begin at zero, and personal ones
-        count as unchanged.
+        The arrays' values. Arrays that were not received start at zero, and
+        personalized arrays count as unchanged.
     sent : Mapping
-        Received arrays, without those that came back in another shape or dtype.
+        The received arrays, except those returned with another shape or dtype.
     received, beside : collection of str
-        Names of all received arrays, and of those in records beside the model.
+        Names of all received arrays, and of those in records other than the model's.
     """
 
     layout: Layout
@@ -67,11 +69,11 @@ class TrainedArrays:
 def ways_up(
     arrays: TrainedArrays, request: Request, state: State
 ) -> tuple[Layout, dict[str, Way], State]:
-    """Say how the arrays of a reply travel; the first row that fits an array decides.
+    """Select the uplink encoding of each array; the first matching rule decides.
 
-    ``state`` holds what earlier turns have noted. Gives the layouts of the updates, the
-    ways of all arrays that the request does not make exact, and notes for the next
-    turn.
+    ``state`` holds the findings of earlier updates. Returns the layouts of the
+    compressed updates, the encodings of all arrays that the request does not require to
+    be exact, and the findings to store for the next update.
     """
     codec, chooses = ModelCodec(request.codec), request.reads >= levels.OWN_WAYS
     ruled = named_by(codec.patterns, arrays.layout)
@@ -81,8 +83,8 @@ def ways_up(
     names = [name for name in lossy if name in arrays.sent]
     own, notes = replaced(names, arrays.before, arrays.after, state)
     bases = kinds.nearest(names, arrays.sent, arrays.after) if chooses else {}
-    # Nothing can leave a sum of memories. Only a strategy that weighs replies itself
-    # adds changes to its model; any other gets the mean of whole models.
+    # Nothing can be removed from an aggregated feedback state. Only a strategy that
+    # weights replies itself can add deltas to its model; others get the mean model.
     moves_out = chooses and not named(request.feedback).has_share
     adds = moves_out and request.unweighed and not request.zero_step
 
@@ -91,7 +93,7 @@ def ways_up(
         old, new = arrays.before[name], arrays.after[name]
         is_change = adds and bases.get(name) == "zero"
         why = "changes" if is_change else ""
-        # Rules can compress new arrays, but none that was sent in another form.
+        # A rule can compress a new array, but not one whose shape or dtype has changed.
         is_new = name not in arrays.sent and (
             name in arrays.received or name not in ruled
         )
@@ -100,7 +102,7 @@ def ways_up(
         elif name in ruled:
             travel: Travel = "ruled" if is_exact(name, t.dtype) else "coded"
             way = Way(travel, why or ("ruled" if name in own else ""), is_change)
-        elif is_change:  # where zeros leave the model as it is, and prune nothing
+        elif is_change:  # zeros in a delta do not mean pruning
             way = Way("coded", why, is_change)
         elif bases.get(name) == "other":
             way = Way("exact", "other")
@@ -110,7 +112,7 @@ def ways_up(
             way = Way("exact" if moves_out else "lossless", "own")
         elif f"positive/{name}" in state and kinds.is_positive(old):
             way = Way("lossless", "positive")
-        # Control variates begin at zero: nothing tells yet how they are answered.
+        # Control variates start at zero, so it is not yet known how clients use them.
         elif name in arrays.beside and not old.any():
             way = Way("lossless")
         else:
@@ -128,9 +130,9 @@ def ways_up(
 
 
 def lossless_down(model: Arrays, *, is_first: bool) -> Iterator[str]:
-    """Name the arrays of a model that bear no loss, by their own numbers.
+    """Yield the arrays of the global model whose values require lossless encoding.
 
-    Before any reply reports, those of one sign may be such, too.
+    Before the first reply has arrived, this includes all arrays of one sign.
     """
     for name, x in model.items():
         if (is_first and kinds.has_one_sign(x)) or kinds.is_no_weight(x):
@@ -139,25 +141,25 @@ def lossless_down(model: Arrays, *, is_first: bool) -> Iterator[str]:
 
 @dataclass
 class Reports:
-    """What replies say of arrays that bear no loss; the server has only one model."""
+    """Collects the clients' reports of lossless arrays, for the downlink."""
 
     _counts: Counter[str] = field(default_factory=Counter)
     _replaced: set[str] = field(default_factory=set)
     _num_replies: int = 0
 
     def add(self, ways: Mapping[str, Way], known: Collection[str]) -> None:
-        """Note the ways of a reply; ``known`` are the arrays of the model."""
+        """Record a reply's encodings; ``known`` are the arrays of the global model."""
         for name, way in ways.items():
             if way.why == "own" and name in known:
-                # That takes a client several turns to see, so few may know it.
+                # Detecting this takes several updates, so one report is enough.
                 self._replaced.add(name)
-            is_best = way.why == "other"  # of several models
+            is_best = way.why == "other"  # the client picked one of several models
             if way.why in _OF_MODELS or (way.travel == "exact" and not is_best):
                 self._counts[name] += 1
         self._num_replies += 1
 
     def agreed(self) -> set[str]:
-        """Name what most replies since the last call report: one alone may be wrong."""
+        """Return the arrays that a majority has reported since the last call."""
         most = {name for name, n in self._counts.items() if 2 * n > self._num_replies}
         self._counts.clear()
         self._num_replies = 0
@@ -171,11 +173,12 @@ def checked_up(
     reconstruct: Callable[[str], NDArray[Any]],
     sample_residual: Callable[[str], Entries | None],
 ) -> tuple[dict[str, Way], State]:
-    """Check a client's payload; arrays that it harms get other ways.
+    """Check a client's decoded payload, and change the encoding of harmed arrays.
 
-    Gives all ways, and what the next turn must know of them. Signs count where all
-    numbers were above zero: arrays with zeros are clamped, and the server keeps them in
-    their range. A rule is obeyed even if it does harm, of which the server's log tells.
+    Returns all encodings, and the findings to store for the next update. Signs are
+    checked only in strictly positive arrays: an array with zeros is clamped, and the
+    server keeps it in its range. An explicit rule is followed even if it does harm; the
+    server then logs a warning.
 
     Parameters
     ----------
@@ -213,10 +216,10 @@ def checked_up(
 
 
 def checked_down(model: Arrays, arrives: Arrays) -> dict[str, Way]:
-    """Check the payload of a model; give new ways for the arrays that it harms."""
+    """Check a decoded global model; return new encodings for the harmed arrays."""
     harmed = dict[str, Way]()
     for name, x in model.items():
-        with np.errstate(invalid="ignore"):  # of infinite numbers
+        with np.errstate(invalid="ignore"):  # for infinite entries
             lacking = sample(x) - sample(arrives[name])
         if kinds.leaves_sign(x, arrives[name], _MOST_OFF_DOWN):
             harmed[name] = Way("lossless", "positive")
@@ -226,7 +229,7 @@ def checked_down(model: Arrays, arrives: Arrays) -> dict[str, Way]:
 
 
 def _by_common_step(ways: Mapping[str, Way], codec: ModelCodec) -> set[str]:
-    """Name arrays that may leave the common step; a size alone has to be kept."""
+    """Return the arrays that may leave the shared step; none under a size limit."""
     if codec.common is None or codec.common.nmse is None:
         return set()
     ruled = named_by(codec.patterns, ways)
@@ -234,9 +237,9 @@ def _by_common_step(ways: Mapping[str, Way], codec: ModelCodec) -> set[str]:
 
 
 def _uneven(way: Way, before: NDArray[Any]) -> Way:
-    """Send each entry by its own size.
+    """Return an encoding that quantizes each entry relative to its magnitude.
 
-    What was sent as zeros may be asked for this once, as statistics of features are. So
-    it comes back without loss.
+    An array that was received as zeros may be requested only once, as feature
+    statistics are, so it is returned losslessly.
     """
     return replace(way, travel="relative" if before.any() else "lossless", why="uneven")

@@ -1,1 +1,1 @@
-"""The aggregation of a round, from its replies to the new model."""
+"""Aggregation of a round, from the clients' replies to the new global model."""

@@ -1,4 +1,4 @@
-"""The one way back of all replies: heard, read, accepted, delivered."""
+"""The server's pipeline for replies: match, parse, validate and acknowledge."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from ..matching import NO_REQUEST, Asked, Heard, failed, is_compressed, is_ours,
 from ..replies import Answer, evaluated
 
 Update: TypeAlias = Mapping[str, Tensor]
-#: A decoded reply: part of the sum of all, an update by itself, or the error.
+#: A decoded reply: a term of the running sum, an individual update, or an error.
 Decoded: TypeAlias = ReadUpdate | Update | CompressionError
 
 _DROPPED = "%s: %s discarded its residual, which it could not deliver"
@@ -46,21 +46,21 @@ _DROPPED = "%s: %s discarded its residual, which it could not deliver"
 
 @dataclass(frozen=True)
 class Inbox:
-    """Takes the replies that have come together through all steps, in their order.
+    """Processes the replies that arrived together.
 
-    `whole` does so for those who need each reply, `Round` for a strategy's round.
+    `whole` runs all steps for a custom loop, and `Round` runs them for a strategy.
 
-    A reply that cannot be used is left out, whoever has asked: the log names its client
-    and the reason, the ledger counts it if the client has trained, and it is not
-    delivered, so that the client takes its turn back.
+    An unusable reply is rejected: the log names the client and the reason, and the
+    ledger counts it if the client has trained. The update is not acknowledged, so the
+    client rolls it back.
 
     Attributes
     ----------
     exchange : Exchange
-        The training's requests and memories.
+        The run's open requests and error-feedback state.
     refused : list of Message
-        Errors in place of replies that were left out. Loops get them, as they get all
-        other errors; strategies do not, since some would skip the round.
+        Errors that replace the rejected replies. Custom loops receive them like any
+        other error. Strategies do not, because some would skip the round.
     """
 
     exchange: Exchange
@@ -73,22 +73,22 @@ class Inbox:
         round_: int | None = None,
         purpose: Purpose | None = None,
     ) -> tuple[list[Heard], list[Message]]:
-        """Give valid replies with their requests, ordered by client, and the errors.
+        """Match replies with their requests; return the valid pairs and the errors.
 
-        Each request is answered once. Replies are ordered by client, so that no sum
-        depends on the order of arrival.
+        Each request is answered at most once. The pairs are ordered by client, so that
+        no sum depends on the order of arrival.
 
         Parameters
         ----------
         replies : iterable of Message
-            The replies that have come.
+            The replies that have arrived.
         given_up : collection of str, optional
-            Ids of requests for whose replies nobody waits any more; all by default.
+            IDs of the requests that are no longer waited for; all by default.
         round_ : int, optional
-            Number of the round for which the replies count; by default that in which
-            their clients were asked, which may have ended in a loop that does not wait.
+            The round that the replies count for. The default is the round of each
+            request, which may have ended in an asynchronous loop.
         purpose : str, optional
-            Task for which the replies are, where clients have been asked for two.
+            The task of the replies, if clients have open requests for both tasks.
         """
         exchange = self.exchange
         asked = {
@@ -107,7 +107,7 @@ class Inbox:
         heard.sort(key=lambda pair: exchange.registry.order(pair[0].client))
         for about, reply in heard:
             whole: Model = about.sent
-            if about.request is NO_REQUEST:  # a whole model came and went
+            if about.request is NO_REQUEST:  # uncompressed in both directions
                 whole = Model(dict(reply.content.array_records.items()))
             elif exchange.downlink is not None:
                 exchange.downlink.heard(about.client)
@@ -122,12 +122,12 @@ class Inbox:
                 if reply.error.code == ErrorCode.MOD_FAILED_PRECONDITION
             ]
             exchange.num_behind = sum(map(exchange.downlink.refused, refused))
-            if refused and purpose == "train":  # it may have come before an evaluation
+            if refused and purpose == "train":  # it may have overtaken an evaluation
                 exchange.in_turn = False
         return heard, list(errors.values())
 
     def read(self, heard: Iterable[Heard]) -> list[Answer]:
-        """Read what replies to training say of themselves; nothing is decoded yet."""
+        """Parse the headers and manifests of training replies, without decoding."""
         answers = []
         for asked, message in heard:
             try:
@@ -135,7 +135,7 @@ class Inbox:
             except CompressionError as error:
                 self.leave_out(asked, message, error)
                 continue
-            if answer.reply.manifest.records:  # it has other arrays than its request
+            if answer.reply.manifest.records:  # its arrays differ from the request's
                 dense_bytes = num_bytes(answer.parts.layout)
                 self.exchange.ledger.correct(asked, dense_bytes)
             answers.append(answer)
@@ -144,10 +144,10 @@ class Inbox:
     def accept(
         self, answers: Sequence[Answer], sums: UpdateSum | None = None
     ) -> Iterator[Answer]:
-        """Decode answers one by one, and yield those that can be used.
+        """Decode and validate replies one at a time, and yield the usable ones.
 
-        Each keeps its update, or adds it to ``sums`` if only the sum of all is needed.
-        An answer that is yielded counts as delivered, whatever is made of it.
+        Each reply keeps its update, or adds it to ``sums`` if only the sum is needed. A
+        yielded reply counts as delivered, whatever the caller does with it.
         """
         decode = partial(self._decoded, sums=sums)
         for answer, update in within_limits(answers, decode, self._norms):
@@ -160,9 +160,9 @@ class Inbox:
                 continue
             if isinstance(update, ReadUpdate):
                 assert sums is not None
-                # What clients send to a sum of memories counts as it is. Others count
-                # by their examples, and in units of the model, since each may have a
-                # learning rate of its own.
+                # Updates for an aggregated feedback state are already weighted. Others
+                # are weighted by their examples here, and converted to model units,
+                # because each client may have its own learning rate.
                 factor, request = 1.0, answer.asked.request
                 if request.zero_step or not named(request.feedback).has_share:
                     factor = answer.num_examples * request.unit / answer.weight
@@ -172,12 +172,12 @@ class Inbox:
     def _claim(
         self, answer: Answer, update: ReadUpdate | Update, others: Sequence[Answer]
     ) -> None:
-        """Claim an answer's turn, and keep its update if it is needed by itself.
+        """Close a reply's request, and keep its update if it is needed individually.
 
         Raises
         ------
         CompressionError
-            If it cannot be true, or comes late or twice.
+            If the reply has invalid values, or is late or repeated.
         """
         memories, singly = self.exchange.memories, answer.asked.singly
         zero_step = answer.asked.request.zero_step
@@ -196,7 +196,7 @@ class Inbox:
         answer.update = update
 
     def deliver(self, answer: Answer) -> None:
-        """Learn from a reply that counts as delivered, and log what it warns of."""
+        """Record the statistics of an accepted reply, and log its warnings."""
         exchange = self.exchange
         round_, reply = answer.asked.round, answer.reply
         exchange.ledger.add_seconds(round_, "encode", reply.encode_seconds)
@@ -220,10 +220,10 @@ class Inbox:
     def whole(
         self, replies: Iterable[Message], given_up: Collection[str], round_: int
     ) -> list[Message]:
-        """Give replies as their clients had written them, for a loop over the Grid.
+        """Decompress replies to full models, for a custom loop over the Grid.
 
-        Errors take the place of those that are left out, and all others are delivered.
-        Replies to messages without a model pass. See `hear` for the arguments.
+        Rejected replies are replaced with errors, and all others count as delivered.
+        Replies to messages without a model pass through. See `hear` for the arguments.
         """
         exchange, ours, restored = self.exchange, list[Message](), list[Message]()
         known = {m.message_id: asked for m, asked in exchange.under_way}
@@ -253,7 +253,7 @@ class Inbox:
             last = answer
         if last is not None:
             exchange.recovery.record_success(None, last.lossy_names)
-        if turns:  # together, since each time looks at the files of all clients
+        if turns:  # in one call, because each call lists all clients' files
             exchange.memories.apply(turns, round_)
         if trained:
             seconds = time.perf_counter() - begin
@@ -273,7 +273,7 @@ class Inbox:
         )
 
     def evaluated(self, heard: Iterable[Heard]) -> list[Message]:
-        """Give replies to an evaluation with the arrays that their clients had."""
+        """Restore the arrays of evaluation replies."""
         whole = []
         for asked, message in heard:
             try:
@@ -283,7 +283,7 @@ class Inbox:
         return whole
 
     def leave_out(self, asked: Asked, message: Message, error: Exception) -> None:
-        """Log and count a reply that cannot be used; an error takes its place."""
+        """Log and count an unusable reply, and replace it with an error."""
         what = "evaluation"
         if asked.purpose == "train":
             what = "reply"
@@ -293,8 +293,8 @@ class Inbox:
         self.refused.append(failed(message, str(error)))
 
     def _norms(self, answer: Answer, update: Decoded) -> list[Norm]:
-        """Give the norm of an update for each example, without its sketches."""
-        # With a step of 0 updates have other units.
+        """Return the norm of an unweighted update, not counting its sketches."""
+        # At learning rate 0, updates have other units.
         if isinstance(update, CompressionError) or answer.asked.request.zero_step:
             return []
         if isinstance(update, ReadUpdate):
@@ -320,25 +320,25 @@ class Inbox:
     def _decoded(
         self, answers: Sequence[Answer], sums: UpdateSum | None
     ) -> Iterable[Decoded]:
-        """Decode replies one by one, as the caller asks for them."""
+        """Decode replies lazily, one at a time."""
         messages = ((a.reply.lossy, a.parts.lossy) for a in answers)
         if sums is not None:
             return sums.read_all(messages)
-        # Only in a sum of memories must both ends have the same bits.
+        # Only an aggregated feedback state needs bit-identical decoding at both ends.
         alone = not self.exchange.memories.feedback.has_share
         return in_threads(partial(_tried, alone=alone), messages, _largest(answers))
 
 
 def _largest(answers: Sequence[Answer]) -> int:
-    """Give the size of the largest decoded update in bytes."""
+    """Return the size of the largest decoded update, in bytes."""
     return max((num_bytes(a.parts.lossy) for a in answers), default=0)
 
 
 def _check_exact(answer: Answer, answers: Sequence[Answer], *, singly: bool) -> None:
-    """Refuse an answer with degenerate arrays, unless most clients have the same ones.
+    """Reject a reply with NaN, infinite or huge values, unless most replies agree.
 
-    A strategy that looks at single replies may judge for itself arrays that only
-    clients have.
+    For a strategy that needs individual updates, arrays that the server did not send
+    are not checked: the strategy can judge them itself.
     """
     degenerate = answer.degenerate
     if singly:

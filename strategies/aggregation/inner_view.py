@@ -1,4 +1,4 @@
-"""What an inner strategy sees while it averages, in place of what Flower would show."""
+"""Temporary adjustments to the inner strategy while it aggregates."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from ..matching import form_of_metrics, most_common
 
 MetricsFn = Callable[[list[RecordDict], str], MetricRecord]
 
-#: Name of the attribute with the function that averages metrics of a training.
+#: Attribute of Flower's strategies that holds the training metrics aggregation
+#: function.
 _TRAINS = "train_metrics_aggr_fn"
-#: Text that Flower's strategies log before they average.
+#: The log template of Flower's strategies at the start of an aggregation.
 _RECEIVED = "%s: Received %s results and %s failures"
 
 
@@ -24,20 +25,21 @@ _RECEIVED = "%s: Received %s results and %s failures"
 def standing_for(
     strategy: Strategy, messages: Sequence[Message], whole: Iterable[RecordDict]
 ) -> Iterator[None]:
-    """Let a strategy that gets only the mean of replies log and measure all of them.
+    """Let a strategy that gets only the mean reply count and measure all replies.
 
-    Flower ends the run if replies have metrics of different names; its own metrics
-    function also does if lists differ in length. Replies unlike most are left out here.
+    Flower aborts the run if the replies' metric names differ, and its default metrics
+    function also does if list lengths differ. Replies that differ from the majority are
+    therefore hidden from the metrics function.
 
     Parameters
     ----------
     strategy : Strategy
-        The strategy; its log says how many replies came, and its metrics function gets
-        each.
+        The strategy. Its log reports the true number of replies, and its metrics
+        function receives each of them.
     messages : sequence of Message
         The replies as received.
     whole : iterable of RecordDict
-        Contents of the replies as clients wrote them, for a user's metrics function.
+        The replies' contents as the clients wrote them, for a custom metrics function.
     """
 
     def count(record: LogRecord) -> bool:
@@ -64,11 +66,11 @@ def standing_for(
 
 @contextmanager
 def noise_for(strategy: Strategy, count: int) -> Iterator[None]:
-    """Let privacy wrappers add the noise that a mean of ``count`` replies needs.
+    """Make differential privacy wrappers calibrate their noise to ``count`` replies.
 
-    They scale the noise to the number of clients that should have been sampled. If some
-    have failed, or could not be used, each reply counts for more. With an accountant
-    the wrappers refuse such rounds, and still do so here.
+    The wrappers scale their noise to the configured number of sampled clients. If some
+    replies fail or are rejected, each remaining reply has more weight, and needs more
+    noise. Wrappers with an accountant reject such rounds, and are not adjusted.
     """
     changed = [
         (layer, layer.num_sampled_clients)

@@ -1,4 +1,4 @@
-"""ArrayRecords of replies that are decoded only when somebody reads them."""
+"""ArrayRecords of replies that are decoded lazily."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from flwr.app import ArrayRecord
 class RestoredOnRead(ArrayRecord):
     """An ArrayRecord that decodes its arrays when they are first read.
 
-    Metrics functions get the replies of a round, and hardly ever read their models:
-    restoring all models would take longer than averaging them.
+    Metrics aggregation functions receive all replies of a round, but rarely read their
+    models. Reconstructing every model would take longer than the aggregation itself.
 
     Parameters
     ----------
     restore : callable
-        Gives the arrays.
+        Returns the decoded arrays.
     """
 
     #: None once the arrays are decoded, and in the copies that `copy` makes.
@@ -34,12 +34,12 @@ class RestoredOnRead(ArrayRecord):
             self.update(restore())
 
     def __reduce__(self) -> tuple[type[ArrayRecord], tuple[dict[str, Any]]]:
-        """Let the record be stored as any other ArrayRecord."""
+        """Pickle the record as an ordinary ArrayRecord."""
         return ArrayRecord, (dict(self),)
 
 
 def _after_filling(name: str) -> Callable[..., Any]:
-    """Give a method of ArrayRecord that decodes the arrays first."""
+    """Wrap a method of ArrayRecord so that it decodes the arrays first."""
     inherited = getattr(ArrayRecord, name)
 
     @wraps(inherited)

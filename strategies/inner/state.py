@@ -1,4 +1,4 @@
-"""The state of an inner strategy, as checkpoints hold it."""
+"""Saves the state of the inner strategy in checkpoints, and restores it."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class InnerState:
                     "cannot be saved; remove checkpoint= or accountant="
                 )
                 raise SettingError(msg)
-        # Copies, since a list may grow in place.
+        # Deep copies, because a list may grow in place.
         self._first = [
             {
                 name: deepcopy(value)

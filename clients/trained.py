@@ -16,6 +16,8 @@ from fl_lowrank.errors import InputError
 from fl_lowrank.flower.arrays import Model, check_same_model, layout_of_views
 from fl_lowrank.model.array_kinds import leaves_range
 from fl_lowrank.model.codec import Layout
+from fl_lowrank.model.exact_arrays import split_layout
+from fl_lowrank.model.precision import undo_rounding
 from fl_lowrank.model.travel import TrainedArrays, ways_up
 from fl_lowrank.types import State, all_finite
 from fl_lowrank.wire import levels
@@ -89,6 +91,8 @@ def compare(
     forms = received.layout | layout
     sent = {n: x for n, x in received.views.items() if forms[n] == received.layout[n]}
     before = {n: sent[n] if n in sent else _zeros_like(x) for n, x in after.items()}
+    compressed, _ = split_layout(layout, request.exact)
+    after |= undo_rounding(sent, after, [name for name in compressed if name in sent])
 
     beside = {r.prefix + name for r in received.records[1:] for name in r.names}
     arrays = TrainedArrays(layout, before, after, sent, received.arrays.keys(), beside)

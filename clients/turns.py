@@ -313,7 +313,8 @@ def describe(
     new = {n: t for n, t in {**lossy, **exact}.items() if n not in sent}
     ways = trained.ways
     # Arrays keep their ranges also where they are exact in this turn.
-    kept_in = {n: range_of(after[n]) for n in sorted(ways) if not ways[n].is_change}
+    models = [name for name in sorted(ways) if not ways[name].is_change]
+    kept_in = {n: range_of(after[n], trained.arrays.before[n]) for n in models}
     return data, Manifest(
         records=() if as_sent else model.records,
         new=new,

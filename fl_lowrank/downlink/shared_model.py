@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from ..errors import ProtocolError
+from ..model.array_kinds import has_one_sign
 from ..model.codec import Layout, ModelCodec
 from ..model.travel import lossless_down
 from ..rng import Rng
@@ -153,6 +154,12 @@ class ReferenceChain:
         change = compressed(model, zeros, layout, codec, {}, Rng(0), lossless)
         if change is None:
             return cls(model)
+        # Clients would report an array that lost its other sign as clamped at zero.
+        signed = [name for name in arrays if not has_one_sign(arrays[name])]
+        if lost := [n for n in signed if has_one_sign(change.model[n].numpy())]:
+            lossless += lost
+            change = compressed(model, zeros, layout, codec, {}, Rng(0), lossless)
+            assert change is not None  # the same finite values as before
         return cls(change.model, [Link(ZERO_MODEL, change.data)])
 
     @property

@@ -185,11 +185,23 @@ class ModelCodec:
 
         Tensors under a `Budget` form one vector for each dtype.
         """
+        return self._with_shared_step(self._groups_by_rule(layout))
+
+    def _groups_by_rule(self, layout: Layout) -> Sequence[Group]:
+        """Group the tensors by their rules, without the server's step."""
         rules = self.patterns, tuple(self.compressors)
-        groups = _groups(rules, tuple(layout.items()), self.apart, self.common)
+        return _groups(rules, tuple(layout.items()), self.apart, self.common)
+
+    def _with_shared_step(self, groups: Sequence[Group]) -> tuple[Group, ...]:
+        """Apply the server's quantization step and size target to the common groups.
+
+        A group's size target follows from the tensors that the group holds. The server
+        counts the same tensors (`sizes_over_asked`), so tensors that are encoded in
+        another way must have left the groups before.
+        """
         told, common = self.told, self.common
         if told is None or common is None or not common.searches:
-            return groups
+            return tuple(groups)
         with_step = list(groups)
         for i, group in enumerate(groups):
             if group.is_common:
@@ -287,9 +299,10 @@ class ModelCodec:
         if lossless:
             exact = dict.fromkeys(self._affordable(lossless, layout), Identity())
             special = exact | special
-        groups: Sequence[Group] = self.groups(layout)
+        groups = self._groups_by_rule(layout)
         if special:
             groups = set_apart(groups, special, layout)
+        groups = self._with_shared_step(groups)
         if self.common is not None and self.common.nmse is not None:
             groups = [*of_one_scale(groups, update)]
         writer = Writer(update, state, rng, self.reads, tied)

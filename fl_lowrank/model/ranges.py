@@ -1,7 +1,8 @@
-"""Ranges that clients keep, as by ``weight.clamp_(min=0)``.
+"""Detects the ranges to which clients clamp arrays, as by ``weight.clamp_(min=0)``.
 
-The mean of what they return lies within, too, and `sqrt` or `multinomial` rely on it.
-Compressed updates miss an end by a little, to either side.
+The mean of the clients' arrays lies within such a range too, and operations such as
+`sqrt` or `multinomial` rely on that. A compressed update can overshoot a bound, so the
+server clamps the decoded arrays to the ranges that the clients report.
 """
 
 from __future__ import annotations
@@ -13,34 +14,48 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-#: Least and largest number; infinite where there is no end.
+#: Lower and upper bound; infinite where there is none.
 Range: TypeAlias = tuple[float, float]
 
 ANY: Range = (-math.inf, math.inf)
-_SAMPLED = 4096  # entries that tell most arrays apart
+_SAMPLED = 4096  # values that are enough to rule out a bound in most arrays
 
 
-def range_of(x: NDArray[Any]) -> Range:
-    """Give the range to which an array was clamped, if it was.
+def range_of(x: NDArray[Any], before: NDArray[Any] | None = None) -> Range:
+    """Return the range to which an array was clamped, or `ANY`.
 
-    Several of its numbers are then at the end. Trained ones hardly ever hit 0, or their
-    least or largest number twice.
+    Unclamped trained values hardly ever equal 0 or repeat their minimum or maximum.
+    The values of a quantized model do repeat them. So if ``before``, the array before
+    training, is given, a bound other than 0 counts only if training has moved a value
+    onto that bound.
     """
-    return (-_end(x, np.min, 1.0), _end(x, np.max, -1.0)) if x.size else ANY
+    if not x.size:
+        return ANY
+    return -_find_bound(x, before, np.min, 1.0), _find_bound(x, before, np.max, -1.0)
 
 
-def _end(x: NDArray[Any], pick: Callable[[NDArray[Any]], Any], side: float) -> float:
-    """Give the end of a range, times -``side``; infinity if there is none."""
+def _find_bound(
+    x: NDArray[Any],
+    before: NDArray[Any] | None,
+    extreme: Callable[[NDArray[Any]], Any],
+    side: float,
+) -> float:
+    """Return one bound of the range, times ``-side``; infinity if there is none."""
     part = x.reshape(-1)[:: max(x.size // _SAMPLED, 1)]
-    end = pick(part)
-    if side * end < 0.0 and np.count_nonzero(part == end) == 1:  # as in most arrays
+    bound = extreme(part)
+    if side * bound < 0.0 and np.count_nonzero(part == bound) == 1:  # most arrays
         return math.inf
-    end = pick(x)
-    is_hit = end == 0.0 or np.count_nonzero(x == end) > 1
-    return -side * float(end) if is_hit else math.inf
+    bound = extreme(x)
+    if bound != 0.0:
+        at_bound = x == bound
+        if np.count_nonzero(at_bound) < 2:
+            return math.inf
+        if before is not None and (before[at_bound] == bound).all():
+            return math.inf
+    return -side * float(bound)
 
 
 def around(ranges: Iterable[Range]) -> Range:
-    """Give the least range that holds all."""
+    """Return the smallest range that contains all given ranges."""
     lows, highs = zip(*ranges, strict=True)
     return min(lows), max(highs)

@@ -43,3 +43,10 @@ def test_a_reply_names_them() -> None:
     assert Manifest.unpack(sent.pack()) == sent
     with pytest.raises(WireError, match="invalid range from"):
         Manifest.unpack(Manifest(ranges={"w": (1.0, 0.0)}).pack())
+
+
+def test_a_bound_counts_only_if_training_moved_a_value_onto_it() -> None:
+    quantized = DRAWN.round().clip(-2.0, 2.0)
+    assert range_of(quantized, before=quantized) == ANY
+    assert range_of(quantized.clip(-1.0), before=quantized) == (-1.0, math.inf)
+    assert range_of(DRAWN.clip(0.0), before=DRAWN.clip(0.0)) == (0.0, math.inf)

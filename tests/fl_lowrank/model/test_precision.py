@@ -1,0 +1,37 @@
+"""Rounding to a client's dtype is told from training."""
+
+from __future__ import annotations
+
+import numpy as np
+import torch
+
+from fl_lowrank.model.precision import undo_rounding
+
+WEIGHTS = np.random.default_rng(0).normal(size=100).astype(np.float32)
+
+
+def to_bfloat16(x: np.ndarray) -> np.ndarray:
+    return torch.tensor(x).bfloat16().float().numpy()
+
+
+def test_only_values_that_were_merely_rounded_are_restored() -> None:
+    trained = to_bfloat16(WEIGHTS)
+    trained[:10] = 4.0
+    restored = undo_rounding({"w": WEIGHTS}, {"w": trained}, ["w"])["w"]
+    assert restored.tolist() == [4.0] * 10 + WEIGHTS[10:].tolist()
+
+
+def test_one_array_tells_the_dtype_of_a_scalar_with_a_short_significand() -> None:
+    received = {"w": WEIGHTS, "scale": np.array(1.001, np.float32)}
+    trained = {name: to_bfloat16(x) for name, x in received.items()}
+    assert undo_rounding(received, trained, received)["scale"] == received["scale"]
+
+
+def test_a_step_onto_round_values_is_an_update() -> None:
+    target = np.arange(100, dtype=np.float32)
+    assert undo_rounding({"w": target * np.float32(1.001)}, {"w": target}, ["w"]) == {}
+
+
+def test_training_in_full_precision_is_left_alone() -> None:
+    trained = WEIGHTS * np.float32(1.0001)
+    assert undo_rounding({"w": WEIGHTS}, {"w": trained}, ["w"]) == {}

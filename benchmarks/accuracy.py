@@ -83,14 +83,19 @@ def adam(parameters: list[nn.Parameter], round_: int) -> torch.optim.Optimizer:
     return torch.optim.Adam(parameters)
 
 
+_SMALL_MLP = partial(build_mlp, 784, 128, 10)
+_LARGE_MLP = partial(build_mlp, 784, 384, 128, 10)  # 1.4 MB
+_SGD = sgd(0.03)
+
+
 @dataclass(frozen=True)
 class Task:
     """A federated run; clients train for one epoch in each round."""
 
     dataset: str = "fashion-mnist"
-    model: Callable[[], nn.Module] = partial(build_mlp, 784, 128, 10)
+    model: Callable[[], nn.Module] = _SMALL_MLP
     strategy: Callable[..., FedAvg] = FedAvg
-    optimizer: Optimizer = sgd(0.03)
+    optimizer: Optimizer = _SGD
     num_clients: int = 10
     clients_per_round: int = 5
     num_rounds: int = 20
@@ -117,10 +122,8 @@ TASKS = {
     "fedadam": Task(strategy=partial(FedAdam, eta=0.01)),
     "batchnorm": replace(_DIGITS, model=build_batchnorm_cnn, num_rounds=15),
     "frozen_backbone": Task(model=build_frozen_backbone, optimizer=adam, num_rounds=15),
-    "large_model": Task(model=partial(build_mlp, 784, 384, 128, 10), num_rounds=15),
-    "large_fedavgm": Task(
-        model=partial(build_mlp, 784, 384, 128, 10), strategy=_MOMENTUM, num_rounds=15
-    ),
+    "large_model": Task(model=_LARGE_MLP, num_rounds=15),
+    "large_fedavgm": Task(model=_LARGE_MLP, strategy=_MOMENTUM, num_rounds=15),
 }
 
 

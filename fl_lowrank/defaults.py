@@ -1,9 +1,14 @@
-"""What is sent if nobody says how.
+"""The default compressors of the uplink and the downlink.
 
-What an update leaves out comes with later ones, so that training is behind by a part of
-a round, which shows most in the first ones. There errors begin small, and grow, as long
-as a message takes no more than Flower itself adds to it: such bytes are nearly free.
-Larger models send a hundredth from the first round on, since a fine-tuning has few.
+Error feedback delivers the compression error in later rounds, so a compressed run lags
+behind the uncompressed one by a fraction of a round. The lag shows most in the first
+rounds, so the error targets start tight and relax. Small messages may grow to 7 kB to
+meet them: Flower itself adds about as much to each message.
+
+Server momentum multiplies an undelivered error by up to ``1 / (1 - momentum)``, in late
+rounds as much as in early ones. Its defaults therefore never relax.
+
+``python -m benchmarks.accuracy`` judges every change of these values.
 """
 
 from __future__ import annotations
@@ -12,29 +17,23 @@ from .errors import SettingError
 from .parsing import values
 from .types import Compressor
 
-#: A hundredth of the bytes, or more where an update would lose too much.
+#: 1% of the model's bytes (100x), or more where the error target needs them.
 DEFAULT_UPLINK = (
     "waterfill(ratio=0.01, nmse=exponential(0.0003, 0.2, rounds=14), most=7000)"
 )
-#: What ``downlink=True`` stands for: a fiftieth of the bytes, or more while the model
-#: changes fast.
+#: 2% of the model's bytes (50x), or more while the model changes fast.
 DEFAULT_DOWNLINK = "waterfill(ratio=0.02, nmse=exponential(0.05, 0.9, rounds=20))"
-#: If nobody says how: a hundredth, and in first rounds up to the bytes that are nearly
-#: free.
-SMALL_DOWNLINK = (
-    "waterfill(ratio=0.01, nmse=exponential(0.05, 0.9, rounds=20), most=7000)"
-)
-#: The same for models from `LARGE` on: a hundredth, or more where half would be lost.
-LARGE_DOWNLINK = "waterfill(ratio=0.01, nmse=0.5)"
-LARGE = 10**6  # bytes
-#: In place of a downlink: the product chooses.
+#: The defaults for strategies with server momentum: 40x and 33x.
+MOMENTUM_UPLINK = "waterfill(ratio=0.025, nmse=0.02, most=7000)"
+MOMENTUM_DOWNLINK = "waterfill(ratio=0.03, nmse=0.2)"
+#: Selects the default downlink, unless the model is tiny or the uplink is lossless.
 USUAL = "auto"
 
 
 def downlink_of(value: str | Compressor | bool | None) -> str | Compressor | None:
-    """Give the downlink that a value means; None for whole models.
+    """Return the compressor that a ``downlink`` setting names; None for no compression.
 
-    True stands for `DEFAULT_DOWNLINK` and False for none, also as texts.
+    True stands for `DEFAULT_DOWNLINK` and False for None, also as strings.
     """
     if value is None or isinstance(value, Compressor):
         return value

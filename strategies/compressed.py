@@ -225,6 +225,7 @@ class Compressed(Strategy):
             linear = not is_legacy and inners.is_linear(inner)
         self._run_settings = Settings.parse(
             "Compressed",
+            inner,
             uplink=uplink,
             feedback=feedback,
             downlink=downlink,

@@ -10,6 +10,7 @@ from typing import Any, Self, TypeAlias
 
 from flwr.serverapp.strategy import Strategy
 
+from fl_lowrank import defaults
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.feedback import Feedback
 from fl_lowrank.memory.create import MemoryMode, memory_folder, memory_mode
@@ -43,7 +44,7 @@ class Settings:
     downlink : Scheduled, optional
         The compressor of the global model. None sends the model uncompressed.
     auto_downlink : bool
-        Whether the model's size decides the downlink compressor.
+        Whether the downlink is ``"auto"``, which sends tiny models uncompressed.
     """
 
     who: str
@@ -68,6 +69,7 @@ class Settings:
     def parse(
         cls,
         who: str,
+        strategy: object,
         *,
         uplink: str | Compressor | None,
         feedback: str | None,
@@ -90,6 +92,8 @@ class Settings:
     ) -> Self:
         """Parse the arguments of a wrapper. Numbers and flags may be strings.
 
+        The default compressors depend on ``strategy``, which is None if unknown.
+
         Raises
         ------
         SpecError, SettingError
@@ -101,7 +105,11 @@ class Settings:
             folder = memory_folder(mode, folder, file)
         max_norm = values.optional(values.real, who, "max_norm", max_norm)
         NormLimit(max_norm)  # validates the range
-        link = None
+        link, default_downlink = None, defaults.DEFAULT_DOWNLINK
+        if traits.has_server_momentum(strategy):
+            default_downlink = defaults.MOMENTUM_DOWNLINK
+            if uplink == defaults.DEFAULT_UPLINK:
+                uplink = defaults.MOMENTUM_UPLINK
         if uplink is not None and not values.is_none(uplink, empty=False):
             patterns = _parse_patterns(exact), _parse_patterns(personal)
             link = Uplink(parse_scheduled(uplink), weight_key, *patterns)
@@ -109,7 +117,7 @@ class Settings:
             who=who,
             uplink=link,
             feedback=method,
-            downlink=downlinks.read(downlink, link),
+            downlink=downlinks.read(downlink, link, default_downlink),
             auto_downlink=downlinks.is_usual(downlink),
             scale_key=scale_key,
             linear=linear,

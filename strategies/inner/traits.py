@@ -86,6 +86,16 @@ def is_users(strategy: Strategy) -> bool:
     return not type(strategy).aggregate_train.__module__.startswith("flwr.")
 
 
+def has_server_momentum(strategy: object) -> bool:
+    """Return whether a strategy, or one that it wraps, sets ``server_momentum``.
+
+    FedAvgM of both APIs and `DiLoCo` do. FedAdam and its relatives average their
+    updates rather than accumulate them, so their momentum amplifies no error.
+    """
+    found = (getattr(layer, "server_momentum", 0) for layer in layers(strategy))
+    return any(isinstance(value, int | float) and value > 0 for value in found)
+
+
 def has_own_loop(strategy: Strategy) -> bool:
     """Whether a strategy has a ``start`` of its own."""
     return not is_legacy(strategy) and type(strategy).start is not Strategy.start

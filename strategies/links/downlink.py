@@ -10,13 +10,7 @@ from typing import Any
 from flwr.app import Array, ArrayRecord, Message, RecordDict
 
 from fl_lowrank import feedback as feedbacks
-from fl_lowrank.defaults import (
-    LARGE,
-    LARGE_DOWNLINK,
-    SMALL_DOWNLINK,
-    USUAL,
-    downlink_of,
-)
+from fl_lowrank.defaults import USUAL, downlink_of
 from fl_lowrank.downlink.leader import Downlink
 from fl_lowrank.downlink.shared_model import LEAST_BYTES
 from fl_lowrank.errors import SettingError
@@ -48,11 +42,11 @@ def is_usual(setting: object) -> bool:
 
 
 def read(
-    text: str | Compressor | bool | None, uplink: Uplink | None
+    text: str | Compressor | bool | None, uplink: Uplink | None, default: str
 ) -> Scheduled | None:
     """Read the downlink's compressor; None if whole models are sent.
 
-    Usually models are compressed if updates are.
+    ``"auto"`` selects ``default`` if the uplink is lossy.
 
     Raises
     ------
@@ -60,7 +54,7 @@ def read(
         If there is no uplink: clients then get no requests, which the downlink needs.
     """
     if is_usual(text):
-        text = uplink is not None and not uplink.is_lossless
+        text = None if uplink is None or uplink.is_lossless else default
     text = downlink_of(text)
     codec = None if text is None else parse_scheduled(text)
     if codec is None or all(ModelCodec(text).is_lossless for text in codec.texts):
@@ -95,8 +89,6 @@ def begin(
         was_whole = bool(state) and state.get("downlink") is None
         if was_whole or num_bytes(layout) < LEAST_BYTES:
             return None
-        is_large = num_bytes(layout) >= LARGE
-        codec = parse_scheduled(LARGE_DOWNLINK if is_large else SMALL_DOWNLINK)
     check(codec, layout, exact)
     return Downlink(codec, tuple(exact), seed)
 

@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import FedAvg, FedAvgM
 
-from fl_lowrank.defaults import LARGE_DOWNLINK, SMALL_DOWNLINK
+from fl_lowrank.defaults import (
+    DEFAULT_DOWNLINK,
+    DEFAULT_UPLINK,
+    MOMENTUM_DOWNLINK,
+    MOMENTUM_UPLINK,
+)
 from fl_lowrank.testing import LoopbackGrid
-from strategies import Compressed, CompressedGrid
+from strategies import Compressed, CompressedGrid, DiLoCo
 from tests.strategies.federation import NUM_NODES, Arrays, app_of, record_of, train
 
+WITH_MOMENTUM = partial(FedAvgM, server_momentum=0.9)
 TARGET = np.random.default_rng(0).normal(size=10_000).astype(np.float32)
 
 
@@ -55,22 +63,22 @@ def test_models_are_compressed_where_updates_are(
     assert share(strategy) >= 1.0 if is_whole else share(strategy) < 0.3
 
 
-@pytest.mark.slow
-def test_large_models_take_a_hundredth_from_the_first_rounds_on() -> None:
-    draws = np.random.default_rng(2)
-    target = draws.normal(size=(600, 4)) @ draws.normal(size=(4, 500))
-    target = np.float32(target + 1.5 * draws.normal(size=target.shape))
-
-    def go_on(arrays: Arrays, partition: int) -> Arrays:
-        return {"w": arrays["w"] + (target - arrays["w"]) / 4}
-
-    shares = []
-    for downlink in ("auto", True):
-        strategy = Compressed(FedAvg(fraction_evaluate=0.0), downlink=downlink)
-        train(strategy, app_of(go_on), arrays=record_of(w=target / 2), num_rounds=4)
-        shares.append(share(strategy, last=1))
-    assert shares[0] == pytest.approx(0.01, rel=0.1)
-    assert shares[1] > 1.8 * shares[0]
+@pytest.mark.parametrize(
+    ("inner", "settings", "uplink", "downlink"),
+    [
+        (FedAvg, {}, DEFAULT_UPLINK, DEFAULT_DOWNLINK),
+        (FedAvgM, {}, DEFAULT_UPLINK, DEFAULT_DOWNLINK),  # its momentum defaults to 0
+        (WITH_MOMENTUM, {}, MOMENTUM_UPLINK, MOMENTUM_DOWNLINK),
+        (DiLoCo, {}, MOMENTUM_UPLINK, MOMENTUM_DOWNLINK),
+        (WITH_MOMENTUM, {"uplink": "topk(k=9)"}, "topk(k=9)", MOMENTUM_DOWNLINK),
+        (WITH_MOMENTUM, {"downlink": True}, MOMENTUM_UPLINK, DEFAULT_DOWNLINK),
+    ],
+)
+def test_server_momentum_selects_more_precise_defaults(
+    inner: Callable[[], FedAvg], settings: dict[str, Any], uplink: str, downlink: str
+) -> None:
+    strategy = Compressed(inner(), **settings)
+    assert (str(strategy.uplink.codec), str(strategy.downlink)) == (uplink, downlink)
 
 
 def test_the_log_says_how_models_travel(caplog: pytest.LogCaptureFixture) -> None:
@@ -81,7 +89,7 @@ def test_the_log_says_how_models_travel(caplog: pytest.LogCaptureFixture) -> Non
         arrays = record_of(w=np.zeros(size, np.float32))
         train(strategy, app_of(lambda x, _: x), arrays=arrays, num_rounds=1)
     found = [line.partition("Downlink: ")[2] for line in caplog.messages]
-    expected = ["auto", LARGE_DOWNLINK, SMALL_DOWNLINK, "whole models"]
+    expected = ["auto", DEFAULT_DOWNLINK, DEFAULT_DOWNLINK, "whole models"]
     assert list(filter(None, found)) == expected
 
 

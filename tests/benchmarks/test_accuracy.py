@@ -1,0 +1,28 @@
+"""The benchmark that judges the defaults against plain Flower."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from benchmarks import accuracy
+
+pytestmark = pytest.mark.slow
+
+
+def test_lossless_compression_trains_on_the_same_clients_as_plain_flower() -> None:
+    task = replace(accuracy.TASKS["lr_decay"], num_rounds=4)
+    plain = accuracy.run_task(task, 0, None)
+    lossless = accuracy.run_task(task, 0, {"uplink": "identity()"})
+    assert lossless.accuracy == pytest.approx(plain.accuracy, abs=0.1)
+
+
+def test_the_defaults_keep_the_accuracy_under_server_momentum() -> None:
+    assert accuracy.main(["--tasks", "fedavgm_digits", "--seeds", "3"]) == 0
+
+
+def test_a_missed_bar_is_the_exit_code(capsys: pytest.CaptureFixture[str]) -> None:
+    arguments = ["--tasks", "fedavgm_digits", "--seeds", "1", "--uplink", "topk(k=3)"]
+    assert accuracy.main(arguments) == 1
+    assert "fedavgm_digits" in capsys.readouterr().out

@@ -36,12 +36,12 @@ _COMPLEX = "complex/"
 
 def tell_initial(initial: InitialFn, context: Context) -> bytes:
     """Return the fingerprints of the initial arrays that the client already has."""
-    arrays = _made(initial, context)
+    arrays = _load_initial_arrays(initial, context)
     each = (tensors_of(ArrayRecord({name: arrays[name]})) for name in arrays)
     return b"".join(fingerprint(tensor).to_bytes(8, "little") for tensor in each)
 
 
-def _made(initial: InitialFn, context: Context) -> ArrayRecord:
+def _load_initial_arrays(initial: InitialFn, context: Context) -> ArrayRecord:
     with device_of_app():
         arrays = initial(context)
     check_initial("CompressionMod", arrays)
@@ -78,7 +78,11 @@ def restore_model(
             sent,
             tensors_of(record),
             notes,
-            lambda: {} if initial is None else tensors_of(_made(initial, context)),
+            lambda: (
+                {}
+                if initial is None
+                else tensors_of(_load_initial_arrays(initial, context))
+            ),
         )
         if memory is not slot.memory:
             slot.save(memory)

@@ -19,8 +19,8 @@ _SEVERAL = (
     "compress them, send them in one message"
 )
 #: With a larger NMSE per update, the first rounds learn noticeably less.
-_MUCH = 0.4
-_LOSS = (
+_HIGH_NMSE = 0.4
+_SMALL_BUDGET = (
     "%s: %s defers %.0f%% of each update's squared norm to later rounds. If that slows "
     "down training, %s sends more"
 )
@@ -34,10 +34,10 @@ _ERROR_FLOOR = (
 #: An update with a smaller NMSE is practically lossless, and causes no error floor.
 _NEGLIGIBLE_NMSE = 1e-4
 #: Arrays below this number of entries, or this fraction of the model, are not reported.
-_LEAST_ENTRIES, _LEAST_FRACTION = 100, 0.01
+_MIN_ENTRIES, _MIN_FRACTION = 100, 0.01
 #: Warnings about models that the downlink does not compress, by reason. Each names the
 #: arrays, because other messages of the same run may well be compressed.
-_WHOLE = {
+_UNCOMPRESSED = {
     "own": (
         "%s: clients receive different models, or different parts of one, in the same "
         "round. The downlink compresses only a model that most clients share, so the "
@@ -119,13 +119,13 @@ class Advice:
     """
 
     who: str = "Compressed"
-    _said: set[str] = field(default_factory=set)
+    _logged: set[str] = field(default_factory=set)
     _floor: ErrorFloorDetector = field(default_factory=ErrorFloorDetector)
 
     def once(self, text: str, *about: object) -> None:
         """Log a warning, unless the same template has been logged before."""
-        if text not in self._said:
-            self._said.add(text)
+        if text not in self._logged:
+            self._logged.add(text)
             log(WARNING, text, self.who, *about)
 
     def of_several_models(self, client: str) -> None:
@@ -135,14 +135,14 @@ class Advice:
     def of_loss(self, codec: ModelCodec, error: float) -> None:
         """Warn if the byte budget is so small that it slows down training."""
         asked = codec.common
-        if asked is not None and asked.nmse is None and error > _MUCH:
-            better = replace(asked, nmse=_MUCH / 2.0)
-            self.once(_LOSS, asked, 100.0 * error, better)
+        if asked is not None and asked.nmse is None and error > _HIGH_NMSE:
+            better = replace(asked, nmse=_HIGH_NMSE / 2.0)
+            self.once(_SMALL_BUDGET, asked, 100.0 * error, better)
 
     def warn_of_error_floor(self, answer: Answer) -> None:
         """Warn if classic error feedback keeps the model from converging."""
         asked, nmse = answer.asked, answer.reply.manifest.nmse
-        if _ERROR_FLOOR in self._said or not isinstance(
+        if _ERROR_FLOOR in self._logged or not isinstance(
             named(asked.request.feedback), EF
         ):
             return
@@ -160,26 +160,26 @@ class Advice:
         return to an earlier, better model.
         """
         size = sum(about.sent.num_bytes for about in asked)
-        is_first = reason not in self._said
-        self._said.add(reason)
+        is_first = reason not in self._logged
+        self._logged.add(reason)
         if size >= _SMALL_MODEL and not is_first:
-            self.once(_WHOLE[reason], shown([*next(iter(asked)).sent.arrays]))
+            self.once(_UNCOMPRESSED[reason], shown([*next(iter(asked)).sent.arrays]))
 
     def of_lossless_arrays(self, answer: Answer) -> None:
         """Warn about a reply's large arrays that are sent losslessly, and say why."""
         layout = answer.parts.layout
-        least = _LEAST_FRACTION * sum(t.numel for t in layout.values())
+        least = _MIN_FRACTION * sum(t.numel for t in layout.values())
         by_reason = dict[str, list[str]]()
         for name, t in layout.items():
             way = answer.reply.manifest.way(name)
             is_new = way.travel == "exact" and name not in answer.asked.sent.arrays
             reason = "new" if is_new else way.why
-            is_large = t.numel >= max(_LEAST_ENTRIES, least)
-            if name not in self._said and (is_large or reason == "ruled"):
+            is_large = t.numel >= max(_MIN_ENTRIES, least)
+            if name not in self._logged and (is_large or reason == "ruled"):
                 by_reason.setdefault(reason, []).append(name)
         for reason, names in by_reason.items():
             if reason in _LOSSLESS:
-                self._said.update(names)
+                self._logged.update(names)
                 about = answer.asked.client, shown(names)
                 log(WARNING, _LOSSLESS[reason], self.who, *about)
 

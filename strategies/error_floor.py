@@ -20,9 +20,9 @@ WINDOW = 20
 #: The squared distance covered in a window, over the sum of its squared steps, is above
 #: 1 while a model makes progress, 1 for a random walk such as that of SGD,
 #: and about ``1 / WINDOW`` for jitter around a fixed point.
-_MOST_PROGRESS = 0.15
+_MAX_PROGRESS = 0.15
 #: Smaller jitter, relative to the model's norm, is not worth a warning.
-_LEAST_JITTER = 1e-4
+_MIN_JITTER = 1e-4
 
 
 @dataclass
@@ -65,5 +65,5 @@ class ErrorFloorDetector:
             steps = np.square(np.diff(models, axis=0)).sum()
             progress = np.square(models[-1] - models[0]).sum() / steps
             jitter = np.sqrt(steps / WINDOW / np.square(models[-1]).sum())
-        is_stalled = progress < _MOST_PROGRESS and _LEAST_JITTER < jitter < np.inf
+        is_stalled = progress < _MAX_PROGRESS and _MIN_JITTER < jitter < np.inf
         return float(jitter) if is_stalled else 0.0

@@ -30,8 +30,8 @@ from .aggregation.restored import RestoredOnRead
 from .matching import Asked, is_compressed, reply_bytes
 
 #: No genuine array has entries of this magnitude, unless it had them before.
-_IMPOSSIBLE = 1e18
-_OF_NOTHING = "it holds a model that was trained on 0 examples"
+_MAX_PLAUSIBLE = 1e18
+_NO_EXAMPLES = "it holds a model that was trained on 0 examples"
 
 
 def with_records(
@@ -102,7 +102,7 @@ class Answer:
         number = num_examples(metrics, request.weight_key, optional=optional)
         weight = request.weight_of(number, weighed=reply.weighed)
         if not weight or not (number or optional):
-            raise WireError(_OF_NOTHING)
+            raise WireError(_NO_EXAMPLES)
         (key,) = message.content.array_records
         parts = asked.sent.parts_of(reply.manifest, key)
         return cls(asked, message, reply, parts, number, weight)
@@ -134,12 +134,12 @@ class Answer:
         for name, tensor in self.exact().items():
             with np.errstate(invalid="ignore"):
                 new = np.abs(tensor.numpy().reshape(-1).astype(np.float64))
-                absurd = ~(new < _IMPOSSIBLE)
+                absurd = ~(new < _MAX_PLAUSIBLE)
                 if not absurd.any():
                     continue
                 old = self.asked.sent.views.get(name, np.empty(0)).reshape(-1)
                 was_sane = len(old) != len(new) or bool(
-                    (np.abs(old[absurd].astype(np.float64)) < _IMPOSSIBLE).any()
+                    (np.abs(old[absurd].astype(np.float64)) < _MAX_PLAUSIBLE).any()
                 )
             if was_sane:
                 names.add(name)
@@ -211,7 +211,7 @@ def records_of(
         else:
             is_change = parts.manifest.way(name).is_change
             base = None if is_change else sent.views.get(name)
-            values = _moved(base, updates[name], factor)
+            values = _add_update(base, updates[name], factor)
             ranges = [a.reply.manifest.ranges.get(name, ANY) for a in answers]
             if ANY not in ranges:
                 low, high = around(ranges)
@@ -226,7 +226,7 @@ def records_of(
     }
 
 
-def _moved(
+def _add_update(
     entries: NDArray[Any] | None, update: Iterable[Tensor], factor: float
 ) -> Iterator[Tensor]:
     """Add ``factor`` times an update to an array, slice by slice, in float64."""

@@ -33,10 +33,10 @@ from .coalescing import tied_in
 from .internals import NUMPY
 
 #: Number of cached ``.npy`` headers; every message of a run repeats the same ones.
-_MAX_HEADS = 4096
-#: A reply may add this many times the model's entries, or `_MOST_NEW` if that is more.
-_MOST_NEW_SHARE = 8
-_MOST_NEW = 1 << 20
+_CACHE_SIZE = 4096
+#: A reply may add this many times the model's entries, or `_MAX_NEW` if that is more.
+_MAX_NEW_FACTOR = 8
+_MAX_NEW = 1 << 20
 #: Number of entries that are converted at a time.
 _PIECE = 1 << 16
 #: An array with a larger squared norm is a mask, such as one of ``finfo.min``.
@@ -98,7 +98,7 @@ class Model:
             try:
                 if array.stype == NUMPY and npy.read_magic(BytesIO(data[:8])) == (1, 0):
                     start = 10 + int.from_bytes(data[8:10], "little")
-                    shape, is_fortran, dtype = _read_head(data[:start])
+                    shape, is_fortran, dtype = _parse_npy_header(data[:start])
                     flat = np.frombuffer(data, dtype, offset=start)
                     view = flat.reshape(shape, order="F" if is_fortran else "C")
                 else:
@@ -221,7 +221,7 @@ class SentModel(Model):
         layout = manifest.layout(self.layout)
         new = sum(t.numel for t in manifest.new.values())
         most = max(
-            _MOST_NEW_SHARE * sum(t.numel for t in self.layout.values()), _MOST_NEW
+            _MAX_NEW_FACTOR * sum(t.numel for t in self.layout.values()), _MAX_NEW
         )
         if new > most:
             msg = (
@@ -265,8 +265,8 @@ def views_of(arrays: Mapping[str, Array]) -> dict[str, NDArray[Any]]:
     return Model({"": arrays}).views
 
 
-@lru_cache(maxsize=_MAX_HEADS)
-def _read_head(head: bytes) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
+@lru_cache(maxsize=_CACHE_SIZE)
+def _parse_npy_header(head: bytes) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
     """Parse a header of version 1.0 of the ``.npy`` format."""
     file = BytesIO(head)
     npy.read_magic(file)
@@ -285,7 +285,7 @@ def layout_of_views(views: Mapping[str, NDArray[Any]]) -> dict[str, TensorLayout
     }
 
 
-@lru_cache(maxsize=_MAX_HEADS)
+@lru_cache(maxsize=_CACHE_SIZE)
 def _torch_dtype(dtype: np.dtype[Any]) -> torch.dtype:
     """Convert a NumPy dtype; raise `TypeError` or `ValueError` if PyTorch lacks it."""
     return torch.from_numpy(np.empty(0, dtype)).dtype
@@ -366,14 +366,14 @@ def record_of_views(views: Mapping[str, NDArray[Any]]) -> ArrayRecord:
     """
     record = ArrayRecord()
     for name, view in views.items():
-        data = _head(view.dtype, view.shape) + view.tobytes()
+        data = _npy_header(view.dtype, view.shape) + view.tobytes()
         record[name] = Array(str(view.dtype), view.shape, NUMPY, data)
     return record
 
 
-@lru_cache(maxsize=_MAX_HEADS)
-def _head(dtype: np.dtype[Any], shape: tuple[int, ...]) -> bytes:
-    """Write the ``.npy`` header that `_read_head` parses."""
+@lru_cache(maxsize=_CACHE_SIZE)
+def _npy_header(dtype: np.dtype[Any], shape: tuple[int, ...]) -> bytes:
+    """Write the ``.npy`` header that `_parse_npy_header` parses."""
     head = BytesIO()
     fields = {"descr": npy.dtype_to_descr(dtype), "fortran_order": False}
     npy.write_array_header_1_0(head, fields | {"shape": shape})
@@ -386,7 +386,7 @@ def array_of(parts: Iterable[Tensor], dtype: str, shape: Iterable[int]) -> Array
     The bytes equal those that Flower would write, and are the only large allocation.
     """
     kind, shape = np.dtype(dtype), tuple(shape)
-    head = _head(kind, shape)
+    head = _npy_header(kind, shape)
     # Preallocate, because a growing buffer needs several times the RAM. Zero pages take
     # no RAM until they are written.
     file = BytesIO(bytes(len(head) + prod(shape) * kind.itemsize))

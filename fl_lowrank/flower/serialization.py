@@ -26,7 +26,7 @@ Plain: TypeAlias = Any
 
 _MAGIC = b"FC"
 VERSION = 1
-_HEAD = struct.Struct("<2sHQ")
+_HEADER = struct.Struct("<2sHQ")
 _TYPE = "__type__"
 #: Integer dtypes by their size in bytes.
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
@@ -54,8 +54,8 @@ def is_plain(value: Plain) -> bool:
 def pack(value: Plain) -> list[bytes]:
     """Serialize a plain value; the bytes are returned in pieces to avoid a copy."""
     blobs: list[bytes] = []
-    head = json.dumps(_described(value, blobs)).encode()
-    parts = [_HEAD.pack(_MAGIC, VERSION, len(head)), head, *blobs]
+    head = json.dumps(_to_json(value, blobs)).encode()
+    parts = [_HEADER.pack(_MAGIC, VERSION, len(head)), head, *blobs]
     return [*parts, checksum(*parts)]
 
 
@@ -68,21 +68,21 @@ def unpack(data: bytes) -> Plain:
         If the bytes are corrupted, or have another format.
     """
     body = checked(data, "checkpoint")
-    if len(body) < _HEAD.size:
+    if len(body) < _HEADER.size:
         msg = f"checkpoint: expected a header, found only {len(body)} bytes"
         raise WireError(msg)
-    magic, version, length = _HEAD.unpack_from(body)
+    magic, version, length = _HEADER.unpack_from(body)
     if (magic, version) != (_MAGIC, VERSION):
         msg = (
             f"checkpoint: expected version {VERSION}, found {version}; it was written "
             "by another version of fl-lowrank"
         )
         raise WireError(msg)
-    start = _HEAD.size + length
-    return _Reader(body[start:]).value(json.loads(bytes(body[_HEAD.size : start])))
+    start = _HEADER.size + length
+    return _Reader(body[start:]).value(json.loads(bytes(body[_HEADER.size : start])))
 
 
-def _described(value: Plain, blobs: list[bytes]) -> Any:
+def _to_json(value: Plain, blobs: list[bytes]) -> Any:
     """Return the JSON form of a value, and append its arrays to ``blobs``."""
     match value:
         case np.generic():
@@ -91,7 +91,7 @@ def _described(value: Plain, blobs: list[bytes]) -> Any:
             blobs.append(np.ascontiguousarray(value).tobytes())
             return {_TYPE: "numpy", "dtype": value.dtype.str, "shape": value.shape}
         case torch.Tensor():
-            return _describe_tensor(value, blobs)
+            return _tensor_to_json(value, blobs)
         case ArrayRecord():
             arrays = []
             for name, array in value.items():
@@ -102,15 +102,15 @@ def _described(value: Plain, blobs: list[bytes]) -> Any:
         case MetricRecord():
             return {_TYPE: "metrics", "metrics": dict(value.items())}
         case list() | tuple():
-            return [_described(v, blobs) for v in value]
+            return [_to_json(v, blobs) for v in value]
         case dict() if all(isinstance(key, str) for key in value):
-            return {k: _described(v, blobs) for k, v in value.items()}
+            return {k: _to_json(v, blobs) for k, v in value.items()}
         case dict():  # JSON would turn integer keys into strings
-            return {_TYPE: "items", "items": _described([*value.items()], blobs)}
+            return {_TYPE: "items", "items": _to_json([*value.items()], blobs)}
     return value
 
 
-def _describe_tensor(tensor: torch.Tensor, blobs: list[bytes]) -> dict[str, Any]:
+def _tensor_to_json(tensor: torch.Tensor, blobs: list[bytes]) -> dict[str, Any]:
     """Return the JSON form of a tensor, and append its bytes to ``blobs``."""
     values = tensor.detach().cpu().resolve_conj().resolve_neg()
     properties = {
@@ -122,14 +122,14 @@ def _describe_tensor(tensor: torch.Tensor, blobs: list[bytes]) -> dict[str, Any]
     described: dict[str, Any] = {k: v for k, v in properties.items() if v}
     if values.layout != torch.strided:
         coo = values.to_sparse().coalesce()
-        sparse = _described([coo.indices(), coo.values(), [*coo.shape]], blobs)
+        sparse = _to_json([coo.indices(), coo.values(), [*coo.shape]], blobs)
         return described | {"sparse": sparse, "layout": _name_in_torch(values.layout)}
     try:
         array = values.numpy()
     except TypeError:  # NumPy lacks the dtype, such as bfloat16: store the bit patterns
         described["view"] = _name_in_torch(values.dtype)
         array = values.view(_INTEGERS[values.itemsize]).numpy()
-    return {**_described(array, blobs), **described}
+    return {**_to_json(array, blobs), **described}
 
 
 def _name_in_torch(value: torch.dtype | torch.layout) -> str:

@@ -25,7 +25,7 @@ from ..wire.requests import Request, Ticket
 
 #: Stored instead of a method's name if the state is the downlink's reference model.
 REFERENCE = "reference"
-_NOTE = b"FN"  # marks a pending payload that begins with its layout
+_LAYOUT_MAGIC = b"FN"  # marks a pending payload that begins with its layout
 
 
 @dataclass(frozen=True)
@@ -146,21 +146,21 @@ def settle(memory: Memory | None, request: Request, layout: Layout) -> Memory:
                 sent, payload = opened(data, layout)
                 alone = not feedback.has_share
                 update = ModelCodec.decode(payload, sent, alone=alone)
-                tensors = _left(memory, feedback, update)
+                tensors = _tensors_after_commit(memory, feedback, update)
         except WireError as error:
             tell_loss("CompressionMod", error)
-            return _lost(memory, request, feedback)
+            return _restart_from_applied(memory, request, feedback)
         settled = replace(memory, tensors=tensors, base=turn, error_dropped=False)
         return replace(settled, pending=None, before=None)
     if request.applied != memory.base:
-        return _lost(memory, request, feedback)
+        return _restart_from_applied(memory, request, feedback)
     tensors = memory.tensors
     if memory.pending is not None and memory.before is not None:
         try:
             tensors = {**memory.before}
         except WireError as error:
             tell_loss("CompressionMod", error)
-            return _lost(memory, request, feedback)
+            return _restart_from_applied(memory, request, feedback)
     return replace(memory, tensors=tensors, pending=None, before=None)
 
 
@@ -174,11 +174,13 @@ def under_way(
     """
     if feedback.has_share:
         return replace(memory, pending=(turn, closed(layout, sent[0])))
-    tensors = _left(memory, feedback, sent.received(layout, alone=True))
+    tensors = _tensors_after_commit(memory, feedback, sent.received(layout, alone=True))
     return replace(memory, tensors=tensors, pending=(turn, b""))
 
 
-def _left(memory: Memory, feedback: Feedback, sent: Tensors) -> dict[str, Tensor]:
+def _tensors_after_commit(
+    memory: Memory, feedback: Feedback, sent: Tensors
+) -> dict[str, Tensor]:
     """Return the state's tensors after an update has been applied."""
     own = {key: memory.tensors[key] for key in feedback.keys(sent)}
     return memory.tensors | feedback.after(own, sent)
@@ -187,7 +189,7 @@ def _left(memory: Memory, feedback: Feedback, sent: Tensors) -> dict[str, Tensor
 def closed(layout: Layout, payload: bytes) -> bytes:
     """Pack a pending payload with its layout, since the next request's may differ."""
     inside = Manifest(new=layout).pack()
-    return b"".join((_NOTE, len(inside).to_bytes(4, "little"), inside, payload))
+    return b"".join((_LAYOUT_MAGIC, len(inside).to_bytes(4, "little"), inside, payload))
 
 
 def opened(data: bytes, layout: Layout) -> tuple[Layout, bytes]:
@@ -195,10 +197,10 @@ def opened(data: bytes, layout: Layout) -> tuple[Layout, bytes]:
 
     Older releases stored no layout if it equaled that of the request.
     """
-    if not data.startswith(_NOTE):
+    if not data.startswith(_LAYOUT_MAGIC):
         return layout, data
-    begin = len(_NOTE) + 4
-    end = begin + int.from_bytes(data[len(_NOTE) : begin], "little")
+    begin = len(_LAYOUT_MAGIC) + 4
+    end = begin + int.from_bytes(data[len(_LAYOUT_MAGIC) : begin], "little")
     return Manifest.unpack(data[begin:end]).new, data[end:]
 
 
@@ -207,7 +209,9 @@ def _emptied(memory: Memory) -> Memory:
     return Memory(memory.fid, memory.feedback, memory.epoch, memory.seen)
 
 
-def _lost(memory: Memory, request: Request, feedback: Feedback) -> Memory:
+def _restart_from_applied(
+    memory: Memory, request: Request, feedback: Feedback
+) -> Memory:
     """Return an empty state that continues from the server's last applied update.
 
     If the server keeps an aggregated feedback state, a base of 0 signals the loss.

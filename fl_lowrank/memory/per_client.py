@@ -51,12 +51,12 @@ class PerClientMemories(Memories):
         self._lost.discard(client)
         return super().open(client, asked)
 
-    def _other_memory(self, client: str, base: int, applied: int) -> None:
+    def _handle_state_mismatch(self, client: str, base: int, applied: int) -> None:
         """Let a client with an empty state rejoin; reject any other mismatch."""
         if base == 0:
             self._lost.add(client)
         else:
-            super()._other_memory(client, base, applied)
+            super()._handle_state_mismatch(client, base, applied)
 
     def track(
         self,
@@ -139,14 +139,14 @@ class PerClientMemories(Memories):
     def apply(self, turns: Iterable[Staged], round_: int) -> None:
         """Apply all tracked updates."""
         super().apply(turns, round_)
-        self._forget()
+        self._clear_tracked()
         self.settled()
 
     def _end_round(self) -> None:
-        self._forget()
+        self._clear_tracked()
         super()._end_round()
 
-    def _forget(self) -> None:
+    def _clear_tracked(self) -> None:
         """Clear the sums of the tracked updates."""
         self._lost.clear()
         self._before, self._arrived, self._change, self._gone = {}, {}, {}, {}

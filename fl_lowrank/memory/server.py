@@ -30,7 +30,7 @@ SLICE = 2**16
 UNADDRESSED = Request(TRAIN, bytes(16), 0, (0, 0), 0, 0, 1.0, math.inf)
 #: The aggregated state is reset if the ratio of weight to number of examples differs by
 #: more than this factor between clients.
-_MOST_UNEQUAL = 4.0
+_MAX_WEIGHT_IMBALANCE = 4.0
 
 
 def keep(part: Tensor) -> None:
@@ -202,9 +202,9 @@ class Memories:
         del self._open[client]
         applied = self.clients.get(client, AppliedTurn()).applied
         if self.feedback.has_share and reply.base != applied:
-            self._other_memory(client, reply.base, applied)
+            self._handle_state_mismatch(client, reply.base, applied)
 
-    def _other_memory(self, client: str, base: int, applied: int) -> None:
+    def _handle_state_mismatch(self, client: str, base: int, applied: int) -> None:
         """Reject an update whose base is not the client's part of the aggregate."""
         del client
         if base == 0:
@@ -286,7 +286,7 @@ class Memories:
             for client, member in self.clients.items()
             if member.applied and self.examples.of(client)
         ]
-        if ratios and max(ratios) > _MOST_UNEQUAL * min(ratios):
+        if ratios and max(ratios) > _MAX_WEIGHT_IMBALANCE * min(ratios):
             text = (
                 "%s: the clients' numbers of examples have changed, so the "
                 "error-feedback state of all clients is reset"

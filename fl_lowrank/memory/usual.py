@@ -18,13 +18,13 @@ from ..errors import ProtocolError, SettingError, WireError
 #: Minimum weight of a new number of examples in its running mean. A smaller weight
 #: reacts too slowly when a client's data shrink 100-fold; a larger one makes the mean
 #: noisy.
-_LEAST_WEIGHT = 0.3
+_MIN_WEIGHT = 0.3
 #: No genuine update has a larger norm, and sums of such values are finite in float32.
-_IMPOSSIBLE = 1e18
-_NUM_REMEMBERED = 1000
+_MAX_PLAUSIBLE_NORM = 1e18
+_HISTORY = 1000
 #: The typical norm is at least this fraction of the model's norm, and of the largest
 #: accepted update. Updates vanish as a run converges, but new data may arrive any time.
-_LEAST_TYPICAL = 0.01
+_MIN_TYPICAL = 0.01
 #: A larger number of examples is a mistake, and would drown all other updates.
 MAX_NUM_EXAMPLES = 1e12
 
@@ -98,7 +98,7 @@ class UsualExamples:
         """Update the means with the numbers of examples of one round."""
         for client, number in examples.items():
             usual, count = self.clients.get(client, (number, 0))
-            weight = max(1.0 / (count + 1), _LEAST_WEIGHT)
+            weight = max(1.0 / (count + 1), _MIN_WEIGHT)
             self.clients[client] = (
                 number * (usual / number) ** (1.0 - weight),
                 count + 1,
@@ -131,8 +131,8 @@ class NormLimit:
     """
 
     factor: float | None
-    _first: deque[float] = field(default_factory=lambda: deque(maxlen=_NUM_REMEMBERED))
-    _later: deque[float] = field(default_factory=lambda: deque(maxlen=_NUM_REMEMBERED))
+    _first: deque[float] = field(default_factory=lambda: deque(maxlen=_HISTORY))
+    _later: deque[float] = field(default_factory=lambda: deque(maxlen=_HISTORY))
     _largest_accepted: float = 0.0
     #: The updates that arrived last, accepted or not, by client.
     _newest: dict[str, Norm] = field(default_factory=dict)
@@ -155,7 +155,9 @@ class NormLimit:
 
     def compare(self, norms: Iterable[Norm]) -> None:
         """Record the norms of all updates that arrived together."""
-        newest = {norm.client: norm for norm in norms if norm.value <= _IMPOSSIBLE}
+        newest = {
+            norm.client: norm for norm in norms if norm.value <= _MAX_PLAUSIBLE_NORM
+        }
         if not self._first and not self._later:
             self._first.extend(norm.value for norm in newest.values())
         before = [pair for pair in self._newest.items() if pair[0] not in newest]
@@ -181,14 +183,14 @@ class NormLimit:
             typical = max(self._recent_median(first=norm.first), concurrent) or math.inf
             typical *= max(norm.num_examples / examples, 1.0)
         model_norm = 0.0 if norm.model_norm is None else norm.model_norm()
-        least = _LEAST_TYPICAL * max(model_norm, self._largest_accepted)
+        least = _MIN_TYPICAL * max(model_norm, self._largest_accepted)
         limit = self._limit(max(typical, least))
         if not norm.value <= limit:
             msg = (
                 f"the norm of its update is {norm.value:.3g}, more than the limit of "
                 f"{limit:.3g}; check whether the client's training has diverged"
             )
-            if norm.value <= _IMPOSSIBLE:
+            if norm.value <= _MAX_PLAUSIBLE_NORM:
                 msg += (
                     f". The limit is max_norm={self.factor:g} times the typical norm; "
                     "if the update is legitimate, raise max_norm or set max_norm=None"
@@ -203,8 +205,8 @@ class NormLimit:
 
     def _limit(self, typical: float) -> float:
         if self.factor is None:
-            return _IMPOSSIBLE
-        return min(_IMPOSSIBLE, self.factor * typical)
+            return _MAX_PLAUSIBLE_NORM
+        return min(_MAX_PLAUSIBLE_NORM, self.factor * typical)
 
     def _accept(self, norm: float, *, first: bool) -> None:
         (self._first if first else self._later).append(norm)

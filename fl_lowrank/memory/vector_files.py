@@ -42,7 +42,7 @@ class VectorFiles:
     def __init__(self, folder: Path, fid: bytes) -> None:
         self.folder = folder / fid.hex()
         self._in_checkpoint: set[Path] = set()
-        self._told = False
+        self._has_warned = False
         try:
             self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         except OSError as error:
@@ -59,14 +59,14 @@ class VectorFiles:
         try:
             write_atomically(path, parts)
         except OSError as error:
-            if not self._told:
+            if not self._has_warned:
                 text = (
                     "Compressed: cannot write the server's copy of the state of %s, "
                     "%s; that state is lost, and the run continues. Make room, or "
                     "choose another folder with memory_dir="
                 )
                 log(WARNING, text, client, refused(path, parts, error))
-            self._told = True
+            self._has_warned = True
 
     def read(self, client: str, turn: int) -> dict[str, Tensor]:
         """Read a client's vectors after an update.

@@ -19,21 +19,21 @@ _PRUNED = 0.05
 #: Rounding tolerance for symmetry, relative to the largest entry, and for a sum of one.
 _ROUNDING = 1e-4
 #: Fraction of the mean squares' variance that squared means may leave unexplained.
-_MOST_LEFT = 0.25
+_MAX_UNEXPLAINED = 0.25
 _EPSILON = 1e-6  # relative rounding error of a mean in float32
 #: Bound c in ``m^2 <= c v`` for Adam's moments; it is 53 with the default betas.
-_MOMENTS = 60.0
+_MOMENT_BOUND = 60.0
 #: Threshold on the median magnitude over the RMS; ordinary weights have 0.3 to 1.
 _SMALL = 0.25
 #: Tolerable mean squared relative error in an array with many small entries. Ordinary
 #: networks, which have no such arrays, reach up to 0.1.
-_MOST_LOST = 0.25
-_FIRST = 4096  # entries tested first; they rule out most arrays
+_MAX_RELATIVE_ERROR = 0.25
+_QUICK_TEST_SIZE = 4096  # entries tested first; they rule out most arrays
 _NEARER = 4.0  # required ratio of squared distances in `nearest`
-_FEWEST = 8  # smaller arrays are not matched with others
-_MOST = 32  # entries sampled to recognize moments
+_MIN_ENTRIES = 8  # smaller arrays are not matched with others
+_SAMPLE_SIZE = 32  # entries sampled to recognize moments
 #: Beyond this many arrays of one shape, they are layers rather than alternative models.
-_MOST_ALIKE = 1000
+_MAX_SAME_SHAPE = 1000
 
 
 def is_infinite(old: NDArray[Any], new: NDArray[Any]) -> bool:
@@ -90,7 +90,7 @@ def nearest(
         before, after = both[: len(every)], both[len(every) :]
         to_own, to_zero = np.sum((after - before[own]) ** 2, 1), np.sum(after**2, 1)
         to_other = np.full(len(own), np.inf)
-        if math.prod(shape) >= _FEWEST and 1 < len(every) <= _MOST_ALIKE:
+        if math.prod(shape) >= _MIN_ENTRIES and 1 < len(every) <= _MAX_SAME_SHAPE:
             # One matrix product gives the distances of all pairs cheaply. Centering
             # first avoids cancellation, so that equal arrays have distance 0.
             after, before = after - before.mean(0), before - before.mean(0)
@@ -123,7 +123,7 @@ def statistics(names: Collection[str], sent: Arrays, trained: Arrays) -> dict[st
     means = _means_of_squares(names, trained)
     for name in names:
         old, new = sent[name], trained[name]
-        part = sample(new, _MOST)
+        part = sample(new, _SAMPLE_SIZE)
         if name in means:
             reasons[name] = "squares"
         elif is_symmetric(new):
@@ -136,7 +136,7 @@ def statistics(names: Collection[str], sent: Arrays, trained: Arrays) -> dict[st
     stacked = {shape: np.stack(parts) for shape, parts in firsts.items()}
     for name, part in squares.items():
         beside = stacked.get(trained[name].shape)
-        if beside is not None and (beside <= _MOMENTS * part + 1e-30).all(1).any():
+        if beside is not None and (beside <= _MOMENT_BOUND * part + 1e-30).all(1).any():
             reasons[name] = "moments"
     return reasons
 
@@ -149,17 +149,17 @@ def _means_of_squares(names: Collection[str], trained: Arrays) -> set[str]:
     """
     alike, pairs = dict[tuple[int, ...], list[str]](), set[str]()
     for name in names:
-        if trained[name].size >= _FEWEST:
+        if trained[name].size >= _MIN_ENTRIES:
             alike.setdefault(trained[name].shape, []).append(name)
     for group in alike.values():
-        x = np.stack([sample(trained[name], _MOST) for name in group])
+        x = np.stack([sample(trained[name], _SAMPLE_SIZE) for name in group])
         # Compare the variance of each pair's difference with that of its first array.
         first, second = (part - part.mean(1, keepdims=True) for part in (x, x * x))
         varies, others = ((part * part).sum(1) for part in (first, second))
         unexplained = varies[:, None] + others - 2.0 * first @ second.T
-        is_near = (unexplained < _MOST_LEFT * varies[:, None]) & (x.min(1) >= 0.0)[
-            :, None
-        ]
+        is_near = (unexplained < _MAX_UNEXPLAINED * varies[:, None]) & (
+            x.min(1) >= 0.0
+        )[:, None]
         for i, j in np.argwhere(is_near):
             if i != j and bool((x[i] - x[j] ** 2 >= -_EPSILON * x[i]).all()):
                 pairs |= {group[i], group[j]}
@@ -216,7 +216,7 @@ def is_uneven(x: Entries, lost: Entries) -> bool:
     size, lost = size[there], lost[there]
     if not len(size) or np.median(size) >= _SMALL * np.sqrt(np.mean(size**2)):
         return False
-    return bool(np.mean(np.minimum(lost / size, 1.0) ** 2) > _MOST_LOST)
+    return bool(np.mean(np.minimum(lost / size, 1.0) ** 2) > _MAX_RELATIVE_ERROR)
 
 
 def is_symmetric(x: NDArray[Any]) -> bool:
@@ -232,4 +232,4 @@ def is_symmetric(x: NDArray[Any]) -> bool:
 
 def holds(x: NDArray[Any], test: Callable[[NDArray[Any]], Any]) -> bool:
     """Return whether all entries pass a test, trying the first entries first."""
-    return bool(test(x.reshape(-1)[:_FIRST]).all() and test(x).all())
+    return bool(test(x.reshape(-1)[:_QUICK_TEST_SIZE]).all() and test(x).all())

@@ -18,11 +18,11 @@ from numpy.typing import NDArray
 from ..sampling import Arrays, Entries, sample
 from ..types import State
 
-_FEWEST = 4  # minimum number of moved entries for an estimate
-_LEAST_SLOPE = 0.2  # an array with a smaller slope is recomputed
+_MIN_MOVED = 4  # minimum number of moved entries for an estimate
+_MIN_SLOPE = 0.2  # an array with a smaller slope is recomputed
 _CERTAINTY = 8.0  # width of the confidence interval, in standard errors
 _ROUNDING = 1e-5  # relative size of movements that are only rounding noise
-_UNLIKE = 1e-6  # minimum 1 - cos^2 between the two regressors
+_MIN_INDEPENDENCE = 1e-6  # minimum 1 - cos^2 between the two regressors
 
 #: State keys: sampled entries before and after the last training, and a flag per array.
 _KEYS = "lossless/before", "lossless/after", "lossless/own"
@@ -55,16 +55,16 @@ def replaced(
     if [part.shape for part in before] == [part.shape for part in now]:
         with np.errstate(invalid="ignore"):  # infinite entries are ignored
             moves = now[0] - before[0], before[1] - before[0]
-            slope, error = _fitted(now[1] - before[1], *moves, sizes)
-        is_replaced = (slope + error < _LEAST_SLOPE).astype(np.float64)
-        flags = np.where(error <= _LEAST_SLOPE, is_replaced, flags)
+            slope, error = _fit_slopes(now[1] - before[1], *moves, sizes)
+        is_replaced = (slope + error < _MIN_SLOPE).astype(np.float64)
+        flags = np.where(error <= _MIN_SLOPE, is_replaced, flags)
     # Storing a tensor needs a stride, which `cat` adds to empty NumPy arrays.
     kept = (torch.cat([torch.from_numpy(part)]) for part in (*now, flags))
     which = {name for name, is_own in zip(names, flags == 1.0, strict=True) if is_own}
     return which, dict(zip(_KEYS, kept, strict=True))
 
 
-def _fitted(
+def _fit_slopes(
     y: Entries, x: Entries, beside: Entries, sizes: NDArray[np.int64]
 ) -> tuple[Entries, Entries]:
     """Fit ``y = a x + b beside`` for each array; return ``a`` and its error bound.
@@ -81,7 +81,7 @@ def _fitted(
         for part in (known * 1.0, x * x, x * u, u * u, x * y, u * y)
     )
     unlike = xx * uu - xu * xu
-    tells = (count >= _FEWEST) & (unlike > _UNLIKE * xx * uu)
+    tells = (count >= _MIN_MOVED) & (unlike > _MIN_INDEPENDENCE * xx * uu)
     unlike[~tells] = 1.0
     a, b = (uu * xy - xu * uy) / unlike, (xx * uy - xu * xy) / unlike
     rest = np.add.reduceat((y - a.repeat(sizes) * x - b.repeat(sizes) * u) ** 2, begins)

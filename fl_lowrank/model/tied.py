@@ -18,7 +18,7 @@ from ..wire.framing import Reader
 from ..wire.payloads import TensorLayout, layout_of
 
 #: Smaller tensors are cheap enough to send twice.
-_LEAST = 256
+_MIN_ENTRIES = 256
 _SAMPLED = 32  # entries compared first; they rule out most pairs
 
 
@@ -26,7 +26,7 @@ def tied_in(update: Mapping[str, Tensor], excluded: Collection[str]) -> dict[str
     """Map each tensor that equals an earlier one to that tensor's name."""
     alike: dict[TensorLayout, list[str]] = {}
     for name, t in layout_of(update).items():
-        if t.numel >= _LEAST and name not in excluded:
+        if t.numel >= _MIN_ENTRIES and name not in excluded:
             alike.setdefault(t, []).append(name)
     ties = dict[str, str]()
     for names in alike.values():

@@ -32,13 +32,13 @@ from .exact_arrays import is_exact, named_by, split_layout
 from .replaced import replaced
 
 #: Reasons that a client stores, because its later updates need them before encoding.
-_NOTED = "changes", "positive", "uneven"
+_STORED_REASONS = "changes", "positive", "uneven"
 #: Clients' reasons for lossless encoding that also apply to the downlink.
-_OF_MODELS = "positive", "moments", "squares", "symmetric"
+_DOWNLINK_REASONS = "positive", "moments", "squares", "symmetric"
 #: Largest relative error of an array of one sign. The downlink is stricter: an uplink
 #: error is corrected later, but an update computed from too large a value could make
 #: the server's value negative.
-_MOST_OFF_UP, _MOST_OFF_DOWN = 0.5, 0.1
+_MAX_ERROR_UP, _MAX_ERROR_DOWN = 0.5, 0.1
 
 
 @dataclass(frozen=True)
@@ -123,9 +123,9 @@ def ways_up(
     for name, why in kinds.statistics(rest, arrays.before, arrays.after).items():
         if name not in ruled:
             ways[name] = Way("lossless", why)
-    for name in _by_common_step(ways, codec):
+    for name in _using_shared_step(ways, codec):
         if f"uneven/{name}" in state:
-            ways[name] = _uneven(ways[name], arrays.before[name])
+            ways[name] = _relative_encoding(ways[name], arrays.before[name])
     return lossy, ways, notes
 
 
@@ -154,7 +154,7 @@ class Reports:
                 # Detecting this takes several updates, so one report is enough.
                 self._replaced.add(name)
             is_best = way.why == "other"  # the client picked one of several models
-            if way.why in _OF_MODELS or (way.travel == "exact" and not is_best):
+            if way.why in _DOWNLINK_REASONS or (way.travel == "exact" and not is_best):
                 self._counts[name] += 1
         self._num_replies += 1
 
@@ -190,7 +190,7 @@ def checked_up(
         Returns a `sample` of an array's residual, or None if the client keeps none.
     """
     ruled, harmed = named_by(codec.patterns, ways), dict[str, Way]()
-    stepped = _by_common_step(ways, codec)
+    stepped = _using_shared_step(ways, codec)
     for name, way in ways.items():
         old, new = arrays.before[name], arrays.after[name]
         if name in ruled:
@@ -201,7 +201,7 @@ def checked_up(
         elif (
             way == CODED
             and kinds.is_positive(old)
-            and kinds.leaves_sign(new, reconstruct(name), _MOST_OFF_UP)
+            and kinds.leaves_sign(new, reconstruct(name), _MAX_ERROR_UP)
         ):
             harmed[name] = Way("lossless", "positive")
         elif (
@@ -209,9 +209,11 @@ def checked_up(
             and (residual := sample_residual(name)) is not None
             and kinds.is_uneven(sample(new), residual)
         ):
-            harmed[name] = _uneven(way, old)
+            harmed[name] = _relative_encoding(way, old)
     ways = {**ways, **harmed}
-    noted = (f"{way.why}/{name}" for name, way in ways.items() if way.why in _NOTED)
+    noted = (
+        f"{way.why}/{name}" for name, way in ways.items() if way.why in _STORED_REASONS
+    )
     return ways, dict.fromkeys(noted, torch.zeros(1))
 
 
@@ -221,14 +223,14 @@ def checked_down(model: Arrays, arrives: Arrays) -> dict[str, Way]:
     for name, x in model.items():
         with np.errstate(invalid="ignore"):  # for infinite entries
             lacking = sample(x) - sample(arrives[name])
-        if kinds.leaves_sign(x, arrives[name], _MOST_OFF_DOWN):
+        if kinds.leaves_sign(x, arrives[name], _MAX_ERROR_DOWN):
             harmed[name] = Way("lossless", "positive")
         elif kinds.is_uneven(sample(x), lacking):
             harmed[name] = Way("relative", "uneven")
     return harmed
 
 
-def _by_common_step(ways: Mapping[str, Way], codec: ModelCodec) -> set[str]:
+def _using_shared_step(ways: Mapping[str, Way], codec: ModelCodec) -> set[str]:
     """Return the arrays that may leave the shared step; none under a size limit."""
     if codec.common is None or codec.common.nmse is None:
         return set()
@@ -236,7 +238,7 @@ def _by_common_step(ways: Mapping[str, Way], codec: ModelCodec) -> set[str]:
     return {n for n, way in ways.items() if way.travel == "coded"} - ruled
 
 
-def _uneven(way: Way, before: NDArray[Any]) -> Way:
+def _relative_encoding(way: Way, before: NDArray[Any]) -> Way:
     """Return an encoding that quantizes each entry relative to its magnitude.
 
     An array that was received as zeros may be requested only once, as feature

@@ -149,12 +149,12 @@ class Inbox:
         Each reply keeps its update, or adds it to ``sums`` if only the sum is needed. A
         yielded reply counts as delivered, whatever the caller does with it.
         """
-        decode = partial(self._decoded, sums=sums)
+        decode = partial(self._decode_lazily, sums=sums)
         for answer, update in within_limits(answers, decode, self._norms):
             try:
                 if isinstance(update, CompressionError):
                     raise update
-                self._claim(answer, update, answers)
+                self._close_request(answer, update, answers)
             except CompressionError as error:
                 self.leave_out(answer.asked, answer.message, error)
                 continue
@@ -169,7 +169,7 @@ class Inbox:
                 sums.put(answer.asked.client, update, factor)
             yield answer
 
-    def _claim(
+    def _close_request(
         self, answer: Answer, update: ReadUpdate | Update, others: Sequence[Answer]
     ) -> None:
         """Close a reply's request, and keep its update if it is needed individually.
@@ -317,7 +317,7 @@ class Inbox:
             )
         ]
 
-    def _decoded(
+    def _decode_lazily(
         self, answers: Sequence[Answer], sums: UpdateSum | None
     ) -> Iterable[Decoded]:
         """Decode replies lazily, one at a time."""
@@ -326,10 +326,14 @@ class Inbox:
             return sums.read_all(messages)
         # Only an aggregated feedback state needs bit-identical decoding at both ends.
         alone = not self.exchange.memories.feedback.has_share
-        return in_threads(partial(_tried, alone=alone), messages, _largest(answers))
+        return in_threads(
+            partial(_decode_or_error, alone=alone),
+            messages,
+            _largest_update_bytes(answers),
+        )
 
 
-def _largest(answers: Sequence[Answer]) -> int:
+def _largest_update_bytes(answers: Sequence[Answer]) -> int:
     """Return the size of the largest decoded update, in bytes."""
     return max((num_bytes(a.parts.lossy) for a in answers), default=0)
 
@@ -358,7 +362,9 @@ def _check_exact(answer: Answer, answers: Sequence[Answer], *, singly: bool) -> 
         raise WireError(msg)
 
 
-def _tried(message: tuple[Buffer, Layout], *, alone: bool) -> Update | CompressionError:
+def _decode_or_error(
+    message: tuple[Buffer, Layout], *, alone: bool
+) -> Update | CompressionError:
     try:
         return ModelCodec.decode(*message, alone=alone)
     except CompressionError as error:

@@ -16,7 +16,7 @@ MetricsFn = Callable[[list[RecordDict], str], MetricRecord]
 
 #: Attribute of Flower's strategies that holds the training metrics aggregation
 #: function.
-_TRAINS = "train_metrics_aggr_fn"
+_METRICS_FUNCTION = "train_metrics_aggr_fn"
 #: The log template of Flower's strategies at the start of an aggregation.
 _RECEIVED = "%s: Received %s results and %s failures"
 
@@ -47,21 +47,21 @@ def standing_for(
             record.args = (record.args[0], len(messages), *record.args[2:])
         return True
 
-    owner = next((s for s in layers(strategy) if hasattr(s, _TRAINS)), None)
+    owner = next((s for s in layers(strategy) if hasattr(s, _METRICS_FUNCTION)), None)
     if owner is not None:
-        function: MetricsFn = getattr(owner, _TRAINS)
+        function: MetricsFn = getattr(owner, _METRICS_FUNCTION)
         is_flowers = function.__module__.startswith("flwr.")
         usual = most_common([form_of_metrics(m, lengths=is_flowers) for m in messages])
         contents = [m.content for m in messages] if is_flowers else list(whole)
         chosen = [content for content, ok in zip(contents, usual, strict=True) if ok]
-        vars(owner)[_TRAINS] = lambda _, key: function(chosen, key)
+        vars(owner)[_METRICS_FUNCTION] = lambda _, key: function(chosen, key)
     getLogger("flwr").addFilter(count)
     try:
         yield
     finally:
         getLogger("flwr").removeFilter(count)
         if owner is not None:
-            vars(owner)[_TRAINS] = function
+            vars(owner)[_METRICS_FUNCTION] = function
 
 
 @contextmanager

@@ -188,9 +188,7 @@ def test_the_request_is_taken_out_of_the_message() -> None:
 
 
 @pytest.mark.parametrize(("partition", "key"), [(3, "partition-3"), (None, "node-7")])
-def test_it_introduces_itself_without_calling_the_user(
-    partition: int | None, key: str
-) -> None:
+def test_registration_does_not_call_the_app(partition: int | None, key: str) -> None:
     client = Client(partition)
     answer = client.serve(purpose=HELLO)
     assert (

@@ -78,7 +78,7 @@ def test_messages_of_a_gpu_are_as_those_of_a_cpu(spec: str) -> None:
     ],
     ids=repr,
 )
-def test_a_full_gpu_leaves_it_to_the_cpu(
+def test_gpu_out_of_memory_falls_back_to_the_cpu(
     monkeypatch: pytest.MonkeyPatch, error: RuntimeError
 ) -> None:
     def full(tensors: object) -> None:
@@ -91,7 +91,9 @@ def test_a_full_gpu_leaves_it_to_the_cpu(
     assert message == ModelCodec("f16()").encode(update, {}, Rng(1))
 
 
-def test_what_a_gpu_has_encoded_is_at_hand(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_payloads_encoded_on_a_gpu_are_on_the_cpu(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Here a CPU takes its place, and the payloads are read back all the same."""
     monkeypatch.setattr("clients.device_codec._on_gpu", dict)
     monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)

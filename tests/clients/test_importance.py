@@ -272,7 +272,7 @@ def test_a_useless_gradient_leaves_the_memory_as_it_was(
     assert not client.serve(codec, "ef", applied=reply.turn).has_error()
 
 
-def test_what_ends_a_memory_ends_its_weights() -> None:
+def test_state_reset_discards_importance_weights() -> None:
     """A server that knows another turn: the weights are reset."""
     client = Client()
     client.serve(feedback="ef")

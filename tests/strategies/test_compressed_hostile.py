@@ -203,7 +203,7 @@ def test_a_model_of_no_examples_is_left_out() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ATTACKS)
-def test_so_they_are_by_strategies_that_look_at_single_ones(name: str) -> None:
+def test_bad_replies_are_rejected_with_individual_updates(name: str) -> None:
     """The first client is at fault, whose reply the sum of all is written to."""
     change, reason = ATTACKS[name]
     check(change, reason, "plain", NUM_ROUNDS, 0, Overriding)
@@ -282,7 +282,7 @@ LIARS: dict[str, tuple[str, str, Mod]] = {
 @pytest.mark.slow
 @pytest.mark.parametrize("memory", ["sum", "per-node"])
 @pytest.mark.parametrize("name", LIARS)
-def test_a_lying_memory_can_be_taken_out(name: str, memory: str) -> None:
+def test_client_with_inconsistent_state_can_be_evicted(name: str, memory: str) -> None:
     """The rounds go on with a liar, and without it they end where they should.
 
     Who sends what another kind of memory would is an honest client with other data as

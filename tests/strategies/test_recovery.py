@@ -111,7 +111,7 @@ def rotated(num_rounds: int) -> np.ndarray:
 @pytest.mark.sampled
 @pytest.mark.parametrize("make", [FedAvg, FedMedian])
 @pytest.mark.parametrize("downlink", [None, "topk(fraction=0.05)"])
-def test_what_bears_no_loss_is_found_and_named(
+def test_array_that_must_be_lossless_is_named(
     make: type[FedAvg], downlink: str | None
 ) -> None:
     """The exact global model does not help, so the run rolls back one round."""

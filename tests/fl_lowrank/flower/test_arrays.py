@@ -72,7 +72,7 @@ def test_nothing_is_copied_or_can_be_changed() -> None:
         ),
     ],
 )
-def test_all_else_is_refused(array: Array) -> None:
+def test_unreadable_arrays_are_rejected(array: Array) -> None:
     with pytest.raises(InputError, match="array 'a' cannot be read"):
         view_of(array)
 

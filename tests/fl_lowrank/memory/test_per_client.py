@@ -143,7 +143,7 @@ def silent(*partitions: int, after: int) -> object:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("memory", ["sum", "per-node"])
-def test_who_was_silent_for_long_is_evicted(memory: str) -> None:
+def test_inactive_clients_are_evicted(memory: str) -> None:
     app = quadratic_app([CompressionMod(), silent(3, after=2)])
     strategy = Compressed(FedAvg(), UPLINK, "ef21", memory=memory, evict_after=2)
     members = []
@@ -194,7 +194,7 @@ def test_any_client_key_is_a_file_name(tmp_path: Path) -> None:
     assert np.all([p.parent == files.folder for p in tmp_path.rglob("*-*")])
 
 
-def test_what_is_asked_for_must_make_sense(tmp_path: Path) -> None:
+def test_invalid_memory_settings_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(SettingError, match="'sum' or 'per-node', found 'disk'"):
         Compressed(FedAvg(), UPLINK, "ef21", memory="disk")
     with pytest.raises(SettingError, match='requires memory="per-node"'):

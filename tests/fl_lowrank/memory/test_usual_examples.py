@@ -23,7 +23,7 @@ def test_numbers_that_vary_or_shrink_are_followed() -> None:
     assert examples.of("a") == pytest.approx(10, rel=0.2)
 
 
-def test_it_goes_on_after_a_restart() -> None:
+def test_typical_examples_survive_a_restart() -> None:
     examples = learned({"a": 10, "b": 30}, {"a": 20})
     assert UsualExamples.resumed(examples.plain()) == examples
     assert UsualExamples.resumed(None) == UsualExamples()  # of an older checkpoint

@@ -20,7 +20,7 @@ def left_out(limit: NormLimit, *norms: float, first: bool = False) -> set[int]:
     return {i for i, update in found if isinstance(update, ProtocolError)}
 
 
-def test_what_is_far_above_the_last_ones_and_the_others_is_left_out() -> None:
+def test_norm_far_above_recent_and_concurrent_ones_is_rejected() -> None:
     limit = NormLimit(10.0)
     assert not left_out(limit, 1.0, 2.0, 3.0, 2.9)
     assert left_out(limit, 1.0, 25.0, 2.4, 24.0) == {1}
@@ -52,7 +52,7 @@ def test_the_norm_of_the_model_sets_a_least_limit() -> None:
     limit.check(Norm(limit, "0", 19.0, model_norm=lambda: 2.0))
 
 
-def test_what_is_left_out_does_not_become_usual() -> None:
+def test_rejected_norms_do_not_become_typical() -> None:
     limit = NormLimit(10.0)
     left_out(limit, 1.0, 1.0)
     for _ in range(100):
@@ -60,7 +60,7 @@ def test_what_is_left_out_does_not_become_usual() -> None:
 
 
 @pytest.mark.parametrize("num_clients", [1, 2, 3, 10])
-def test_what_most_send_becomes_usual(num_clients: int) -> None:
+def test_norm_of_the_majority_becomes_typical(num_clients: int) -> None:
     """The first epoch of a warm-up has a learning rate of nearly nothing."""
     limit = NormLimit(10.0)
     for _ in range(50):
@@ -83,7 +83,7 @@ def heard(limit: NormLimit, client: str, norm: float) -> bool:
     return not isinstance(found, ProtocolError)
 
 
-def test_who_comes_alone_is_compared_with_the_last_other_client() -> None:
+def test_single_update_is_compared_with_the_last_other_client() -> None:
     limit = NormLimit(10.0)
     assert all(heard(limit, str(i % 3), 1.0) for i in range(20))
     assert not any(heard(limit, "0", 1e3) for _ in range(5))  # nobody vouches for it
@@ -103,7 +103,7 @@ def test_first_messages_are_compared_with_each_other() -> None:
     assert not limit.is_usual(150.0)
 
 
-def test_it_follows_slow_changes() -> None:
+def test_norm_limit_follows_slow_changes() -> None:
     limit = NormLimit(3.0)
     norm = 1.0
     for _ in range(5000):
@@ -121,14 +121,14 @@ def test_updates_that_are_zero_are_usual() -> None:
 
 @pytest.mark.parametrize("factor", [None, 10.0])
 @pytest.mark.parametrize("norm", [1e19, math.inf, math.nan])
-def test_what_is_absurd_is_always_refused(factor: float | None, norm: float) -> None:
+def test_absurd_norms_are_always_rejected(factor: float | None, norm: float) -> None:
     limit = NormLimit(factor)
     assert left_out(limit, norm, norm, 1.0) == {0, 1}
     assert left_out(limit, norm) == {0}
     assert not left_out(limit, 2.0, 2.0)
 
 
-def test_a_factor_must_make_sense() -> None:
+def test_max_norm_must_exceed_one() -> None:
     for factor in (1.0, 0.0, -3.0, math.nan):
         with pytest.raises(SettingError, match="max_norm above 1"):
             NormLimit(factor)

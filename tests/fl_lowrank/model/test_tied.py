@@ -34,7 +34,7 @@ def encoded(
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("compressor", INSTANCES, ids=str)
-def test_every_compressor_sends_them_once(compressor: Compressor) -> None:
+def test_every_compressor_sends_tied_tensors_once(compressor: Compressor) -> None:
     x = update(0)
     once = {name: x[name] for name in ("embed", "mid")}
     data, alone = encoded(x, compressor), encoded(once, compressor)
@@ -51,7 +51,7 @@ def test_every_compressor_sends_them_once(compressor: Compressor) -> None:
     assert not torch.equal(found["head"], found["embed"])
 
 
-def test_others_travel_as_they_did() -> None:
+def test_untied_tensors_are_encoded_unchanged() -> None:
     """Those that are no longer tied, are all zero, or for which rules differ."""
     for spec, x in [
         ("*: topk(k=30)", update(0, tied=False)),
@@ -63,7 +63,7 @@ def test_others_travel_as_they_did() -> None:
 
 @pytest.mark.parametrize("spec", ["waterfill(ratio=0.2)", "*: powersgd(rank=2)"])
 @pytest.mark.parametrize("tied", [[1, 1, 1], [1, 1, 0], [0, 1, 1]])
-def test_they_are_summed_whoever_has_tied_them(spec: str, tied: list[int]) -> None:
+def test_updates_with_and_without_ties_are_summed(spec: str, tied: list[int]) -> None:
     """Some clients may be of an older release, or have untied them."""
     layout = layout_of(update(0))
     sums = UpdateSum(layout)

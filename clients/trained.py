@@ -1,4 +1,4 @@
-"""What training has changed: compares the model of a reply with the received one."""
+"""Computes a client's update: the trained model minus the received model."""
 
 from __future__ import annotations
 
@@ -30,20 +30,20 @@ _NUMPY = {torch.float32: np.float32, torch.float64: np.float64}
 
 @dataclass(frozen=True)
 class Trained:
-    """A model before and after training, and how its arrays travel.
+    """A model before and after local training, with the encoding of each array.
 
     Attributes
     ----------
     arrays : TrainedArrays
-        Their numbers.
+        The arrays' values.
     lossy : Mapping
-        Layouts of the updates; all other arrays travel exactly.
+        Layouts of the compressed updates; all other arrays are sent exactly.
     ways : dict
-        How arrays travel, but for those that do so exactly by the request.
+        Encoding of each array, except those that the request requires to be exact.
     factor : float
-        Updates are the model's change times this number.
+        Factor by which the model's delta is multiplied to give the update.
     notes : dict
-        What the next turn must know of this one.
+        Findings about the arrays, to be stored for the next update.
     """
 
     arrays: TrainedArrays
@@ -56,35 +56,36 @@ class Trained:
 def compare(
     received: Model, model: Model, request: Request, state: State, weight: float = 1.0
 ) -> tuple[Trained, dict[str, Tensor]]:
-    """Compare the arrays of a reply with those of its request.
+    """Compute the update, and select an encoding for each array.
 
     Parameters
     ----------
     received, model : Model
         Arrays of the request and of the reply.
     request : Request
-        Its patterns say which arrays travel exactly, and which stay with the client.
+        Its patterns name the exact arrays and the personalized arrays.
     state : State
-        Holds what earlier turns have found about the arrays.
+        Holds the findings of earlier updates about the arrays.
     weight : float
         The client's weight.
 
     Returns
     -------
     tuple of Trained and dict
-        The latter has the updates of the compressed arrays: their change times the
+        The dict holds the updates of the compressed arrays: their delta times the
         weight, divided by `Request.unit`.
 
     Raises
     ------
     ProtocolError
-        If the reply's arrays do not fit the received ones.
+        If the reply's arrays do not match the received ones.
     InputError
-        If training has made numbers that are not finite.
+        If training has produced non-finite values.
     """
     after = _aligned(received, model, request)
     layout = layout_of_views(after)
-    if request.reads < levels.OWN_WAYS:  # each array must have the form that was sent
+    # Older servers require the layout that was sent.
+    if request.reads < levels.OWN_WAYS:
         both = received.layout.keys() & layout.keys()
         names = both if request.reads >= levels.MANIFESTS else None
         check_same_model(received.layout, layout, names)
@@ -100,7 +101,7 @@ def compare(
     lossy, ways, notes = ways_up(arrays, request, state)
     for name in (name for name, way in ways.items() if way == Way("exact", "own")):
         t = replace(layout[name], dtype=torch.float64)
-        weighted_update(before, after, {name: t}, 1.0)  # which refuses NaN
+        weighted_update(before, after, {name: t}, 1.0)  # raises for NaN
     zeros = {n: _zeros_like(after[n]) for n, way in ways.items() if way.is_change}
     factor = weight / request.unit
     update = weighted_update(before | zeros, after, lossy, factor)
@@ -108,7 +109,7 @@ def compare(
 
 
 def within_range(trained: Trained, name: str, with_error: Tensor) -> Tensor:
-    """Leave the stored error out of an update without loss that it leads below zero."""
+    """Omit the residual from a lossless update if it would cause negative values."""
     before, after, factor = trained.arrays.before, trained.arrays.after, trained.factor
     if not leaves_range(after[name], before[name] + (with_error / factor).numpy()):
         return with_error
@@ -118,9 +119,9 @@ def within_range(trained: Trained, name: str, with_error: Tensor) -> Tensor:
 def _aligned(
     received: Model, model: Model, request: Request
 ) -> dict[str, NDArray[Any]]:
-    """Give trained arrays in the order and precision in which they were received.
+    """Return the trained arrays in the order and precision of the received ones.
 
-    The app may return them in others.
+    The app may have changed either.
     """
     sent, returned, after = received.views, model.views, dict[str, NDArray[Any]]()
     for name in dict.fromkeys([*(n for n in sent if n in returned), *returned]):
@@ -128,14 +129,14 @@ def _aligned(
         if any(fnmatchcase(name, pattern) for pattern in request.personal):
             new = _zeros_like(new) if old is None else old
         elif old is not None and old.dtype.kind == new.dtype.kind == "f":
-            with np.errstate(over="ignore"):  # infinite numbers are refused later
+            with np.errstate(over="ignore"):  # infinite values are rejected later
                 new = new.astype(old.dtype, copy=False)
         after[name] = new
     return after
 
 
 def _zeros_like(view: NDArray[Any]) -> NDArray[Any]:
-    """Give zeros of an array's shape that take no memory."""
+    """Return zeros of an array's shape, without allocating them."""
     return np.broadcast_to(np.zeros((), view.dtype), view.shape)
 
 
@@ -145,10 +146,9 @@ def weighted_update(
     lossy: Mapping[str, TensorLayout],
     factor: float,
 ) -> dict[str, Tensor]:
-    """Give ``factor * (after - before)`` for the compressed arrays.
+    """Return ``factor * (after - before)`` for the compressed arrays.
 
-    Unchanged entries give 0 even if they are infinite or NaN, as in a mask of minus
-    infinity.
+    Unchanged entries yield 0 even if they are infinite or NaN, as in an attention mask.
 
     Raises
     ------
@@ -170,7 +170,7 @@ def weighted_update(
 
 
 def check_finite(update: Mapping[str, Tensor]) -> None:
-    """Refuse an update that is not finite.
+    """Check that an update is finite.
 
     Raises
     ------

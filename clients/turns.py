@@ -1,7 +1,7 @@
-"""A client's turn: the way of an update from training to the reply, step by step.
+"""The client's update pipeline, from the trained model to the compressed reply.
 
-`take_turn` takes that of the model. The moments of an optimizer are an `ArrayGroup` as
-well, and take fewer steps, by the same functions (`moment_exchange`).
+`take_turn` runs all steps for the model. Optimizer moments are a second `ArrayGroup`,
+for which `moment_exchange` runs a subset of the same steps.
 """
 
 from __future__ import annotations
@@ -44,22 +44,22 @@ from .trained import Trained, compare, within_range
 
 @dataclass(frozen=True)
 class ArrayGroup:
-    """Arrays of a client that the server asks for together.
+    """Arrays of a client that the server requests together.
 
-    The model is one group, and the moments of its optimizer are another. Each has a
-    compressor, a feedback and a memory of its own, and may be asked for in some rounds
-    only.
+    The model is one group, and the optimizer's moments are another. Each group has its
+    own compressor, error-feedback method and state, and need not be requested in every
+    round.
 
     Attributes
     ----------
     request : Request
-        What the server asks of the group.
+        The server's request for the group.
     layout : Layout
-        Layout of the arrays that the memory may hold.
+        Layout of the arrays that the state may hold.
     home, context
-        Where the client's memories lie.
+        Storage backend of the client's state, and the client's Context.
     part : str
-        Which of them is that of the group.
+        Which part of the stored state belongs to the group.
     """
 
     request: Request
@@ -69,28 +69,27 @@ class ArrayGroup:
     part: Kept = "memory"
 
     def open(self) -> AbstractContextManager[Slot]:
-        """Open the memory; other requests wait until the block ends."""
+        """Open and lock the group's state; other requests wait for the lock."""
         return self.home.open(self.context, self.request.fid, self.part)
 
     def settle(self) -> None:
-        """Settle the last turn for a request whose reply carries no update."""
+        """Commit or roll back the pending update, when no new update is sent."""
         with self.open() as slot:
             slot.save(protocol.settle(slot.memory, self.request, self.layout))
 
 
 def go_ahead(group: ArrayGroup, received: Model, message: Message) -> Model:
-    """Bring the model with which a client begins nearer to what it had trained.
+    """Apply step-ahead error feedback to the received model, before local training.
 
-    The server lacks what compression has dropped of this client's updates. Some
-    feedbacks have a part of that in the client's model while it trains
-    (`Feedback.begin`). Its update is the way from there, so nothing else depends on how
-    far it goes ahead. Arrays without a number below zero stay so, and others in the
-    range to which clients have clamped them.
+    Adds the fraction ``ahead`` of the client's residual (`Feedback.begin`), and
+    modifies ``message`` in place. The update is later measured from this shifted model,
+    so no other step depends on the fraction. Non-negative arrays stay non-negative, and
+    clamped arrays stay in their range.
 
     Returns
     -------
     Model
-        The model of the message, which has changed.
+        The model that the message now holds; ``received`` itself if nothing was added.
     """
     request, feedback = group.request, feedbacks.named(group.request.feedback)
     if request.zero_step or feedback.has_share or not feedback.has_memory:
@@ -102,7 +101,7 @@ def go_ahead(group: ArrayGroup, received: Model, message: Message) -> Model:
         name: x
         for name, x in memory.tensors.items()
         if name in group.layout
-        and name in model  # control variates are none
+        and name in model  # not in other records, such as control variates
         and views[name].shape == x.shape
         and f"changes/{name}" not in memory.state
     }
@@ -117,7 +116,7 @@ def go_ahead(group: ArrayGroup, received: Model, message: Message) -> Model:
         moved[name] = array_of([ahead.reshape(-1)], array.dtype, array.shape)
     if not moved:
         return received
-    key = received.records[0].key  # whose arrays have no prefix
+    key = received.records[0].key  # the record whose arrays have no prefix
     message.content[key] = ArrayRecord({**message.content[key], **moved})
     return Model(dict(message.content.array_records.items()))
 
@@ -130,25 +129,25 @@ def take_turn(
     weight: float,
     weighing: Weighing | None,
 ) -> Reply:
-    """Answer a request with what training has changed; first the memory is saved.
+    """Compute the update, add the residual, encode the sum, and save the state.
 
     Parameters
     ----------
     group : ArrayGroup
-        The model's request and memory.
+        The model's request and state.
     received, model : Model
         The model before and after training.
     codec : ModelCodec
         Codec of the request's compressor.
     weight : float
-        The client's weight, by which the changes are multiplied.
+        The client's weight, by which the update is multiplied.
     weighing : Weighing, optional
-        Finds importance weights, if a compressor needs them.
+        Refreshes the importance weights, if a compressor needs them.
 
     Raises
     ------
     ProtocolError
-        If the request is old or repeated, or the models do not fit.
+        If the request is outdated or repeated, or the two models do not match.
     InputError
         If the update cannot be compressed, for instance because it is not finite.
     """
@@ -156,14 +155,14 @@ def take_turn(
     with group.open() as slot:
         memory = kept = protocol.settle(slot.memory, request, group.layout)
         trained, update = compare(received, model, request, memory.state, weight)
-        if request.zero_step:  # the memory is not sent, and does not change
+        if request.zero_step:  # learning rate 0: the residual is not sent or changed
             request = replace(request, feedback=feedbacks.Plain.name)
             memory = replace(memory, state={})
         memory, to_send, known = with_error(memory, request, update, trained.ways)
         if weighing is not None and not request.zero_step:
             state = weighing.renew(trained, memory.state, to_send, known)
             memory = replace(memory, state=state)
-        del update  # as large as the model, and to encode takes memory, too
+        del update  # free a model's worth of RAM before encoding
         trained, memory, reply, changes = _encode_with_fallback(
             trained, memory, request, to_send, known, codec
         )
@@ -226,16 +225,16 @@ def _encode_with_fallback(
 def with_error(
     memory: Memory, request: Request, update: Tensors, ways: Mapping[str, Way] = {}
 ) -> tuple[Memory, dict[str, Tensor], Tensors]:
-    """Add to an update the errors that are stored of its arrays.
+    """Add the stored residuals to an update.
 
-    Gives the memory while the update is under way, what to send, and the parts that a
-    server with a sum of memories already has. Errors of arrays that the update lacks
-    stay in the memory. Nothing is stored of arrays that are new, or have changed their
-    shape.
+    Returns the state while the update is in flight, the tensors to compress, and the
+    part of the update that the server already has in its aggregated feedback state.
+    Residuals of arrays that the update omits stay in the state. An array that is new or
+    has changed its shape starts from zero.
     """
     feedback = feedbacks.named(request.feedback)
     stored = dict(memory.tensors)
-    if feedback.has_share:  # from which nothing can be taken
+    if feedback.has_share:  # nothing can be removed from an aggregated state
         ways = {}
     for key in feedback.keys(n for n, way in ways.items() if way.travel == "exact"):
         stored.pop(key, None)
@@ -250,7 +249,7 @@ def with_error(
     under_way = replace(memory, tensors=stored | remembered)
     if feedback.has_share:
         return under_way, to_send, remembered
-    # Should this update be lost, all that was missing before still is.
+    # If this update is lost, the previous residuals are restored.
     return replace(under_way, before=memory.tensors), to_send, {}
 
 
@@ -261,7 +260,7 @@ def encoded(
     codec: ModelCodec,
     ways: Mapping[str, Way] = {},
 ) -> tuple[Memory, Reply, Encoded]:
-    """Compress what is to be sent, for a reply and as the memory's pending turn."""
+    """Compress the tensors into a reply, and record the update as pending."""
     turn, rng = protocol.new_turn(), Rng(request.draws)
     lossless = [name for name in to_send if ways.get(name, CODED).travel == "lossless"]
     relative = [name for name in to_send if ways.get(name, CODED).travel == "relative"]
@@ -285,12 +284,12 @@ def encoded(
 def describe(
     trained: Trained, model: Model, request: Request
 ) -> tuple[bytes, Manifest]:
-    """Encode the arrays that travel exactly, and describe all.
+    """Encode the exact arrays, and build the manifest of all arrays.
 
     Parameters
     ----------
     trained : Trained
-        How the arrays travel.
+        The trained arrays and their encodings.
     model : Model
         Arrays and records as the app has returned them.
     request : Request
@@ -301,7 +300,7 @@ def describe(
     unchanged = frozenset(
         name
         for name in exact
-        if request.reads >= levels.MANIFESTS  # which names them
+        if request.reads >= levels.MANIFESTS  # only a manifest can list them
         and name in sent
         and np.array_equal(after[name], sent[name], equal_nan=True)
     )
@@ -312,7 +311,7 @@ def describe(
     as_sent = len(model.records) == 1 and after.keys() == sent.keys()
     new = {n: t for n, t in {**lossy, **exact}.items() if n not in sent}
     ways = trained.ways
-    # Arrays keep their ranges also where they are exact in this turn.
+    # Report ranges even for arrays that are sent exactly in this update.
     models = [name for name in sorted(ways) if not ways[name].is_change]
     kept_in = {n: range_of(after[n], trained.arrays.before[n]) for n in models}
     return data, Manifest(

@@ -20,7 +20,7 @@ WINDOW = 20
 #: The squared distance covered in a window, over the sum of its squared steps, is above
 #: 1 while a model makes progress, 1 for a random walk such as that of SGD,
 #: and about ``1 / WINDOW`` for jitter around a fixed point.
-_MAX_PROGRESS = 0.15
+_MAX_PROGRESS = 0.1
 #: Smaller jitter, relative to the model's norm, is not worth a warning.
 _MIN_JITTER = 1e-4
 

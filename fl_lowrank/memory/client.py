@@ -104,7 +104,7 @@ def admit(memory: Memory | None, request: Request) -> Memory:
         memory = Memory(request.fid, request.feedback, request.epoch)
     if request.ticket <= memory.seen:
         msg = (
-            f"request {request.ticket} is not newer than request {memory.seen}; the "
+            f"request {request.ticket} is not newer than {memory.seen}; the "
             "network has delayed or repeated it"
         )
         raise ProtocolError(msg)

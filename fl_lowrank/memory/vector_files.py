@@ -63,7 +63,7 @@ class VectorFiles:
                 text = (
                     "Compressed: cannot write the server's copy of the state of %s, "
                     "%s; that state is lost, and the run continues. Make room, or "
-                    "choose another folder with memory_dir="
+                    "name another folder with memory_dir="
                 )
                 log(WARNING, text, client, refused(path, parts, error))
             self._has_warned = True

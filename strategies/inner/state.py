@@ -98,7 +98,7 @@ class InnerState:
         return [type(layer).__name__ for layer in self._layers]
 
 
-def _saved_attributes(strategy: Strategy, initial: dict[str, Any]) -> dict[str, Any]:
+def _saved_attributes(strategy: object, initial: dict[str, Any]) -> dict[str, Any]:
     """Select the attributes to save, given their ``initial`` values."""
     saved = dict[str, Any]()
     for name, value in vars(strategy).items():
@@ -122,7 +122,7 @@ def _state_dict(owner: Any) -> dict[str, Any]:
     return state
 
 
-def _restore_attribute(strategy: Strategy, name: str, saved: Any) -> None:
+def _restore_attribute(strategy: object, name: str, saved: Any) -> None:
     current = vars(strategy).get(name)
     if not (isinstance(saved, dict) and _STATE_DICT in saved):
         vars(strategy)[name] = _restore_into(current, saved)

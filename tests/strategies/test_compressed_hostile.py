@@ -270,8 +270,16 @@ def other_kind(asked: str, kept: str) -> Mod:
 
 #: What is remembered, what the log says of the liar in mode ``sum``, and the lie.
 LIARS: dict[str, tuple[str, str, Mod]] = {
-    "no memory": ("ef21", "state is lost", changing(with_base(0), BAD)),
-    "another turn": ("ef21", "ends with update 5", changing(with_base(5), BAD)),
+    "no memory": (
+        "ef21",
+        "its error-feedback state is lost",
+        changing(with_base(0), BAD),
+    ),
+    "another turn": (
+        "ef21",
+        "its state ends with update 5",
+        changing(with_base(5), BAD),
+    ),
     "ef for ef21": ("ef21", "", other_kind("ef21", "ef")),
     "plain for ef21": ("ef21", "", other_kind("ef21", "plain")),
     "ef21 for ef": ("ef", "", other_kind("ef", "ef21")),
@@ -289,7 +297,7 @@ def test_client_with_inconsistent_state_can_be_evicted(name: str, memory: str) -
     far as one can see, so only lies about turns are named.
     """
     feedback, reason, liar = LIARS[name]
-    if reason == "state is lost" and memory == "per-node":
+    if reason == "its error-feedback state is lost" and memory == "per-node":
         reason = ""  # it joins anew each time, which costs nobody else
     strategy = Compressed(FedAvg(), "identity()", feedback, memory=memory)
     grid = LoopbackGrid(quadratic_app([liar, CompressionMod()]), NUM_NODES)

@@ -109,7 +109,9 @@ def test_the_run_goes_on_without_the_client(name: str, feedback: str) -> None:
     ] * NUM_ROUNDS
     if name == "an exception":
         return  # Flower reports those
-    ours = [x for x in lines if x.startswith(("CompressionMod:", "Compressed: left"))]
+    ours = [
+        x for x in lines if x.startswith(("CompressionMod:", "Compressed: rejected"))
+    ]
     assert len(ours) == NUM_ROUNDS
     assert all(reason in line for line in ours)
 

@@ -59,8 +59,8 @@ class Call:
         The instruction, as the protocol knows it.
     result : FitRes or EvaluateRes, optional
         The client's result.
-    is_running : bool
-        Whether the server is waiting for the client.
+    is_running, has_ended : bool
+        Whether the server is waiting for the client, and whether it has stopped.
     rejection : str
         The reason why the result cannot be used; empty if it can.
     """
@@ -70,7 +70,7 @@ class Call:
     ) -> None:
         self.proxy, self.message, self._settle = proxy, message, settle
         self.result: Any = None
-        self.is_running = False
+        self.is_running = self.has_ended = False
         self.rejection = ""
 
     def __getattr__(self, name: str) -> Any:
@@ -100,14 +100,14 @@ class Call:
         """Keep a result; reading its compressed parameters decompresses them."""
         if _is_compressed(result):
             result.parameters = _Compressed(result.parameters.tensors, self._settle)
-        self.result = result
+        self.result, self.has_ended = result, True
 
     def _send(self, method: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         self.is_running = True
         try:
             self.receive(result := method(*args, **kwargs))
         finally:
-            self.is_running = False
+            self.is_running, self.has_ended = False, True
         return result
 
 
@@ -281,22 +281,21 @@ class Calls:
     ) -> None:
         """Decompress the results that have arrived, together.
 
-        With ``gives_up``, calls that have ended without a result count as lost, and as
-        failed with ``error`` if there is one.
+        A call that has ended without a result counts as lost, and as failed with
+        ``error`` if there is one. With ``gives_up``, so does one that was never sent.
         """
         with self._lock:
             ended = {
                 call.message.metadata.message_id: call
                 for call in self._open
-                if call.result is not None or (gives_up and not call.is_running)
+                if call.has_ended or (gives_up and not call.is_running)
             }
             self._open = [
                 c for c in self._open if c.message.metadata.message_id not in ended
             ]
             replies = [_reply(call, error) for call in ended.values()]
             arrived = [reply for reply in replies if reply is not None]
-            lost = ended.keys() if gives_up else ()
-            for reply in self.run.decompress(arrived, lost, self._round):
+            for reply in self.run.decompress(arrived, ended.keys(), self._round):
                 call = ended[reply.metadata.reply_to_message_id]
                 compressed = getattr(call.result, "parameters", None)
                 if isinstance(compressed, _Compressed):

@@ -7,6 +7,8 @@ Flower puts the fields of a ``FitIns`` into records named ``fitins.parameters`` 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from copy import copy
 from itertools import takewhile
 from logging import WARNING
@@ -109,7 +111,8 @@ def _serve_request(
         model = restored.content.array_records["arrays"]
         records = {f"{ins}.parameters": _unnamed(to_tensors(model), NUMPY)}
         content = RecordDict({**original, **records})
-        result = app(_with_content(message, content), context)
+        with _hiding_own_state(context):
+            result = app(_with_content(message, content), context)
         results.append(result)
         if result.has_error():
             return result
@@ -127,6 +130,17 @@ def _serve_request(
         (array,) = record.values()
         results[-1].content[f"{res}.parameters"] = _unnamed([array.data], array.stype)
     return results[-1]
+
+
+@contextmanager
+def _hiding_own_state(context: Context) -> Iterator[None]:
+    """Hide the mod's records; legacy apps take an empty state for their first call."""
+    keys = [key for key in context.state if key.startswith(REQUEST_KEY)]
+    hidden = {key: context.state.pop(key) for key in keys}
+    try:
+        yield
+    finally:
+        context.state.update(hidden)
 
 
 def _translate_result(res: str, result: RecordDict, model: ArrayRecord) -> RecordDict:

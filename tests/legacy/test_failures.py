@@ -6,8 +6,10 @@ import numpy as np
 import pytest
 from flwr.client import NumPyClient
 from flwr.common import ndarrays_to_parameters
-from flwr.server import SimpleClientManager
+from flwr.server import Server, SimpleClientManager
+from flwr.server.server import fit_clients
 from flwr.server.strategy import FedAvg
+from flwr.server.strategy.aggregate import aggregate_inplace
 
 from clients import CompressedClient
 from fl_lowrank.errors import WireError
@@ -93,6 +95,28 @@ def test_a_lost_or_corrupted_reply_is_a_failure_of_that_round(fault):
     model, _ = train(strategy, proxies, 10)
     assert strategy.counts == [(3, 0), (2, 1)] + [(3, 0)] * 8
     assert_converged(model)
+
+
+def test_a_server_that_never_calls_aggregate_fit_survives_a_lost_reply():
+    class Own(Server):
+        def fit_round(self, server_round, timeout):
+            about = server_round, self.parameters, self._client_manager
+            pairs = self.strategy.configure_fit(*about)
+            results, failures = fit_clients(pairs, 1, timeout, server_round)
+            model = aggregate_inplace(results)
+            return ndarrays_to_parameters(model), {}, (results, failures)
+
+    class Failing(Quadratic):
+        def fit(self, parameters, config):
+            if (self.index, config["round"]) == (1, 1):
+                raise TimeoutError
+            return super().fit(parameters, config)
+
+    strategy = Compressed(Counting(fraction_evaluate=0.0), "topk(fraction=0.05)")
+    train(strategy, wrapped(Failing), 2, Own)
+    last = strategy.ledger.round(2)
+    assert last["num_replies"] == NUM_CLIENTS
+    assert last["bytes_up"] < last["bytes_up_dense"] / 5
 
 
 def test_a_corrupted_request_is_rejected_without_an_exception(caplog):

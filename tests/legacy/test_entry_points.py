@@ -1,0 +1,261 @@
+"""Every entry point of the legacy API: gRPC, Ray, ``flwr run`` and workflows."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import numpy as np
+import pytest
+from flwr.app import Context, RecordDict
+from flwr.client.mod import fixedclipping_mod, secaggplus_mod
+from flwr.clientapp import ClientApp
+from flwr.common import parameters_to_ndarrays
+from flwr.server import LegacyContext, ServerAppComponents, ServerConfig
+from flwr.server.strategy import DifferentialPrivacyClientSideFixedClipping
+from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
+from flwr.serverapp import ServerApp
+
+from clients import CompressionMod
+from fl_lowrank.errors import SettingError
+from fl_lowrank.testing import LoopbackGrid
+from simulations.runner.local import answers, free_port
+from simulations.runner.superlink import CONNECTION, LocalSuperLink
+from strategies import Compressed
+from tests.deployment.federation import Federation
+from tests.deployment.node import wait_for
+from tests.legacy import programs
+from tests.legacy.federation import (
+    NUM_CLIENTS,
+    distance,
+    fedavg,
+    initial_model,
+    plain,
+    train,
+    wrapped,
+)
+
+ROOT = Path(__file__).parents[2]
+APPS = {
+    "wrapper": programs.wrapping_app,
+    "mod": programs.modded_app,
+    "both": ClientApp(programs.client_fn, mods=[CompressionMod()]),
+}
+PROJECT = """
+[project]
+name = "legacy-app"
+version = "1.0.0"
+description = ""
+dependencies = []
+
+[tool.flwr.app]
+publisher = "fl-lowrank"
+
+[tool.flwr.app.components]
+serverapp = "components:server_app"
+clientapp = "components:{client_app}"
+
+[tool.flwr.app.config]
+path = "{path}"
+num-clients = {num_clients}
+num-rounds = {num_rounds}
+"""
+
+
+def run_server_app(strategy, app, num_rounds=3, workflow=None):
+    """Run ``server_fn``, or a workflow, on a loopback grid; return the last model."""
+    models = []
+    strategy.inner.evaluate = lambda _, parameters: models.append(parameters)
+    grid, config = LoopbackGrid(app, NUM_CLIENTS), ServerConfig(num_rounds)
+    if workflow is None:
+        components = ServerAppComponents(strategy=strategy, config=config)
+        grid.run_app(ServerApp(server_fn=lambda context: components))
+    else:
+        context = Context(grid.run.run_id, 1, {}, RecordDict(), {})
+        workflow(grid, LegacyContext(context, config, strategy))
+    return parameters_to_ndarrays(models[-1])
+
+
+@pytest.mark.parametrize("app", APPS)
+@pytest.mark.parametrize("workflow", [None, DefaultWorkflow()], ids=["fn", "workflow"])
+def test_server_apps_train_the_same_model(app, workflow):
+    def strategy():
+        return Compressed(fedavg(), "topk(fraction=0.1)", downlink="topk(fraction=0.2)")
+
+    expected, _ = train(strategy(), wrapped(), 3)
+    model = run_server_app(used := strategy(), APPS[app], workflow=workflow)
+    assert distance(model, expected) < 1e-3
+    last = used.ledger.round(3)
+    assert last["num_replies"] == NUM_CLIENTS
+    assert last["bytes_up"] < last["bytes_up_dense"] / 4
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+def test_client_side_clipping_needs_the_mod_first(is_first, caplog):
+    mods = [CompressionMod(), fixedclipping_mod][:: 1 if is_first else -1]
+    inner = DifferentialPrivacyClientSideFixedClipping(fedavg(), 0.0, 1.0, NUM_CLIENTS)
+    strategy = Compressed(inner, "*: topk(fraction=0.1)", "plain")
+    model = run_server_app(strategy, ClientApp(programs.plain_client_fn, mods), 1)
+    norm = distance(model, initial_model()) * np.sqrt(sum(x.size for x in model))
+    assert 0.1 < norm <= 1.0
+    first = strategy.ledger.round(1)
+    assert (first["bytes_up"] < first["bytes_up_dense"] / 4) == is_first
+    assert ("fixedclipping_mod comes before" in caplog.text) != is_first
+
+
+def test_an_app_finds_its_state_empty_in_the_first_round():
+    sizes = []
+
+    def client_fn(context: Context):
+        sizes.append(len(context.state))
+        return programs.plain_client_fn(context)
+
+    strategy = Compressed(fedavg(fraction_evaluate=0.0))
+    run_server_app(strategy, ClientApp(client_fn, [CompressionMod()]), 2)
+    assert sizes == [0] * 2 * NUM_CLIENTS
+
+
+def test_secure_aggregation_is_rejected_at_once():
+    app = ClientApp(programs.plain_client_fn, [secaggplus_mod])
+    workflow = DefaultWorkflow(SecAggPlusWorkflow(3, 2))
+    with pytest.raises(SettingError, match=r"SecAgg\+ are not supported"):
+        run_server_app(strategy := Compressed(fedavg()), app, workflow=workflow)
+    assert not strategy.ledger.entries
+
+
+@contextmanager
+def started(log: Path, *arguments, cwd=ROOT):
+    """Run Python with its output in a file; kill it if the block ends first."""
+    with log.open("ab") as file:
+        command = [sys.executable, *map(str, arguments)]
+        process = subprocess.Popen(command, cwd=cwd, stdout=file, stderr=file)
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.wait()
+
+
+def run_over_grpc(log, server, clients, port, cwd=ROOT):
+    with ExitStack() as stack:
+        process = stack.enter_context(started(log, *server, cwd=cwd))
+        wait_for(lambda: answers(port) or process.poll() is not None, "it listens")
+        for client in clients:
+            stack.enter_context(started(log, *client, cwd=cwd))
+        assert process.wait() == 0, log.read_text("utf-8")
+
+
+def run_program_over_grpc(folder, join, num_rounds, timeout=0.0):
+    port, program = free_port(), ("-m", programs.__name__)
+    address, path = f"127.0.0.1:{port}", folder / "report.json"
+    server = *program, "serve", address, path, num_rounds, timeout
+    clients = [(*program, join, address, i) for i in range(NUM_CLIENTS)]
+    run_over_grpc(folder / "log.txt", server, clients, port)
+    return path
+
+
+def check_report(path, proxy, num_rounds, num_clients=NUM_CLIENTS, counts=None):
+    """Compare a server's report with plain FedAvg."""
+    report = json.loads(path.read_text())
+    assert report["counts"] == (counts or [[num_clients, 0]] * num_rounds)
+    assert report["proxies"] == [proxy]
+    assert len(report["clients"]) == num_clients
+    last = report["rounds"][-1]
+    assert last["bytes_up"] < last["bytes_up_dense"] / 5
+    assert last["bytes_down"] < last["bytes_down_dense"] / 5
+    strategy = fedavg(num_clients=num_clients)
+    expected, _ = train(strategy, plain(count=num_clients), num_rounds)
+    error = distance([np.array(x) for x in report["model"]], expected)
+    assert error < (0.2 if counts else 0.05) * distance(initial_model(), expected)
+
+
+@pytest.mark.slow(minutes=1)
+@pytest.mark.timeout(900)
+def test_start_server_with_clients_in_their_own_processes(tmp_path):
+    check_report(run_program_over_grpc(tmp_path, "join", 4), "GrpcClientProxy", 4)
+
+
+@pytest.mark.slow(minutes=2)
+@pytest.mark.timeout(900)
+def test_clients_that_raise_or_time_out_reconnect_over_grpc(tmp_path):
+    path = run_program_over_grpc(
+        tmp_path, "join_and_reconnect", 8, programs.ROUND_TIMEOUT
+    )
+    counts = [[3, 0], [2, 1], [2, 1]] + [[3, 0]] * 5
+    check_report(path, "GrpcClientProxy", 8, counts=counts)
+
+
+@pytest.mark.slow(minutes=1)
+@pytest.mark.timeout(900)
+def test_the_example_learns_with_few_bytes(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    port, log = free_port(), tmp_path / "log.txt"
+    address = "--address", f"127.0.0.1:{port}"
+    clients = [("client.py", i, *address) for i in range(2)]
+    folder = ROOT / "examples" / "numpy-client"
+    run_over_grpc(log, ("server.py", *address), clients, port, folder)
+    text = log.read_text("utf-8")
+    assert float(re.findall(r"Accuracy: ([\d.]+)", text)[-1]) > 0.9
+    print(text[-600:])
+
+
+@pytest.fixture
+def local_ray(tmp_path, monkeypatch):
+    """Keep Ray on the loopback interface, and from querying cloud metadata servers."""
+    (tmp_path / "ray_bootstrap_config.yaml").write_text("{}")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")
+    monkeypatch.setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+
+
+@pytest.mark.slow(minutes=2)
+@pytest.mark.timeout(900)
+@pytest.mark.usefixtures("local_ray")
+def test_start_simulation_on_ray(tmp_path):
+    path, log = tmp_path / "report.json", tmp_path / "log.txt"
+    with started(log, "-m", programs.__name__, "simulate", path, 4) as process:
+        assert process.wait() == 0, log.read_text("utf-8")
+    check_report(path, "RayActorClientProxy", 4)
+
+
+def make_app(folder, **fields):
+    """Write an app for ``flwr run``; return its folder and the path of its report."""
+    app, path = folder / "app", folder / "report.json"
+    app.mkdir()
+    (app / "pyproject.toml").write_text(PROJECT.format(path=path.as_posix(), **fields))
+    (app / "components.py").write_text(f"from {programs.__name__} import *\n")
+    return str(app), path
+
+
+@pytest.mark.slow(minutes=3)
+@pytest.mark.timeout(1800)
+@pytest.mark.usefixtures("local_ray")
+def test_flwr_run_in_simulation(tmp_path):
+    app, path = make_app(tmp_path, client_app="modded_app", num_clients=3, num_rounds=3)
+    log, size = tmp_path / "run.txt", "num-supernodes=3 client-resources-num-cpus=1"
+    with LocalSuperLink(tmp_path / "superlink.txt") as link:
+        arguments = "run", app, CONNECTION, "--stream", "--federation-config", size
+        link.start_flwr(*arguments, log_path=log).wait()
+    assert path.exists(), log.read_text("utf-8")
+    check_report(path, "GridClientProxy", 3)
+
+
+@pytest.mark.slow(minutes=4)
+@pytest.mark.timeout(1800)
+def test_flwr_run_in_deployment(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    fields = {"client_app": "wrapping_app", "num_clients": 2, "num_rounds": 2}
+    app, path = make_app(tmp_path, **fields)
+    with Federation(tmp_path, 2) as federation:
+        federation.start_nodes()
+        arguments = "run", app, CONNECTION, "--stream"
+        federation.link.start_flwr(*arguments, log_path=federation.log_path).wait()
+    assert path.exists(), federation.said()
+    check_report(path, "GridClientProxy", 2, num_clients=2)
+    assert all(any(node.memory_folder.rglob("*.full")) for node in federation.nodes)

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import fields, replace
-from functools import cache
 from logging import INFO, WARNING
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
@@ -182,11 +181,6 @@ class Compressed(Strategy):
     True
     """
 
-    def __new__(cls, inner: Any = None, *args: Any, **kwargs: Any) -> Self:
-        """Create a wrapper that has the same API as ``inner``."""
-        is_legacy = inners.is_legacy(inner)
-        return object.__new__(_with_legacy_api(cls) if is_legacy else cls)
-
     def __init__(
         self,
         inner: Strategy | LegacyStrategy,
@@ -216,8 +210,9 @@ class Compressed(Strategy):
                 "write one Compressed(...) with all settings, outermost"
             )
             raise SettingError(msg)
+        if is_legacy := inners.is_legacy(inner):
+            self.__class__ = _with_legacy_api(type(self))
         self.inner = inner = cast(Strategy, inner)
-        is_legacy = inners.is_legacy(inner)
         if memory_mode(memory) == "sum" and (is_legacy or inners.has_own_loop(inner)):
             memory = "per-node"  # the strategy receives individual replies
         linear = values.optional(values.truth, "Compressed", "linear", linear)
@@ -377,7 +372,9 @@ class Compressed(Strategy):
             exchange.recovery.whole = True
         run.progress = run.begin(initial_arrays)
         self._current_run = run
-        self.uplink = uplink = exchange.uplink  # subclasses read replies by it
+        self._run_settings.uplink = uplink = (
+            exchange.uplink
+        )  # subclasses read replies by it
         if uplink is not None and exchange.downlink is None and is_deployed():
             exchange.downlink = KeptModels(uplink.exact)
         grid = prompt(grid)
@@ -581,20 +578,11 @@ class Compressed(Strategy):
         return messages
 
 
-@cache
-def _with_legacy_api(cls: type) -> type:
-    """Return a subclass of ``cls`` that is a strategy of Flower's legacy API.
-
-    The legacy methods replace those of `Compressed`, but not those of its subclasses.
-    """
+def _with_legacy_api(cls: type[Compressed]) -> type[Compressed]:
+    """Return a subclass of ``cls`` that is a strategy of Flower's legacy API."""
     try:
-        from fl_lowrank.legacy.strategy import LegacyStrategy
+        from fl_lowrank.legacy.strategy import add_legacy_api
     except ImportError as error:
         effect = "Compressed cannot wrap a strategy with aggregate_fit"
         raise missing_error("the legacy API", effect) from error
-    bases = (
-        (LegacyStrategy, cls)
-        if cls is Compressed
-        else (cls, _with_legacy_api(Compressed))
-    )
-    return type(cls.__name__, bases, {"__module__": cls.__module__, "_base": cls})
+    return add_legacy_api(cls, Compressed)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from logging import INFO
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -28,8 +29,8 @@ class LegacyStrategy(Strategy):
     """
 
     inner: Any
-    #: `Compressed`, or the subclass of it that the app has instantiated.
-    _base: type
+    #: The arguments of `add_legacy_api` that have created the class.
+    _origin: tuple[type, type]
     _new_run: Callable[[], Run]
     _current_run: Run | None
     _calls: Calls | None = None
@@ -167,11 +168,24 @@ class LegacyStrategy(Strategy):
     def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
         """Pickle the settings without the run, as Ray does with a closure."""
         state = vars(self) | {"_calls": None, "_current_run": None}
-        return _new_wrapper, (self._base, self.inner), state
+        return _new_wrapper, self._origin, state
 
 
-def _new_wrapper(cls: Any, inner: Any) -> Any:
-    return cls.__new__(cls, inner)
+@cache
+def add_legacy_api(cls: type, compressed: type) -> type:
+    """Return a subclass of ``cls``, which is `Compressed` or an app's subclass of it.
+
+    The legacy methods replace those of ``compressed``, but not the app's own.
+    """
+    bases: tuple[type, type] = LegacyStrategy, cls
+    if cls is not compressed:
+        bases = cls, add_legacy_api(compressed, compressed)
+    members = {"__module__": cls.__module__, "_origin": (cls, compressed)}
+    return type(cls.__name__, bases, members)
+
+
+def _new_wrapper(cls: type, compressed: type) -> object:
+    return object.__new__(add_legacy_api(cls, compressed))
 
 
 def _argument(args: Sequence[Any], kwargs: Mapping[str, Any], i: int, name: str) -> Any:

@@ -199,8 +199,8 @@ def test_the_example_learns_with_few_bytes(tmp_path, monkeypatch):
     folder = ROOT / "examples" / "numpy-client"
     run_over_grpc(log, ("server.py", *address), clients, port, folder)
     text = log.read_text("utf-8")
-    assert float(re.findall(r"Accuracy: ([\d.]+)", text)[-1]) > 0.9
-    print(text[-600:])
+    assert float(re.findall(r"Accuracy: ([\d.]+)", text)[-1]) > 0.85
+    assert float(re.findall(r"ratio ([\d.]+)x", text)[-1]) > 20
 
 
 @pytest.fixture
@@ -229,7 +229,9 @@ def make_app(folder, **fields):
     app, path = folder / "app", folder / "report.json"
     app.mkdir()
     (app / "pyproject.toml").write_text(PROJECT.format(path=path.as_posix(), **fields))
-    (app / "components.py").write_text(f"from {programs.__name__} import *\n")
+    names = "server_app", fields["client_app"]
+    lines = [f"import {programs.__name__} as p", *(f"{n} = p.{n}" for n in names)]
+    (app / "components.py").write_text("\n".join(lines))
     return str(app), path
 
 

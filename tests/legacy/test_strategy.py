@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import pickle
 
 import numpy as np
@@ -143,6 +144,10 @@ def test_the_wrapper_stands_in_for_the_inner_strategy():
     for other in pickle.loads(pickle.dumps(strategy)), copy.deepcopy(strategy):
         assert type(other) is type(strategy)
         assert other.added == 1
+
+
+def test_the_signature_shows_the_settings():
+    assert {"uplink", "resume"} <= inspect.signature(Compressed).parameters.keys()
 
 
 def test_a_subclass_of_compressed_can_override_legacy_methods():

@@ -6,42 +6,60 @@ import inspect
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from clients import CompressionMod
+from clients import CompressedClient, CompressionMod
 from strategies import Compressed, CompressedGrid, Ledger
 
 PAGE = Path(__file__).parents[1] / "docs" / "settings.md"
+#: The classes and methods whose parameters the page lists.
+DOCUMENTED: tuple[Callable[..., Any], ...] = (
+    Compressed,
+    Compressed.start,
+    CompressedGrid,
+    CompressionMod,
+    CompressedClient,
+)
 
 _INTRODUCTION = """\
 <!-- Generated from the docstrings by `python -m tests.settings_page`. Do not edit. -->
 
 # Settings and metrics
 
-This page lists the settings of the server-side wrappers and of the client mod, and the
+This page lists the settings of the server-side and client-side wrappers, and the
 metrics of the ledger. For advice, see [Choosing and tuning compression](tuning.md). For
 the syntax of compressors and rules, see [Spec strings](spec-strings.md).
 """
 _LEDGER = """\
+## Ledger metrics
+
 `strategy.ledger.round(number)` returns these metrics for one round, and
 `strategy.ledger.rounds()` for all rounds. A `CompressedGrid` has them in `grid.ledger`.
 """
-_SECTION = re.compile(r"^(\w[\w ]*)\n-{3,}\n", re.MULTILINE)
-#: An entry of a numpydoc section: a line with its names, and an indented description.
+_HEADING = re.compile(r"^(\w[\w ]*)\n-{3,}\n", re.MULTILINE)
 _ENTRY = re.compile(r"^(\S.*)\n((?:\n* +\S.*\n)+)", re.MULTILINE)
 
 
-def sections(documented: object) -> dict[str, str]:
-    """Split a numpydoc docstring by heading; the text before the first has key ""."""
-    summary, *rest = _SECTION.split(f"{inspect.getdoc(documented)}\n")
-    return {"": summary, **dict(zip(rest[::2], rest[1::2], strict=True))}
+class Entry(NamedTuple):
+    """An entry of a numpydoc section, with its description converted to Markdown."""
+
+    names: list[str]
+    type: str
+    description: str
 
 
-def parameters(function: Callable[..., Any]) -> Iterator[tuple[list[str], str, str]]:
-    """Yield the names, type and description of each entry under "Parameters"."""
-    for head, description in _ENTRY.findall(sections(function)["Parameters"]):
+def entries(function: Callable[..., Any], heading: str) -> Iterator[Entry]:
+    """Yield the entries of one section of a numpydoc docstring."""
+    for head, description in _ENTRY.findall(_sections(function)[heading]):
         names, _, type_ = head.partition(" : ")
-        yield names.split(", "), type_, description
+        split = [name.lstrip("*") for name in names.split(", ")]
+        yield Entry(split, type_.removesuffix(", optional"), _markdown(description))
+
+
+def _sections(function: Callable[..., Any]) -> dict[str, str]:
+    """Split a docstring by heading; the text before the first one has the key ""."""
+    summary, *rest = _HEADING.split(f"{inspect.getdoc(function)}\n")
+    return {"": summary, **dict(zip(rest[::2], rest[1::2], strict=True))}
 
 
 def _markdown(text: str) -> str:
@@ -49,48 +67,34 @@ def _markdown(text: str) -> str:
     return " ".join(text.replace("``", "`").split())
 
 
-def _settings(function: Callable[..., Any]) -> str:
-    """Format the parameters as a list, with the defaults of the signature."""
-    signature, items = inspect.signature(function).parameters, []
-    for names, type_, description in parameters(function):
-        details = [type_.removesuffix(", optional")] if type_ else []
+def _settings(function: Callable[..., Any]) -> Iterator[str]:
+    """Yield a heading, and a list item for each parameter with its default."""
+    yield f"## `{function.__qualname__}`\n"
+    signature = inspect.signature(function).parameters
+    for names, type_, description in entries(function, "Parameters"):
+        details = [type_] if type_ else []
         default = signature[names[0]].default
         if len(names) == 1 and default is not inspect.Parameter.empty:
             details.append(f"default `{default!r}`".replace("'", '"'))
         head = ", ".join(f"**`{name}`**" for name in names)
         head += f" ({'; '.join(details)})" if details else ""
-        items.append(f"- {head}\n\n  {_markdown(description)}\n")
-    return "\n".join(items)
+        yield f"- {head}\n\n  {description}\n"
 
 
-def _metrics() -> str:
-    """Format the docstring of `Ledger.round`, with its entries as a table."""
-    text = "\n".join(sections(Ledger.round).values()).partition("\n")[2]
-    entries = [entry for entry in _ENTRY.findall(text) if entry[0].startswith("``")]
-    rows = [
-        f"| {_markdown(keys)} | {_markdown(meaning)} |\n" for keys, meaning in entries
-    ]
-    return "".join(["| Key | Meaning |\n", "|---|---|\n", *rows])
+def _metrics() -> Iterator[str]:
+    """Yield the lines that describe the result of `Ledger.round`."""
+    yield _LEDGER
+    _, _, remarks = _sections(Ledger.round)[""].partition("\n")
+    yield f"{_markdown(remarks)}\n"
+    yield "| Key | Type | Meaning |\n|---|---|---|"
+    for names, type_, description in entries(Ledger.round, "Returns"):
+        yield f"| `{'`, `'.join(names)}` | {type_} | {description} |"
 
 
 def render() -> str:
     """Return the text of the page."""
-    return "\n".join(
-        [
-            _INTRODUCTION,
-            "## `Compressed`\n",
-            _settings(Compressed),
-            "## `Compressed.start`\n",
-            _settings(Compressed.start),
-            "## `CompressedGrid`\n",
-            _settings(CompressedGrid),
-            "## `CompressionMod`\n",
-            _settings(CompressionMod),
-            "## Ledger metrics\n",
-            _LEDGER,
-            _metrics(),
-        ]
-    )
+    settings = [part for function in DOCUMENTED for part in _settings(function)]
+    return "\n".join([_INTRODUCTION, *settings, *_metrics(), ""])
 
 
 if __name__ == "__main__":

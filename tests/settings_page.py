@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -56,6 +56,11 @@ def entries(function: Callable[..., Any], heading: str) -> Iterator[Entry]:
         yield Entry(split, type_.removesuffix(", optional"), _markdown(description))
 
 
+def parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
+    """Return the parameters of a function, or of a class's ``__init__``."""
+    return inspect.signature(vars(function).get("__init__", function)).parameters
+
+
 def _sections(function: Callable[..., Any]) -> dict[str, str]:
     """Split a docstring by heading; the text before the first one has the key ""."""
     summary, *rest = _HEADING.split(f"{inspect.getdoc(function)}\n")
@@ -70,7 +75,7 @@ def _markdown(text: str) -> str:
 def _settings(function: Callable[..., Any]) -> Iterator[str]:
     """Yield a heading, and a list item for each parameter with its default."""
     yield f"## `{function.__qualname__}`\n"
-    signature = inspect.signature(function).parameters
+    signature = parameters(function)
     for names, type_, description in entries(function, "Parameters"):
         details = [type_] if type_ else []
         default = signature[names[0]].default

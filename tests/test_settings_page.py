@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 from strategies import Ledger
-from tests.settings_page import DOCUMENTED, PAGE, entries, render
+from tests.settings_page import DOCUMENTED, PAGE, entries, parameters, render
 
 
 def test_the_page_matches_the_docstrings() -> None:
@@ -21,7 +20,7 @@ def test_the_page_matches_the_docstrings() -> None:
 @pytest.mark.parametrize("function", DOCUMENTED, ids=lambda f: f.__qualname__)
 def test_every_parameter_is_documented(function: Callable[..., Any]) -> None:
     documented = {n for entry in entries(function, "Parameters") for n in entry.names}
-    assert documented == set(inspect.signature(function).parameters) - {"self"}
+    assert documented == set(parameters(function)) - {"self"}
 
 
 def test_every_metric_is_documented() -> None:

@@ -1,6 +1,6 @@
-"""The interface of a feedback: functions for its two ends, and no state.
+"""The interface of error-feedback methods: pure functions for sender and receiver.
 
-`Plain` and `EF` are here too; they need no memory at the receiver's end.
+This module also has `Plain` and `EF`, which need no state on the receiver.
 """
 
 from __future__ import annotations
@@ -19,29 +19,31 @@ from ..types import Tensors as Tensors
 
 
 class Feedback(ABC):
-    """A memory around a compressor; subclasses are frozen dataclasses.
+    """Base class of error-feedback methods; subclasses are frozen dataclasses.
 
-    ``prepare`` gives the memory to keep while the message is under way, and the tensors
-    to compress. ``settle`` gives the memory once the sender knows whether the message
-    was applied. ``share`` and ``estimate`` are the receiver's functions.
+    The sender's state is passed as ``memory``. ``prepare`` returns the state to keep
+    while the message is in flight, and the tensors to compress. ``settle`` commits or
+    rolls back the state once the sender knows whether the message was applied.
+    ``share`` and ``estimate`` are called by the receiver.
     """
 
     name: ClassVar[str]
-    #: True if the receiver keeps the sum of all clients' shared vectors.
+    #: True if the receiver keeps the sum of the vectors that it shares with each
+    #: client.
     has_share: ClassVar[bool] = False
-    #: True if there is anything to remember.
+    #: True if the sender keeps any state.
     has_memory: ClassVar[bool] = True
-    #: True if the mean is over the vectors of all members, even where the server knows
-    #: those of the senders one by one.
+    #: True if the mean is over the vectors of all clients, even if the server stores
+    #: each sender's vector separately.
     over_members: ClassVar[bool] = False
-    #: Prefixes for the names of the vectors that are remembered of a tensor; the vector
-    #: that ``share`` moves has none.
+    #: Key prefixes of the state vectors kept per tensor; the vector that ``share``
+    #: updates has the empty prefix.
     slots: ClassVar[tuple[str, ...]] = ("",)
-    #: Settings that are words; all others are numbers.
+    #: Names of the settings whose values are strings; all others are numbers.
     words: ClassVar[tuple[str, ...]] = ()
 
     def init(self, like: Tensors) -> dict[str, Tensor]:
-        """Give a memory of zeros for updates of these shapes."""
+        """Return an all-zero state for updates of these shapes."""
         return {
             slot + k: torch.zeros_like(v)
             for slot in self.slots
@@ -49,24 +51,25 @@ class Feedback(ABC):
         }
 
     def keys(self, names: Iterable[str]) -> list[str]:
-        """Give the names under which a memory holds the vectors of these tensors."""
+        """Return the keys of the state for tensors with these names."""
         names = list(names)
         return [slot + name for slot in self.slots for name in names]
 
     def fits(self, memory: Tensors, shapes: Mapping[str, Shape]) -> bool:
-        """Whether a memory fits this feedback, and tensors of these shapes."""
+        """Return whether a state matches this method and these shapes."""
         wanted = {key: shape for k, shape in shapes.items() for key in self.keys([k])}
         return {k: tuple(v.shape) for k, v in memory.items()} == wanted
 
     def of(self, name: str) -> Feedback:
-        """Give the feedback of one array, which may have one of its own."""
+        """Return the method for one array; rules can give each array its own."""
         del name
         return self
 
     def begin(self, memory: Tensors) -> dict[str, Tensor]:
-        """Give what a sender adds to the model that it was sent, before it trains.
+        """Return what the sender adds to the received model before training.
 
-        By default nothing. The update is then what training makes of that model.
+        By default this is nothing. The update is then measured from that starting
+        point.
         """
         del memory
         return {}
@@ -75,31 +78,31 @@ class Feedback(ABC):
     def prepare(
         self, memory: Tensors, update: Tensors
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """Give the memory while the message is under way, and what to compress."""
+        """Return the state while the message is in flight, and what to compress."""
 
     def settle(
         self, memory: Tensors, sent: Tensors, *, applied: bool
     ) -> dict[str, Tensor]:
-        """Give the memory after the message ``sent`` was applied, or lost."""
+        """Commit the state if the message ``sent`` was applied, else roll it back."""
         return self.after(memory, sent) if applied else dict(memory)
 
     def after(self, memory: Tensors, sent: Tensors) -> dict[str, Tensor]:
-        """Give the memory after the message ``sent`` was applied."""
+        """Return the state after the message ``sent`` was applied."""
         raise NotImplementedError
 
     def share(self, sent: Tensors) -> dict[str, Tensor]:
-        """Give what the receiver adds to its sum; nothing unless `has_share`."""
+        """Return what the receiver adds to its sum; empty unless `has_share`."""
         del sent
         return {}
 
     def moved(self, shared: Tensors, sent: Tensors) -> dict[str, Tensor]:
-        """Give a sender's vector after a message, bit for bit as the sender has it."""
+        """Return a sender's shared vector after a message, bit for bit."""
         return {k: shared[k] + v.to(shared[k]) for k, v in self.share(sent).items()}
 
     def estimate(
         self, total: Tensors, arrived: Tensors, weight: float, members: float
     ) -> dict[str, Tensor]:
-        """Give the receiver's estimate of the mean update.
+        """Return the receiver's estimate of the mean update.
 
         Parameters
         ----------
@@ -108,17 +111,17 @@ class Feedback(ABC):
         arrived : Tensors
             Sum of the messages of this round.
         weight : float
-            Weight of the senders of this round.
+            Total weight of this round's senders.
         members : float
-            Weight of all clients that have a vector in the sum, the senders of this
-            round included.
+            Total weight of all clients with a vector in the sum, including this round's
+            senders.
         """
         del total, members
         return {k: v / weight for k, v in arrived.items()}
 
     @abstractmethod
     def refusal(self, guarantee: Guarantee) -> str | None:
-        """Say why a compressor with this guarantee cannot be used; None if it can."""
+        """Return why a compressor with this guarantee is unusable, or None."""
 
     def fitted(self, guarantee: Guarantee) -> Feedback:
         """Fill in settings that depend on the compressor's guarantee."""
@@ -137,7 +140,7 @@ class Feedback(ABC):
 
 @dataclass(frozen=True)
 class Plain(Feedback):
-    """No memory: what the compressor drops is gone."""
+    """No error feedback: the compression error is discarded."""
 
     name: ClassVar[str] = "plain"
     has_memory: ClassVar[bool] = False
@@ -146,17 +149,17 @@ class Plain(Feedback):
     def prepare(
         self, memory: Tensors, update: Tensors
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """Send the update."""
+        """Compress the update as it is."""
         del memory
         return {}, dict(update)
 
     def after(self, memory: Tensors, sent: Tensors) -> dict[str, Tensor]:
-        """Nothing to settle."""
+        """Return an empty state."""
         del memory, sent
         return {}
 
     def refusal(self, guarantee: Guarantee) -> None:
-        """Refuse nothing: bias without memory is the user's choice."""
+        """Accept any compressor, even a biased one."""
         del guarantee
 
 
@@ -167,51 +170,52 @@ _PRECISIONS = {
 }
 
 
-#: By all of it clients drift apart in long trainings; by none of it errors grow where
-#: training computes an array anew.
+#: Default of ``ahead``. 1.0 causes client drift in long runs; 0.0 lets the residual
+#: grow for arrays that are recomputed every round.
 _AHEAD = 0.5
 
 
 @dataclass(frozen=True)
 class EF(Feedback):
-    """Error feedback: what was dropped is added to the next update.
+    """Error feedback: add the compression error (residual) to the next update.
 
-    The sum of all updates equals the sum of all applied messages plus the memory.
-    Needs ``Contractive``. With a constant step it stops at a floor on heterogeneous
-    data; with local training and sampled clients it is the most robust choice.
+    The sum of all updates equals the sum of all applied messages plus the residual.
+    Requires a ``Contractive`` compressor. With a constant learning rate it converges
+    only to an error floor on non-IID data, but with local training and partial
+    participation it is the most robust choice.
 
     Parameters
     ----------
     precision : str, optional
-        Dtype in which the error is stored: ``float16``, ``bfloat16`` or ``float32``; by
-        default that of the updates. Sums are computed in the dtype of the updates.
-        Error and update together are rounded once, before they are compressed: the
-        stored sum is the one that is sent. So the law above holds for updates that are
-        off by at most 2^-8 (bfloat16) or 2^-11 (float16; or 2^-25 absolutely) of the
-        rounded sum. What remains after a message has arrived is rounded in the same
-        way. Only the sender has this memory; feedbacks whose two ends must agree have
-        no such setting.
+        Dtype in which the residual is stored: ``float16``, ``bfloat16`` or ``float32``;
+        by default that of the updates. Sums are computed in the dtype of the updates.
+        Residual plus update is rounded once, before compression, so the stored sum is
+        the one that is compressed. The identity above therefore holds for updates
+        perturbed by at most 2^-8 (bfloat16) or 2^-11 (float16; or 2^-25 absolutely) of
+        the rounded sum. The residual after a message is rounded likewise. Methods that
+        share state with the receiver have no such setting.
     decay : float, optional
-        In (0, 1]: the part of the error that is kept from one update to the next. Below
-        1 old errors fade, which helps where very little of each update is sent; the sum
-        above then lacks what has faded.
+        Fraction of the residual, in (0, 1], that is kept from one update to the next.
+        Values below 1 discount old errors, which helps at very high compression ratios;
+        the identity above then omits the decayed part.
     ahead : float, optional
-        In [0, 1]: the part of the error that the sender has in its model when it begins
-        to train, where the receiver lacks it; a half if it is left out. Training that
-        takes a share J of such a movement along then counts an error
-        ``1 - ahead (1 - J)`` times. With small steps that is once. What is computed
-        anew has made up for the error already, and by a half it fades; without this it
-        would come again and again.
+        Step-ahead error feedback: the fraction of the residual, in [0, 1], that the
+        sender adds to the received model before training; 0.5 by default. If training
+        preserves a fraction J of such a shift, the residual counts
+        ``1 - ahead (1 - J)`` times. With small learning rates that is once. An array
+        that training recomputes from scratch has already compensated for the error, so
+        its residual is halved each round instead of being applied again and again.
 
     References
     ----------
     F. Seide, H. Fu, J. Droppo, G. Li, D. Yu, "1-Bit Stochastic Gradient Descent",
     Interspeech 2014; S. P. Karimireddy, Q. Rebjock, S. Stich, M. Jaggi, "Error Feedback
-    Fixes SignSGD", ICML 2019, arXiv 1901.09847. Difference: the precision. Decay: A.
-    Sarfi et al., "Communication Efficient LLM Pre-training with SparseLoCo", 2025,
-    arXiv 2508.15706. Ahead: A. Xu, Z. Huo, H. Huang, "Step-Ahead Error Feedback for
-    Distributed Training with Compressed Gradient", AAAI 2021, arXiv 2008.05823; a part
-    of it: D. Redie, R. Arablouei, S. Werner, TMLR 2026, arXiv 2601.20738.
+    Fixes SignSGD", ICML 2019, arXiv 1901.09847. Difference: the storage precision.
+    Decay: A. Sarfi et al., "Communication Efficient LLM Pre-training with SparseLoCo",
+    2025, arXiv 2508.15706.
+    Step-ahead: A. Xu, Z. Huo, H. Huang, "Step-Ahead Error Feedback
+    for Distributed Training with Compressed Gradient", AAAI 2021, arXiv 2008.05823.
+    Partial step-ahead: D. Redie, R. Arablouei, S. Werner, TMLR 2026, arXiv 2601.20738.
 
     Examples
     --------
@@ -234,24 +238,21 @@ class EF(Feedback):
         if self.precision is not None and self.precision not in _PRECISIONS:
             msg = (
                 f"ef: expected precision {', '.join(_PRECISIONS)}, found "
-                f"{self.precision!r}; or leave it out"
+                f"{self.precision!r}; omit it to use the dtype of the updates"
             )
             raise SettingError(msg)
         if self.decay is not None and not 0.0 < self.decay <= 1.0:
             msg = (
                 f"ef: expected a decay in (0, 1], found {self.decay}; 1 keeps all of "
-                "the error"
+                "the residual"
             )
             raise SettingError(msg)
         if self.ahead is not None and not 0.0 <= self.ahead <= 1.0:
-            msg = (
-                f"ef: expected a part ahead in [0, 1], found {self.ahead}; write "
-                "ahead=0.5"
-            )
+            msg = f"ef: expected ahead in [0, 1], found {self.ahead}; write ahead=0.5"
             raise SettingError(msg)
 
     def begin(self, memory: Tensors) -> dict[str, Tensor]:
-        """Give a part of the error, in the dtype in which it is stored or a wider."""
+        """Return the fraction ``ahead`` of the residual, in at least float32."""
         if not self.ahead:
             return {}
         wide = (torch.promote_types(x.dtype, torch.float32) for x in memory.values())
@@ -261,14 +262,14 @@ class EF(Feedback):
         }
 
     def init(self, like: Tensors) -> dict[str, Tensor]:
-        """Give a memory of zeros, in the dtype in which errors are stored."""
+        """Return an all-zero residual in the storage dtype."""
         dtype = _PRECISIONS.get(str(self.precision))
         return {k: torch.zeros_like(v, dtype=dtype) for k, v in like.items()}
 
     def prepare(
         self, memory: Tensors, update: Tensors
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """Send the error and the update together.
+        """Compress the sum of the residual and the update.
 
         Raises
         ------
@@ -283,36 +284,35 @@ class EF(Feedback):
         return stored, {k: v.to(total[k]) for k, v in stored.items()}
 
     def after(self, memory: Tensors, sent: Tensors) -> dict[str, Tensor]:
-        """Subtract what has arrived."""
+        """Subtract the decoded message from the residual."""
         if self.precision is None:
             return {k: m - sent[k].to(m) for k, m in memory.items()}
         return {k: self._stored(m.to(sent[k]) - sent[k]) for k, m in memory.items()}
 
     def refusal(self, guarantee: Guarantee) -> str | None:
-        """Refuse unbiased compressors with a variance of 1 or more."""
+        """Reject compressors whose error can be as large as their input."""
         return refuse_expanding(guarantee)
 
     def fitted(self, guarantee: Guarantee) -> EF:
-        """Go half ahead if nobody has said how far."""
+        """Fill in the default of ``ahead``."""
         del guarantee
         return replace(self, ahead=_AHEAD) if self.ahead is None else self
 
     def _stored(self, x: Tensor) -> Tensor:
-        """Round to the stored dtype; `InputError` if the sum is too large for it."""
+        """Round to the storage dtype; raise `InputError` on overflow."""
         stored = x.to(_PRECISIONS[str(self.precision)])
         if bool(stored.isinf().any()):
             msg = (
-                f"ef: error and update together are up to {float(x.abs().max()):.3g} "
-                f"in units of the learning rate (the change of the model over it), "
-                f"which {self.precision} cannot hold; use precision=bfloat16, or "
-                "leave it out"
+                f"ef: residual plus update is up to {float(x.abs().max()):.3g} (model "
+                f"delta divided by the learning rate), which {self.precision} cannot "
+                "hold; use precision=bfloat16, or omit precision"
             )
             raise InputError(msg)
         return stored
 
 
 def check_pair(feedback: Feedback, guarantee: Guarantee, what: str) -> None:
-    """Refuse a compressor that a feedback cannot work with.
+    """Reject a compressor that is incompatible with an error-feedback method.
 
     Raises
     ------
@@ -326,23 +326,23 @@ def check_pair(feedback: Feedback, guarantee: Guarantee, what: str) -> None:
 
 
 def refuse_expanding(guarantee: Guarantee) -> str | None:
-    """Refuse compressors whose error can be larger than the input."""
+    """Return why a compressor would make the residual grow, or None."""
     match guarantee:
         case Unbiased() if guarantee.expands:
             return (
-                f"its variance is up to {guarantee.omega:.3g} times its input, so what "
-                "is remembered would grow; write shrunk(inner=...) around it"
+                f"its variance is up to {guarantee.omega:.3g} times its input, so the "
+                "residual would grow; write shrunk(inner=...) around it"
             )
         case NoGuarantee(reason, True):
             return (
-                f"its error can be larger than its input ({reason}), so what is "
-                "remembered would grow; write shrunk(inner=...) around what is unbiased"
+                f"its error can be larger than its input ({reason}), so the residual "
+                "would grow; write shrunk(inner=...) around its unbiased part"
             )
     return None
 
 
 def variance_of(guarantee: Guarantee) -> float | None:
-    """Give omega of an unbiased compressor; None for one that is not."""
+    """Return omega of an unbiased compressor, or None for a biased one."""
     match guarantee:
         case Exact():
             return 0.0
@@ -352,7 +352,7 @@ def variance_of(guarantee: Guarantee) -> float | None:
 
 
 def refuse_biased(guarantee: Guarantee) -> str | None:
-    """Refuse compressors that are not unbiased."""
+    """Return why a biased compressor is rejected, or None if it is unbiased."""
     if variance_of(guarantee) is not None:
         return None
     found = guarantee.reason if isinstance(guarantee, NoGuarantee) else str(guarantee)

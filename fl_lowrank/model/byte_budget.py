@@ -1,4 +1,4 @@
-"""Keeps the message of a whole update within the bytes of a `Budget`."""
+"""Enforcement of a `Budget` on the message for an entire model update."""
 
 from __future__ import annotations
 
@@ -12,20 +12,21 @@ from ..wire.levels import WATERFILL
 from ..wire.payloads import pack
 from .encoding import Encoded, Group, Writer, check_each
 
-#: Sends the least that says anything.
+#: The smallest informative encoding: one entry, rounded to a power of two.
 _ONE_ENTRY = Then(TopK(k=1), Natural())
 
 
 def spend(budget: Budget, groups: Sequence[Group], writer: Writer) -> Encoded:
-    """Write a message of at most ``budget.bytes`` bytes, all groups included.
+    """Encode all groups in one message of at most ``budget.bytes`` bytes.
 
-    Groups that share the budget, as of several dtypes, each send an entry, and get of
-    the rest as much as they are large.
+    If several groups share the budget, for example one per dtype, each sends at least
+    one entry. The remaining bytes are divided in proportion to their numbers of
+    entries.
 
     Raises
     ------
     InputError
-        If not even one entry of each fits, or a tensor is not finite.
+        If the budget does not fit one entry per group, or a tensor is not finite.
     """
     if writer.reads < WATERFILL:
         budget = replace(budget, method="topk")

@@ -1,11 +1,11 @@
-"""`ModelCodec`: a whole model's update as one byte string, and back.
+"""`ModelCodec`: encode the update of an entire model as one byte string, and decode it.
 
-An update is an ordered ``dict[str, Tensor]``. Rules map names of tensors to
-compressors; the first match wins. Each message body costs about ten bytes, so small
-tensors of one rule travel as one vector if its compressor treats all entries alike.
-Under `flat`, `waterfill` and `budget` all tensors of a rule do.
+An update is an ordered ``dict[str, Tensor]``. Rules map tensor names to compressors;
+the first matching rule wins. Each payload has about ten bytes of overhead, so the small
+tensors of a rule are concatenated into one vector if its compressor is elementwise.
+With `flat`, `waterfill` and `budget`, all tensors of a rule are encoded together.
 
-`encoding` describes the bytes.
+See `encoding` for the byte format.
 """
 
 from __future__ import annotations
@@ -54,13 +54,14 @@ from .encoding import (
 )
 from .tied import tied_in
 
-#: Patterns and compressors of rules; a bare compressor has no pattern.
+#: The patterns and compressors of the rules. A bare compressor has no patterns.
 Rules: TypeAlias = tuple[tuple[str, ...], tuple[Compressor, ...]]
 
-#: Only tensors with at most this many entries are small, and may be merged.
+#: Tensors with at most this many entries count as small, and may be concatenated.
 SMALL = 1024
-#: With a bare compressor, small tensors travel at 16 bits if they are together at most
-#: this fraction of the model: their bytes hardly count, and errors in them would.
+#: With a bare compressor, the smallest tensors, up to this fraction of the model in
+#: total, are sent as float16. They add few bytes, and errors in them would hurt
+#: accuracy.
 SMALL_FRACTION = 0.01
 
 __all__ = [
@@ -75,45 +76,50 @@ __all__ = [
 
 
 class ModelCodec:
-    """Encodes whole updates by rules.
+    """Encodes and decodes model updates, with a compressor selected for each tensor.
 
     Parameters
     ----------
     spec : str or Compressor
-        A compressor, its text, or rules (``"*.bias: f16(); *: topk(k=9)"``). A bare
-        compressor gets default rules. Integers and booleans travel exactly. Small
-        tensors that are together at most 1% of the model travel at 16 bits, or exactly
-        if the compressor is exact; `Budget` and `Waterfill` compress them like all
-        others, since they spend bytes where they help. The compressor gets the rest,
-        and the small tensors among them as one vector if it chooses the largest
-        entries.
+        A compressor, its spec string, or per-tensor rules such as
+        ``"*.bias: f16(); *: topk(k=9)"``. A bare compressor gets these default rules.
+        Integer and boolean tensors are sent losslessly. Small tensors, up to 1% of the
+        model in total, are sent as float16, or losslessly if the compressor is
+        lossless; `Budget` and `Waterfill` do not need this exception, since they
+        allocate bytes where they help most. The compressor handles all other tensors.
+        If it selects a fraction of the largest entries, the remaining small tensors are
+        concatenated into one vector.
     reads : int
-        Level of what the other end reads, see `wire.levels`.
+        Protocol version that the receiver can decode; see `fl_lowrank.wire.levels`.
     told : Waterfill, optional
-        Takes the place of the `common` one, which would search for its step.
+        Compressor with the quantization step chosen by the server. It replaces the
+        `common` compressor, which would otherwise search for a step.
     share : float
-        Beside ``told``: the size that messages keep near, over the requested one; 0 for
-        any size.
+        With ``told``: the target message size as a multiple of the size that `common`
+        requests, or 0 for no size target.
     apart : sequence of str
-        Beginnings of names, as ``control/``, whose tensors are not compressed together
-        with others: their numbers may be of another scale. A `Budget` covers all.
+        Name prefixes, such as ``control/``, whose tensors are compressed separately
+        from the others, because their values may have a different scale. A `Budget`
+        ignores this and covers all tensors.
     packed, classed : bool
-        In place of ``reads``, as release 0.4 had it: what the other end does not read.
+        Alternative to ``reads``, kept from release 0.4: False if the receiver cannot
+        decode packed or classed symbols.
 
     Attributes
     ----------
     patterns : tuple of str
-        Of the rules, in order; a bare compressor has none.
+        The name patterns of the rules, in order; empty for a bare compressor.
     compressors : sequence of Compressor
-        Compressors of the rules, or the bare one.
+        The compressors of the rules, or the bare compressor.
     common : Waterfill, optional
-        The one whose step all clients may share: that of the last rule. Those of other
-        rules search for their step in every message.
+        The compressor whose quantization step all clients may share: the last
+        `Waterfill` among the rules. Any other `Waterfill` searches for its step in
+        every message.
 
     Raises
     ------
     SpecError
-        If rules hold more than one `Budget`.
+        If the rules contain more than one `Budget`.
 
     Examples
     --------
@@ -169,11 +175,11 @@ class ModelCodec:
 
     @property
     def is_lossless(self) -> bool:
-        """Whether all tensors travel without loss."""
+        """Whether all tensors are sent losslessly."""
         return all(isinstance(c, Identity) for c in self.compressors)
 
     def lossy_names(self, layout: Layout) -> list[str]:
-        """Name the tensors that may lose something, in the order of the model."""
+        """Return the names of the tensors with lossy compression, in model order."""
         groups = self.groups(layout)
         whole = {
             n for g in groups if isinstance(g.compressor, Identity) for n in g.names
@@ -181,9 +187,9 @@ class ModelCodec:
         return [name for name in layout if name not in whole]
 
     def groups(self, layout: Layout) -> tuple[Group, ...]:
-        """Group the tensors that are encoded together, in wire order.
+        """Return the groups of tensors that are encoded together, in wire order.
 
-        Tensors under a `Budget` form one vector for each dtype.
+        Tensors under a `Budget` form one group per dtype.
         """
         return self._with_shared_step(self._groups_by_rule(layout))
 
@@ -195,9 +201,9 @@ class ModelCodec:
     def _with_shared_step(self, groups: Sequence[Group]) -> tuple[Group, ...]:
         """Apply the server's quantization step and size target to the common groups.
 
-        A group's size target follows from the tensors that the group holds. The server
-        counts the same tensors (`sizes_over_asked`), so tensors that are encoded in
-        another way must have left the groups before.
+        A group's size target depends on the tensors in the group. The server counts the
+        same tensors (`sizes_over_asked`), so tensors with a special encoding must be
+        removed from the groups first.
         """
         told, common = self.told, self.common
         if told is None or common is None or not common.searches:
@@ -213,18 +219,18 @@ class ModelCodec:
         return tuple(with_step)
 
     def guarantee(self, layout: Layout) -> Guarantee:
-        """Give the weakest guarantee of all groups of tensors.
+        """Return the weakest guarantee among the groups of tensors.
 
-        It holds for the whole update, as squared errors and variances add up. For a mix
-        of unbiased and contractive parts nothing is guaranteed, unless the error of the
-        contractive ones is negligible, as with 16-bit floats.
+        It holds for the entire update, since squared errors and variances add up. A mix
+        of unbiased and contractive groups has no guarantee, unless the error of the
+        contractive groups is negligible, as with float16.
         """
         groups = self.groups(layout)
         guarantees = [g.compressor.guarantee(g.layout.shape) for g in groups]
         return weakest(guarantees)
 
     def init(self, layout: Layout) -> State:
-        """Give the state of all compressors before the first update."""
+        """Return the initial state of all compressors."""
         return {
             f"{group.names[0]}/{key}": value
             for group in self.groups(layout)
@@ -232,12 +238,13 @@ class ModelCodec:
         }
 
     def importance(self, layout: Layout) -> dict[str, Importance]:
-        """Name tensors that need importance weights, and where the state holds them.
+        """Map each tensor that needs importance weights to their keys in the state.
 
         Raises
         ------
         SettingError
-            If a compressor that needs weights is inside one that changes the entries.
+            If a compressor that needs weights is nested in one that transforms the
+            entries.
         """
         return {
             group.names[0]: needed.inside(f"{group.names[0]}/")
@@ -257,37 +264,39 @@ class ModelCodec:
     ) -> Encoded:
         """Compress an update to one byte string.
 
-        Tensors of zeros, as those of frozen layers, cost next to nothing.
+        All-zero tensors, such as the updates of frozen layers, cost almost nothing.
 
         Parameters
         ----------
         update : Mapping[str, Tensor]
-            In the order of the model.
+            Tensors by name, in model order.
         state : State
-            From the last call, or ``{}``.
+            Compressor state returned by the previous call, or ``{}``.
         rng : Rng
-            Each tensor draws from a child stream of its own.
+            Random stream; each group of tensors uses a separate child stream.
         lossless : collection of str
-            Tensors to send without loss, whatever the rules say. With a `Budget` only
-            as many as fit into half of it, smallest first.
+            Names of tensors to send losslessly, overriding the rules. With a `Budget`,
+            only as many as fit in half of the budget, smallest first.
         relative : collection of str
-            Tensors of which each entry is rounded by its own size, in the same way.
+            Names of tensors to send with a bounded relative error per entry
+            (`Natural`), overriding the rules.
 
         Returns
         -------
         Encoded
-            A pair of bytes and State, which also says what was lost.
+            The pair of the bytes and the new state. It can also report the compression
+            error.
 
         Raises
         ------
         InputError
             If a tensor cannot be compressed; the message names it.
         SpecError
-            If no rule fits a name.
+            If no rule matches a tensor's name.
         """
         special: dict[str, Compressor] = dict.fromkeys(zeros_among(update), ALL_ZERO)
         rules, tied = self.patterns, dict[str, str]()
-        if self.reads >= TIED:  # if one rule compresses both
+        if self.reads >= TIED:  # send identical tensors once if they share a rule
             tied = {
                 name: first
                 for name, first in tied_in(update, special).items()
@@ -312,11 +321,11 @@ class ModelCodec:
         return writer.write(groups)
 
     def _affordable(self, names: Collection[str], layout: Layout) -> list[str]:
-        """Choose the lossless tensors that fit into half a budget, smallest first."""
+        """Select the lossless tensors that fit in half the budget, smallest first."""
         budgets = [c.bytes for c in self.compressors if isinstance(c, Budget)]
         free_bytes = min(budgets, default=math.inf) / 2
         chosen = []
-        # Names may be a set, whose order differs between processes.
+        # Iterate in model order: ``names`` may be a set, whose order varies by process.
         in_order = (name for name in layout if name in names)
         for name in sorted(in_order, key=lambda n: layout[n].numel):
             free_bytes -= num_bytes({name: layout[name]})
@@ -325,14 +334,14 @@ class ModelCodec:
             chosen.append(name)
         return chosen
 
-    #: Rebuilds an update from its bytes; needs no settings of the sender.
+    #: Decodes an update from its bytes, without needing the sender's settings.
     decode = staticmethod(read_update)
 
-    # What follows is there for programs that were written for earlier releases.
+    # The members below are kept for compatibility with earlier releases.
 
     @property
     def step(self) -> float:
-        """Step that takes the place of a search for one; 0 for none."""
+        """The fixed quantization step that replaces the search; 0 if none is set."""
         return 0.0 if self.told is None else self.told.step or 0.0
 
     @step.setter
@@ -342,18 +351,18 @@ class ModelCodec:
 
     @property
     def searches(self) -> bool:
-        """Whether the `common` one must search for its step in every message."""
+        """Whether the `common` compressor searches for its step in every message."""
         common = self.common
         return self.told is None and common is not None and common.searches
 
     def is_common(self, name: str) -> bool:
-        """Whether a tensor is compressed by the `common` one."""
+        """Return whether the `common` compressor handles the tensor ``name``."""
         if not self.patterns:
             return self.common is not None
         return self.compressors[_first_match(name, self.patterns)] == self.common
 
     def foresee(self, layout: Layout, others: int) -> None:
-        """Do nothing: one release logged here that memory would be short."""
+        """Do nothing. In one earlier release, this warned about insufficient RAM."""
 
     def fitted(
         self,
@@ -362,20 +371,21 @@ class ModelCodec:
         rng: Rng,
         lossless: Collection[str] = (),
     ) -> tuple[Sequence[Group], bytes, State]:
-        """Like `encode`, but also give the groups of tensors and their compressors.
+        """Like `encode`, but also return the tensor groups with their compressors.
 
-        `Encoded.parts` says the same.
+        `Encoded.parts` provides the same information.
         """
         encoded = self.encode(update, state, rng, lossless)
         return [group for group, _ in encoded.parts], *encoded
 
 
-# Cached, since all messages of a training name the same few rules.
+# Cached, since all messages of a run use the same few spec strings.
 @lru_cache(maxsize=64)
 def _read(text: str, classes: tuple[type[Compressor], ...]) -> Rules:
-    """Read rules, and check them.
+    """Parse and validate the rules of a spec string.
 
-    ``classes`` is only a key of the cache: a name may stand for another class later.
+    ``classes`` is only part of the cache key, since a plugin may later register another
+    class under the same name.
     """
     del classes
     rules = parse_rules(text)
@@ -384,14 +394,14 @@ def _read(text: str, classes: tuple[type[Compressor], ...]) -> Rules:
     if sum(isinstance(rule.compressor, Budget) for rule in rules) > 1:
         msg = (
             f"rules: expected at most one {Budget.name}, found "
-            f"{'; '.join(map(str, rules))}; it spends bytes where they help most, "
-            "let one rule cover all that shares them"
+            f"{'; '.join(map(str, rules))}; use one rule for all tensors that share "
+            "the budget, so that it can allocate bytes where they help most"
         )
         raise SpecError(msg)
     return tuple(rule.pattern for rule in rules), tuple(r.compressor for r in rules)
 
 
-# Cached, since all updates of a training have the same tensors.
+# Cached, since all updates of a run have the same layout.
 @lru_cache(maxsize=16)
 def _groups(
     rules: Rules,
@@ -399,7 +409,7 @@ def _groups(
     prefixes: tuple[str, ...],
     common: Compressor | None,
 ) -> tuple[Group, ...]:
-    """See `ModelCodec.groups`."""
+    """Compute the groups for `ModelCodec.groups`."""
     layout = dict(tensors)
     bare = not rules[0]
     merged: dict[tuple[int, Compressor, torch.dtype, str], list[str]] = {}
@@ -408,7 +418,7 @@ def _groups(
         tensor = layout[name]
         if isinstance(compressor, BySize):
             chosen = compressor.choose(tensor.shape)
-            if not isinstance(chosen, Budget):  # there it is for one tensor
+            if not isinstance(chosen, Budget):  # inside by_size, a budget is per tensor
                 compressor = chosen
         alike = compressor.joins_small if bare else compressor.elementwise
         names = [name]
@@ -429,7 +439,7 @@ def _groups(
 
 
 def _assigned(rules: Rules, layout: Layout) -> dict[str, tuple[int, Compressor]]:
-    """Give each tensor its compressor, with the number of the rule that says so."""
+    """Map each tensor name to the index of its rule and its compressor."""
     patterns, used = rules
     if not patterns:
         (bare,) = used
@@ -449,12 +459,12 @@ def _first_match(name: str, patterns: Sequence[str]) -> int:
     for i, pattern in enumerate(patterns):
         if fnmatchcase(name, pattern):
             return i
-    msg = f"rules: none fits {name!r}; end them with '*: ...'"
+    msg = f"rules: no rule matches {name!r}; add a final catch-all rule, '*: ...'"
     raise SpecError(msg)
 
 
 def _small_names(layout: Layout) -> set[str]:
-    """Name the smallest tensors that are together a small fraction of the model."""
+    """Return the smallest tensors that together are at most `SMALL_FRACTION`."""
     budget = math.floor(SMALL_FRACTION * sum(t.numel for t in layout.values()))
     chosen = set()
     for name in sorted(layout, key=lambda n: layout[n].numel):

@@ -1,10 +1,11 @@
-"""The step of `Waterfill` that all clients of a training share, and its control.
+"""Rate control: the `Waterfill` quantization step that all clients of a run share.
 
-A client that is told no step searches for the one that gives its message the requested
-size or error, and reports it. From then on the server sets the step, and corrects it by
-what replies say of themselves. It is told over the root mean square of an update: so
-errors are alike for small updates and large ones, and sizes are steady from round to
-round, though each round adds what others have left out.
+A client that receives no step searches for one that meets the requested size or error,
+and reports it. From then on, the server sets the step, and corrects it each round from
+the sizes and errors of the replies. The step is expressed relative to the root mean
+square of an update. The relative error is then similar for small and large updates, and
+sizes are stable across rounds, even though each round adds the residual of earlier
+ones.
 """
 
 from __future__ import annotations
@@ -23,51 +24,54 @@ from ..wire.requests import Request
 from .codec import ModelCodec
 from .encoding import read_kinds
 
-#: Sizes fall with a power of the step, 1 to 2 for fine steps and up to this one for the
-#: coarse steps of small models; a smaller number would make these swing. Errors grow
-#: with this power for fine steps, and with a smaller one for coarse ones.
+#: Exponents of the controller's power-law model. Size falls with a power of the step: 1
+#: to 2 for fine steps, and up to 5 for the coarse steps of small models, which a
+#: smaller exponent would make oscillate. The error grows with the square of a fine
+#: step, and more slowly for a coarse one.
 _SIZE_POWER, _ERROR_POWER = 5.0, 2.0
-#: Of messages of `Waterfill`, see `JointQuantizer.payload`.
+#: The payload kinds that `Waterfill` produces; see `JointQuantizer.payload`.
 _KINDS = JOINT, INDUCED
-#: Factor from one round to the next, of the size that messages keep near, and of the
-#: step: if it were faster than sizes can follow, both would swing.
+#: Maximum factor by which the size target and the step change per round. If the step
+#: changed faster than the sizes can follow, both would oscillate.
 _MOST_CHANGE = 1.2
-#: The same for a step whose messages keep near no size: none is requested, or errors
-#: are so many times the asked one, as they may be at first.
+#: The maximum change of the step if there is no size target: either no size is
+#: requested, or the error is at least the second factor above its target, as it may be
+#: at first.
 _FREE_CHANGE, _MUCH_LOST = 2.0, 3.0
-_REPAID = 0.25  # part of the excess or lack of bytes that each round makes up for
-#: Messages of the requested size: a budget that is left over, as small models may never
-#: need it, and one that first rounds have overdrawn to keep their errors small.
+_REPAID = 0.25  # fraction of the byte surplus or deficit corrected per round
+#: Limits on the budget balance, in messages of the requested size: the surplus, which
+#: small models may never use, and the deficit, which early rounds incur to keep errors
+#: low.
 _MOST_DUE, _MOST_OVERDRAWN = 2.0, 50.0
-_LEAST_SIZE = 0.5  # of the requested size, however much was sent before
-_AIM = 0.99  # of the requested size: a run that ends at any time has kept it
-_MOST_HEADS = 0.25  # of the requested size: the rest is for what a message says
-#: Keys of checkpoints, by field.
+_LEAST_SIZE = 0.5  # minimum target relative to the requested size, for any deficit
+_AIM = 0.99  # of the requested size, so that a run stays within it whenever it ends
+_MOST_HEADS = 0.25  # maximum fraction of the requested size charged for headers
+#: Checkpoint keys of the fields that are stored under a different name.
 _STORED_AS = {"size": "share", "heard": "found", "largest": "room"}
 
 
 @dataclass
 class CommonStep:
-    """Steers the step by the sizes and errors of messages.
+    """Controller that adjusts the shared step from the sizes and errors of replies.
 
     Attributes
     ----------
     value : float
-        The step over the root mean square of an update; 0 until a client has found one.
+        The step relative to an update's root mean square; 0 until a client reports one.
     due : float
-        Unused budget of earlier messages, in messages of the requested size.
+        Unused budget of earlier rounds, in messages of the requested size. Negative if
+        the budget was exceeded.
     size : float
-        Size that messages are to keep near, over the requested one; 0 if none is
-        requested.
+        Target message size as a multiple of the requested size; 0 for no size target.
     heard : list of tuple
-        Step, size over the requested one, and error of each message since the step was
-        set; 0 for a size that was not requested, or an error that is not known.
+        Step, relative size and NMSE of each reply since the step was last set. The size
+        is 0 if none was requested, and the NMSE is 0 if it is unknown.
     largest : float
-        `Waterfill.most` over the requested size; 0 if messages may have any size.
+        `Waterfill.most` as a multiple of the requested size; 0 for no limit.
     is_earlier : bool
-        Whether the training began with the release before. Then heads of messages
-        always count, small errors may have any size, and steps are those that clients
-        were told, also where they have changed them to keep near a size.
+        Whether the run started before release 0.5 and keeps that behavior: headers
+        always count toward the size, `Waterfill.most` is ignored, and the controller
+        uses the step that it sent even if a client adjusted it to meet the size target.
     """
 
     value: float = 0.0
@@ -80,7 +84,7 @@ class CommonStep:
     def hear(
         self, request: Request, manifest: Manifest, size: float, largest: float = 0.0
     ) -> None:
-        """Learn from a message, whose size is ``size`` times the requested one."""
+        """Record a reply whose size is ``size`` times the requested size."""
         step = manifest.overall or request.overall
         if self.is_earlier:
             step = request.overall or manifest.overall
@@ -89,27 +93,27 @@ class CommonStep:
             self.largest = 0.0 if self.is_earlier else largest
 
     def counts_heads_of(self, codec: ModelCodec) -> bool:
-        """Whether the heads of messages count as well.
+        """Return whether message headers count toward the requested size.
 
-        A ratio is one of all that is sent. So many bytes are for what updates say: few
-        would be taken by the heads alone.
+        ``ratio`` refers to everything that is sent. ``bytes`` refers only to the
+        update, since the headers alone could use up a small budget.
         """
         asked = codec.common
         return asked is not None and (asked.bytes is None or self.is_earlier)
 
     def options(self, codec: ModelCodec) -> dict[str, float]:
-        """Give the options of the next requests, which name the step."""
+        """Update the step from the recorded replies; return the request options."""
         heard, self.heard = self.heard, []
         if heard:
             steps, sizes, errors = zip(*heard, strict=True)
-            # Medians, since a single client could change a mean at will.
+            # Use medians, since a single client could shift a mean arbitrarily.
             step, usual = median(steps), median(sizes)
             factors, lost = list[float](), 0.0
             asked = codec.common
             if asked is not None and asked.nmse is not None and any(errors):
                 lost = mean(errors) / asked.nmse
                 if self.largest and any(sizes):
-                    # Errors fall at least as fast as sizes grow.
+                    # The error falls at least as fast as the size grows.
                     lost = min(lost, self.largest / mean(sizes))
                     lost = max(lost, mean(errors) / asked.bearable)
                 factors.append(lost ** (-1.0 / _ERROR_POWER))
@@ -129,12 +133,12 @@ class CommonStep:
         return {"overall": self.value, "share": self.size}
 
     def plain(self) -> dict[str, Any]:
-        """Give the state that must survive a restart."""
+        """Return the controller's state for a checkpoint."""
         return {_STORED_AS.get(name, name): x for name, x in vars(self).items()}
 
     @classmethod
     def resumed(cls, plain: Mapping[str, Any]) -> CommonStep:
-        """Continue from what `plain` gave; the release before wrote no `is_earlier`."""
+        """Restore from a checkpoint; releases before 0.5 wrote no `is_earlier`."""
         names = {key: name for name, key in _STORED_AS.items()}
         fields = {names.get(key, key): x for key, x in plain.items()}
         return cls(**{"is_earlier": True, **fields})
@@ -143,19 +147,20 @@ class CommonStep:
 def sizes_over_asked(
     codec: ModelCodec, data: Buffer, layout: Layout, heads: int = 0
 ) -> tuple[float, float]:
-    """Divide the bytes that `ModelCodec.common` has sent by the requested ones.
+    """Return the size of the `ModelCodec.common` payloads over the requested size.
 
-    Those of the ``heads`` around the message are added, but for a quarter at most. The
-    second value is `Waterfill.most`, divided in the same way.
+    ``heads``, the bytes of the headers around the update, are added, up to a quarter of
+    the requested size. The second return value is `Waterfill.most` over the requested
+    size.
 
-    The first is 0 if no size is requested, or if the message has no payload of
-    `Waterfill`, as from clients of older releases, or in rounds whose schedule names
+    Both values are 0 if no size is requested, or if the message has no `Waterfill`
+    payload, as from a client of an older release, or in a round whose schedule selects
     another compressor.
     """
     asked = codec.common
     if asked is None or not asked.searches:
         return 0.0, 0.0
-    # Tensors of another scale have payloads of their own, and the size is for all.
+    # A group may have been split by scale; its size target covers all of its payloads.
     groups = {n: g.names for g in codec.groups(layout) if g.is_common for n in g.names}
     sent_bytes, own = 0.0, dict[tuple[str, ...], Layout]()
     for names, kind, size in read_kinds(data, tuple(layout)):

@@ -1,8 +1,8 @@
-"""Sums many compressed updates, without a dense copy of each.
+"""Streaming aggregation of compressed updates, without a dense copy of each.
 
-Messages are read one after another, and wait until they fill a part of the model's
-size. Then all waiting ones are added at once: sketches are summed before they are
-decoded, and low-rank factors are stacked to one product.
+Messages are read one at a time, and buffered until they occupy a fraction of the
+model's size. The buffered updates are then added together: sketches are summed before
+they are decoded, and low-rank factors are stacked into one matrix product.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ from ..wire.payloads import Later, Layout
 from .encoding import joint_layout, name_tensor, read_payloads
 from .releasable_buffer import Pages
 
-#: Waiting updates may take this share of the model's float32 bytes, or this many bytes
-#: if that is more.
+#: Buffered updates may occupy this fraction of the model's float32 size, or this many
+#: bytes if that is more.
 _WAITING_FRACTION = 0.25
 _WAITING_BYTES = 2**20
 
 
 @dataclass(frozen=True)
 class ReadUpdate:
-    """An update that was read and found well-formed, not yet added.
+    """An update that has been parsed and validated, but not yet added to the sum.
 
     Attributes
     ----------
     parts : tuple
-        For each payload the names of its tensors, and what it adds to the sum.
+        For each payload, the names of its tensors and its addend.
     norm : float
-        Euclidean norm of the update, without its sketches.
+        Euclidean norm of the update, excluding any sketches.
     tied : Mapping
-        Tensors that are in no part, since they equal others, with these.
+        Maps each tied tensor to the identical tensor that was sent in its place.
     """
 
     parts: tuple[tuple[tuple[str, ...], Addend], ...]
@@ -53,35 +53,35 @@ class ReadUpdate:
     tied: Mapping[str, str]
 
 
-#: Names of the tensors in a payload, the payload, and its index sets still to be
-#: decoded.
+#: The tensor names of a group, its payload, and its index sets that await decoding.
 _Body: TypeAlias = tuple[tuple[str, ...], Payload, tuple[Later, ...]]
-#: All bodies of a message, and the tensors that equal others.
+#: All groups of a message, and its tied tensors.
 _Bodies: TypeAlias = tuple[list[_Body], dict[str, str]]
 
 
 class UpdateSum:
-    """Sums updates of one layout in float64.
+    """Accumulates a weighted sum of encoded updates in float64.
 
-    Its memory is that of the float64 sum, a quarter of the float32 model for waiting
-    updates, and one dense update for compressors that have no cheaper way.
+    Memory use is the float64 sum, plus a quarter of the float32 model for buffered
+    updates, plus one dense update for compressors that can only be added densely.
 
     Parameters
     ----------
     layout : Layout
         Layout of the updates.
     exact : bool
-        Add bit for bit what each message decodes to. A receiver needs that if its sum
-        must equal that of the senders' memories. Otherwise low-rank factors are
-        multiplied in float64, all at once, and sketches are summed before they are
-        decoded.
+        If True, add the bit-exact decoding of each message. This is required if the
+        server's sum must equal the sum of the clients' error-feedback states. If False,
+        low-rank factors are multiplied together in float64, and sketches are summed
+        before they are decoded.
     norms : bool
-        Give the norm of every update; sketches are then decoded one by one.
+        If True, compute the full norm of every update, which requires decoding each
+        sketch separately.
 
     Attributes
     ----------
     give_back : callable
-        Frees the memory of a piece of the sum, see `Pages.give_back`.
+        Releases the memory of a slice of the sum; see `Pages.give_back`.
     """
 
     def __init__(
@@ -104,11 +104,11 @@ class UpdateSum:
         self._waiting: list[tuple[str, ReadUpdate, float]] = []
         self._waiting_bytes = 0
         self._failed: dict[str, WireError] = {}
-        #: Tensors that equal others in all updates so far: they are summed once.
+        #: Tensors that were tied in all updates so far, and are summed only once.
         self._tied: Mapping[str, str] | None = None
 
     def read(self, data: Buffer) -> ReadUpdate:
-        """Read and check one update; nothing is added.
+        """Parse and validate one update, without adding it to the sum.
 
         Raises
         ------
@@ -123,15 +123,15 @@ class UpdateSum:
     def read_all(
         self, messages: Iterable[tuple[Buffer, Layout]]
     ) -> Iterator[ReadUpdate | CompressionError]:
-        """Read updates in order, decoding the index sets of several in one pass.
+        """Parse updates in order, decoding the index sets of several in one batch.
 
-        Each message comes with its own layout, which may lack some of the tensors.
-        Messages are read ahead until they fill a part of the model's size.
+        Each message comes with its layout, which may omit some of the tensors. Messages
+        are read ahead until they occupy a fraction of the model's size.
 
         Yields
         ------
         ReadUpdate or CompressionError
-            For each message what `read` would return or raise.
+            For each message, what `read` would return or raise.
         """
         ahead: list[_Bodies | CompressionError] = []
         ahead_bytes = 0
@@ -148,7 +148,7 @@ class UpdateSum:
     def _finished(
         self, ahead: Sequence[_Bodies | CompressionError]
     ) -> Iterator[ReadUpdate | CompressionError]:
-        """Decode the index sets of all messages in one pass, then each by itself."""
+        """Decode the index sets of all messages in one batch, then finish each."""
         read = [message for message in ahead if not isinstance(message, Exception)]
         jobs = [job for bodies, _ in read for *_, later in bodies for job in later]
         message = decode_index_sets([(job.data, job.universe) for job in jobs])
@@ -162,7 +162,7 @@ class UpdateSum:
     def _update(
         self, message: _Bodies | CompressionError
     ) -> ReadUpdate | CompressionError:
-        """Prepare a message's payloads for the sum; gives the error if that fails."""
+        """Convert a message's payloads to addends; return the error if that fails."""
         if isinstance(message, CompressionError):
             return message
         (bodies, tied), parts = message, []
@@ -183,7 +183,7 @@ class UpdateSum:
         return ReadUpdate(tuple(parts), norm, tied)
 
     def put(self, sender: str, message: ReadUpdate, weight: float = 1.0) -> None:
-        """Add ``weight`` times an update to the sum, now or later."""
+        """Add ``weight`` times an update to the sum; the addition may be deferred."""
         if self._tied is None:
             self._tied = message.tied
         elif message.tied != self._tied:
@@ -196,7 +196,7 @@ class UpdateSum:
             self._flush()
 
     def close(self) -> tuple[dict[str, Tensor], Mapping[str, WireError]]:
-        """Give the sum, and the errors of senders whose messages could not be added.
+        """Return the sum, and the errors of the senders whose updates were not added.
 
         Only sketches can fail here, since they are decoded last.
         """
@@ -208,7 +208,7 @@ class UpdateSum:
         return total, self._failed
 
     def _flush(self) -> None:
-        """Add all waiting updates at once, or singly if their sketches are too full."""
+        """Add all buffered updates together, or one by one if a sketch sum fails."""
         waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
         by_names: dict[tuple[str, ...], list[Weighted]] = {}
         for _, message, weight in waiting:
@@ -231,17 +231,17 @@ class UpdateSum:
             self._add(names, parts)
 
     def _untie(self) -> None:
-        """Copy the sums of tensors to those that equal them in all updates so far."""
+        """Copy each sum to the tensors that were tied to it, and stop sharing sums."""
         self._flush()
         for name, first in (self._tied or {}).items():
             self._flat[self._spans[name]].copy_(self._flat[self._spans[first]])
         self._tied = {}
 
     def _add_tied(self, message: ReadUpdate, weight: float) -> None:
-        """Add an update's changes of tensors that others of its tensors stand for."""
+        """Add an update's tied tensors to their own sums, using their originals."""
         for names, part in message.parts:
             copies = {n: first for n, first in message.tied.items() if first in names}
-            with suppress(WireError):  # which the whole update will raise again
+            with suppress(WireError):  # raised again when the update itself is added
                 pieces = self._dense(names, merge([(part, weight)])) if copies else {}
                 for name, first in copies.items():
                     self._flat[self._spans[name]].add_(pieces[first])
@@ -259,7 +259,7 @@ class UpdateSum:
     def _dense(
         self, names: tuple[str, ...], parts: Sequence[Weighted]
     ) -> dict[str, Tensor]:
-        """Sum the parts of some tensors by themselves, as vectors."""
+        """Sum the addends of one group densely, and split the result by tensor."""
         layout = joint_layout(names, self._layout)
         joint = torch.zeros(layout.shape, dtype=torch.float64)
         add_all(parts, joint)
@@ -268,7 +268,7 @@ class UpdateSum:
 
 
 def _bodies_of(message: tuple[Buffer, Layout]) -> _Bodies | CompressionError:
-    """Read all of a message but its index sets; gives the error if there is one."""
+    """Parse a message, deferring its index sets; return the error if that fails."""
     data, layout = message
     bodies, later, tied = list[_Body](), list[Later](), dict[str, str]()
     try:

@@ -1,13 +1,14 @@
-"""An update's bytes, written from groups of tensors and read back.
+"""The byte format of an encoded update, and the functions that write and read it.
 
-A tensor travels alone, or in a vector of several. Inside `framing.seal` stands a table
-of the vectors, then the bodies of all tensors and vectors, each in the place of its
-first tensor. For T tensors and G vectors of several the table is::
+Tensors are encoded in groups: a single tensor, or several concatenated into one vector.
+The frame (`framing.seal`) contains a table of the groups, followed by their payloads,
+ordered by each group's first tensor. For T tensors and G groups of more than one
+tensor, the table is::
 
     varint     T
-    varint     G, or G + T + 1 if tensors follow that equal others (`tied`)
-    bits       for each other tensor ceil(log2(G + 1)) bits: 0 if alone, g if in
-               vector g
+    varint     G, or G + T + 1 if a list of tied tensors follows (see `tied`)
+    bits       ceil(log2(G + 1)) bits per untied tensor: 0 if it is encoded alone,
+               g if it is in group g
 """
 
 from __future__ import annotations
@@ -53,17 +54,18 @@ from ..wire.payloads import (
 from .tied import read_tied, write_tied
 
 MAX_TENSORS = 1 << 16
-#: Compressor of tensors that are zero, which are not looked at again.
+#: Marks a group of all-zero tensors, which gets an empty payload without being encoded.
 ALL_ZERO = TopK(k=1)
-_GAP = 10.0  # of root mean squares; neighbours in ordinary networks differ by up to 4
-_FIRST = 64  # entries that are looked at first
+_GAP = 10.0  # ratio of root mean squares; typical networks have gaps of up to 4
+_FIRST = 64  # entries checked first when testing for an all-zero tensor
 
 
 @dataclass(frozen=True)
 class Group:
     """Tensors that are encoded together, and their compressor.
 
-    ``is_common`` says that all clients may share its step, see `ModelCodec.common`.
+    ``is_common`` is True if all clients may share the compressor's quantization step;
+    see `ModelCodec.common`.
     """
 
     names: tuple[str, ...]
@@ -79,28 +81,29 @@ class Group:
 
     @cached_property
     def importance(self) -> Importance | None:
-        """Where the compressor's state holds importance weights, if it needs any.
+        """The state keys of the compressor's importance weights, or None.
 
         Raises
         ------
         SettingError
-            If a compressor that needs them is inside one that changes the entries.
+            If a compressor that needs weights is nested in one that transforms the
+            entries.
         """
         importance = self.compressor.importance(self.layout.shape)
         weights = Importance().weights
         names = {k for k in self.state_shapes if k.rpartition(".")[2] == weights}
         if names != ({importance.weights} if importance else set()):
             msg = (
-                f"tensor {self.names[0]!r}: importance weights of its entries are of "
-                f"no use inside {self.compressor}; use md_... itself, or on the left "
-                "of >>"
+                f"tensor {self.names[0]!r}: importance weights are of no use inside "
+                f"{self.compressor}, which transforms the entries; use md_... itself, "
+                "or on the left of >>"
             )
             raise SettingError(msg)
         return importance
 
 
 def joint_layout(names: Sequence[str], layout: Layout) -> TensorLayout:
-    """Give the layout of one tensor, or of the vector of several."""
+    """Return the layout of a single tensor, or of the concatenation of several."""
     first = layout[names[0]]
     if len(names) == 1:
         return first
@@ -113,7 +116,7 @@ def joint_layout(names: Sequence[str], layout: Layout) -> TensorLayout:
 def set_apart(
     groups: Sequence[Group], special: Mapping[str, Compressor], layout: Layout
 ) -> list[Group]:
-    """Move tensors to new groups, one for each of their compressors and dtypes."""
+    """Move the tensors in ``special`` to new groups, one per compressor and dtype."""
     moved: dict[tuple[Compressor, torch.dtype], list[str]] = {}
     result = []
     for group in groups:
@@ -134,10 +137,11 @@ def set_apart(
 def of_one_scale(
     groups: Iterable[Group], update: Mapping[str, Tensor]
 ) -> Iterator[Group]:
-    """Divide groups with a common step where the sizes of their tensors have a gap.
+    """Split groups with a shared step where the scales of their tensors have a gap.
 
-    In ordinary networks all sizes between the ends occur. Beyond a gap are numbers of
-    another kind, as counts beside weights, and by their step all others would be lost.
+    In a typical network, the root mean squares of the tensors cover their range without
+    large gaps. A gap indicates a different kind of data, such as counts next to
+    weights. A step suited to the larger values would round all the others to zero.
     """
     for group in groups:
         names = [n for n in group.names if update[n].numel()]
@@ -146,7 +150,7 @@ def of_one_scale(
             continue
         norms = [torch.linalg.vector_norm(update[name]) for name in names]
         counts = [update[name].numel() ** 0.5 for name in names]
-        norms = torch.stack(norms).tolist()  # one transfer for all
+        norms = torch.stack(norms).tolist()  # a single device-to-host transfer
         sizes = dict(zip(names, map(truediv, norms, counts), strict=True))
         parts, last = list[set[str]](), 0.0
         for name in sorted(names, key=sizes.__getitem__):
@@ -164,7 +168,8 @@ def of_one_scale(
         for one in divided:
             used = one.compressor
             if isinstance(used, Waterfill) and used.overall and used.bytes:
-                # The largest part keeps near its part of the size, by its step.
+                # Only the largest part adjusts its step to meet its share of the size
+                # target.
                 size = round(used.bytes * one.layout.numel / group.layout.numel)
                 used = replace(used, bytes=max(size, 1) if one is largest else None)
                 one = replace(one, compressor=used)
@@ -172,11 +177,11 @@ def of_one_scale(
 
 
 def zeros_among(update: Mapping[str, Tensor]) -> list[str]:
-    """Name floating-point tensors that are all zero, of which nothing need be sent."""
+    """Return the names of the floating-point tensors that are entirely zero."""
     names = [n for n, x in update.items() if x.is_floating_point() and x.numel() > 0]
-    for most in (_FIRST, None):  # a few entries tell of nearly all tensors
+    for most in (_FIRST, None):  # the first few entries rule out most tensors
         nonzero = [update[name].reshape(-1)[:most].any() for name in names]
-        # One transfer for all flags: a GPU would wait for each.
+        # Transfer all flags at once, since each transfer synchronizes a GPU.
         flags = torch.stack(nonzero).tolist() if nonzero else []
         names = [name for name, flag in zip(names, flags, strict=True) if not flag]
     return names
@@ -184,17 +189,19 @@ def zeros_among(update: Mapping[str, Tensor]) -> list[str]:
 
 @dataclass(frozen=True)
 class Loss:
-    """What a common step has cost an update: the mean over the entries of all groups.
+    """The compression error and step of an update; unrelated to the training loss.
+
+    Each value is a mean over the groups with a shared step, weighted by their sizes.
 
     Attributes
     ----------
     nmse : float
-        The normalised squared error.
+        The normalized squared error.
     overall : float
-        The step over the root mean square of what was to be sent; 0 if the compressor
-        has found none by itself.
+        The quantization step relative to the update's root mean square; 0 if the
+        compressor neither searched for nor adjusted its step.
     step : float
-        The same in the units of the update; 0 if it was told one.
+        The step in the units of the update; 0 if the server supplied the step.
     """
 
     nmse: float = 0.0
@@ -203,14 +210,14 @@ class Loss:
 
 
 class Encoded(tuple[bytes, State]):
-    """An encoded update: the pair of its bytes and the compressors' next state.
+    """An encoded update: a tuple of its bytes and the compressors' new state.
 
     Attributes
     ----------
     parts : sequence of tuple
-        Each group of tensors, with the compressor that it got, and its payload.
+        Each group of tensors, including the compressor that was used, and its payload.
     tied : Mapping
-        Tensors that equal others, with these; only the others are in groups.
+        Maps each tied tensor to the identical tensor that is sent in its place.
     """
 
     parts: Sequence[tuple[Group, Payload]]
@@ -223,29 +230,30 @@ class Encoded(tuple[bytes, State]):
         parts: Sequence[tuple[Group, Payload]],
         tied: Mapping[str, str],
     ) -> Encoded:
-        """Join what `Writer` has made."""
+        """Create the result from the output of `Writer`."""
         encoded = super().__new__(cls, (data, state))
         encoded.parts, encoded.tied = parts, tied
         return encoded
 
     def __reduce__(self) -> tuple[type, tuple[tuple[bytes, State]]]:
-        """Copy the pair alone, as between processes: payloads may be far larger."""
+        """Pickle and copy only the tuple, since the payloads may be far larger."""
         data, state = self
         return tuple, ((data, state),)
 
     def received(self, layout: Layout, *, alone: bool = False) -> dict[str, Tensor]:
-        """Give the update as `read_update` does at another end, without reading it.
+        """Reconstruct the update as the receiver would, without parsing the bytes.
 
-        Do not change it in place: exact tensors may be those that were encoded.
+        See `read_update` for ``alone``. Do not modify the result in place: lossless
+        tensors may share memory with the encoded update.
         """
         parts = ((group.names, payload) for group, payload in self.parts)
         return _rebuilt(parts, layout, self.tied, alone)
 
     def loss(self, update: Mapping[str, Tensor]) -> Loss:
-        """Say what the common step has cost the update that was encoded.
+        """Measure the compression error and the step of the groups with a shared step.
 
-        What is sent is nearly a projection, so that the squared norms of what is sent
-        and of what is lost add up.
+        The reconstruction is nearly an orthogonal projection, so the squared error is
+        computed as the difference of the squared norms.
         """
         losses, (_, state) = list[tuple[int, Loss]](), self
         for group, payload in self.parts:
@@ -263,7 +271,7 @@ class Encoded(tuple[bytes, State]):
                 loss = Loss(nmse, overall, step if is_found else 0.0)
                 losses.append((payload.numel, loss))
         total = sum(numel for numel, _ in losses) or 1
-        # Groups that were told their step, and have kept it, say nothing of steps.
+        # Groups that used the server's step unchanged do not report a step.
         stepped = sum(numel for numel, own in losses if own.overall) or 1
         return Loss(
             sum(numel / total * own.nmse for numel, own in losses),
@@ -274,20 +282,20 @@ class Encoded(tuple[bytes, State]):
 
 @dataclass
 class Writer:
-    """Writes messages of one update; a group is encoded only once.
+    """Encodes one update, caching each group so that retries can reuse it.
 
     Attributes
     ----------
     update : Mapping[str, Tensor]
-        In the order of the model.
+        Tensors by name, in model order.
     state : State
         State of the compressors.
     rng : Rng
-        Each group draws from a child stream of its own.
+        Random stream; each group uses a separate child stream.
     reads : int
-        See `ModelCodec`.
+        Protocol version of the receiver; see `ModelCodec`.
     tied : Mapping
-        Tensors that equal others, with these; only the others are in groups.
+        Maps each tied tensor to the identical tensor that is sent in its place.
     """
 
     update: Mapping[str, Tensor]
@@ -301,7 +309,7 @@ class Writer:
     )
 
     def write(self, groups: Sequence[Group]) -> Encoded:
-        """Encode groups, in the order of their first tensors."""
+        """Encode the groups into one message, ordered by their first tensors."""
         order = {name: i for i, name in enumerate(self.update)}
         groups = sorted(groups, key=lambda group: order[group.names[0]])
         largest = max((g.layout.numel for g in groups), default=0) * 8
@@ -315,24 +323,24 @@ class Writer:
         return Encoded(seal(*written), after, parts, self.tied)
 
     def _encode(self, group: Group) -> tuple[list[bytes], State, Payload]:
-        """Give the parts of a group's body, its compressor's next state, and payload.
+        """Return a group's serialized parts, new compressor state and payload.
 
-        Those of an earlier message stay as they are.
+        A group that was already encoded is returned from the cache.
         """
         if group in self._encoded:
             return self._encoded[group]
         first, *_ = group.names
         if group.compressor is ALL_ZERO:
             payload = empty_payload(group.layout)
-            # The state of tensors that are zero now stays as it is.
+            # All-zero tensors keep their compressor state unchanged.
             after = {
                 key: x
                 for key, x in self.state.items()
                 if key.rpartition("/")[0] in group.names
             }
         else:
-            # A schedule changes compressors between rounds. The state of another
-            # compressor, or of the same one in another size, is neither used nor kept.
+            # A schedule can change the compressor between rounds. Discard state that
+            # belongs to another compressor, or has different shapes.
             places = {key: f"{first}/{key}" for key in group.state_shapes}
             before = {k: self.state[v] for k, v in places.items() if v in self.state}
             if {k: tuple(x.shape) for k, x in before.items()} != group.state_shapes:
@@ -340,7 +348,7 @@ class Writer:
             tensors, rng = [self.update[n] for n in group.names], self.rng.child(first)
             used = group.compressor
             if isinstance(used, Waterfill) and used.searches and used.bytes:
-                # A size is that of the whole message.
+                # The size target applies to the entire message, including the table.
                 used = replace(used, bytes=max(used.bytes - self._table_bytes, 1))
             try:
                 payload, state = used.encode_all(tensors, before, rng)
@@ -356,9 +364,9 @@ class Writer:
 
 
 def check_each(who: str, update: Mapping[str, Tensor], names: Sequence[str]) -> None:
-    """Refuse tensors that are not finite, each by its own name.
+    """Raise an `InputError` that names the first invalid tensor, if there is one.
 
-    Only called after an error in all of them together, since a GPU would wait for each.
+    Called only after a group has failed, since each check synchronizes a GPU.
     """
     for name in names:
         try:
@@ -374,16 +382,19 @@ def read_payloads(
     later: list[Later] | None = None,
     tied: dict[str, str] | None = None,
 ) -> Iterator[tuple[tuple[str, ...], Payload]]:
-    """Read the payloads of an update, with the names of the tensors in each.
+    """Yield the tensor names and the payload of each group of an encoded update.
 
-    If ``later`` is a list, sets of indices are added to it and not decoded. ``tied`` is
-    filled with the tensors that have no payload, since they equal others.
+    If ``later`` is a list, index sets are appended to it for deferred decoding. If
+    ``tied`` is a dict, it is filled with the tied tensors, which have no payload.
     """
     reader = open_sealed(data)
     table, equal = read_table(reader, tuple(layout))
     for name, first in equal.items():
         if layout[name] != layout[first]:
-            msg = f"model: {name!r} cannot equal {first!r}, which has another form"
+            msg = (
+                f"model: {name!r} cannot equal {first!r}, which has a different shape "
+                "or dtype"
+            )
             raise WireError(msg)
     if tied is not None:
         tied.update(equal)
@@ -399,27 +410,27 @@ def read_payloads(
 
 
 def read_sizes(data: Buffer, names: Sequence[str]) -> dict[tuple[str, ...], int]:
-    """Count the bytes of each tensor, or vector of several, in an update.
+    """Return the encoded size of each group of tensors in an update.
 
-    Nothing is decoded. Bytes that frame the message are not counted.
+    The payloads are not decoded. The message's framing is not counted.
 
     Parameters
     ----------
     data : Buffer
-        The update.
+        The encoded update.
     names : sequence of str
         Names of the update's tensors, in order.
 
     Returns
     -------
     dict
-        Number of bytes, by the names of the tensors that travel together. One that
-        equals an earlier one takes none beside that.
+        Size in bytes, keyed by the names of the tensors in each group. A tied tensor is
+        listed with its original as ``(original, tied)``, with size 0.
 
     Raises
     ------
     WireError
-        If the bytes are no update of this number of tensors.
+        If the bytes are not an update with this number of tensors.
     """
     _, equal = read_table(open_sealed(data), tuple(names))
     sizes = {members: size for members, _, size in read_kinds(data, names)}
@@ -429,7 +440,7 @@ def read_sizes(data: Buffer, names: Sequence[str]) -> dict[tuple[str, ...], int]
 def read_kinds(
     data: Buffer, names: Sequence[str]
 ) -> Iterator[tuple[tuple[str, ...], Kind, int]]:
-    """Like `read_sizes`, but also give the kind of each payload."""
+    """Yield the tensor names, payload kind and size in bytes of each group."""
     reader = open_sealed(data)
     table, _ = read_table(reader, tuple(names))
     for members in table:
@@ -443,17 +454,17 @@ def read_kinds(
 def read_update(
     data: Buffer, layout: Layout, *, alone: bool = False
 ) -> dict[str, Tensor]:
-    """Rebuild an update.
+    """Decode an update.
 
     Parameters
     ----------
     data : Buffer
-        The update.
+        The encoded update.
     layout : Layout
-        Of its tensors.
+        Names, shapes and dtypes of its tensors.
     alone : bool
-        Whether no other end must find the same bits; matrices sent by factors then take
-        half the time.
+        True if the result need not be bit-identical on other machines. Low-rank
+        matrices are then decoded in half the time.
 
     Raises
     ------
@@ -470,7 +481,7 @@ def _rebuilt(
     tied: Mapping[str, str],
     alone: bool,
 ) -> dict[str, Tensor]:
-    """Decode payloads to the tensors of a layout; ``tied`` may be filled meanwhile."""
+    """Decode payloads into named tensors; iterating ``parts`` may fill ``tied``."""
     out: dict[str, Tensor] = dict.fromkeys(layout, torch.empty(0))
     decode = decoders.decode_alone if alone else decoders.decode
     for names, payload in parts:
@@ -490,7 +501,7 @@ def write_table(
     names: Sequence[str],
     tied: Mapping[str, str] = MappingProxyType({}),
 ) -> bytes:
-    """Write the table of the tensors that travel together, or not at all."""
+    """Serialize the table that says which tensors are grouped, and which are tied."""
     merged = [g.names for g in groups if len(g.names) > 1]
     number = {name: i for i, group in enumerate(merged, 1) for name in group}
     width = len(merged).bit_length()
@@ -507,20 +518,20 @@ def write_table(
 def read_table(
     reader: Reader, names: tuple[str, ...]
 ) -> tuple[Sequence[tuple[str, ...]], dict[str, str]]:
-    """Read the names in each group, in the order of their first tensors.
+    """Read the tensor names of each group, ordered by the groups' first tensors.
 
-    The second value has the tensors in no group, since they equal others.
+    Also returns the tied tensors, each mapped to the identical tensor that was sent.
 
     Raises
     ------
     WireError
-        If the table is damaged, or of another number of tensors.
+        If the table is corrupted, or is for a different number of tensors.
     """
     count = reader.varint(MAX_TENSORS, "the number of tensors")
     if count != len(names):
         msg = (
-            f"model: expected {len(names)} tensors, found {count}; both ends must "
-            "train the same model"
+            f"model: expected {len(names)} tensors, found {count}; the server and the "
+            "clients must use the same model"
         )
         raise WireError(msg)
     total, tied = reader.varint(2 * len(names) + 1, "the number of merged vectors"), {}
@@ -551,14 +562,17 @@ def _groups(
         if number:
             merged[number] = order[-1]
     if max(merged, default=0) > total:
-        msg = f"model: vector {max(merged)} of {total}; the message is damaged"
+        msg = (
+            f"model: expected at most {total} merged vectors, found vector "
+            f"{max(merged)}; the message is corrupted"
+        )
         raise WireError(msg)
     return tuple(map(tuple, order))
 
 
 def name_tensor(error: CompressionError, name: str) -> None:
-    """Put a tensor's name before the text of an error.
+    """Prefix the message of an error with the name of a tensor.
 
-    The error is changed in place, since some errors hold more than a text.
+    The error is modified in place, to preserve any other attributes that it has.
     """
     error.args = (f"tensor {name!r}: {error}",)

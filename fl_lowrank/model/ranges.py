@@ -1,4 +1,4 @@
-"""Detects the ranges to which clients clamp arrays, as by ``weight.clamp_(min=0)``.
+"""Detection of the ranges to which clients clamp arrays, as by ``w.clamp_(min=0)``.
 
 The mean of the clients' arrays lies within such a range too, and operations such as
 `sqrt` or `multinomial` rely on that. A compressed update can overshoot a bound, so the

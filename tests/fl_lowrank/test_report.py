@@ -364,7 +364,7 @@ def test_a_model_report_names_the_tensor_at_fault() -> None:
     model["fc.weight"][3, 3] = math.inf
     with pytest.raises(InputError, match=r"tensor 'fc\.weight'"):
         model_report(model, "topk(k=3)")
-    with pytest.raises(SpecError, match=r"none fits 'conv\.weight'"):
+    with pytest.raises(SpecError, match=r"no rule matches 'conv\.weight'"):
         model_report(network(), "*bias: f16()")
 
 

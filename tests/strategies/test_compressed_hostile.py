@@ -107,7 +107,7 @@ ATTACKS: dict[str, tuple[Change, str]] = {
     "a byte more": (on_bytes(lambda b: b + b"\0"), ""),
     "a flipped bit": (on_bytes(flip_last), ""),
     "a megabyte of zeros": (with_lossy(bytes(1 << 20)), ""),
-    "another model": (with_lossy(encoded(v=W, w=W)), "both ends must train the same"),
+    "another model": (with_lossy(encoded(v=W, w=W)), "must use the same model"),
     "another shape": (with_lossy(encoded(w=torch.ones(DIM + 1))), "'w'"),
     "another dtype": (with_lossy(encoded(w=W.double())), "'w'"),
     "a huge update": (with_lossy(encoded(w=1e30 * W)), "the norm of its update is"),

@@ -331,12 +331,12 @@ CALLS: list[tuple[Callable[[], object], str, Callable[[], object]]] = [
     ),
     (
         lambda: mean_of(1e6, "*: topk(k=9)", "ef(precision=float16)"),
-        "use precision=bfloat16, or leave it out",
+        "use precision=bfloat16, or omit precision",
         lambda: mean_of(1e6, "*: topk(k=9)", "ef(precision=bfloat16)"),
     ),
     (
         lambda: mean_of(1e6, "*: topk(k=9)", "ef(precision=float16)"),
-        "use precision=bfloat16, or leave it out",
+        "use precision=bfloat16, or omit precision",
         lambda: mean_of(1e6, "*: topk(k=9)", "ef"),
     ),
     (

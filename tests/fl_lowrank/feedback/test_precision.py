@@ -122,7 +122,7 @@ def test_residual_overflow_is_rejected_with_advice() -> None:
     stored, _ = EF("bfloat16").prepare(EF("bfloat16").init(u), u)
     assert bool(torch.isfinite(stored["w"]).all())
     largest = {"w": torch.tensor([torch.finfo(torch.float32).max])}
-    with pytest.raises(InputError, match="leave it out"):
+    with pytest.raises(InputError, match="omit precision"):
         EF("bfloat16").prepare(EF("bfloat16").init(largest), largest)
 
 

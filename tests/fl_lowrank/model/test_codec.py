@@ -406,7 +406,7 @@ def test_a_table_that_merges_more_is_only_another_way_to_send() -> None:
         else:  # numbered 2 instead of 1, but the same
             assert_equal(ModelCodec.decode(forged, layout_of(update)), update)
     beyond = framing.seal(bytes([2, 2, 0b1111]) + single[2:])
-    with pytest.raises(WireError, match="vector 3 of 2"):
+    with pytest.raises(WireError, match="at most 2 merged vectors, found vector 3"):
         ModelCodec.decode(beyond, layout_of(update))
     padded = framing.seal(bytes([2, 1, 0b111]) + single[2:])
     with pytest.raises(WireError):
@@ -436,7 +436,7 @@ def test_other_errors_pass_as_they_are() -> None:
 
 
 def test_a_name_without_a_rule_is_named() -> None:
-    with pytest.raises(SpecError, match=r"none fits 'conv.weight'; end them with '\*:"):
+    with pytest.raises(SpecError, match=r"no rule matches 'conv.weight'; .* '\*:"):
         ModelCodec("*.bias: f16()").encode(update_of(CNN), {}, RNG)
 
 

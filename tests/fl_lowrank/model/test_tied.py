@@ -87,7 +87,7 @@ def test_updates_with_and_without_ties_are_summed(spec: str, tied: list[int]) ->
         ((3, 4, 2, 2, 0, 1, 0), "be tied to"),
         ((3, 4, 1, 3, 0), "at most 2"),
         ((3, 4, 3), "at most 2"),
-        ((3, 4, 1, 2, 1), "another form"),
+        ((3, 4, 1, 2, 1), "different shape or dtype"),
     ],
 )
 def test_forged_tables(numbers: tuple[int, ...], reason: str) -> None:

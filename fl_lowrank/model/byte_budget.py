@@ -32,14 +32,14 @@ def spend(budget: Budget, groups: Sequence[Group], writer: Writer) -> Encoded:
         budget = replace(budget, method="topk")
     shared = [i for i, g in enumerate(groups) if isinstance(g.compressor, Budget)]
 
-    def written(compressors: Sequence[Compressor]) -> Encoded:
+    def encode_with(compressors: Sequence[Compressor]) -> Encoded:
         chosen = list(groups)
         for i, compressor in zip(shared, compressors, strict=True):
             chosen[i] = replace(groups[i], compressor=compressor)
         return writer.write(chosen)
 
     try:
-        least = written([_ONE_ENTRY] * len(shared))
+        least = encode_with([_ONE_ENTRY] * len(shared))
     except InputError:
         names = [name for i in shared for name in groups[i].names]
         check_each(budget.name, writer.update, names)
@@ -55,7 +55,7 @@ def spend(budget: Budget, groups: Sequence[Group], writer: Writer) -> Encoded:
         raise InputError(msg)
     while free_bytes > 0:
         more = [free_bytes * numel // max(sum(numels), 1) for numel in numels]
-        message = written(
+        message = encode_with(
             [replace(budget, bytes=a + b) for a, b in zip(sizes, more, strict=True)]
         )
         excess = len(message[0]) - budget.bytes

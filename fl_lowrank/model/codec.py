@@ -156,7 +156,9 @@ class ModelCodec:
             register_parts(spec, strict=False)
             self.compressors = [spec]
         else:
-            self.patterns, compressors = _read(spec, tuple(COMPRESSORS.values()))
+            self.patterns, compressors = _parse_rules_cached(
+                spec, tuple(COMPRESSORS.values())
+            )
             self.compressors = list(compressors)
         for compressor in self.compressors:
             if isinstance(compressor, Waterfill):
@@ -196,7 +198,7 @@ class ModelCodec:
     def _groups_by_rule(self, layout: Layout) -> Sequence[Group]:
         """Group the tensors by their rules, without the server's step."""
         rules = self.patterns, tuple(self.compressors)
-        return _groups(rules, tuple(layout.items()), self.apart, self.common)
+        return _build_groups(rules, tuple(layout.items()), self.apart, self.common)
 
     def _with_shared_step(self, groups: Sequence[Group]) -> tuple[Group, ...]:
         """Apply the server's quantization step and size target to the common groups.
@@ -306,7 +308,9 @@ class ModelCodec:
         layout = layout_of({n: x for n, x in update.items() if n not in tied})
         special = dict.fromkeys(layout.keys() & relative, Natural()) | special
         if lossless:
-            exact = dict.fromkeys(self._affordable(lossless, layout), Identity())
+            exact = dict.fromkeys(
+                self._lossless_within_budget(lossless, layout), Identity()
+            )
             special = exact | special
         groups = self._groups_by_rule(layout)
         if special:
@@ -320,7 +324,9 @@ class ModelCodec:
                 return spend(group.compressor, groups, writer)
         return writer.write(groups)
 
-    def _affordable(self, names: Collection[str], layout: Layout) -> list[str]:
+    def _lossless_within_budget(
+        self, names: Collection[str], layout: Layout
+    ) -> list[str]:
         """Select the lossless tensors that fit in half the budget, smallest first."""
         budgets = [c.bytes for c in self.compressors if isinstance(c, Budget)]
         free_bytes = min(budgets, default=math.inf) / 2
@@ -381,7 +387,7 @@ class ModelCodec:
 
 # Cached, since all messages of a run use the same few spec strings.
 @lru_cache(maxsize=64)
-def _read(text: str, classes: tuple[type[Compressor], ...]) -> Rules:
+def _parse_rules_cached(text: str, classes: tuple[type[Compressor], ...]) -> Rules:
     """Parse and validate the rules of a spec string.
 
     ``classes`` is only part of the cache key, since a plugin may later register another
@@ -403,7 +409,7 @@ def _read(text: str, classes: tuple[type[Compressor], ...]) -> Rules:
 
 # Cached, since all updates of a run have the same layout.
 @lru_cache(maxsize=16)
-def _groups(
+def _build_groups(
     rules: Rules,
     tensors: tuple[tuple[str, TensorLayout], ...],
     prefixes: tuple[str, ...],
@@ -414,7 +420,7 @@ def _groups(
     bare = not rules[0]
     merged: dict[tuple[int, Compressor, torch.dtype, str], list[str]] = {}
     assigned: list[tuple[list[str], Compressor]] = []
-    for name, (rule, compressor) in _assigned(rules, layout).items():
+    for name, (rule, compressor) in _assign_compressors(rules, layout).items():
         tensor = layout[name]
         if isinstance(compressor, BySize):
             chosen = compressor.choose(tensor.shape)
@@ -438,13 +444,19 @@ def _groups(
     )
 
 
-def _assigned(rules: Rules, layout: Layout) -> dict[str, tuple[int, Compressor]]:
+def _assign_compressors(
+    rules: Rules, layout: Layout
+) -> dict[str, tuple[int, Compressor]]:
     """Map each tensor name to the index of its rule and its compressor."""
     patterns, used = rules
     if not patterns:
         (bare,) = used
         exact = all(isinstance(bare.guarantee(t.shape), Exact) for t in layout.values())
-        small = set() if isinstance(bare, Budget | Waterfill) else _small_names(layout)
+        small = (
+            set()
+            if isinstance(bare, Budget | Waterfill)
+            else _select_small_tensors(layout)
+        )
         used = bare, Identity() if exact else F16(), Identity()
         numbers = {
             name: int(name in small) if t.dtype.is_floating_point else 2
@@ -463,7 +475,7 @@ def _first_match(name: str, patterns: Sequence[str]) -> int:
     raise SpecError(msg)
 
 
-def _small_names(layout: Layout) -> set[str]:
+def _select_small_tensors(layout: Layout) -> set[str]:
     """Return the smallest tensors that together are at most `SMALL_FRACTION`."""
     budget = math.floor(SMALL_FRACTION * sum(t.numel for t in layout.values()))
     chosen = set()

@@ -33,19 +33,20 @@ _SIZE_POWER, _ERROR_POWER = 5.0, 2.0
 _KINDS = JOINT, INDUCED
 #: Maximum factor by which the size target and the step change per round. If the step
 #: changed faster than the sizes can follow, both would oscillate.
-_MOST_CHANGE = 1.2
+_MAX_CHANGE = 1.2
 #: The maximum change of the step if there is no size target: either no size is
 #: requested, or the error is at least the second factor above its target, as it may be
 #: at first.
-_FREE_CHANGE, _MUCH_LOST = 2.0, 3.0
-_REPAID = 0.25  # fraction of the byte surplus or deficit corrected per round
+_MAX_CHANGE_WITHOUT_SIZE, _HIGH_ERROR_RATIO = 2.0, 3.0
+_REPAYMENT_RATE = 0.25  # fraction of the byte surplus or deficit corrected per round
 #: Limits on the budget balance, in messages of the requested size: the surplus, which
 #: small models may never use, and the deficit, which early rounds incur to keep errors
 #: low.
-_MOST_DUE, _MOST_OVERDRAWN = 2.0, 50.0
-_LEAST_SIZE = 0.5  # minimum target relative to the requested size, for any deficit
-_AIM = 0.99  # of the requested size, so that a run stays within it whenever it ends
-_MOST_HEADS = 0.25  # maximum fraction of the requested size charged for headers
+_MAX_SURPLUS, _MAX_DEFICIT = 2.0, 50.0
+_MIN_SIZE = 0.5  # minimum target relative to the requested size, for any deficit
+#: Fraction of the requested size to aim for, so that a run ends within its budget.
+_SIZE_TARGET = 0.99
+_MAX_HEADER_SHARE = 0.25  # maximum fraction of the requested size charged for headers
 #: Checkpoint keys of the fields that are stored under a different name.
 _STORED_AS = {"size": "share", "heard": "found", "largest": "room"}
 
@@ -107,28 +108,30 @@ class CommonStep:
         if heard:
             steps, sizes, errors = zip(*heard, strict=True)
             # Use medians, since a single client could shift a mean arbitrarily.
-            step, usual = median(steps), median(sizes)
-            factors, lost = list[float](), 0.0
+            step, median_size = median(steps), median(sizes)
+            factors, error_ratio = list[float](), 0.0
             asked = codec.common
             if asked is not None and asked.nmse is not None and any(errors):
-                lost = mean(errors) / asked.nmse
+                error_ratio = mean(errors) / asked.nmse
                 if self.largest and any(sizes):
                     # The error falls at least as fast as the size grows.
-                    lost = min(lost, self.largest / mean(sizes))
-                    lost = max(lost, mean(errors) / asked.bearable)
-                factors.append(lost ** (-1.0 / _ERROR_POWER))
+                    error_ratio = min(error_ratio, self.largest / mean(sizes))
+                    error_ratio = max(error_ratio, mean(errors) / asked.bearable)
+                factors.append(error_ratio ** (-1.0 / _ERROR_POWER))
             self.size = 0.0
             if any(sizes):
                 size = mean(sizes)
-                due = self.due + _AIM - size
-                self.due = min(max(due, -_MOST_OVERDRAWN), _MOST_DUE)
-                wanted = max(_AIM + _REPAID * self.due, _LEAST_SIZE)
+                due = self.due + _SIZE_TARGET - size
+                self.due = min(max(due, -_MAX_DEFICIT), _MAX_SURPLUS)
+                wanted = max(_SIZE_TARGET + _REPAYMENT_RATE * self.due, _MIN_SIZE)
                 factors.append((size / wanted) ** (1.0 / _SIZE_POWER))
-                if lost < _MUCH_LOST:
-                    needed = max(lost * usual, wanted, usual / _MOST_CHANGE)
-                    self.size = min(needed, usual * _MOST_CHANGE)
+                if error_ratio < _HIGH_ERROR_RATIO:
+                    needed = max(
+                        error_ratio * median_size, wanted, median_size / _MAX_CHANGE
+                    )
+                    self.size = min(needed, median_size * _MAX_CHANGE)
             if factors:
-                most = _MOST_CHANGE if self.size else _FREE_CHANGE
+                most = _MAX_CHANGE if self.size else _MAX_CHANGE_WITHOUT_SIZE
                 self.value = step * min(max(min(factors), 1.0 / most), most)
         return {"overall": self.value, "share": self.size}
 
@@ -172,4 +175,4 @@ def sizes_over_asked(
     most = len(own) * (asked.most or 0)
     if not wanted:
         return 0.0, 0.0
-    return sent_bytes / wanted + min(heads / wanted, _MOST_HEADS), most / wanted
+    return sent_bytes / wanted + min(heads / wanted, _MAX_HEADER_SHARE), most / wanted

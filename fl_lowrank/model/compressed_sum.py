@@ -30,8 +30,8 @@ from .releasable_buffer import Pages
 
 #: Buffered updates may occupy this fraction of the model's float32 size, or this many
 #: bytes if that is more.
-_WAITING_FRACTION = 0.25
-_WAITING_BYTES = 2**20
+_BUFFER_FRACTION = 0.25
+_MIN_BUFFER_BYTES = 2**20
 
 
 @dataclass(frozen=True)
@@ -98,11 +98,11 @@ class UpdateSum:
         pages = Pages(ends[-1])
         self._flat, self.give_back = pages.vector, pages.give_back
         self._dense_bytes = 4 * ends[-1]
-        self._most_waiting = max(
-            _WAITING_BYTES, int(_WAITING_FRACTION * self._dense_bytes)
+        self._max_buffer_bytes = max(
+            _MIN_BUFFER_BYTES, int(_BUFFER_FRACTION * self._dense_bytes)
         )
-        self._waiting: list[tuple[str, ReadUpdate, float]] = []
-        self._waiting_bytes = 0
+        self._buffer: list[tuple[str, ReadUpdate, float]] = []
+        self._buffer_bytes = 0
         self._failed: dict[str, WireError] = {}
         #: Tensors that were tied in all updates so far, and are summed only once.
         self._tied: Mapping[str, str] | None = None
@@ -135,17 +135,17 @@ class UpdateSum:
         """
         ahead: list[_Bodies | CompressionError] = []
         ahead_bytes = 0
-        for bodies in in_threads(_bodies_of, messages, self._dense_bytes):
+        for bodies in in_threads(_parse_bodies, messages, self._dense_bytes):
             ahead.append(bodies)
             for _, payload, later in [] if isinstance(bodies, Exception) else bodies[0]:
                 sets = (announced_bytes(job.data, job.universe) for job in later)
                 ahead_bytes += payload.num_bytes + sum(sets)
-            if ahead_bytes > self._most_waiting:
-                yield from self._finished(ahead)
+            if ahead_bytes > self._max_buffer_bytes:
+                yield from self._finish_batch(ahead)
                 ahead, ahead_bytes = [], 0
-        yield from self._finished(ahead)
+        yield from self._finish_batch(ahead)
 
-    def _finished(
+    def _finish_batch(
         self, ahead: Sequence[_Bodies | CompressionError]
     ) -> Iterator[ReadUpdate | CompressionError]:
         """Decode the index sets of all messages in one batch, then finish each."""
@@ -157,9 +157,9 @@ class UpdateSum:
                 job.error = indices
             else:
                 job.fields[job.name] = Field(Coding.INDICES, indices)
-        return in_threads(self._update, ahead, self._dense_bytes)
+        return in_threads(self._to_addends, ahead, self._dense_bytes)
 
-    def _update(
+    def _to_addends(
         self, message: _Bodies | CompressionError
     ) -> ReadUpdate | CompressionError:
         """Convert a message's payloads to addends; return the error if that fails."""
@@ -190,9 +190,9 @@ class UpdateSum:
             self._untie()
         if message.tied != self._tied:
             self._add_tied(message, weight)
-        self._waiting.append((sender, message, weight))
-        self._waiting_bytes += sum(part.num_bytes for _, part in message.parts)
-        if self._waiting_bytes > self._most_waiting:
+        self._buffer.append((sender, message, weight))
+        self._buffer_bytes += sum(part.num_bytes for _, part in message.parts)
+        if self._buffer_bytes > self._max_buffer_bytes:
             self._flush()
 
     def close(self) -> tuple[dict[str, Tensor], Mapping[str, WireError]]:
@@ -209,7 +209,7 @@ class UpdateSum:
 
     def _flush(self) -> None:
         """Add all buffered updates together, or one by one if a sketch sum fails."""
-        waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
+        waiting, self._buffer, self._buffer_bytes = self._buffer, [], 0
         by_names: dict[tuple[str, ...], list[Weighted]] = {}
         for _, message, weight in waiting:
             for names, part in message.parts:
@@ -224,7 +224,7 @@ class UpdateSum:
                     self._failed[waiting[0][0]] = error
                 else:
                     for one in waiting:
-                        self._waiting = [one]
+                        self._buffer = [one]
                         self._flush()
                 return
         for names, parts in merged:
@@ -242,7 +242,9 @@ class UpdateSum:
         for names, part in message.parts:
             copies = {n: first for n, first in message.tied.items() if first in names}
             with suppress(WireError):  # raised again when the update itself is added
-                pieces = self._dense(names, merge([(part, weight)])) if copies else {}
+                pieces = (
+                    self._sum_densely(names, merge([(part, weight)])) if copies else {}
+                )
                 for name, first in copies.items():
                     self._flat[self._spans[name]].add_(pieces[first])
 
@@ -253,10 +255,10 @@ class UpdateSum:
         elif all(a.stop == b.start for a, b in pairwise(spans)):
             add_all(parts, self._flat[spans[0].start : spans[-1].stop])
         else:
-            for name, piece in self._dense(names, parts).items():
+            for name, piece in self._sum_densely(names, parts).items():
                 self._flat[self._spans[name]].add_(piece)
 
-    def _dense(
+    def _sum_densely(
         self, names: tuple[str, ...], parts: Sequence[Weighted]
     ) -> dict[str, Tensor]:
         """Sum the addends of one group densely, and split the result by tensor."""
@@ -267,7 +269,7 @@ class UpdateSum:
         return dict(zip(names, torch.split(joint.reshape(-1), sizes), strict=True))
 
 
-def _bodies_of(message: tuple[Buffer, Layout]) -> _Bodies | CompressionError:
+def _parse_bodies(message: tuple[Buffer, Layout]) -> _Bodies | CompressionError:
     """Parse a message, deferring its index sets; return the error if that fails."""
     data, layout = message
     bodies, later, tied = list[_Body](), list[Later](), dict[str, str]()

@@ -56,8 +56,8 @@ from .tied import read_tied, write_tied
 MAX_TENSORS = 1 << 16
 #: Marks a group of all-zero tensors, which gets an empty payload without being encoded.
 ALL_ZERO = TopK(k=1)
-_GAP = 10.0  # ratio of root mean squares; typical networks have gaps of up to 4
-_FIRST = 64  # entries checked first when testing for an all-zero tensor
+_SCALE_GAP = 10.0  # ratio of root mean squares; typical networks have gaps of up to 4
+_ZERO_PROBE_ENTRIES = 64  # entries checked first when testing for an all-zero tensor
 
 
 @dataclass(frozen=True)
@@ -154,7 +154,7 @@ def of_one_scale(
         sizes = dict(zip(names, map(truediv, norms, counts), strict=True))
         parts, last = list[set[str]](), 0.0
         for name in sorted(names, key=sizes.__getitem__):
-            if not parts or sizes[name] > _GAP * last:
+            if not parts or sizes[name] > _SCALE_GAP * last:
                 parts.append(set())
             parts[-1].add(name)
             last = sizes[name]
@@ -179,7 +179,10 @@ def of_one_scale(
 def zeros_among(update: Mapping[str, Tensor]) -> list[str]:
     """Return the names of the floating-point tensors that are entirely zero."""
     names = [n for n, x in update.items() if x.is_floating_point() and x.numel() > 0]
-    for most in (_FIRST, None):  # the first few entries rule out most tensors
+    for most in (
+        _ZERO_PROBE_ENTRIES,
+        None,
+    ):  # the first few entries rule out most tensors
         nonzero = [update[name].reshape(-1)[:most].any() for name in names]
         # Transfer all flags at once, since each transfer synchronizes a GPU.
         flags = torch.stack(nonzero).tolist() if nonzero else []
@@ -247,7 +250,7 @@ class Encoded(tuple[bytes, State]):
         tensors may share memory with the encoded update.
         """
         parts = ((group.names, payload) for group, payload in self.parts)
-        return _rebuilt(parts, layout, self.tied, alone)
+        return _decode_groups(parts, layout, self.tied, alone)
 
     def loss(self, update: Mapping[str, Tensor]) -> Loss:
         """Measure the compression error and the step of the groups with a shared step.
@@ -304,7 +307,7 @@ class Writer:
     reads: int
     tied: Mapping[str, str] = field(default_factory=dict)
     _table_bytes: int = 0
-    _encoded: dict[Group, tuple[list[bytes], State, Payload]] = field(
+    _cache: dict[Group, tuple[list[bytes], State, Payload]] = field(
         default_factory=dict
     )
 
@@ -327,8 +330,8 @@ class Writer:
 
         A group that was already encoded is returned from the cache.
         """
-        if group in self._encoded:
-            return self._encoded[group]
+        if group in self._cache:
+            return self._cache[group]
         first, *_ = group.names
         if group.compressor is ALL_ZERO:
             payload = empty_payload(group.layout)
@@ -359,8 +362,8 @@ class Writer:
                 raise
             after = {f"{first}/{key}": x for key, x in state.items()}
         parts = body_parts(payload, self.reads)
-        self._encoded[group] = parts, after, payload
-        return self._encoded[group]
+        self._cache[group] = parts, after, payload
+        return self._cache[group]
 
 
 def check_each(who: str, update: Mapping[str, Tensor], names: Sequence[str]) -> None:
@@ -472,10 +475,10 @@ def read_update(
         If the bytes are not exactly one update of this layout.
     """
     tied = dict[str, str]()
-    return _rebuilt(read_payloads(data, layout, tied=tied), layout, tied, alone)
+    return _decode_groups(read_payloads(data, layout, tied=tied), layout, tied, alone)
 
 
-def _rebuilt(
+def _decode_groups(
     parts: Iterable[tuple[Sequence[str], Payload]],
     layout: Layout,
     tied: Mapping[str, str],
@@ -540,12 +543,14 @@ def read_table(
         tied = read_tied(reader, names)
         names = tuple(name for name in names if name not in tied)
     width = total.bit_length()
-    return _groups(reader.take((len(names) * width + 7) // 8), total, names), tied
+    return _parse_group_flags(
+        reader.take((len(names) * width + 7) // 8), total, names
+    ), tied
 
 
 # Cached, since the replies of a round have the same table.
 @lru_cache(maxsize=16)
-def _groups(
+def _parse_group_flags(
     packed: bytes, total: int, names: tuple[str, ...]
 ) -> Sequence[tuple[str, ...]]:
     width = total.bit_length()

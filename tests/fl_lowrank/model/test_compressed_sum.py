@@ -161,7 +161,7 @@ def test_what_waits_is_bounded() -> None:
     waiting = []
     for i in range(40):
         sums.put(str(i), sums.read(data))
-        parts = [part for _, m, _ in sums._waiting for _, part in m.parts]
+        parts = [part for _, m, _ in sums._buffer for _, part in m.parts]
         waiting.append(sum(part.num_bytes for part in parts))
     assert max(waiting) == 8 * 12 * 10_000 <= 2**20
     total, _ = sums.close()

@@ -114,7 +114,7 @@ def test_small_tensors_of_a_small_model_are_compressed() -> None:
     ]
 
 
-def test_an_exact_compressor_leaves_nothing_to_16_bits() -> None:
+def test_lossless_compressor_sends_nothing_as_float16() -> None:
     layout = layout_of(update_of(CNN))
     for text in ("identity()", "topk(fraction=1)", "powersgd(rank=100000)"):
         codec = ModelCodec(text)
@@ -331,7 +331,7 @@ def test_the_same_arguments_give_the_same_bytes_and_are_left_alone() -> None:
     assert_equal(update, copy)
 
 
-def test_each_tensor_draws_for_itself() -> None:
+def test_each_tensor_has_a_separate_random_stream() -> None:
     x = fll.rng.stream(9).normal(64)
     update = {"a": x, "b": x.clone()}
     decoded = round_trip("*: randk(k=8)", update)
@@ -386,7 +386,7 @@ def test_another_layout_is_refused() -> None:
         )
 
 
-def test_a_table_that_merges_more_is_only_another_way_to_send() -> None:
+def test_other_valid_groupings_decode_and_invalid_ones_are_rejected() -> None:
     """The sender decides what travels together; sums of sizes still must fit."""
     update = update_of({"a": ((2,), F32), "b": ((3,), F32)})
     joint = {"ab": torch.cat([update["a"], update["b"]])}
@@ -401,7 +401,9 @@ def test_a_table_that_merges_more_is_only_another_way_to_send() -> None:
             with pytest.raises(WireError, match="tensor 'a'"):
                 ModelCodec.decode(forged, layout_of(update))
         elif table[1] == 6:  # beyond the number of tensors
-            with pytest.raises(WireError, match="number of merged vectors is 6"):
+            with pytest.raises(
+                WireError, match="merged vectors to be at most 5, found 6"
+            ):
                 ModelCodec.decode(forged, layout_of(update))
         else:  # numbered 2 instead of 1, but the same
             assert_equal(ModelCodec.decode(forged, layout_of(update)), update)
@@ -452,7 +454,7 @@ def test_names_may_hold_anything() -> None:
     assert ModelCodec.decode(data, layout_of(update)).keys() == update.keys()
 
 
-def test_programs_of_earlier_releases_go_on() -> None:
+def test_members_of_earlier_releases_still_work() -> None:
     """They name what a reader does not know, set the step, and ask for the groups."""
     draw = RNG.child("earlier")
     update = {"w": draw.normal(300, 200), "b": draw.child(1).normal(300)}

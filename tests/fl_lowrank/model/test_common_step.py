@@ -88,7 +88,7 @@ def test_messages_that_say_nothing_of_the_step_are_left_out() -> None:
     assert steps.options(ModelCodec("waterfill(ratio=0.1)"))["overall"] == 0.0
 
 
-def test_a_codec_is_told_its_step() -> None:
+def test_codec_uses_the_step_of_the_server() -> None:
     codec = ModelCodec("*.bias: f16(); *: waterfill(ratio=0.1)")
     assert codec.searches
     layout = layout_of({"0.bias": torch.ones(3), "0.weight": torch.ones(3, 3)})
@@ -120,7 +120,7 @@ def test_a_step_that_nothing_reaches_gives_no_empty_message() -> None:
         assert 1 / 1.25 < len(pack(payload)) / asked < 1.25
 
 
-def test_long_heads_leave_room_for_the_update() -> None:
+def test_large_headers_leave_room_for_the_update() -> None:
     """As of small models with many arrays that travel exactly."""
     codec, update = ModelCodec("waterfill(ratio=0.01)"), {"w": torch.ones(500)}
     data, _ = codec.encode(update, {}, fll.rng.stream(8))
@@ -140,7 +140,7 @@ def test_where_sizes_are_missing_the_message_is_smaller() -> None:
             assert least < len(pack(payload)) < 1.2 * asked
 
 
-def test_a_message_tells_its_error() -> None:
+def test_message_reports_its_error() -> None:
     """That of `Waterfill` alone, for arrays that have not been zero."""
     draw = fll.rng.stream(3, "sent")
     update = {
@@ -161,7 +161,7 @@ def test_a_message_tells_its_error() -> None:
     assert ModelCodec("f16()").encode(update, {}, draw).loss(update) == Loss()
 
 
-def test_a_message_tells_the_step_that_was_searched_for() -> None:
+def test_message_reports_the_step_that_was_searched_for() -> None:
     """Over the root mean square of what was sent, in records apart as in one.
 
     Beside numbers that are 1,000 times larger, small ones are not lost.

@@ -153,7 +153,7 @@ def test_a_bad_message_adds_nothing() -> None:
         assert torch.equal(total[name], x)
 
 
-def test_what_waits_is_bounded() -> None:
+def test_buffered_updates_use_bounded_memory() -> None:
     """Many messages must not be kept until the end."""
     x = {"w": torch.randn(1000, 1000, generator=torch.Generator().manual_seed(0))}
     data, _ = ModelCodec("topk(fraction=0.01)").encode(x, {}, Rng(0))

@@ -17,7 +17,7 @@ from flwr.serverapp.strategy import FedAvg, Result
 from clients import CompressionMod
 from fl_lowrank.testing import LoopbackGrid
 from strategies import Compressed
-from tests.strategies.federation import partition_of, record_of
+from tests.strategies.federation import app_of, partition_of, record_of
 
 NUM_CLIENTS, NUM_ROUNDS, SIZE = 6, 20, 400
 Arrays = dict[str, np.ndarray]
@@ -250,3 +250,37 @@ def test_it_ends_where_it_must(name: str) -> None:
     plain, ours = ends
     assert plain < 0.01
     assert ours < 0.1, f"{ours:.4f}, plain {plain:.4f}"
+
+
+@pytest.mark.slow
+def test_ef21_serves_a_strategy_that_keeps_the_last_model_of_every_client() -> None:
+    """With ``ef`` the error of a client's last reply would stay in the mean forever."""
+    optima = (
+        np.random.default_rng(0).normal(size=(NUM_CLIENTS, 4000)).astype(np.float32)
+    )
+
+    class KeepsLastModels(FedAvg):
+        last: dict[int, np.ndarray]
+
+        def configure_train(self, server_round, *arguments):
+            messages = super().configure_train(server_round, *arguments)
+            ordered = sorted(messages, key=lambda m: m.metadata.dst_node_id)
+            return ordered if server_round <= 20 else ordered[:1]
+
+        def aggregate_train(self, server_round, replies):
+            for reply in replies:
+                model = reply.content["arrays"]["w"].numpy()
+                self.last[reply.metadata.src_node_id] = model
+            return record_of(w=np.mean(list(self.last.values()), axis=0)), None
+
+    def step(arrays: Arrays, partition: int) -> Arrays:
+        return {"w": (arrays["w"] + optima[partition]) / 2}
+
+    inner = KeepsLastModels(fraction_evaluate=0.0)
+    inner.last = {}
+    strategy = Compressed(inner, feedback="ef21", memory="per-node")
+    initial = record_of(w=np.zeros(4000, np.float32))
+    result = strategy.start(LoopbackGrid(app_of(step), NUM_CLIENTS), initial, 23)
+    pooled = optima.mean(axis=0)
+    distance = np.linalg.norm(result.arrays["w"].numpy() - pooled)
+    assert distance < 0.02 * np.linalg.norm(pooled)

@@ -18,8 +18,8 @@ Studia Math. 1976, for p = 1; the expansion of the square for p = 4)::
 
     E |y|_1^2 >= (n / 2) |x|^2        E sum_i u_i^4 <= 3 d^2 / n
 
-Proof, for |x| = 1, with a^2 the energy of the first n entries and r = d - n: every y_i
-is a sum of independent signs times coefficients, whose energy we call e_i. For the
+Proof, for ``|x| = 1``, with a^2 the energy of the first n entries and r = d - n: every
+y_i is a sum of independent signs times coefficients, whose energy we call e_i. For the
 first r entries, e_i = a^2 / n. For the others, e_i is the energy of H1 D1 x in the last
 n entries divided by n, with mean ``(1 - a^2 r / n) / n``. Since
 ``E |y_i| >= E sqrt(e_i / 2)``, and ``sqrt(e_i n) >= e_i n`` because e_i n <= 1, ``E

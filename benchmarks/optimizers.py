@@ -1,9 +1,9 @@
-"""How much slower training learns with compressed updates, by model and optimizer.
+"""Measure how much compression slows convergence, by model and optimizer.
 
 ``python -m benchmarks.optimizers`` trains small networks on digits with several
-optimizers: 10 clients with equal data, half of them in each of 20 rounds, one epoch a
-round. It prints how many points of accuracy are missing after some rounds, against the
-same training with ``identity()``, which samples the same clients.
+optimizers: 10 clients with IID data, 50% participation, 20 rounds of one local epoch.
+It prints the accuracy lost after selected rounds, in percentage points. The baseline is
+the same run with ``identity()``, which samples the same clients.
 """
 
 from __future__ import annotations
@@ -66,9 +66,9 @@ def train(
     downlink: str | None = None,
     mods: Sequence[Mod] = (),
 ) -> tuple[list[float], list[int], list[int]]:
-    """Give accuracies in percent after each round, and the bytes of all updates.
+    """Return each round's accuracy in percent, uplink bytes and uncompressed bytes.
 
-    What ``mods`` do to an update is done before its compression.
+    The ``mods`` are applied to an update before it is compressed.
     """
     data = load_dataset("digits", 0)
     app = ClientApp(mods=[CompressionMod()])
@@ -105,8 +105,8 @@ def train(
             accuracies.append(100.0 * float(right.float().mean()))
 
     torch.manual_seed(seed)
-    random.seed(seed)  # by which Flower samples clients
-    np.random.seed(seed)  # noqa: NPY002 - by which Flower makes noise
+    random.seed(seed)  # Flower samples clients with this generator
+    np.random.seed(seed)  # noqa: NPY002 - Flower draws its DP noise from it
     strategy = Compressed(
         FedAvg(fraction_train=0.5, fraction_evaluate=0.0), uplink, downlink=downlink
     )
@@ -120,15 +120,25 @@ def train(
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Print a table."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.optimizers")
-    parser.add_argument("--uplink", default=DEFAULT_UPLINK, help="(%(default)s)")
-    parser.add_argument("--downlink", help="by default whole models")
-    parser.add_argument("--seeds", type=int, default=3, help="runs of each (3)")
+    """Run the benchmark and print its table."""
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.optimizers", description=__doc__
+    )
+    parser.add_argument(
+        "--uplink",
+        default=DEFAULT_UPLINK,
+        help="uplink spec string (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--downlink", help="downlink spec string (default: uncompressed)"
+    )
+    parser.add_argument(
+        "--seeds", type=int, default=3, help="seeds per setting (default: 3)"
+    )
     options = parser.parse_args(arguments)
     torch.set_num_threads(1)
-    table = Table("model", "optimizer", *map(str, SHOWN), "bytes", "fewer")
-    table.title = "points of accuracy that are missing after so many rounds"
+    table = Table("Model", "Optimizer", *map(str, SHOWN), "Bytes", "Ratio")
+    table.title = "Accuracy lost by round (percentage points), and size per update"
     for model in MODELS:
         for optimizer in OPTIMIZERS:
             missing = {round_: list[float]() for round_ in SHOWN}
@@ -146,7 +156,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 optimizer,
                 *(f"{fmean(points):.1f}" for points in missing.values()),
                 f"{fmean(sent) / (NUM_CLIENTS // 2):,.0f}",
-                f"{sum(dense) / sum(sent):.0f} times",
+                f"{sum(dense) / sum(sent):.0f}x",
             )
     Console().print(table)
     return 0

@@ -1,1 +1,1 @@
-"""The downlink: models sent as changes to a reference that all clients hold."""
+"""Downlink compression: models are sent as deltas against a shared reference."""

@@ -1,4 +1,4 @@
-"""Compresses the change of a model, and applies it."""
+"""Compress the delta between a model and the reference, and apply such deltas."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from ..rng import Rng
 from ..types import State, Tensors, all_finite
 from ..wire.ways import Way
 
-#: Most of a model, by its square, that a client may lack; ordinary networks lack up to
-#: a hundredth. A change that would leave more gets the bytes that it needs, as those of
-#: adapters do, which begin with zeros.
+#: Largest normalized squared error (NMSE) of the model that a client receives; ordinary
+#: networks stay below 0.01. A delta that would exceed it is encoded again with more
+#: bytes. This happens, for example, with adapters that are initialized to zero.
 _MOST_MISSING = 0.015
 
 
 def difference(model: Tensors, reference: Tensors, layout: Layout) -> dict[str, Tensor]:
-    """Give ``model - reference`` in the dtypes of the layout.
+    """Return ``model - reference`` in the dtypes of the layout.
 
-    Equal entries give 0, infinite ones and NaN too.
+    Equal entries yield 0, even if they are infinite or NaN.
     """
     change = {}
     for name, t in layout.items():
@@ -38,12 +38,12 @@ def difference(model: Tensors, reference: Tensors, layout: Layout) -> dict[str, 
 
 
 def moved(reference: Tensors, data: bytes, layout: Layout) -> dict[str, Tensor]:
-    """Give a reference after the change that a payload holds.
+    """Decode a delta and return the reference with the delta added.
 
     Raises
     ------
     WireError
-        If the bytes are not exactly one update of this layout.
+        If ``data`` is not exactly one encoded update with this layout.
     """
     change = ModelCodec.decode(data, layout)
     return {
@@ -54,18 +54,18 @@ def moved(reference: Tensors, data: bytes, layout: Layout) -> dict[str, Tensor]:
 
 @dataclass(frozen=True)
 class Change:
-    """A compressed change.
+    """A compressed delta and the model that it reconstructs.
 
     Attributes
     ----------
     data : bytes
-        As `ModelCodec` writes it.
+        The delta, encoded by `ModelCodec`.
     state : State
-        State of the compressors.
+        State of the compressors after encoding.
     model : dict
-        What the change makes of the reference.
+        The reference plus the decoded delta.
     harmed : Mapping
-        Arrays that must not arrive so, each with a better way.
+        Arrays whose reconstruction is unacceptable, each with a safer encoding.
     """
 
     data: bytes
@@ -86,23 +86,29 @@ def compressed(
     *,
     checks: bool = True,
 ) -> Change | None:
-    """Compress the change from a reference to a model.
+    """Compress the delta from a reference to a model.
 
-    An array that a rule names is compressed as the rule says, even if it does harm.
-    Gives None where that is not finite: only equal infinite numbers have a distance.
+    An array that a per-layer rule names explicitly is compressed as the rule says, even
+    if its reconstruction is unacceptable.
 
     Parameters
     ----------
     model, reference : Mapping
-        Arrays of the layout.
+        The arrays of the layout.
     layout : Layout
         Layout of the payload.
     codec : ModelCodec
-        Compresses all arrays but those that are ``lossless``.
+        Compresses all arrays except the ``lossless`` ones.
     state, rng, lossless, relative
         See `ModelCodec.encode`.
     checks : bool
-        Whether to look at what arrives.
+        Whether to validate the reconstruction, and to encode again if its error is too
+        large.
+
+    Returns
+    -------
+    Change or None
+        None if the delta is not finite, that is, if an infinite or NaN entry changed.
     """
     change = difference(model, reference, layout)
     if not all(map(all_finite, change.values())):
@@ -114,9 +120,9 @@ def compressed(
         return Change(data, after, arrives)
     missing = 0.0 if codec.common is None else _missing(model, arrives, layout)
     if missing > _MOST_MISSING:
-        # Where far more is missing, most of the model is new in each round, as in
-        # factorisations, and no later change makes up for the error. So it ends as many
-        # times below the limit as it was above.
+        # A far larger error means that most of the model is new in every round, as in
+        # matrix factorization, so later deltas do not correct the error. The new target
+        # is therefore below the limit by the same factor as the error was above it.
         nmse = _MOST_MISSING**2 / missing / _missing(model, reference, layout)
         finer = Waterfill(nmse=min(max(nmse, LEAST_ERROR), 0.9))
         codec = ModelCodec(finer, reads=codec.reads)
@@ -127,7 +133,7 @@ def compressed(
 
 
 def _missing(model: Tensors, arrives: Tensors, layout: Layout) -> float:
-    """Give the squared distance between two models, over the size of the first."""
+    """Return the squared distance between two models over the first's squared norm."""
     sizes, missing = 0.0, 0.0
     for name in layout:
         size, error = (

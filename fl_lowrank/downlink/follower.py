@@ -1,8 +1,9 @@
-"""The client's half of the downlink: restores models from compressed changes.
+"""Client side of downlink compression: reconstruct models from compressed deltas.
 
-The reference is stored beside the client's memory, as a part of its own: the server
-moves the reference, while training changes the memory. It is saved before training
-begins. A client that has lost its reference says so.
+The reference model is stored separately from the client's error-feedback state, because
+the server advances the reference, whereas local training changes the residual. The
+reference is saved before training starts. A client that has lost its reference reports
+this to the server.
 """
 
 from __future__ import annotations
@@ -37,36 +38,36 @@ def follow(
     notes: State,
     initial: Callable[[], Tensors] = dict,
 ) -> tuple[Memory, dict[str, Tensor]]:
-    """Move the client's reference to the server's, and give the model of a message.
+    """Advance the client's reference to the server's and reconstruct the model.
 
     Parameters
     ----------
     memory : Memory, optional
-        Memory that holds the reference, if there is one.
+        The stored state that holds the reference, if there is one.
     request : Request
-        Its patterns say which arrays travel exactly.
+        Its patterns select the exact arrays.
     sent : Broadcast
-        The message of the downlink.
+        The downlink message.
     whole : dict
-        Arrays that stand beside the message: the model's, or those that the client's
-        own initial ones lack.
+        Uncompressed arrays that accompany the message: either the complete model, or
+        the arrays that differ from the client's own initial arrays.
     notes : dict
-        Notes to store with a new model, in place of the compressors' state.
+        Stored with a new reference, in the place of the compressors' state.
     initial : callable
-        Gives the initial arrays that the client has by itself.
+        Returns the client's own initial arrays.
 
     Returns
     -------
     tuple of Memory and dict
-        The memory, to be saved if it is a new object, and the model.
+        The state, which must be saved if it is a new object, and the model.
 
     Raises
     ------
     ProtocolError
-        If the client holds no reference that the message continues. The server then
-        sends the whole model.
+        If the message does not apply to the client's reference. The server then sends
+        the uncompressed model.
     WireError
-        If the message is damaged.
+        If the message is corrupted.
     """
     before, begins = _ours(memory, request), bool(sent.manifest.new)
     if begins:  # for clients without a reference
@@ -80,8 +81,8 @@ def follow(
         computed = fingerprint({name: model[name] for name in lossy})
         if computed != sent.reference:
             msg = (
-                f"the model that came is {computed:016x}, expected "
-                f"{sent.reference:016x}; damaged"
+                f"expected a model with fingerprint {sent.reference:016x}, found "
+                f"{computed:016x}; the message is corrupted"
             )
             raise WireError(msg)
     else:
@@ -93,8 +94,8 @@ def follow(
     is_new = sent.is_whole or begins
     if before.base == sent.reference and not is_new:
         return before, shown
-    # Clients that follow one reference share its file, whenever they have come. So what
-    # comes with each message is kept beside it.
+    # Clients with the same reference share one file, regardless of when they joined.
+    # The exact arrays differ between messages, so they are stored outside that file.
     state = notes if is_new else before.state
     state = state | {_EXACT + name: model[name] for name in exactly}
     empty = {name: model[name].new_empty(0) for name in exactly}
@@ -108,25 +109,25 @@ def follow(
 
 
 def _model_in(memory: Memory) -> dict[str, Tensor]:
-    """Give a stored reference with its exact arrays."""
+    """Return a stored reference together with its exact arrays."""
     return {n: memory.state.get(_EXACT + n, x) for n, x in memory.tensors.items()}
 
 
 def _like(layout: TensorLayout, tensor: Tensor | None) -> Tensor:
-    """Give an array if it has this form, and otherwise zeros."""
+    """Return the tensor if it has this shape and dtype, and zeros otherwise."""
     if tensor is None or layout_of({"": tensor})[""] != layout:
         return torch.zeros(layout.shape, dtype=layout.dtype)
     return tensor
 
 
 def _ours(memory: Memory | None, request: Request) -> Memory:
-    """Give the stored reference of this training, or none; refuse an old request."""
+    """Return this run's stored reference, or an empty one; reject a stale request."""
     if memory is None or (memory.fid, memory.feedback) != (request.fid, REFERENCE):
         return Memory(request.fid, REFERENCE)
     if request.ticket < memory.seen:
         msg = (
-            f"request {request.ticket} is older than {memory.seen}, which has moved "
-            "the model since; it was delayed on its way"
+            f"request {request.ticket} is older than request {memory.seen}, which has "
+            "already updated the reference model; it was delayed in transit"
         )
         raise ProtocolError(msg)
     return memory
@@ -135,11 +136,11 @@ def _ours(memory: Memory | None, request: Request) -> Memory:
 def _followed(
     before: Memory, sent: Broadcast, layout: Layout, whole: Tensors | None
 ) -> dict[str, Tensor]:
-    """Move the stored reference to the server's."""
+    """Advance the stored reference to the server's."""
     if not before.base and not sent.manifest.new:
         msg = (
-            "this client holds no model of this training, or has lost it; the server "
-            "sends the whole one the next time"
+            "this client has no reference model for this run, or has lost it; the "
+            "server will send the uncompressed model next time"
         )
         raise ProtocolError(msg)
     held = {name: before.tensors[name] for name in layout}

@@ -1,7 +1,8 @@
-"""The first model, as clients know it that have it by themselves.
+"""Avoid sending initial arrays that clients already have.
 
-Clients of a fine-tuning load the same public weights as the server. They tell the
-fingerprints of their arrays when they register, and are sent only what differs.
+In fine-tuning, clients load the same pretrained weights as the server. They report the
+fingerprints of their arrays when they register, and receive only the arrays that
+differ.
 """
 
 from __future__ import annotations
@@ -17,23 +18,24 @@ from ..wire.payloads import layout_of, num_bytes
 from .shared_model import LEAST_BYTES, START_RATIO, ReferenceChain, fingerprints
 
 _DIFFERS = (
-    "Compressed: %s has other initial arrays than the server. %s of %s differ, as %r, "
-    "and are sent: %.3g MB. To spare that, the function in CompressionMod must give "
-    "the same names, dtypes and numbers, so random ones by the same seed. Other "
-    "clients that differ are not named"
+    "Compressed: %s has different initial arrays from the server. %s of %s differ, "
+    "such as %r, and are sent: %.3g MB. To avoid this, the function passed to "
+    "CompressionMod must return the same names, dtypes and values as the server has; "
+    "use the same seed for random arrays. This is logged for the first such client only"
 )
 
 
 @dataclass
 class InitialModel:
-    """The first reference, by the fingerprints of its arrays.
+    """The initial global model, described by the fingerprints of its arrays.
 
     Attributes
     ----------
     arrays : Mapping
-        Fingerprint of each array, by name; empty if no client has any by itself.
+        Fingerprint of each array, by name; empty if no client has initial arrays.
     reference : int
-        Fingerprint of the reference; 0 if the reference is only near the first model.
+        Fingerprint of the first reference; 0 if that only approximates the initial
+        model.
     """
 
     arrays: Mapping[str, int] = field(default_factory=dict)
@@ -42,20 +44,21 @@ class InitialModel:
 
     @classmethod
     def of(cls, model: Tensors, own: Sequence[Collection[int]]) -> InitialModel:
-        """Describe a first model, if clients have arrays of their own."""
+        """Fingerprint the initial model if any client has its own initial arrays."""
         return cls(fingerprints(model) if any(own) else {})
 
     def is_known(self, model: Tensors, own: Sequence[Collection[int]]) -> bool:
-        """Whether clients lack so little that the model itself is the best reference.
+        """Whether clients have enough of the model to use it as the first reference.
 
-        Otherwise all begin with one that is near to it, for `START_RATIO` of its bytes.
+        Otherwise all clients start from an approximation, which costs at most
+        `START_RATIO` of the model's bytes.
 
         Parameters
         ----------
         model : Mapping
-            The first model.
+            The initial global model.
         own : sequence of collections of int
-            Fingerprints of the arrays that each client has by itself.
+            Fingerprints of each client's own initial arrays.
         """
         size = num_bytes(layout_of(model)) * len(own)
         lacking = sum(_size(model, self._other(has)) for has in own)
@@ -64,9 +67,10 @@ class InitialModel:
     def missing(
         self, client: str, own: Collection[int], chain: ReferenceChain
     ) -> frozenset[str] | None:
-        """Name the arrays that a client needs beside its own to follow the reference.
+        """Return the names of the arrays that a client needs in addition to its own.
 
-        None if it must be sent all. The log says once who has other arrays.
+        Return None if the client must be sent the complete model. The first client
+        whose arrays differ is logged.
         """
         if not self.arrays or not own or chain.num_bytes < LEAST_BYTES:
             return None
@@ -86,7 +90,7 @@ class InitialModel:
         return frozenset(name for name, x in self.arrays.items() if x not in own)
 
     def plain(self) -> list[Any]:
-        """Give the state that must survive a restart."""
+        """Return the state for a checkpoint."""
         return [dict(self.arrays), self.reference]
 
 

@@ -1,4 +1,4 @@
-"""The server's half of the downlink: sends models as changes to a reference."""
+"""Server side of downlink compression: send models as deltas to a reference."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ from .lineage import Lineage
 from .message import Broadcast, Link
 from .shared_model import ZERO_MODEL, ReferenceChain, fingerprints
 
-#: The reference moves only if what absent clients must catch up on costs at most this
-#: part of what was sent since the last move. Rarer moves save bytes, but make the
-#: differences larger, and so their errors.
+#: The reference advances only if the catch-up traffic for absent clients is at most
+#: this fraction of the traffic since it last advanced. Advancing less often saves
+#: bytes, but makes the deltas, and thus their compression errors, larger.
 CATCH_UP_RATIO = 0.5
 _EXACT = ModelCodec("*: identity()")
-#: After this many refusals in a row a client is sent whole models only.
+#: A client that rejects this many messages in a row only gets uncompressed models.
 MAX_REFUSALS = 3
 
 
 @dataclass(frozen=True)
 class ModelMessage:
-    """A model as it is sent to all clients that hold the same reference.
+    """A model, encoded for all clients that hold the same reference.
 
     Attributes
     ----------
@@ -50,10 +50,11 @@ class ModelMessage:
     reference : int
         Fingerprint of the reference that a client holds after this message.
     beside : Mapping
-        Arrays that are sent beside ``data``: the whole model to clients that hold no
-        usable reference, or those that differ from the client's own initial ones.
+        Uncompressed arrays that accompany ``data``: the complete model for clients
+        without a usable reference, or the arrays that differ from the client's own
+        initial arrays.
     is_whole : bool
-        Whether that is the whole model.
+        Whether ``beside`` is the complete model.
     """
 
     data: bytes
@@ -64,76 +65,80 @@ class ModelMessage:
 
 @dataclass
 class Downlink:
-    """Sends models as compressed changes to a reference model that all clients hold.
+    """Sends global models as compressed deltas against a shared reference model.
 
-    The first model is the reference. Of each new model x the difference to the
-    reference w is compressed, once. Then either w moves by it, and every client will
-    need the move some time, or it serves this model alone. The reference moves in every
-    round if all clients take part, and more rarely the fewer do, see `CATCH_UP_RATIO`:
-    absent clients must be sent all moves that they have missed.
+    The first reference is the initial model, or an approximation of it. For each new
+    model x, the difference from the reference w is compressed once. This delta either
+    advances w, in which case every client will eventually need it, or is used for this
+    model only. With full participation the reference advances in every round. With
+    partial participation it advances less often (see `CATCH_UP_RATIO`), because an
+    absent client must later be sent all deltas that it missed.
 
-    A client gets the moves since the reference of its last reply. It gets the whole
-    reference if that one is unknown, or so old that the moves would be larger. A reply
-    needs no note of the reference: nobody can answer without having followed. A client
-    that has the first model by itself holds a reference from the start.
+    A client receives the deltas since the reference of its last reply. It receives the
+    uncompressed reference if its own is unknown, or so old that the deltas would be
+    larger. Replies need not identify the reference, because a client can only reply
+    after it has applied the message. A client that already has the initial model holds
+    a reference from the start.
 
-    The server keeps one model, moves of at most the same size, O(1) for each client,
-    and one message for each of the references that clients hold.
+    The server keeps one model, deltas of at most the same total size, O(1) state per
+    client, and one message for each reference that clients hold.
 
     Attributes
     ----------
     codec : Scheduled
-        The compressor, or rules.
+        The compressor, or per-layer rules.
     exact : tuple of str
-        Patterns of arrays that travel exactly, with every message.
+        Patterns of the arrays that are sent losslessly, as values, in every message.
     seed : int
-        Seed of the compressors' random numbers.
+        Random seed of the compressors.
     chain : ReferenceChain, optional
-        The reference; None before the first message.
+        The reference and its recent deltas; None before the first message.
     rest : bytes
-        Compressed change from the reference to the model that was sent last; empty for
-        none.
+        Compressed delta from the reference to the last model sent; empty if the two are
+        the same.
     number : int
-        Number of rounds that have led to that model; -1 before the first.
+        Number of rounds that produced that model; -1 before the first message.
     model : int
-        Hash of that model; 0 if it is not known.
+        Hash of that model; 0 if unknown.
     checks : bool
-        Whether a model's numbers and the clients' replies say what bears no loss.
-        Trainings that began with an earlier release go on without that.
+        Whether arrays that must be lossless are detected from the model's values and
+        from clients' replies. False in runs resumed from a release without this
+        detection.
     slopes : Mapping
-        Of trainings that began with release 0.5, see `older.given_models`.
+        Only used in runs that started with release 0.5; see `older.given_models`.
     why_whole : str
-        Why the last model is sent whole, and the reference does not follow it:
-        ``"turns"`` if it does not go on from the one before, ``"lossless"`` if most of
-        it bears no loss. Empty if the reference follows.
+        Why the last model bypasses the reference and is sent uncompressed: ``"turns"``
+        if it does not descend from the previous model, ``"lossless"`` if most of its
+        bytes must be lossless. Empty if the model is compressed.
     lossless : set of str
-        Arrays that bear no loss, by their numbers, or as clients have found. In the
-        reference they are zero, and each message brings them.
+        Arrays that must be lossless, judging by their values or by clients' reports.
+        They are zero in the reference and are included in every message.
     uneven : set of str
-        Arrays that are sent entry by entry, see `travel`.
+        Arrays that are quantized with a bounded relative error per entry; see
+        `model.travel`.
     asked : int
-        Number of messages since the reference has moved.
+        Number of messages sent since the reference last advanced.
     last_asked : int
-        Number of clients that were last sent a model together.
+        Number of recipients of the last broadcast.
     held : dict
         Fingerprint of each client's reference, by client key.
     refusals : dict
-        How often in a row a client could not follow, by client key.
+        Number of consecutive messages that a client could not apply, by client key.
     state : dict
         State of the compressors (warm starts).
     constant : dict
-        Fingerprints of exact arrays that have not changed since the first whole model
-        that was sent: all clients have these arrays.
+        Fingerprints of the exact arrays that have not changed since the reference was
+        created. All clients already have these arrays.
     reads : int
-        Level of what all clients read that were ever asked, see `ModelCodec`.
+        Lowest protocol version of all recipients so far; see `ModelCodec`.
     whole : bool
-        Whether models are sent without loss for now, whatever the compressor.
+        Whether models are currently sent losslessly, regardless of the compressor.
     records : tuple of Record
         The message's ArrayRecords, if there are several.
     pairs : frozenset of str
-        Names of complex arrays, which travel as pairs of real numbers.
+        Names of complex arrays, which are sent as pairs of real numbers.
     initial : InitialModel
-        The first model, for clients that have it by themselves.
+        Fingerprints of the initial model, for clients that already have it.
     """
 
     codec: Scheduled
@@ -164,13 +169,13 @@ class Downlink:
     _form: list[tuple[str, TensorLayout]] = field(default_factory=list)
     _sent: dict[object, ModelMessage] = field(default_factory=dict)
     _exactly: dict[str, Tensor] | None = None
-    #: Reference of each client's last message, and whether it held the whole model.
+    #: Reference of each client's last message, and whether that was uncompressed.
     _unanswered: dict[str, tuple[int, bool]] = field(default_factory=dict)
 
     def plain(self) -> dict[str, Any]:
-        """Give the state that must survive a restart."""
+        """Return the state for a checkpoint."""
         chain = self.chain
-        self.lossless |= self._reports.agreed()  # what has come must not be lost
+        self.lossless |= self._reports.agreed()  # include pending reports
         links = (
             [] if chain is None else [[k.before, _array(k.data)] for k in chain.links]
         )
@@ -195,10 +200,10 @@ class Downlink:
         }
 
     def resume(self, plain: Mapping[str, Any]) -> None:
-        """Continue from what `plain` gave, unless other arrays travel exactly now.
+        """Restore the state that `plain` returned, unless ``exact`` has changed.
 
-        This version may be unable to read the payloads of an older one. Clients that
-        would need them get the whole model.
+        If this release cannot read the stored deltas of an older one, they are dropped,
+        and clients that would need them receive the uncompressed model.
         """
         if plain["exact"] != list(self.exact):
             return
@@ -212,25 +217,25 @@ class Downlink:
         self.checks = plain.get("judges", False)
         self.slopes = plain.get("shares", {})
         if not _are_readable([self.rest, *(link.data for link in links)]):
-            links, self.number = [], -1  # the next model is compressed anew
+            links, self.number = [], -1  # forces the next model to be encoded
         self.constant = plain.get("constant", {})
         self.initial = InitialModel(*plain.get("initial", ()))
         if plain["tensors"] is not None:
             self.chain = ReferenceChain(plain["tensors"], links)
 
     def begin(self, model: int, read: Callable[[], dict[str, Tensor]]) -> str:
-        """Look at a model before it is sent; see `why_whole` for what is given.
+        """Inspect a model before it is sent, and return `why_whole`.
 
         Parameters
         ----------
         model : int
-            Hash of the model, which tells it from the last one.
+            Hash of the model, which distinguishes it from the previous one.
         read : callable
             See `send`.
         """
         if model != self.model:
             if self.model:
-                self.number = -1  # also if no round lies between the two
+                self.number = -1  # the model may also change within a round
             self.model = model
             if not self.checks:
                 return ""
@@ -238,7 +243,7 @@ class Downlink:
             layout = layout_of(tensors)
             lossy, _ = split_layout(layout, self.exact)
             self.lossless |= self._reports.agreed()
-            if self.chain is not None:  # first weights may be an identity matrix
+            if self.chain is not None:  # initial weights may be an identity matrix
                 arrays = {name: tensors[name].numpy() for name in lossy}
                 self.lossless.update(lossless_down(arrays, is_first=False))
             ruled = named_by(ModelCodec(self.codec.texts[-1]).patterns, lossy)
@@ -257,33 +262,34 @@ class Downlink:
         num_nodes: int,
         having: Mapping[str, Collection[int]] = MappingProxyType({}),
     ) -> list[ModelMessage]:
-        """Write the messages that bring one model to some clients.
+        """Encode one model for the given clients, and return a message for each.
 
         Parameters
         ----------
         clients : Mapping
-            Levels of what the clients read, by their keys.
+            Protocol version of each client, by client key.
         number : int
-            Number of rounds that have led to the model. Messages for training and for
-            evaluating one model share all compressed data.
+            Number of rounds that produced the model. Training and evaluation messages
+            for the same model share all compressed data.
         read : callable
-            Gives the model's tensors; called only if they are needed.
+            Returns the model's tensors; called only if they are needed.
         num_nodes : int
-            Number of all nodes, asked or not.
+            Total number of nodes, sampled or not.
         having : Mapping
-            Fingerprints of the initial arrays that clients have by themselves.
+            Fingerprints of each client's own initial arrays.
         """
         if not clients:
             return []
         self._limit(min(clients.values()))
         self.asked += len(clients)
-        # Few may evaluate a model first that many will train, as they did the last one.
+        # A few clients may evaluate a model before many train it, so the size of the
+        # previous broadcast counts too.
         present, self.last_asked = max(len(clients), self.last_asked), len(clients)
         if number != self.number or self.chain is None:
             own = [having.get(client, ()) for client in clients]
             self._follow(number, read(), max(num_nodes - present, 0), own)
         chain = self.chain
-        assert chain is not None  # `_follow` has made it
+        assert chain is not None  # set by `_follow`
         sent = []
         for client, level in clients.items():
             held, missing = self.held.get(client, 0), None
@@ -293,42 +299,42 @@ class Downlink:
             links = chain.since(held) if held or level >= levels.ZERO_MODEL else None
             if self.refusals.get(client, 0) >= MAX_REFUSALS:
                 links = None
-            knows = level >= levels.MANIFESTS  # which name arrays that never change
+            knows = level >= levels.MANIFESTS  # manifests list the unchanged arrays
             message = self._written(chain, read, links, knows, missing)
             self._unanswered[client] = message.reference, message.is_whole
             sent.append(message)
         return sent
 
     def _limit(self, reads: int) -> None:
-        """Drop messages that a client could not read, if it reads less than others."""
+        """Lower the protocol version if needed, and drop deltas in newer formats."""
         if reads < self.reads:
             self.reads = reads
-            self.number = -1  # the model is compressed anew
+            self.number = -1  # forces the model to be encoded again
             if self.chain is not None:
                 self.chain.links.clear()
 
     def learn(self, reply: Manifest) -> None:
-        """Learn from a reply how training treats arrays: which of them bear no loss."""
+        """Record which arrays must be lossless according to a reply."""
         if self.checks:
             self._reports.add(
                 reply.ways, () if self.chain is None else self.chain.tensors
             )
 
     def heard(self, client: str) -> None:
-        """Note that a client has answered, so holds the last message's reference."""
+        """Record that a client has replied, and thus holds the reference last sent."""
         if client in self._unanswered:
             self.held[client], was_whole = self._unanswered.pop(client)
             if not was_whole:
                 self.refusals.pop(client, None)
 
     def refused(self, client: str) -> bool:
-        """Note that a client refused a message; tell if a whole model will help."""
+        """Record a rejected message; return whether an uncompressed one will help."""
         _, was_whole = self._unanswered.pop(client, (0, True))
         self.held.pop(client, None)
         if was_whole:
             return False
         self.refusals[client] = self.refusals.get(client, 0) + 1
-        log(INFO, "Compressed: %s will be sent the whole model", client)
+        log(INFO, "Compressed: %s will be sent the uncompressed model", client)
         return True
 
     def _follow(
@@ -338,13 +344,13 @@ class Downlink:
         num_absent: int,
         own: Sequence[Collection[int]] = (),
     ) -> None:
-        """Compress the change to a new model, and move the reference if it is time."""
+        """Compress the delta to a new model, and advance the reference if it pays."""
         model, lossy, self._exactly = self._split(tensors)
         exact_prints = fingerprints(self._exactly)
         self.constant = dict(self.constant.items() & exact_prints.items())
         self.number, self.rest = number, b""
         self._sent.clear()
-        # After a restart only the forms of compressed arrays are known.
+        # After a resume, only the layout of the compressed arrays is known.
         before, self._form = self._form, [*layout_of(tensors).items()]
         if self.whole:
             self._start(ReferenceChain(model), exact_prints)
@@ -356,7 +362,7 @@ class Downlink:
         ruled = named_by(codec.patterns, lossy)
         whole_names = {n for n in self.lossless & lossy.keys() if all_finite(model[n])}
         whole_names -= ruled
-        # What the reference follows: the model without these arrays.
+        # The reference tracks the model with the lossless arrays set to zero.
         followed = model | {name: torch.zeros_like(model[name]) for name in whole_names}
         if (
             chain is None
@@ -366,8 +372,8 @@ class Downlink:
         ):
             initial = InitialModel.of(model, own)
             is_known = codec.is_lossless or initial.is_known(model, own)
-            # Only the first start leaves something out: it would come again and again
-            # if models of several kinds take turns.
+            # Only the first reference is lossy. Otherwise its error would recur when
+            # the server alternates between models with different layouts.
             is_first = chain is None and not is_known
             chain = (
                 ReferenceChain.near(followed, lossy, self.reads) if is_first else None
@@ -413,7 +419,7 @@ class Downlink:
         self.held = {c: held for c, held in self.held.items() if held in known}
 
     def _start(self, chain: ReferenceChain, constant: dict[str, int]) -> None:
-        """Begin a reference that no client holds yet."""
+        """Switch to a new reference, which no client holds yet."""
         self.chain = chain
         self.constant = constant
         self.initial = InitialModel()
@@ -424,7 +430,7 @@ class Downlink:
     def _split(
         self, tensors: dict[str, Tensor]
     ) -> tuple[dict[str, Tensor], Layout, dict[str, Tensor]]:
-        """Give compressed arrays, the layout of their payloads, and exact arrays."""
+        """Return the lossy arrays, their payload layout, and the exact arrays."""
         lossy, exact = split_layout(layout_of(tensors), self.exact)
         return {k: tensors[k] for k in lossy}, lossy, {k: tensors[k] for k in exact}
 
@@ -436,14 +442,14 @@ class Downlink:
         knows: bool,
         missing: frozenset[str] | None,
     ) -> ModelMessage:
-        """Write a message, once for all clients that hold the same reference.
+        """Build a message, cached for all clients that hold the same reference.
 
-        ``missing`` names what a client lacks that begins with initial arrays of its
-        own.
+        For a client that starts from its own initial arrays, ``missing`` names the
+        arrays that it still needs.
         """
         key = -1 if links is None else len(links), knows, missing
         if key not in self._sent:
-            if self._exactly is None:  # resumed between two exchanges of one model
+            if self._exactly is None:  # resumed between two broadcasts of one model
                 _, _, self._exactly = self._split(read())
             exactly = self._exactly
             beside = {name: chain.tensors[name] for name in missing or ()}
@@ -470,7 +476,7 @@ class Downlink:
 def _whole_arrays(
     model: Tensors, reference: Tensors, lossy: Layout, names: Collection[str]
 ) -> bytes:
-    """Write the change that brings arrays which the reference does not follow."""
+    """Encode a lossless delta for the arrays that the reference does not track."""
     if not names:
         return b""
     own = {name: (model if name in names else reference)[name] for name in lossy}
@@ -478,7 +484,7 @@ def _whole_arrays(
 
 
 def _are_readable(payloads: Sequence[bytes]) -> bool:
-    """Whether this version can read all payloads that are not empty."""
+    """Whether this release can read all non-empty payloads."""
     try:
         for data in filter(None, payloads):
             open_sealed(data)

@@ -1,8 +1,8 @@
-"""Tells which models continue the one that the reference follows.
+"""Detect whether a model descends from the one that the reference tracks.
 
-Servers may send other models than the last one: a stored better one, or several that
-take turns. Between two that have little in common the compressed difference is large
-in every round, and so is what is left out of it. Such a model is sent whole.
+A server does not always send its latest model: it may return to a stored best model, or
+alternate between several. The delta between two unrelated models is large in every
+round, and so is its compression error. Such models are sent uncompressed.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from ..sampling import Entries, sample
 from ..types import Tensors
 from ..wire.payloads import TensorLayout
 
-#: Number of models that are remembered.
+#: Number of recent models that are remembered.
 _MOST = 16
-#: A model has come from an earlier one if its squared distance to that is less than
-#: this part of the distance to the last one. Training on its way back and forth across
-#: a minimum stays above it.
+#: A model descends from an earlier one if its squared distance to that model is below
+#: this fraction of its squared distance to the tracked model. Training that oscillates
+#: around a minimum stays above this threshold.
 _NEARER = 0.1
 
 
 @dataclass(frozen=True)
 class _Sent:
-    """A few entries of a model that was sent, and whether the reference followed it."""
+    """Sampled entries of a sent model, and whether the reference tracked it."""
 
     form: list[tuple[str, TensorLayout]]
     entries: Entries
@@ -36,15 +36,15 @@ class _Sent:
 
 @dataclass
 class Lineage:
-    """The last models that clients were sent.
+    """The models most recently sent to clients.
 
     Attributes
     ----------
     is_followed : bool
-        Whether the reference follows the last model.
+        Whether the reference tracks the last model.
     is_new : bool
-        Whether it must begin anew for that: the model has come from one that was sent
-        whole, and the reference's own line has ended.
+        Whether that requires a new reference: the model descends from one that was sent
+        uncompressed, not from the model tracked so far.
     """
 
     is_followed: bool = True
@@ -52,7 +52,7 @@ class Lineage:
     _last: deque[_Sent] = field(default_factory=lambda: deque(maxlen=_MOST))
 
     def add(self, model: Tensors) -> None:
-        """Note a model that is to be sent, and say how."""
+        """Record a model that is about to be sent, and decide whether to track it."""
         form = [*layout_of(model).items()]
         parts = [sample(x.numpy()) for x in model.values()]
         entries = np.nan_to_num(np.concatenate([np.empty(0), *parts]))

@@ -1,20 +1,22 @@
-"""The downlink's message: changes that lead from a client's reference to a model.
+"""Downlink message format: the deltas from a client's reference to a model.
 
-A head with a CRC-32, then three kinds of payload, each with a checksum of its own:
+A header with a CRC-32 is followed by three kinds of payload, each with its own
+checksum:
 
 =========  =========================================================================
-links      move the client's reference to the server's, one after the other
-``rest``   leads from there to the model of this message, and is not stored; empty if
-           the model is the reference itself
-``exact``  arrays that travel exactly; for clients that read manifests a `Manifest`
-           before them names arrays that have not changed since the last whole model,
-           and are left out
+links      deltas that advance the client's reference to the server's, in order
+``rest``   delta from that reference to the model of this message; not stored, and
+           empty if the model is the reference itself
+``exact``  losslessly encoded arrays; for clients that support manifests, a preceding
+           `Manifest` lists the arrays that are omitted because they have not changed
+           since the last complete model
 =========  =========================================================================
 
-A client needs the whole reference if it holds none, or none that a link starts from.
-The reference then stands as ordinary arrays beside a broadcast without links.
+A client needs the complete reference if it holds none, or none from which a link
+starts. The reference is then sent as ordinary arrays, next to a broadcast without
+links.
 
-References are identified by their content (`shared_model.fingerprint`).
+References are identified by a hash of their content (`shared_model.fingerprint`).
 """
 
 from __future__ import annotations
@@ -27,26 +29,27 @@ from ..wire.framing import CHECKSUM_SIZE, Reader, open_sealed, seal
 from ..wire.manifest import Manifest
 from ..wire.requests import VERSION
 
-#: Most links in a message: each costs a pass over the model, however few bytes it has.
+#: Maximum number of links in a message. Each costs a pass over the model, however small
+#: its payload is.
 MAX_LINKS = 256
 
 _MAGIC = b"FD"
 _HEAD = struct.Struct("<BQQHQQ")
 _HEAD_START = 3  # after magic and version
 _LINK = struct.Struct("<QQ")
-_DESCRIBED = 2  # flag: a manifest stands before the exact arrays
+_DESCRIBED = 2  # flag: a manifest precedes the exact arrays
 
 
 @dataclass(frozen=True)
 class Link:
-    """One move of the reference.
+    """One delta in the chain of references.
 
     Attributes
     ----------
     before : int
-        Fingerprint of the reference before the move.
+        Fingerprint of the reference to which the delta applies.
     data : bytes
-        The change of the reference, as `ModelCodec` writes it.
+        The delta, encoded by `ModelCodec`.
     """
 
     before: int
@@ -55,20 +58,21 @@ class Link:
 
 @dataclass(frozen=True)
 class Broadcast:
-    """A message of the downlink.
+    """A downlink message.
 
     Attributes
     ----------
     reference : int
         Fingerprint of the reference after all links.
     model_bytes : int
-        Size of the model, by which a client chooses where to store the reference.
+        Size of the model, from which a client decides where to store the reference.
     is_whole : bool
-        The reference stands beside the message as arrays, and there are no links.
+        Whether the reference accompanies the message as uncompressed arrays. There are
+        no links in that case.
     links : tuple of Link
-        Moves of the reference, from the oldest one that the client may hold.
+        Deltas of the reference, starting from the oldest one that the client may hold.
     rest, exact : bytes
-        See the table of the module.
+        See the table in the module's docstring.
     manifest : Manifest
         Describes the exact arrays.
     """
@@ -82,7 +86,7 @@ class Broadcast:
     manifest: Manifest = field(default_factory=Manifest)
 
     def pack(self) -> bytes:
-        """Write head, checksum and payloads."""
+        """Serialize the header, its checksum and the payloads."""
         exact = self.manifest.framed() + self.exact if self.manifest else self.exact
         head = _HEAD.pack(
             int(self.is_whole) | _DESCRIBED * bool(self.manifest),
@@ -99,7 +103,7 @@ class Broadcast:
 
     @staticmethod
     def unpack(data: bytes) -> Broadcast:
-        """Read a broadcast; `WireError` if it is anything else."""
+        """Parse a broadcast; raise `WireError` if the data are invalid."""
         num_links, end = 0, _HEAD_START + _HEAD.size
         if len(data) >= end:
             num_links = _HEAD.unpack_from(data, _HEAD_START)[3]
@@ -110,7 +114,10 @@ class Broadcast:
         )
         is_whole = bool(flags & 1)
         if flags > 3 or (is_whole and num_links) or num_links > MAX_LINKS:
-            msg = f"downlink: flags {flags} with {num_links} links make no sense"
+            msg = (
+                f"downlink: invalid header with flags {flags} and {num_links} links; "
+                "the message is corrupted or from a newer release"
+            )
             raise WireError(msg)
         table = head.take(num_links * _LINK.size)
         reader = Reader(data, end)

@@ -1,15 +1,15 @@
-"""The reference model that a server and all its clients hold, and its moves.
+"""The reference model that the server and all clients share, and its deltas.
 
-With the model x and the reference w, both ends compute ``w + D(x - w)`` from the same
-bytes; D(x - w) is what the compressed difference decodes to. What compression leaves
-out stays in ``x - w`` and is sent later. This is EF21-P of K. Gruntkowska, A. Tyurin,
-P. Richtarik, "EF21-P and Friends: Improved Theoretical Communication Complexity for
+Given the model x and the reference w, both sides compute ``w + D(x - w)`` from the same
+bytes, where D(x - w) is the decoded compressed difference. The compression error
+remains in ``x - w`` and is sent later. This is EF21-P of K. Gruntkowska, A. Tyurin, P.
+Richtarik, "EF21-P and Friends: Improved Theoretical Communication Complexity for
 Distributed Optimization with Bidirectional Compression", ICML 2023, arXiv 2209.15218,
-algorithm 1; there w moves in every round.
+algorithm 1, except that the paper advances w in every round.
 
-References have the dtypes of the model. A move is a sum on the CPU, in float32 (in
-float64 for float64 tensors), rounded once, and compressors decode to the same bits on
-every machine. Should a reference differ all the same, `fingerprint` detects it.
+References have the dtypes of the model. A delta is added on the CPU in float32 (float64
+for float64 tensors) and the sum is rounded once. Compressors decode to the same bits on
+every machine. If references diverge nevertheless, `fingerprint` detects it.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ from ..wire.payloads import layout_of, num_bytes
 from .change import compressed, moved
 from .message import MAX_LINKS, Link
 
-#: In place of a fingerprint: the reference is zeros, which need no message.
+#: Fingerprint that stands for an all-zero reference, which need not be sent.
 ZERO_MODEL = 0
-#: Compresses the first model to some six bits an entry; the rest follows later.
+#: Compresses the initial model to about six bits per entry; later deltas correct it.
 START = "ecsq(nmse=0.0005)"
-#: Part of a model's bytes that its first version takes, at most.
+#: Upper bound on the size of the compressed initial model, as a fraction of its bytes.
 START_RATIO = 0.2
-#: A model below this size is sent whole: describing its arrays costs as much.
+#: Smaller models are sent uncompressed, because their metadata would cost as much.
 LEAST_BYTES = 1 << 14
 
 
 def fingerprint(tensors: Tensors) -> int:
-    """Give a 64-bit hash of a model's names, shapes, dtypes and all bits.
+    """Return a 64-bit hash of a model's names, shapes, dtypes and values.
 
-    It is never 0. BLAKE2b takes about a millisecond for 250,000 numbers.
+    The hash is never 0. BLAKE2b takes about a millisecond for 250,000 values.
     """
     digest = hashlib.blake2b(digest_size=8)
     for name, tensor in tensors.items():
@@ -54,7 +54,7 @@ def fingerprint(tensors: Tensors) -> int:
 
 
 def fingerprints(tensors: Tensors) -> dict[str, int]:
-    """Give the fingerprint of each array by itself."""
+    """Return the fingerprint of each individual array."""
     return {name: fingerprint({name: x}) for name, x in tensors.items()}
 
 
@@ -66,36 +66,38 @@ def followed(
     layout: Layout,
     whole: Tensors | None = None,
 ) -> dict[str, Tensor]:
-    """Bring a client's reference to where links lead.
+    """Apply a chain of deltas to a client's reference, and verify the result.
 
     Parameters
     ----------
     reference : Mapping
         The reference that the client holds.
     held : int
-        Its fingerprint. It may stand anywhere in the chain: links before it cost
-        nothing but bytes.
+        Its fingerprint, which may occur anywhere in the chain. Earlier links are
+        skipped.
     links : sequence of Link
-        Moves of the reference, in order.
+        Deltas of the reference, in order.
     end : int
-        Fingerprint of the reference after all of them.
+        Expected fingerprint after all deltas.
     layout : Layout
         Layout of the payloads.
     whole : Mapping, optional
-        Arrays of the last reference that the client could not have had right.
+        Arrays of the final reference that replace the client's, because its initial
+        arrays differed.
 
     Raises
     ------
     ProtocolError
-        If the reference is not in the chain, or does not become the announced one.
+        If the reference is not in the chain, or the result has the wrong fingerprint.
     WireError
-        If a payload is damaged.
+        If a payload is corrupted.
     """
     chain = [*(link.before for link in links), end]
     if held not in chain:
         msg = (
-            f"the model that it holds, {held:016x}, is none of the {len(chain)} that "
-            "this message continues; the server sends the whole model the next time"
+            f"expected one of the {len(chain)} reference models to which this message "
+            f"applies, found {held:016x}; the server will send the uncompressed model "
+            "next time"
         )
         raise ProtocolError(msg)
     start = len(chain) - 1 - chain[::-1].index(held)
@@ -106,9 +108,10 @@ def followed(
     is_new = start < len(links) or whole is not None
     if is_new and (computed := fingerprint(tensors)) != end:
         msg = (
-            f"following the model gives {computed:016x}, expected {end:016x}; this "
-            "machine computes otherwise than the server's, or a memory is damaged; "
-            "the server sends the whole model the next time"
+            f"expected fingerprint {end:016x} after applying the deltas, found "
+            f"{computed:016x}; either this machine's arithmetic differs from the "
+            "server's, or the stored reference is corrupted; the server will send the "
+            "uncompressed model next time"
         )
         raise ProtocolError(msg)
     return tensors
@@ -116,14 +119,14 @@ def followed(
 
 @dataclass
 class ReferenceChain:
-    """The server's reference, and the moves that lead to it from earlier ones.
+    """The server's reference model, and the deltas that lead to it from earlier ones.
 
     Attributes
     ----------
     tensors : dict
         The reference.
     links : list of Link
-        The last moves, together at most as large as the reference.
+        The most recent deltas; in total at most as large as the reference.
     end : int
         Fingerprint of the reference.
     """
@@ -139,11 +142,11 @@ class ReferenceChain:
     def near(
         cls, model: dict[str, Tensor], layout: Layout, reads: int
     ) -> ReferenceChain:
-        """Begin near a model, by a first move from zeros in a fifth of its bytes.
+        """Start a chain with a delta from zero that approximates the model.
 
-        A small model is the reference itself, see `LEAST_BYTES`. So is one with
-        infinite numbers, which have no distance to zero. ``reads`` is that of
-        `ModelCodec`.
+        The delta takes about a fifth of the model's bytes. The model itself becomes the
+        reference if it is small (see `LEAST_BYTES`) or has non-finite values. For
+        ``reads``, see `ModelCodec`.
         """
         if num_bytes(layout_of(model)) < LEAST_BYTES:
             return cls(model)
@@ -164,11 +167,11 @@ class ReferenceChain:
 
     @property
     def num_bytes(self) -> int:
-        """Size of the reference as a whole."""
+        """Uncompressed size of the reference."""
         return num_bytes(layout_of(self.tensors))
 
     def move(self, data: bytes, tensors: dict[str, Tensor]) -> None:
-        """Move the reference to ``tensors`` by a payload, which absent clients need."""
+        """Advance the reference to ``tensors``; keep the delta for absent clients."""
         end = fingerprint(tensors)
         if end == self.end:
             return
@@ -182,7 +185,7 @@ class ReferenceChain:
                 return
 
     def since(self, held: int) -> tuple[Link, ...] | None:
-        """Give the links from a reference to this one; None if it is unknown here."""
+        """Return the links from an earlier reference, or None if it is unknown."""
         if held == self.end:
             return ()
         starts = [link.before for link in self.links]

@@ -1,4 +1,4 @@
-"""The downlink's settings, and compressed models in Flower's messages."""
+"""Parse the downlink setting, and put compressed models into Flower's messages."""
 
 from __future__ import annotations
 
@@ -37,21 +37,22 @@ from .uplink import Uplink
 
 
 def is_usual(setting: object) -> bool:
-    """Whether the product is to choose how models travel."""
+    """Whether the setting is ``"auto"``."""
     return isinstance(setting, str) and setting.strip().lower() == USUAL
 
 
 def read(
     text: str | Compressor | bool | None, uplink: Uplink | None, default: str
 ) -> Scheduled | None:
-    """Read the downlink's compressor; None if whole models are sent.
+    """Parse the downlink's compressor; return None if models are sent uncompressed.
 
     ``"auto"`` selects ``default`` if the uplink is lossy.
 
     Raises
     ------
     SettingError
-        If there is no uplink: clients then get no requests, which the downlink needs.
+        If there is no uplink. Clients then receive no requests, which the downlink
+        needs.
     """
     if is_usual(text):
         text = None if uplink is None or uplink.is_lossless else default
@@ -77,10 +78,10 @@ def begin(
     *,
     is_usual: bool,
 ) -> Downlink | None:
-    """Begin to send a model in fewer bytes; `SettingError` as from `check`.
+    """Create the downlink for a run; return None if models are sent uncompressed.
 
-    Without a setting of the user's, the size of the model decides, and a training that
-    goes on from a checkpoint sends whole models if it did.
+    With ``"auto"``, small models stay uncompressed, and so does a resumed run that was
+    uncompressed before. Raises `SettingError` like `check`.
     """
     if codec is None:
         return None
@@ -94,13 +95,13 @@ def begin(
 
 
 def check(codec: Scheduled, layout: Layout, exact: Sequence[str]) -> None:
-    """Refuse compressors with which clients could not follow the server's reference.
+    """Reject compressors with which the reference could not track the global model.
 
     Raises
     ------
     SettingError
         If the distance to the reference could grow, or if a compressor needs importance
-        weights, which only clients can find.
+        weights, which only clients can compute.
     """
     check_names(layout, rules={"downlink": codec})
     lossy, _ = split_layout(layout, exact)
@@ -116,7 +117,7 @@ def check(codec: Scheduled, layout: Layout, exact: Sequence[str]) -> None:
         if model_codec.importance(lossy):
             msg = (
                 f"Compressed: the downlink cannot use {text}: the server has no "
-                "samples to find importance weights with; use topk"
+                "data from which to compute importance weights; use topk"
             )
             raise SettingError(msg)
 
@@ -131,24 +132,24 @@ def send(
     *,
     whole: bool,
 ) -> None:
-    """Replace the model in messages by what each client needs to restore it.
+    """Replace the model in each message by what its client needs to reconstruct it.
 
-    The model is the one that more than half of the messages hold. Others travel as they
-    are.
+    Only the model that more than half of the messages contain is compressed. Other
+    models are sent unchanged.
 
     Parameters
     ----------
     downlink : Downlink
-        Knows the reference of each client.
+        Tracks the reference of each client.
     messages, asked : mapping
-        Messages, and what is known of them, by client key. Each message gets a content
-        of its own.
+        The messages and their pending requests, by client key. Each compressed message
+        gets a new content object.
     number, num_nodes
         See `Downlink.send`.
     advice : Advice
-        Says why models travel whole.
+        Logs why models are sent uncompressed.
     whole : bool
-        Whether the model must be sent without loss.
+        Whether the model must be sent losslessly.
     """
     model = _most_common([asked[client].sent for client in messages])
     if model is None:
@@ -180,7 +181,7 @@ def send(
         num_nodes,
         {client: own.initial for client, own in reads.items()},
     )
-    records: dict[int, ArrayRecord] = {}  # one for all clients with the same message
+    records: dict[int, ArrayRecord] = {}  # shared by clients with the same message
     first, *more = (record.key for record in model.records)
     for message, content in zip(following.values(), sent, strict=True):
         if id(content) not in records:
@@ -194,7 +195,7 @@ def send(
 def lossy_names(
     downlink: Downlink | KeptModels | None, arrays: ArrayRecord
 ) -> list[str]:
-    """Name the arrays of a model that clients were sent last with loss."""
+    """Return the names of the arrays that were lossy in the last broadcast."""
     if not isinstance(downlink, Downlink) or downlink.whole or downlink.why_whole:
         return []
     codec = ModelCodec(downlink.codec.at(downlink.number + 1))
@@ -204,10 +205,10 @@ def lossy_names(
 
 
 def _most_common(models: Sequence[Model]) -> Model | None:
-    """Give the model that more than half of all are, if there is one.
+    """Return the model that makes up more than half of the models, if there is one.
 
-    This is the vote of R. S. Boyer and J S. Moore, "MJRTY: A Fast Majority Vote
-    Algorithm", 1991: comparing each with each could take long.
+    This is the linear-time majority vote of R. S. Boyer and J S. Moore, "MJRTY: A Fast
+    Majority Vote Algorithm", 1991. Comparing all pairs could be slow.
     """
     chosen, votes = None, 0
     for model in models:
@@ -224,7 +225,7 @@ def _is_same(a: Model, b: Model | None) -> bool:
 
 
 def _hash_of(model: Model) -> int:
-    """Give a number that no other model has."""
+    """Return a nonzero 64-bit hash of a model."""
     digest = hashlib.blake2b(repr(model.records).encode(), digest_size=8)
     for array in model.arrays.values():
         digest.update(repr((array.dtype, array.shape)).encode())
@@ -233,7 +234,7 @@ def _hash_of(model: Model) -> int:
 
 
 def model_in(messages: Sequence[Message]) -> ArrayRecord | None:
-    """Give the model of messages that hold nothing else, if it is one for all."""
+    """Return the ArrayRecord if every message has just one, and all are equal."""
     records = [list(message.content.array_records.values()) for message in messages]
     first, *_ = records[0]
     is_one = all(len(own) == 1 and is_same(own[0], first) for own in records)

@@ -1,4 +1,4 @@
-"""The step that clients share, which their replies steer from round to round."""
+"""Rate control: adjust the shared quantization step from the clients' replies."""
 
 from __future__ import annotations
 
@@ -11,30 +11,32 @@ from fl_lowrank.older.absolute_step import AbsoluteStep
 from ..matching import reply_bytes
 from ..replies import Answer
 
-#: Times as many numbers for which a common step has to be found anew.
+#: The step is reset if the number of compressed values grows by more than this factor.
 _FEW = 10
 
 
 @dataclass
 class Steering:
-    """Steers the common step of `Waterfill`, or lets clients search for it anew.
+    """Adjusts the quantization step that all clients use for `Waterfill`.
+
+    While there is no step, each client searches for its own.
 
     Attributes
     ----------
     step : CommonStep or AbsoluteStep
-        The step, as the last replies have left it.
+        The step after the most recent replies.
     """
 
     step: CommonStep | AbsoluteStep = field(default_factory=CommonStep)
-    _most: int = 0  # numbers that a client has compressed at once
-    _renewed: int = 0  # round whose replies tell nothing, since their step was for few
+    _most: int = 0  # largest number of values that a client has compressed
+    _renewed: int = 0  # round of the last reset, whose replies used the old step
     _options: tuple[int, dict[str, float]] = 0, {}
 
     def options(self, round_: int, codec: ModelCodec) -> dict[str, float]:
-        """Give the options of requests, which are the same for all of a round.
+        """Return the request options, which stay fixed within a round.
 
-        A loop that pushes and pulls sends many messages in one; single replies would
-        make the step swing.
+        A push-and-pull loop sends many messages per round. Adjusting the step after
+        every reply would make it oscillate.
         """
         last_round, options = self._options
         if round_ != last_round or not any(options.values()):
@@ -42,10 +44,10 @@ class Steering:
         return self._options[1]
 
     def hear(self, answer: Answer) -> None:
-        """Learn from the size and error of an update.
+        """Record the size and the compression error of an update.
 
-        A step that was found for a few numbers, while all others travelled exactly, is
-        far too fine for the others.
+        The step is reset if it was found for a few values while all others were sent
+        losslessly, because it would be far too fine for the others.
         """
         asked, reply, layout = answer.asked, answer.reply, answer.parts.lossy
         numel = sum(t.numel for t in layout.values())

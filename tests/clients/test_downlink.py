@@ -120,10 +120,10 @@ def test_evaluation_follows_too() -> None:
 def test_one_who_holds_nothing_says_so() -> None:
     client = Following()
     answer = client.send(CHAIN.pack())
-    assert "holds no model of this training" in answer.error.reason
+    assert "has no reference model for this run" in answer.error.reason
     client.start(fid=bytes(16))  # of another training
     answer = client.send(CHAIN.pack())
-    assert "holds no model of this training" in answer.error.reason
+    assert "has no reference model for this run" in answer.error.reason
     assert len(client.given) == 1
 
 

@@ -48,7 +48,7 @@ def test_every_flipped_bit_of_the_head_is_refused() -> None:
 def test_what_makes_no_sense_is_refused() -> None:
     many = replace(SENT, links=LINKS[:1] * (MAX_LINKS + 1))
     for sent in (replace(SENT, is_whole=True), many):
-        with pytest.raises(WireError, match="make no sense"):
+        with pytest.raises(WireError, match="invalid header"):
             Broadcast.unpack(sent.pack())
     fits = replace(SENT, links=LINKS[:1] * MAX_LINKS)
     assert Broadcast.unpack(fits.pack()) == fits

@@ -130,10 +130,10 @@ def test_any_other_bit_gives_another_fingerprint() -> None:
 def test_a_stranger_to_the_chain_is_refused() -> None:
     chain, references = a_chain("*: topk(fraction=0.2)", 3)
     stranger = model(5)
-    with pytest.raises(ProtocolError, match="none of the 4 that this message"):
+    with pytest.raises(ProtocolError, match="one of the 4 reference models"):
         followed(stranger, fingerprint(stranger), chain.links, chain.end, LAYOUT)
     # It names the right one, but holds another: noticed when it has followed.
-    with pytest.raises(ProtocolError, match="following the model gives"):
+    with pytest.raises(ProtocolError, match="after applying the deltas"):
         followed(stranger, fingerprint(references[0]), chain.links, chain.end, LAYOUT)
 
 
@@ -144,7 +144,7 @@ def test_damage_on_the_way_is_refused() -> None:
     with pytest.raises(WireError):
         followed(references[0], first.before, cut, chain.end, LAYOUT)
     doubled = [first, Link(second.before, first.data)]
-    with pytest.raises(ProtocolError, match="memory is damaged"):
+    with pytest.raises(ProtocolError, match="reference is corrupted"):
         followed(references[0], first.before, doubled, chain.end, LAYOUT)
 
 

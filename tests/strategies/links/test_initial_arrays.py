@@ -121,7 +121,7 @@ def test_who_has_another_head_is_sent_the_head() -> None:
     assert all(4_000 < size < 4_600 for _, size, _ in own.sent[:NUM_NODES])
     assert len(own.given) == 3 * NUM_NODES
     (line,) = told
-    assert "1 of 3 differ, as 'head'" in line
+    assert "1 of 3 differ, such as 'head'" in line
     chain = downlink_of(strategy).chain
     assert chain is not None
     assert chain.links
@@ -138,7 +138,7 @@ def test_who_has_another_model_is_sent_it() -> None:
     _, told = own.train(rounds=2)
     assert all(same(x, pretrained()) for _, x in own.given[:NUM_NODES])
     assert [node for node, _, whole in own.sent if whole] == [2]
-    assert "partition-2 has other initial arrays" in told[0]
+    assert "partition-2 has different initial arrays" in told[0]
     assert len(own.given) == 2 * NUM_NODES
 
 

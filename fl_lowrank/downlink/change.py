@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
 import torch
@@ -118,12 +118,18 @@ def compressed(
     arrives = moved(reference, data, layout)
     if not checks:
         return Change(data, after, arrives)
-    missing = 0.0 if codec.common is None else _missing(model, arrives, layout)
+    size = 0.0 if codec.common is None else _squared_norm(model[n] for n in layout)
+
+    def nmse_of(other: Tensors) -> float:
+        errors = (other[name] - model[name] for name in layout)
+        return _squared_norm(errors) / size if size else 0.0
+
+    missing = nmse_of(arrives)
     if missing > _MOST_MISSING:
         # A far larger error means that most of the model is new in every round, as in
         # matrix factorization, so later deltas do not correct the error. The new target
         # is therefore below the limit by the same factor as the error was above it.
-        nmse = _MOST_MISSING**2 / missing / _missing(model, reference, layout)
+        nmse = _MOST_MISSING**2 / missing / nmse_of(reference)
         finer = Waterfill(nmse=min(max(nmse, LEAST_ERROR), 0.9))
         codec = ModelCodec(finer, reads=codec.reads)
         data, after = codec.encode(change, state, rng, lossless, relative)
@@ -132,14 +138,9 @@ def compressed(
     return Change(data, after, arrives, checked_down(*arrays))
 
 
-def _missing(model: Tensors, arrives: Tensors, layout: Layout) -> float:
-    """Return the squared distance between two models over the first's squared norm."""
-    sizes, missing = 0.0, 0.0
-    for name in layout:
-        size, error = (
-            float(torch.linalg.vector_norm(x, dtype=torch.float64)) ** 2
-            for x in (model[name], arrives[name] - model[name])
-        )
-        sizes += size
-        missing += error
-    return missing / sizes if sizes else 0.0
+def _squared_norm(tensors: Iterable[Tensor]) -> float:
+    """Return the sum of the squares of all entries, computed in float64."""
+    total = 0.0
+    for x in tensors:
+        total += float(torch.linalg.vector_norm(x, dtype=torch.float64)) ** 2
+    return total

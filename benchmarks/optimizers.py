@@ -144,13 +144,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
             missing = {round_: list[float]() for round_ in SHOWN}
             sent, dense = list[int](), list[int]()
             for seed in range(options.seeds):
-                whole, *_ = train(model, optimizer, seed, "identity()")
+                baseline, *_ = train(model, optimizer, seed, "identity()")
                 found, up, up_dense = train(
                     model, optimizer, seed, options.uplink, options.downlink
                 )
                 sent, dense = sent + up, dense + up_dense
                 for round_, points in missing.items():
-                    points.append(whole[round_ - 1] - found[round_ - 1])
+                    points.append(baseline[round_ - 1] - found[round_ - 1])
             table.add_row(
                 model,
                 optimizer,

@@ -20,7 +20,7 @@ from ..wire.ways import Way
 #: Largest normalized squared error (NMSE) of the model that a client receives; ordinary
 #: networks stay below 0.01. A delta that would exceed it is encoded again with more
 #: bytes. This happens, for example, with adapters that are initialized to zero.
-_MOST_MISSING = 0.015
+_MAX_MODEL_NMSE = 0.015
 
 
 def difference(model: Tensors, reference: Tensors, layout: Layout) -> dict[str, Tensor]:
@@ -115,27 +115,27 @@ def compressed(
         return None
     others = layout.keys() - lossless - named_by(codec.patterns, layout)
     data, after = codec.encode(change, state, rng, lossless, relative)
-    arrives = moved(reference, data, layout)
+    decoded = moved(reference, data, layout)
     if not checks:
-        return Change(data, after, arrives)
+        return Change(data, after, decoded)
     size = 0.0 if codec.common is None else _squared_norm(model[n] for n in layout)
 
     def nmse_of(other: Tensors) -> float:
         errors = (other[name] - model[name] for name in layout)
         return _squared_norm(errors) / size if size else 0.0
 
-    missing = nmse_of(arrives)
-    if missing > _MOST_MISSING:
+    error = nmse_of(decoded)
+    if error > _MAX_MODEL_NMSE:
         # A far larger error means that most of the model is new in every round, as in
         # matrix factorization, so later deltas do not correct the error. The new target
         # is therefore below the limit by the same factor as the error was above it.
-        nmse = _MOST_MISSING**2 / missing / nmse_of(reference)
+        nmse = _MAX_MODEL_NMSE**2 / error / nmse_of(reference)
         finer = Waterfill(nmse=min(max(nmse, LEAST_ERROR), 0.9))
         codec = ModelCodec(finer, reads=codec.reads)
         data, after = codec.encode(change, state, rng, lossless, relative)
-        arrives = moved(reference, data, layout)
-    arrays = ({name: x[name].numpy() for name in others} for x in (model, arrives))
-    return Change(data, after, arrives, checked_down(*arrays))
+        decoded = moved(reference, data, layout)
+    arrays = ({name: x[name].numpy() for name in others} for x in (model, decoded))
+    return Change(data, after, decoded, checked_down(*arrays))
 
 
 def _squared_norm(tensors: Iterable[Tensor]) -> float:

@@ -69,14 +69,14 @@ def follow(
     WireError
         If the message is corrupted.
     """
-    before, begins = _ours(memory, request), bool(sent.manifest.new)
+    before, begins = _stored_reference(memory, request), bool(sent.manifest.new)
     if begins:  # for clients without a reference
         base = sent.links[0].before if sent.links else sent.reference
         own = {} if base == ZERO_MODEL else initial()
-        tensors = {n: _like(t, own.get(n)) for n, t in sent.manifest.new.items()}
+        tensors = {n: _or_zeros(t, own.get(n)) for n, t in sent.manifest.new.items()}
         before = replace(before, base=base, tensors=tensors, state={})
-    model = whole if sent.is_whole else _model_in(before)
-    lossy, exactly = split_layout(layout_of(model), request.exact)
+    model = whole if sent.is_whole else _with_exact_arrays(before)
+    lossy, exact = split_layout(layout_of(model), request.exact)
     if sent.is_whole:
         computed = fingerprint({name: model[name] for name in lossy})
         if computed != sent.reference:
@@ -86,41 +86,41 @@ def follow(
             )
             raise WireError(msg)
     else:
-        model |= _followed(before, sent, lossy, whole if begins else None)
+        model |= _advance_reference(before, sent, lossy, whole if begins else None)
         same, bits = sent.manifest.unchanged, sent.manifest.bits
-        moved_on = {n: t for n, t in exactly.items() if n not in same}
-        model |= decode_exact(sent.exact, moved_on, bits)
-    shown = model | moved(model, sent.rest, lossy) if sent.rest else model
+        changed = {n: t for n, t in exact.items() if n not in same}
+        model |= decode_exact(sent.exact, changed, bits)
+    reconstructed = model | moved(model, sent.rest, lossy) if sent.rest else model
     is_new = sent.is_whole or begins
     if before.base == sent.reference and not is_new:
-        return before, shown
+        return before, reconstructed
     # Clients with the same reference share one file, regardless of when they joined.
     # The exact arrays differ between messages, so they are stored outside that file.
     state = notes if is_new else before.state
-    state = state | {_EXACT + name: model[name] for name in exactly}
-    empty = {name: model[name].new_empty(0) for name in exactly}
+    state = state | {_EXACT + name: model[name] for name in exact}
+    empty = {name: model[name].new_empty(0) for name in exact}
     return replace(
         before,
         seen=request.ticket,
         base=sent.reference,
         tensors=model | empty,
         state=state,
-    ), shown
+    ), reconstructed
 
 
-def _model_in(memory: Memory) -> dict[str, Tensor]:
+def _with_exact_arrays(memory: Memory) -> dict[str, Tensor]:
     """Return a stored reference together with its exact arrays."""
     return {n: memory.state.get(_EXACT + n, x) for n, x in memory.tensors.items()}
 
 
-def _like(layout: TensorLayout, tensor: Tensor | None) -> Tensor:
+def _or_zeros(layout: TensorLayout, tensor: Tensor | None) -> Tensor:
     """Return the tensor if it has this shape and dtype, and zeros otherwise."""
     if tensor is None or layout_of({"": tensor})[""] != layout:
         return torch.zeros(layout.shape, dtype=layout.dtype)
     return tensor
 
 
-def _ours(memory: Memory | None, request: Request) -> Memory:
+def _stored_reference(memory: Memory | None, request: Request) -> Memory:
     """Return this run's stored reference, or an empty one; reject a stale request."""
     if memory is None or (memory.fid, memory.feedback) != (request.fid, REFERENCE):
         return Memory(request.fid, REFERENCE)
@@ -133,7 +133,7 @@ def _ours(memory: Memory | None, request: Request) -> Memory:
     return memory
 
 
-def _followed(
+def _advance_reference(
     before: Memory, sent: Broadcast, layout: Layout, whole: Tensors | None
 ) -> dict[str, Tensor]:
     """Advance the stored reference to the server's."""

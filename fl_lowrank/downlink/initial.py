@@ -61,8 +61,8 @@ class InitialModel:
             Fingerprints of each client's own initial arrays.
         """
         size = num_bytes(layout_of(model)) * len(own)
-        lacking = sum(_size(model, self._other(has)) for has in own)
-        return bool(self.arrays) and lacking <= START_RATIO * size
+        missing_bytes = sum(_size(model, self._differing_names(has)) for has in own)
+        return bool(self.arrays) and missing_bytes <= START_RATIO * size
 
     def missing(
         self, client: str, own: Collection[int], chain: ReferenceChain
@@ -74,7 +74,7 @@ class InitialModel:
         """
         if not self.arrays or not own or chain.num_bytes < LEAST_BYTES:
             return None
-        other = self._other(own)
+        other = self._differing_names(own)
         if other and not self._has_logged:
             self._has_logged = True
             size = _size(chain.tensors, other) / 1e6
@@ -86,7 +86,7 @@ class InitialModel:
         needed = _size(chain.tensors, other) + sum(len(link.data) for link in links)
         return other if needed < chain.num_bytes else None
 
-    def _other(self, own: Collection[int]) -> frozenset[str]:
+    def _differing_names(self, own: Collection[int]) -> frozenset[str]:
         return frozenset(name for name, x in self.arrays.items() if x not in own)
 
     def plain(self) -> list[Any]:

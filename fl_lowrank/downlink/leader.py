@@ -166,9 +166,9 @@ class Downlink:
     why_whole: str = ""
     _reports: Reports = field(default_factory=Reports)
     _lineage: Lineage = field(default_factory=Lineage)
-    _form: list[tuple[str, TensorLayout]] = field(default_factory=list)
+    _layout: list[tuple[str, TensorLayout]] = field(default_factory=list)
     _sent: dict[object, ModelMessage] = field(default_factory=dict)
-    _exactly: dict[str, Tensor] | None = None
+    _exact_arrays: dict[str, Tensor] | None = None
     #: Reference of each client's last message, and whether that was uncompressed.
     _unanswered: dict[str, tuple[int, bool]] = field(default_factory=dict)
 
@@ -280,16 +280,16 @@ class Downlink:
         """
         if not clients:
             return []
-        self._limit(min(clients.values()))
+        self._lower_protocol_version(min(clients.values()))
         self.asked += len(clients)
         # A few clients may evaluate a model before many train it, so the size of the
         # previous broadcast counts too.
         present, self.last_asked = max(len(clients), self.last_asked), len(clients)
         if number != self.number or self.chain is None:
             own = [having.get(client, ()) for client in clients]
-            self._follow(number, read(), max(num_nodes - present, 0), own)
+            self._encode_delta(number, read(), max(num_nodes - present, 0), own)
         chain = self.chain
-        assert chain is not None  # set by `_follow`
+        assert chain is not None  # set by `_encode_delta`
         sent = []
         for client, level in clients.items():
             held, missing = self.held.get(client, 0), None
@@ -299,13 +299,13 @@ class Downlink:
             links = chain.since(held) if held or level >= levels.ZERO_MODEL else None
             if self.refusals.get(client, 0) >= MAX_REFUSALS:
                 links = None
-            knows = level >= levels.MANIFESTS  # manifests list the unchanged arrays
-            message = self._written(chain, read, links, knows, missing)
+            reads_manifests = level >= levels.MANIFESTS
+            message = self._build_message(chain, read, links, reads_manifests, missing)
             self._unanswered[client] = message.reference, message.is_whole
             sent.append(message)
         return sent
 
-    def _limit(self, reads: int) -> None:
+    def _lower_protocol_version(self, reads: int) -> None:
         """Lower the protocol version if needed, and drop deltas in newer formats."""
         if reads < self.reads:
             self.reads = reads
@@ -337,7 +337,7 @@ class Downlink:
         log(INFO, "Compressed: %s will be sent the uncompressed model", client)
         return True
 
-    def _follow(
+    def _encode_delta(
         self,
         number: int,
         tensors: dict[str, Tensor],
@@ -345,29 +345,33 @@ class Downlink:
         own: Sequence[Collection[int]] = (),
     ) -> None:
         """Compress the delta to a new model, and advance the reference if it pays."""
-        model, lossy, self._exactly = self._split(tensors)
-        exact_prints = fingerprints(self._exactly)
-        self.constant = dict(self.constant.items() & exact_prints.items())
+        model, lossy, self._exact_arrays = self._split(tensors)
+        exact_fingerprints = fingerprints(self._exact_arrays)
+        self.constant = dict(self.constant.items() & exact_fingerprints.items())
         self.number, self.rest = number, b""
         self._sent.clear()
         # After a resume, only the layout of the compressed arrays is known.
-        before, self._form = self._form, [*layout_of(tensors).items()]
+        before, self._layout = self._layout, [*layout_of(tensors).items()]
         if self.whole:
-            self._start(ReferenceChain(model), exact_prints)
+            self._start_chain(ReferenceChain(model), exact_fingerprints)
             return
         chain = self.chain
         prefixes = [record.prefix for record in self.records if record.prefix]
         text = self.codec.at(number + 1)
         codec = ModelCodec(text, reads=self.reads, apart=prefixes)
         ruled = named_by(codec.patterns, lossy)
-        whole_names = {n for n in self.lossless & lossy.keys() if all_finite(model[n])}
-        whole_names -= ruled
+        lossless_names = {
+            n for n in self.lossless & lossy.keys() if all_finite(model[n])
+        }
+        lossless_names -= ruled
         # The reference tracks the model with the lossless arrays set to zero.
-        followed = model | {name: torch.zeros_like(model[name]) for name in whole_names}
+        tracked = model | {
+            name: torch.zeros_like(model[name]) for name in lossless_names
+        }
         if (
             chain is None
             or self._lineage.is_new
-            or before not in ([], self._form)
+            or before not in ([], self._layout)
             or [*layout_of(chain.tensors).items()] != [*layout_of(model).items()]
         ):
             initial = InitialModel.of(model, own)
@@ -376,49 +380,51 @@ class Downlink:
             # the server alternates between models with different layouts.
             is_first = chain is None and not is_known
             chain = (
-                ReferenceChain.near(followed, lossy, self.reads) if is_first else None
+                ReferenceChain.near(tracked, lossy, self.reads) if is_first else None
             )
             if chain is None or not chain.links:
                 chain = ReferenceChain(model)
                 initial.reference = chain.end
-            self._start(chain, exact_prints)
+            self._start_chain(chain, exact_fingerprints)
             self.initial = initial
             if chain.links:
-                self.rest = _whole_arrays(model, chain.tensors, lossy, whole_names)
+                self.rest = _encode_lossless_delta(
+                    model, chain.tensors, lossy, lossless_names
+                )
             return
         moves = num_absent <= CATCH_UP_RATIO * self.asked
-        moves = moves or any(bool(chain.tensors[name].any()) for name in whole_names)
+        moves = moves or any(bool(chain.tensors[name].any()) for name in lossless_names)
         change = compressed(
-            followed if moves else model,
+            tracked if moves else model,
             chain.tensors,
             lossy,
             codec,
             self.state,
             stream(self.seed, "downlink", number),
-            whole_names,
-            self.uneven - whole_names,
+            lossless_names,
+            self.uneven - lossless_names,
             checks=self.checks,
         )
         if change is None or len(change.data) >= chain.num_bytes:
-            self._start(ReferenceChain(model), exact_prints)
+            self._start_chain(ReferenceChain(model), exact_fingerprints)
             return
         uneven = {name for name, way in change.harmed.items() if way.why == "uneven"}
         if change.harmed.keys() - uneven - self.lossless or uneven - self.uneven:
             self.lossless |= change.harmed.keys() - uneven
             self.uneven |= uneven
-            self._follow(number, tensors, num_absent, own)
+            self._encode_delta(number, tensors, num_absent, own)
             return
         self.state = change.state
         if not moves:
             self.rest = change.data
             return
         chain.move(change.data, change.model)
-        self.rest = _whole_arrays(model, chain.tensors, lossy, whole_names)
+        self.rest = _encode_lossless_delta(model, chain.tensors, lossy, lossless_names)
         self.asked = 0
         known = {chain.end, *(link.before for link in chain.links)}
         self.held = {c: held for c, held in self.held.items() if held in known}
 
-    def _start(self, chain: ReferenceChain, constant: dict[str, int]) -> None:
+    def _start_chain(self, chain: ReferenceChain, constant: dict[str, int]) -> None:
         """Switch to a new reference, which no client holds yet."""
         self.chain = chain
         self.constant = constant
@@ -434,12 +440,12 @@ class Downlink:
         lossy, exact = split_layout(layout_of(tensors), self.exact)
         return {k: tensors[k] for k in lossy}, lossy, {k: tensors[k] for k in exact}
 
-    def _written(
+    def _build_message(
         self,
         chain: ReferenceChain,
         read: Callable[[], dict[str, Tensor]],
         links: tuple[Link, ...] | None,
-        knows: bool,
+        reads_manifests: bool,
         missing: frozenset[str] | None,
     ) -> ModelMessage:
         """Build a message, cached for all clients that hold the same reference.
@@ -447,21 +453,27 @@ class Downlink:
         For a client that starts from its own initial arrays, ``missing`` names the
         arrays that it still needs.
         """
-        key = -1 if links is None else len(links), knows, missing
+        key = -1 if links is None else len(links), reads_manifests, missing
         if key not in self._sent:
-            if self._exactly is None:  # resumed between two broadcasts of one model
-                _, _, self._exactly = self._split(read())
-            exactly = self._exactly
+            if (
+                self._exact_arrays is None
+            ):  # resumed between two broadcasts of one model
+                _, _, self._exact_arrays = self._split(read())
+            exact_arrays = self._exact_arrays
             beside = {name: chain.tensors[name] for name in missing or ()}
             sent = Broadcast(chain.end, chain.num_bytes, rest=self.rest)
             if links is None:
                 sent = replace(sent, is_whole=True, manifest=Manifest(self.records))
-                beside = chain.tensors | exactly
+                beside = chain.tensors | exact_arrays
             else:
                 begins = bool(links) and links[0].before == ZERO_MODEL
                 begins = begins or missing is not None
-                same = frozenset(self.constant) if knows and not begins else frozenset()
-                moved = {n: x for n, x in exactly.items() if n not in same}
+                same = (
+                    frozenset(self.constant)
+                    if reads_manifests and not begins
+                    else frozenset()
+                )
+                moved = {n: x for n, x in exact_arrays.items() if n not in same}
                 data, bits = encode_exact(moved, self.reads)
                 new = layout_of(read()) if begins else {}
                 pairs = self.pairs & new.keys()
@@ -473,7 +485,7 @@ class Downlink:
         return self._sent[key]
 
 
-def _whole_arrays(
+def _encode_lossless_delta(
     model: Tensors, reference: Tensors, lossy: Layout, names: Collection[str]
 ) -> bytes:
     """Encode a lossless delta for the arrays that the reference does not track."""

@@ -18,18 +18,18 @@ from ..types import Tensors
 from ..wire.payloads import TensorLayout
 
 #: Number of recent models that are remembered.
-_MOST = 16
+_HISTORY_LENGTH = 16
 #: A model descends from an earlier one if its squared distance to that model is below
 #: this fraction of its squared distance to the tracked model. Training that oscillates
 #: around a minimum stays above this threshold.
-_NEARER = 0.1
+_DESCENT_THRESHOLD = 0.1
 
 
 @dataclass(frozen=True)
 class _Sent:
     """Sampled entries of a sent model, and whether the reference tracked it."""
 
-    form: list[tuple[str, TensorLayout]]
+    layout: list[tuple[str, TensorLayout]]
     entries: Entries
     is_followed: bool
 
@@ -49,20 +49,22 @@ class Lineage:
 
     is_followed: bool = True
     is_new: bool = False
-    _last: deque[_Sent] = field(default_factory=lambda: deque(maxlen=_MOST))
+    _history: deque[_Sent] = field(
+        default_factory=lambda: deque(maxlen=_HISTORY_LENGTH)
+    )
 
     def add(self, model: Tensors) -> None:
         """Record a model that is about to be sent, and decide whether to track it."""
-        form = [*layout_of(model).items()]
+        layout = [*layout_of(model).items()]
         parts = [sample(x.numpy()) for x in model.values()]
         entries = np.nan_to_num(np.concatenate([np.empty(0), *parts]))
-        alike = [sent for sent in self._last if sent.form == form]
-        reference = next((s for s in reversed(self._last) if s.is_followed), None)
+        comparable = [sent for sent in self._history if sent.layout == layout]
+        reference = next((s for s in reversed(self._history) if s.is_followed), None)
         self.is_followed, self.is_new = True, False
-        if alike:
-            squares = {id(s): np.sum((s.entries - entries) ** 2) for s in alike}
-            nearest = min(reversed(alike), key=lambda sent: squares[id(sent)])
+        if comparable:
+            squares = {id(s): np.sum((s.entries - entries) ** 2) for s in comparable}
+            nearest = min(reversed(comparable), key=lambda sent: squares[id(sent)])
             least = squares[id(nearest)]
-            if _NEARER * squares.get(id(reference), np.inf) > least:
-                self.is_followed = self.is_new = nearest is self._last[-1]
-        self._last.append(_Sent(form, entries, self.is_followed))
+            if _DESCENT_THRESHOLD * squares.get(id(reference), np.inf) > least:
+                self.is_followed = self.is_new = nearest is self._history[-1]
+        self._history.append(_Sent(layout, entries, self.is_followed))

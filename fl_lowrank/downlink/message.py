@@ -34,10 +34,10 @@ from ..wire.requests import VERSION
 MAX_LINKS = 256
 
 _MAGIC = b"FD"
-_HEAD = struct.Struct("<BQQHQQ")
-_HEAD_START = 3  # after magic and version
+_HEADER = struct.Struct("<BQQHQQ")
+_HEADER_START = 3  # after magic and version
 _LINK = struct.Struct("<QQ")
-_DESCRIBED = 2  # flag: a manifest precedes the exact arrays
+_HAS_MANIFEST = 2  # flag: a manifest precedes the exact arrays
 
 
 @dataclass(frozen=True)
@@ -88,8 +88,8 @@ class Broadcast:
     def pack(self) -> bytes:
         """Serialize the header, its checksum and the payloads."""
         exact = self.manifest.framed() + self.exact if self.manifest else self.exact
-        head = _HEAD.pack(
-            int(self.is_whole) | _DESCRIBED * bool(self.manifest),
+        header = _HEADER.pack(
+            int(self.is_whole) | _HAS_MANIFEST * bool(self.manifest),
             self.reference,
             self.model_bytes,
             len(self.links),
@@ -98,19 +98,19 @@ class Broadcast:
         )
         table = [_LINK.pack(link.before, len(link.data)) for link in self.links]
         payloads = [*(link.data for link in self.links), self.rest, exact]
-        sealed = seal(head, *table, magic=_MAGIC, version=VERSION)
+        sealed = seal(header, *table, magic=_MAGIC, version=VERSION)
         return b"".join([sealed, *payloads])
 
     @staticmethod
     def unpack(data: bytes) -> Broadcast:
         """Parse a broadcast; raise `WireError` if the data are invalid."""
-        num_links, end = 0, _HEAD_START + _HEAD.size
+        num_links, end = 0, _HEADER_START + _HEADER.size
         if len(data) >= end:
-            num_links = _HEAD.unpack_from(data, _HEAD_START)[3]
+            num_links = _HEADER.unpack_from(data, _HEADER_START)[3]
         end += num_links * _LINK.size + CHECKSUM_SIZE
-        head = open_sealed(data[:end], _MAGIC, VERSION)
-        flags, reference, model_bytes, _, change_bytes, exact = _HEAD.unpack(
-            head.take(_HEAD.size)
+        header = open_sealed(data[:end], _MAGIC, VERSION)
+        flags, reference, model_bytes, _, change_bytes, exact = _HEADER.unpack(
+            header.take(_HEADER.size)
         )
         is_whole = bool(flags & 1)
         if flags > 3 or (is_whole and num_links) or num_links > MAX_LINKS:
@@ -119,18 +119,18 @@ class Broadcast:
                 "the message is corrupted or from a newer release"
             )
             raise WireError(msg)
-        table = head.take(num_links * _LINK.size)
+        table = header.take(num_links * _LINK.size)
         reader = Reader(data, end)
         links = tuple(
             Link(before, reader.take(length))
             for before, length in _LINK.iter_unpack(table)
         )
-        change, exactly = reader.take(change_bytes), reader.take(exact)
+        change, exact_data = reader.take(change_bytes), reader.take(exact)
         reader.finish()
         manifest = Manifest()
-        if flags & _DESCRIBED:
-            manifest, after = Manifest.split(exactly)
-            exactly = bytes(after)
+        if flags & _HAS_MANIFEST:
+            manifest, after = Manifest.split(exact_data)
+            exact_data = bytes(after)
         return Broadcast(
-            reference, model_bytes, is_whole, links, change, exactly, manifest
+            reference, model_bytes, is_whole, links, change, exact_data, manifest
         )

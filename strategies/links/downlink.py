@@ -87,8 +87,8 @@ def begin(
         return None
     layout = layout_of_views(views_of(arrays))
     if is_usual:
-        was_whole = bool(state) and state.get("downlink") is None
-        if was_whole or num_bytes(layout) < LEAST_BYTES:
+        was_uncompressed = bool(state) and state.get("downlink") is None
+        if was_uncompressed or num_bytes(layout) < LEAST_BYTES:
             return None
     check(codec, layout, exact)
     return Downlink(codec, tuple(exact), seed)
@@ -151,7 +151,7 @@ def send(
     whole : bool
         Whether the model must be sent losslessly.
     """
-    model = _most_common([asked[client].sent for client in messages])
+    model = _majority_model([asked[client].sent for client in messages])
     if model is None:
         advice.of_whole_models("own", asked.values())
         return
@@ -204,7 +204,7 @@ def lossy_names(
     return [name for name in codec.lossy_names(lossy) if name not in lossless]
 
 
-def _most_common(models: Sequence[Model]) -> Model | None:
+def _majority_model(models: Sequence[Model]) -> Model | None:
     """Return the model that makes up more than half of the models, if there is one.
 
     This is the linear-time majority vote of R. S. Boyer and J S. Moore, "MJRTY: A Fast

@@ -12,7 +12,7 @@ from ..matching import reply_bytes
 from ..replies import Answer
 
 #: The step is reset if the number of compressed values grows by more than this factor.
-_FEW = 10
+_RESET_FACTOR = 10
 
 
 @dataclass
@@ -28,8 +28,8 @@ class Steering:
     """
 
     step: CommonStep | AbsoluteStep = field(default_factory=CommonStep)
-    _most: int = 0  # largest number of values that a client has compressed
-    _renewed: int = 0  # round of the last reset, whose replies used the old step
+    _max_numel: int = 0  # largest number of values that a client has compressed
+    _reset_round: int = 0  # round of the last reset, whose replies used the old step
     _options: tuple[int, dict[str, float]] = 0, {}
 
     def options(self, round_: int, codec: ModelCodec) -> dict[str, float]:
@@ -51,16 +51,19 @@ class Steering:
         """
         asked, reply, layout = answer.asked, answer.reply, answer.parts.lossy
         numel = sum(t.numel for t in layout.values())
-        if 0 < _FEW * self._most < numel:
-            self.step, self._renewed = CommonStep(), asked.round
+        if 0 < _RESET_FACTOR * self._max_numel < numel:
+            self.step, self._reset_round = CommonStep(), asked.round
             self._options = 0, {}
-        self._most = max(numel, self._most)
-        tells = asked.round != self._renewed and _FEW * numel >= self._most
-        if not tells or asked.request.zero_step:
+        self._max_numel = max(numel, self._max_numel)
+        is_informative = (
+            asked.round != self._reset_round
+            and _RESET_FACTOR * numel >= self._max_numel
+        )
+        if not is_informative or asked.request.zero_step:
             return
-        codec, heads = ModelCodec(asked.request.codec), 0
+        codec, header_bytes = ModelCodec(asked.request.codec), 0
         if self.step.counts_heads_of(codec):
             parts = len(reply.lossy) + len(reply.exact)
-            heads = len(reply_bytes(answer.message)) - parts
-        sizes = sizes_over_asked(codec, reply.lossy, layout, heads)
+            header_bytes = len(reply_bytes(answer.message)) - parts
+        sizes = sizes_over_asked(codec, reply.lossy, layout, header_bytes)
         self.step.hear(asked.request, reply.manifest, *sizes)

@@ -91,7 +91,7 @@ class Following(Client):
         )
 
 
-def test_it_follows_and_answers_relative_to_what_it_was_given() -> None:
+def test_the_update_is_relative_to_the_reconstructed_model() -> None:
     client = Following()
     assert not client.start().has_error()
     reply = reply_in(client.send(CHAIN.pack()))
@@ -117,7 +117,7 @@ def test_evaluation_follows_too() -> None:
     )
 
 
-def test_one_who_holds_nothing_says_so() -> None:
+def test_a_client_without_a_reference_reports_it() -> None:
     client = Following()
     answer = client.send(CHAIN.pack())
     assert "has no reference model for this run" in answer.error.reason

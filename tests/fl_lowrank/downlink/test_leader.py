@@ -52,7 +52,7 @@ def leader(text: str = WATERFILL) -> Downlink:
     return Downlink(parse_scheduled(text), (), 0)
 
 
-def test_arrays_that_bear_no_loss_arrive_as_they_are() -> None:
+def test_arrays_that_must_be_lossless_arrive_unchanged() -> None:
     """Shares by their numbers, others as most clients tell; the rest is compressed."""
     client = Client(leader())
     told = Manifest(ways={"factors": Way("lossless", "positive"), "mask": Way("exact")})
@@ -126,7 +126,7 @@ def test_the_reference_moves_in_each_round_if_all_train_and_few_evaluate() -> No
         assert len(server.chain.links) == number + 1
 
 
-def test_bytes_grow_steadily_with_what_a_client_would_lack() -> None:
+def test_delta_size_grows_smoothly_with_the_model_error() -> None:
     """A little above the limit a change took as many as a first model."""
     x, noise = (normal(100, 100, seed=seed) for seed in (0, 1))
     codec, sizes = ModelCodec("waterfill(ratio=0.02)"), []
@@ -155,11 +155,11 @@ def test_bytes_grow_steadily_with_what_a_client_would_lack() -> None:
         (torch.full((3, 3), float("-inf")), False),
     ],
 )
-def test_numbers_that_are_no_weights_are_known(x: Tensor, *, wanted: bool) -> None:
+def test_arrays_that_are_not_weights_are_detected(x: Tensor, *, wanted: bool) -> None:
     assert is_no_weight(x.numpy()) == wanted
 
 
-def test_models_that_take_turns_have_lines_of_their_own() -> None:
+def test_alternating_models_have_separate_lineages() -> None:
     """The first of each is unknown; then one goes on, and the others travel whole."""
     lineage, found = Lineage(), []
     for number in range(9):
@@ -169,7 +169,7 @@ def test_models_that_take_turns_have_lines_of_their_own() -> None:
     assert found == [True] * 3 + [False, False, True] * 2
 
 
-def test_one_who_walks_on_is_followed() -> None:
+def test_a_steadily_moving_model_is_tracked() -> None:
     lineage, x = Lineage(), normal(300)
     for number in range(40):
         x = x + normal(300, seed=number) - 0.9 * (number % 2) * normal(300, seed=number)

@@ -19,7 +19,7 @@ HEAD_BYTES = 38 + 3 * 16 + 4
 
 
 @pytest.mark.parametrize("sent", [SENT, WHOLE, Broadcast(1, 0)])
-def test_what_is_written_is_read(sent: Broadcast) -> None:
+def test_broadcast_round_trips(sent: Broadcast) -> None:
     assert Broadcast.unpack(sent.pack()) == sent
 
 
@@ -45,7 +45,7 @@ def test_every_flipped_bit_of_the_head_is_refused() -> None:
             Broadcast.unpack(bytes(changed))
 
 
-def test_what_makes_no_sense_is_refused() -> None:
+def test_an_invalid_header_is_rejected() -> None:
     many = replace(SENT, links=LINKS[:1] * (MAX_LINKS + 1))
     for sent in (replace(SENT, is_whole=True), many):
         with pytest.raises(WireError, match="invalid header"):

@@ -74,7 +74,7 @@ def a_chain(
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("codec", CODECS)
-def test_all_who_follow_hold_the_same_bits(codec: str) -> None:
+def test_all_clients_hold_identical_references(codec: str) -> None:
     chain, references = a_chain(codec, 5)
     assert len({fingerprint(r) for r in references}) == 6
     for place, held in enumerate(references):
@@ -93,7 +93,7 @@ def test_the_distance_to_a_model_that_stands_still_shrinks_to_nothing() -> None:
         torch.testing.assert_close(chain.tensors[name], value, rtol=eps, atol=eps)
 
 
-def test_a_reference_of_halves_moves_on_their_grid() -> None:
+def test_a_half_precision_reference_keeps_its_dtype() -> None:
     x, w = model(1), model(0)
     data = encoded("*: ecsq(nmse=0.1)", x, w, 0)
     after = moved(w, data, LAYOUT)
@@ -127,7 +127,7 @@ def test_any_other_bit_gives_another_fingerprint() -> None:
     assert fingerprint(model(0) | {"weight": w.T.contiguous().T}) in found
 
 
-def test_a_stranger_to_the_chain_is_refused() -> None:
+def test_a_reference_outside_the_chain_is_rejected() -> None:
     chain, references = a_chain("*: topk(fraction=0.2)", 3)
     stranger = model(5)
     with pytest.raises(ProtocolError, match="one of the 4 reference models"):
@@ -164,7 +164,7 @@ def test_moves_are_kept_until_they_are_larger_than_the_model() -> None:
     assert chain.since(0) is None
 
 
-def test_a_client_never_has_to_decode_more_than_so_many(
+def test_the_number_of_links_is_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert shared_model.MAX_LINKS == message.MAX_LINKS
@@ -173,14 +173,14 @@ def test_a_client_never_has_to_decode_more_than_so_many(
     assert len(chain.links) == 4
 
 
-def test_a_move_by_nothing_is_none() -> None:
+def test_a_zero_delta_adds_no_link() -> None:
     chain, _ = a_chain("*: topk(fraction=0.2)", 2)
     before, links = chain.end, list(chain.links)
     move(chain, encoded("*: topk(fraction=0.2)", chain.tensors, chain.tensors, 0))
     assert (chain.end, chain.links) == (before, links)
 
 
-def test_going_back_to_an_earlier_model_is_no_way_round() -> None:
+def test_a_repeated_reference_uses_its_latest_position() -> None:
     """Of two places in the chain the later one is meant."""
     tensors = {"w": torch.zeros(64)}
     layout = layout_of(tensors)

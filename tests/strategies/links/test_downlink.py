@@ -152,7 +152,9 @@ def test_other_precisions(dtype: type[np.floating]) -> None:
 @pytest.mark.parametrize(
     "downlink", [None, "identity()", "*.bias: exact(); *: exact()"]
 )
-def test_without_one_messages_are_what_they_were(downlink: str | None) -> None:
+def test_messages_are_unchanged_without_downlink_compression(
+    downlink: str | None,
+) -> None:
     seen: list[list[bytes]] = [[], []]
     models = []
     for messages, options in zip(seen, ({}, {"downlink": downlink}), strict=True):
@@ -183,7 +185,9 @@ def test_without_one_messages_are_what_they_were(downlink: str | None) -> None:
         ({"downlink": DOWNLINK, "uplink": None}, "needs an uplink"),
     ],
 )
-def test_what_cannot_work_is_refused(options: dict[str, str], reason: str) -> None:
+def test_unusable_downlink_settings_are_rejected(
+    options: dict[str, str], reason: str
+) -> None:
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
     with pytest.raises(SettingError, match=reason):
         train(Compressed(FedAvg(), **({"uplink": UPLINK} | options)), grid=grid)

@@ -15,7 +15,7 @@ from tests.strategies.links.federation import DOWNLINK, UPLINK, inner, watched
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("what", ["head", "payload", "cut", "empty"])
-def test_damage_on_the_way_costs_one_turn(what: str) -> None:
+def test_a_corrupted_broadcast_costs_one_update(what: str) -> None:
     grid, oracle = watched()
     saw = grid.on_request
     done: list[int] = []

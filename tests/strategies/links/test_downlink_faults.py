@@ -136,7 +136,7 @@ def test_a_late_reply_does_not_tell_that_a_later_model_has_come() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("where", ["context", "file"])
-def test_references_agree_on_a_bad_day(where: str, tmp_path: Path) -> None:
+def test_references_agree_under_many_faults(where: str, tmp_path: Path) -> None:
     home = FileHome(tmp_path, durable=False) if where == "file" else None
     grid, oracle = watched(faults=network_faults(5, lose_memory=0.05), home=home)
     fid = []

@@ -40,7 +40,7 @@ def test_all_ends_hold_the_same_bits(lost: float) -> None:
     assert oracle.counts["whole"] == 0
 
 
-def test_it_takes_a_fifth_and_is_near() -> None:
+def test_the_first_broadcast_is_small_and_accurate() -> None:
     arrays = model()
     strategy = Compressed(
         FedAvg(fraction_evaluate=0.0), UPLINK, "ef(ahead=0)", downlink=DOWNLINK
@@ -55,7 +55,7 @@ def test_it_takes_a_fifth_and_is_near() -> None:
     assert error < 0.025 * np.linalg.norm(wanted)
 
 
-def test_clients_of_the_first_release_get_it_whole() -> None:
+def test_first_release_clients_get_an_uncompressed_initial_model() -> None:
     app = quadratic_app([FirstRelease()])
     grid = LoopbackGrid(app, NUM_NODES)
     strategy = Compressed(
@@ -67,7 +67,7 @@ def test_clients_of_the_first_release_get_it_whole() -> None:
     assert rows[0]["bytes_down"] >= rows[0]["bytes_down_dense"]
 
 
-def test_a_schedule_that_begins_without_loss_begins_so() -> None:
+def test_a_schedule_that_starts_lossless_sends_the_exact_initial_model() -> None:
     text = "steps(identity(), at=2, then=natural())"
     strategy = Compressed(
         FedAvg(fraction_evaluate=0.0), UPLINK, "ef(ahead=0)", downlink=text

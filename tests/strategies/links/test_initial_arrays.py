@@ -102,7 +102,7 @@ def test_the_first_model_takes_no_bytes() -> None:
     assert sent.given[0][1]["phases"].dtype == np.complex64
 
 
-def test_loops_over_the_grid_spare_it_too() -> None:
+def test_custom_loops_also_skip_the_initial_model() -> None:
     own = Federation(lambda context: pretrained())
     grid = CompressedGrid(own.grid, "identity()", downlink="natural()")
     train(inner(), grid=grid, arrays=pretrained(), num_rounds=1)
@@ -127,7 +127,7 @@ def test_who_has_another_head_is_sent_the_head() -> None:
     assert chain.links
 
 
-def test_who_has_another_model_is_sent_it() -> None:
+def test_a_client_with_another_model_receives_the_full_model() -> None:
     def initial(context: Context) -> ArrayRecord:
         arrays = pretrained()
         if partition_of(context) == 2:
@@ -142,7 +142,7 @@ def test_who_has_another_model_is_sent_it() -> None:
     assert len(own.given) == 2 * NUM_NODES
 
 
-def test_where_few_have_it_all_begin_near_it() -> None:
+def test_the_initial_model_is_compressed_if_few_clients_have_it() -> None:
     own = Federation(
         lambda context: pretrained() if partition_of(context) < 2 else record_of()
     )
@@ -164,7 +164,7 @@ def test_who_joins_later_is_sent_the_changes(tmp_path: Path) -> None:
     assert max(size for _, size, _ in own.sent) < 35_000
 
 
-def test_who_has_lost_it_meanwhile_is_sent_it() -> None:
+def test_a_client_that_lost_its_initial_arrays_receives_them() -> None:
     """Here every call gives another model, so that none is what was promised."""
     calls: list[int] = []
 

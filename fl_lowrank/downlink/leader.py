@@ -455,9 +455,7 @@ class Downlink:
         """
         key = -1 if links is None else len(links), reads_manifests, missing
         if key not in self._sent:
-            if (
-                self._exact_arrays is None
-            ):  # resumed between two broadcasts of one model
+            if self._exact_arrays is None:  # resumed between two broadcasts of a model
                 _, _, self._exact_arrays = self._split(read())
             exact_arrays = self._exact_arrays
             beside = {name: chain.tensors[name] for name in missing or ()}

@@ -181,7 +181,7 @@ def test_messages_are_unchanged_without_downlink_compression(
     ("options", "reason"),
     [
         ({"downlink": "randk(fraction=0.1)"}, r"downlink cannot use .* would grow"),
-        ({"downlink": "md_greedy(fraction=0.1)"}, "no samples"),
+        ({"downlink": "md_greedy(fraction=0.1)"}, "no data"),
         ({"downlink": DOWNLINK, "uplink": None}, "needs an uplink"),
     ],
 )

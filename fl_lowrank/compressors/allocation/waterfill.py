@@ -464,6 +464,8 @@ def _solve_for_step(
         step *= (aim / found) ** (1.0 / power)
         if not fine < step < coarse:
             step = _geometric_mean(fine, coarse)
+            if not fine < step < coarse:  # adjacent subnormal numbers
+                break
     return step
 
 

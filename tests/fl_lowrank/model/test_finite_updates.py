@@ -53,3 +53,16 @@ def test_any_finite_update_encodes(dtype: torch.dtype, data: st.DataObject) -> N
 def test_entropy_of_levels_too_far_apart_for_float32() -> None:
     levels = np.array([[-(2.0**25), 0.0, 1.0, 2.0**25], [0, 0, 1, 1]], np.float32)
     assert bits_of_levels(levels).tolist() == [2.0, 1.0]
+
+
+@pytest.mark.parametrize("largest", [1, 3, 40])
+@pytest.mark.parametrize("spec", SPECS)
+def test_step_search_ends_among_subnormal_numbers(spec: str, largest: int) -> None:
+    """The smallest steps of float64 have no other step between them."""
+    multiples = np.random.default_rng(0).integers(-largest, largest + 1, 3000)
+    update = {"w": torch.from_numpy(multiples * 5e-324)}
+    codec = ModelCodec(spec)
+    _, state = codec.encode(update, {}, rng.stream(0))
+    data, _ = codec.encode(update, state, rng.stream(1))
+    error = codec.decode(data, layout_of(update))["w"] - update["w"]
+    assert error.abs().max() <= update["w"].abs().max()

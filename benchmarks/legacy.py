@@ -215,7 +215,10 @@ class NoisyClient(NumPyClient):
 def serve_clients(pipe: Connection, compresses: bool) -> None:
     """Answer the calls of all clients until the server's process ends."""
     while True:
-        cid, name, ins = pipe.recv()
+        try:
+            cid, name, ins = pipe.recv()
+        except EOFError:
+            return
         client = NoisyClient().to_client()
         client = CompressedClient(client, name=cid) if compresses else client
         pipe.send(getattr(client, name)(ins))

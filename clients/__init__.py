@@ -1,4 +1,4 @@
-"""Mods for a ClientApp: they compress its replies, or mix its model with others."""
+"""The client side: mods that compress updates or mix models, and their storage."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Base class of the mods: takes the request out of a message and serves it."""
+"""The base class of the mods, which extracts a message's request and serves it."""
 
 from __future__ import annotations
 
@@ -36,36 +36,38 @@ from fl_lowrank.wire.requests import (
 
 from .storage import Home, client_key, home_of
 
-#: Whether another mod around this one is serving a request.
+#: Whether an outer mod is serving a request.
 _asked = ContextVar("_asked", default=False)
 _UNASKED = (
-    "{}: the server asks for nothing, so whole models are sent, uncompressed. If that "
-    "is not intended, wrap its strategy, and without uplink=None: Compressed(FedAvg()) "
-    "with CompressionMod, or Consensus(...) with ConsensusMod"
+    "{}: the server does not request compression, so models are sent uncompressed. If "
+    "that is not intended, wrap the server's strategy and do not set uplink=None: "
+    "Compressed(FedAvg()) for CompressionMod and CompressedClient, or Consensus(...) "
+    "for ConsensusMod"
 )
 #: Records by which the messages of Flower's legacy API are recognized.
 _LEGACY_RECORDS = frozenset(
     ("fitins.config", "evaluateins.config", "getpropertiesins.config")
 )
-#: Key of a record in a deployed client's Context. It maps each text that is logged once
-#: in a run to the last run that logged it.
+#: Key of a record in a deployed client's Context. It maps each message that is
+#: logged once per run to the last run that logged it.
 _LOGGED_KEY = "fl-lowrank-told"
 #: The same map for simulations, whose clients share this process.
 _logged: dict[str, str] = {}
 
 
 class RequestMod(ABC):
-    """Serves messages with a request; other messages pass unchanged.
+    """Serves messages that carry a request, and passes other messages on unchanged.
 
-    A request that cannot be served is answered with the reason.
+    A request that cannot be served is rejected with a reply that states the reason.
 
     Parameters
     ----------
     memory : Home, str or None
-        Where memories live: a home, the folder of a `FileHome`, or ``"auto"``.
+        Where the client's state is stored: a storage backend, the folder of a
+        `FileHome`, or ``"auto"``.
     """
 
-    #: Key of the request in a ConfigRecord, and of a record that holds nothing else.
+    #: The key of the request in a ConfigRecord, and of a record that holds only it.
     key: ClassVar[str]
 
     def __init__(self, memory: Home | str | None = "auto") -> None:
@@ -75,7 +77,7 @@ class RequestMod(ABC):
     def __call__(
         self, message: Message, context: Context, call_next: ClientAppCallable
     ) -> Message:
-        """Answer a message; coalesced ones get a coalesced reply. Flower calls this."""
+        """Answer a message; a coalesced message gets a coalesced reply."""
         call_next = device_of_app()(call_next)
         if not _LEGACY_RECORDS.isdisjoint(message.content):
             from fl_lowrank.legacy.mod import serve
@@ -95,14 +97,14 @@ class RequestMod(ABC):
     def _answer(
         self, message: Message, context: Context, call_next: ClientAppCallable
     ) -> Message:
-        """Take the request out of a message and serve it; the app never sees it."""
+        """Remove the request from a message, so the app never sees it, and serve it."""
         configs = message.content.config_records
         name = next((n for n, config in configs.items() if self.key in config), None)
         if name is None:
             return self._pass_on(message, context, call_next)
         data = configs[name].pop(self.key)
         if name == self.key and not configs[name]:
-            del message.content[name]  # the server added the record for us
+            del message.content[name]  # the server added the record for the request
         request, asked = None, _asked.set(True)
         try:
             request = Request.unpack(data if isinstance(data, bytes) else b"")
@@ -120,10 +122,9 @@ class RequestMod(ABC):
     def _pass_on(
         self, message: Message, context: Context, call_next: ClientAppCallable
     ) -> Message:
-        """Hand a message without a request to the app.
+        """Pass a message without a request to the app.
 
-        A model that is to be trained, from a server that asks nothing of any mod, is
-        logged once in a run.
+        Warns once per run if the server sends a model to train without any request.
         """
         is_asked = _asked.get() or any(
             name.startswith(REQUEST_KEY)
@@ -142,11 +143,11 @@ class RequestMod(ABC):
     def _refuse(
         self, message: Message, error: CompressionError, *, as_error: bool = False
     ) -> Message:
-        """Refuse a message with the reason, in an ordinary reply.
+        """Reject a message with an ordinary reply that states the reason.
 
-        Other mods around this one may read the reply's content. An error has none, and
-        the exceptions that they raise would hide the reason. But servers of the first
-        release read only errors.
+        An error reply has no content, so an outer mod that reads the content would
+        raise and hide the reason. ``as_error`` is for servers of the first release,
+        which understand only error replies.
         """
         reason = f"{type(self).__name__}: {error}"
         log(WARNING, "%s", reason)
@@ -164,30 +165,30 @@ class RequestMod(ABC):
         call_next: ClientAppCallable,
         request: Request,
     ) -> Message:
-        """Do what a request asks for."""
+        """Serve a train or evaluate request, and return the reply."""
 
     def _initial(self, context: Context) -> bytes:
-        """Tell which initial arrays the client has by itself, see `INITIAL_KEY`."""
+        """Return the fingerprints of the client's initial arrays; see `INITIAL_KEY`."""
         del context
         return b""
 
     def _register(
         self, message: Message, context: Context, request: Request
     ) -> Message:
-        """Tell the server who this client is, and which messages it reads.
+        """Reply with the client key, the version and the supported protocol level.
 
-        Mods of others that stand before this one, such as Flower's `arrays_size_mod`,
-        would find no arrays in a coalesced message. The client then asks for ordinary
-        messages.
+        A third-party mod that comes before this one, such as Flower's
+        `arrays_size_mod`, would find no arrays in a coalesced message. The client then
+        asks for ordinary messages.
         """
         ours = takewhile(lambda mod: isinstance(mod, RequestMod), running_mods())
         comes_first = any(mod is self for mod in ours)
-        # The server is wrapped, even if some of its messages travel as they are.
+        # The server is wrapped, so suppress the warning about uncompressed messages.
         _is_new(context, self._unasked)
         if not comes_first:
             text = (
-                "%s: other mods stand before it, so each array comes in an HTTP "
-                "request of its own; put it first in the ClientApp's mods to spare them"
+                "%s: other mods come before it, so each array needs its own HTTP "
+                "request; put it first in the ClientApp's mods to avoid these requests"
             )
             log(INFO, text, type(self).__name__)
         about = ConfigRecord(
@@ -198,7 +199,7 @@ class RequestMod(ABC):
             }
         )
         if not comes_first:
-            # Servers up to release 0.4 read the first alone.
+            # Servers up to release 0.4 read only "format".
             about["format"], about["own-format"] = COALESCED - 1, NEWEST
         initial = self._initial(context) if request.initial else b""
         if initial:  # Flower's mods cannot count empty values
@@ -207,7 +208,7 @@ class RequestMod(ABC):
 
 
 def _has_weights(message: Message) -> bool:
-    """Whether a message holds an array that could be compressed."""
+    """Return whether a message holds an array that could be compressed."""
     return any(
         array.dtype.startswith(("float", "complex"))
         or (not array.dtype and array.stype == NUMPY)  # as in the legacy API
@@ -217,16 +218,16 @@ def _has_weights(message: Message) -> bool:
 
 
 def tell_once(context: Context, level: int, text: str) -> None:
-    """Log a text once in a run."""
+    """Log a message once per run."""
     if _is_new(context, text):
         log(level, "%s", text)
 
 
 def _is_new(context: Context, text: str) -> bool:
-    """Note that a text was told in this run; give whether it is the first time.
+    """Record that a message was logged in this run; return whether it is new.
 
-    Each message to a deployed client is served by a new process, so the text is noted
-    in the client's Context.
+    A deployed client serves each message in a new process, so the record is kept in the
+    client's Context.
     """
     logged: MutableMapping[str, Any] = _logged
     if is_deployed():

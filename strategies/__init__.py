@@ -1,4 +1,4 @@
-"""What runs inside a ServerApp: strategies, and the byte ledger."""
+"""The server side: strategy and Grid wrappers, other strategies, and the ledger."""
 
 from __future__ import annotations
 

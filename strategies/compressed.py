@@ -1,4 +1,4 @@
-"""`Compressed`: any strategy of Flower, with compressed replies."""
+"""`Compressed`: wraps any Flower strategy to compress its updates and models."""
 
 from __future__ import annotations
 
@@ -48,114 +48,148 @@ if TYPE_CHECKING:
 
 #: Settings that can be read and set as attributes of the wrapper.
 _SETTINGS = frozenset(field.name for field in fields(Settings)) - {"who", "resume"}
-_ANEW = (
-    "Compressed: start() was given the model of the last start(), but begins a new "
-    "training, and first rounds take the most bytes. In a loop over start() leave the "
-    "strategy unwrapped, and wrap the Grid before the loop: grid = CompressedGrid(grid)"
+_START_IN_LOOP = (
+    "Compressed: start() was called with the result of the previous start(), but each "
+    "call begins a new run, and the first rounds of a run send the most bytes. To call "
+    "start() in a loop, leave the strategy unwrapped and wrap the Grid before the "
+    "loop: grid = CompressedGrid(grid)"
 )
 
 
 class Compressed(Strategy):
-    """Wraps a strategy so that clients send compressed updates.
+    """Wrap a Flower strategy so that updates and the global model are compressed.
 
-    ::
+    With the Message API (``flwr.serverapp.strategy``), add ``mods=[CompressionMod()]``
+    to the ClientApp, and write on the server::
 
         strategy = Compressed(FedAvg())
         result = strategy.start(grid=grid, initial_arrays=arrays, num_rounds=20)
 
-    and, in the ClientApp, ``mods=[CompressionMod()]``. It is the outermost wrapper:
-    ``Compressed(DifferentialPrivacyServerSideFixedClipping(FedAvg(), ...))``.
+    With the legacy API (``flwr.server.strategy``), wrap each client in
+    `fl_lowrank.clients.CompressedClient`, and use the wrapper in place of the
+    strategy::
 
-    Strategies that are linear in the updates (FedAvg, FedAvgM, FedProx, FedAdam,
-    FedYogi, FedAdagrad) get one reply with the mean update of the round. All others get
-    every reply, decoded; with a feedback that keeps a sum of memories, such as
-    ``"ef21"``, they need ``memory="per-node"``. A strategy with a ``start`` of its own
-    runs it over a `CompressedGrid`. Attributes of the inner strategy are read and set
-    there.
+        strategy = Compressed(fl.server.strategy.FedAvg())
+        fl.server.start_server(strategy=strategy, ...)
+
+    All settings are made here; each request carries them to the client. `Compressed`
+    must be the outermost wrapper, as in
+    ``Compressed(DifferentialPrivacyServerSideFixedClipping(FedAvg(), ...))``. The
+    attributes of the inner strategy can be read and set on the wrapper.
+
+    Strategies that need only the weighted mean of the updates (FedAvg, FedAvgM,
+    FedProx, FedAdam, FedYogi, FedAdagrad) receive one reply that holds this mean, which
+    saves server memory. All other strategies, and all legacy strategies, receive every
+    reply as a full model. A strategy that overrides ``start`` runs it over a
+    `CompressedGrid`.
 
     Parameters
     ----------
     inner : Strategy
-        The strategy that samples clients, averages and evaluates.
+        The strategy that samples clients, aggregates and evaluates, from either API.
     uplink : str or Compressor, optional
-        A compressor or rules, see `fl_lowrank.ModelCodec`. By default a hundredth of
-        the bytes, or more where an update would lose too much. Settings may be
-        schedules, as in ``"topk(fraction=cosine(0.5, 0.01, rounds=100))"``, see
-        `fl_lowrank.schedules`. ``None`` leaves all messages unchanged and only counts
-        their bytes.
+        The compressor of the clients' updates: a spec string such as
+        ``"topk(fraction=0.01)"``, rules by array name (see `fl_lowrank.ModelCodec`), or
+        a compressor object. Its parameters may follow schedules, as in
+        ``"topk(fraction=cosine(0.5, 0.01, rounds=100))"`` (see `fl_lowrank.schedules`).
+        The default targets 100x compression, and lets small messages grow to 7 kB to
+        meet an error target. For a strategy with ``server_momentum``, which amplifies
+        compression error, the default targets 40x. ``"identity()"`` sends updates
+        losslessly. ``None`` or ``"none"`` leaves all messages as in plain Flower, and
+        only counts their bytes.
     feedback : str
-        ``"ef"`` (default), ``"ef21"`` (for full participation), ``"plain"``, or one
-        of `fl_lowrank.feedback` with its settings, such as
-        ``"ef21sgdm(momentum=0.1)"``.
-        ``"diana"`` and ``"dasha"`` need unbiased compressors.
+        The error-feedback method, with optional settings as in
+        ``"ef21sgdm(momentum=0.1)"``; see `fl_lowrank.feedback`. With ``"ef"``, each
+        client keeps its compression error as a residual and sends it in later rounds.
+        ``"plain"`` keeps no residual. ``"ef21"``, ``"ef21sgdm"``, ``"diana"``,
+        ``"efdiana"`` and ``"dasha"`` also keep an aggregated feedback state on the
+        server (see ``memory``). ``"ef21"`` is an option for partial participation; with
+        full participation ``"ef"`` was more accurate in our benchmarks. ``"diana"`` and
+        ``"dasha"`` need unbiased compressors.
     downlink : bool, str or Compressor, optional
-        Compressor or rules for the models that clients are sent: they keep a reference
-        model and get its compressed changes, see `Downlink`. By default a hundredth of
-        the bytes, or more while the model changes fast. Models below 16 kB travel
-        whole, and all do if ``uplink`` compresses nothing, or if a resumed training
-        began so. True sends a fiftieth of any model; ``None`` or ``"identity()"``
-        sends whole ones.
-    exact : str or sequence of str
-        Patterns of arrays that travel exactly, besides integer arrays and running
-        statistics.
-    personal : str or sequence of str
-        Patterns of arrays that every client keeps for itself, such as a head of its
-        own: they are not sent, and the server leaves them as they were.
+        The compressor of the global model, in the same forms as ``uplink``. Clients
+        keep a reference model and receive compressed deltas against it. ``True``
+        targets 50x compression, and sends more while the model changes fast. ``"auto"``
+        selects the same compressor (33x for a strategy with ``server_momentum``), but
+        sends the model uncompressed if it is smaller than 16 kB, if the uplink is
+        lossless, or if a resumed run did so before. ``None``, ``False``, ``"none"`` and
+        ``"identity()"`` turn downlink compression off. For clients to train exactly the
+        global model, also set ``feedback="ef(ahead=0)"``.
+    exact : str, int or sequence
+        Arrays that are always sent losslessly, as name patterns such as ``"*.cov"``.
+        Integer arrays and BatchNorm running statistics are lossless in any case. In the
+        legacy API arrays have no names, so list their indices; -1 is the last array.
+    personal : str, int or sequence
+        Arrays that each client keeps for itself (personalization), such as a
+        classification head, selected as in ``exact``. Their updates are not sent, and
+        the server's copies stay unchanged.
     scale_key : str
-        Key of the local learning rate in the train config. Updates are divided by it
-        before they are stored, so that it may change from round to round.
+        The key of the clients' learning rate in the train config. Residuals are stored
+        divided by the learning rate, so that it may change between rounds. In the
+        legacy API the default also matches ``"learning_rate"`` and ``"learning-rate"``.
     linear : bool, optional
-        Whether ``inner`` uses only the weighted mean of the replies. By default known
-        for Flower's own strategies, and taken to be false for others.
+        Whether ``inner`` uses only the weighted mean of the replies, and can be given
+        that mean instead. By default this is true for the Flower strategies that do,
+        and false for custom aggregations. The legacy API ignores this setting.
     seed : int
-        Seed of sampling, and of all random numbers of compressors.
+        The seed of the compressors' random numbers, and of client sampling in the
+        Message API.
     node_timeout : float
-        Seconds to wait for enough nodes before the training ends with an error.
+        Seconds to wait for enough nodes before the run ends with an error. In the
+        legacy API, seconds to wait for a client's registration.
     checkpoint : str or Path, optional
-        A file that is replaced after every round, from which ``start(resume=...)``
-        continues. It takes the size of the model and of the inner strategy's arrays,
-        and twice the model more for feedbacks with a sum of memories, or for a
-        downlink.
+        A file that is replaced after every round, and from which a run can resume. It
+        is as large as the model plus the inner strategy's arrays. Downlink compression
+        or an aggregated feedback state adds two more models.
     resume : str or Path, optional
-        A checkpoint to continue from; the default of ``start(resume=...)``.
+        A checkpoint to resume from; the default of ``start(resume=...)``. In the legacy
+        API, the rounds that the checkpoint covers are skipped, so ``num_rounds``
+        remains the total number of rounds.
     memory : str
-        What the server keeps for feedbacks with a sum of memories. ``"sum"`` (default)
-        keeps only that sum, whatever the number of clients. ``"per-node"`` also keeps
-        every client's vectors, on disk. The mean is then over the clients that
-        answered, which suits sampled clients better; a lost memory costs only its own
-        client; and strategies that look at single replies can use such a feedback.
+        How the server stores the aggregated feedback state of ``"ef21"`` and similar
+        methods; it has no effect with ``"ef"`` or ``"plain"``. ``"sum"`` keeps only the
+        sum over all clients. ``"per-node"`` also keeps each client's vector on disk, so
+        a client that loses its state resets only itself, and strategies that need
+        individual updates can use these methods. It averages over the clients that
+        replied, which was less accurate under partial participation in our benchmarks.
+        Legacy strategies and those that override ``start`` always use ``"per-node"``.
     memory_dir : str or Path, optional
-        Folder of these vectors; by default beside the checkpoint, or a temporary
-        folder.
+        The folder of the vectors of ``memory="per-node"``. By default it is next to the
+        checkpoint, or a temporary folder if there is no checkpoint.
     evict_after : int, optional
-        Rounds without an applied reply after which a client is taken out of the sum. In
-        mode ``"sum"`` that resets all memories.
+        The number of rounds without an accepted update after which a client is removed
+        from the aggregated feedback state. With ``memory="sum"`` this resets the state
+        of all clients. It has no effect with ``"ef"`` or ``"plain"``.
     max_norm : float, optional
-        Replies are left out, logged and counted in the ledger if their norm for each
-        example is more than this many times the median of the last ones, and that of
-        the other clients' in the round. If the uplink has sketches, their norms are
-        known only after they are summed, and are not checked. ``None`` leaves out only
-        impossible norms.
+        A multiple of the typical update norm; larger updates are rejected, logged and
+        counted in the ledger. Nothing is clipped. The typical norm is the largest of
+        the median of recent updates, the median of the other clients in the round (both
+        scaled up for a client with more examples), and 1% of the norm of the model or
+        of the largest accepted update. Sketches are not checked, because they are
+        decoded only after summation. ``None`` rejects only NaN and norms above 1e18.
     moments : bool or Moments, optional
-        Clients train with an optimizer that has moments, such as AdamW, and begin each
-        round with the mean moments of the last one; see `clients.load_moments`.
-        ``True`` sends moments in few bytes, `Moments` by compressors of your choice.
+        Whether the moments of the clients' optimizers, such as AdamW, are averaged too,
+        so that each round starts from the previous mean; see
+        `fl_lowrank.clients.load_moments`. ``True`` selects default compressors for
+        them, and a `Moments` object selects others. The legacy API does not support
+        this.
     registration : bool
-        Whether deployed clients are asked who they are before their first round, which
-        takes some ten seconds. Without it they are known by their node ids, and are
-        sent the first model even if they have it. All must then run this release, with
-        ``CompressionMod()`` as their first mod.
+        Whether a new client is asked for its client key and version before its first
+        round, which takes about ten seconds in a deployment. With ``False``, clients
+        are known by their node IDs, and receive the initial model even if they have it.
+        All clients must then run this release, with ``CompressionMod()`` as their first
+        mod or with ``CompressedClient``. Simulations of the Message API always
+        register.
 
     Raises
     ------
     SpecError, SettingError
-        If ``uplink``, ``feedback`` or ``downlink`` cannot be understood, or do not fit
-        ``inner``; from ``start``, if they do not fit each other or the model.
+        If a setting is invalid or cannot work with ``inner``. Settings that do not
+        match the model raise when the run starts.
 
     Examples
     --------
-    A whole federation in this process; each client halves the distance to a model of
-    ones.
+    A federation in one process, whose clients halve the distance to a model of ones:
 
     >>> import numpy as np
     >>> from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
@@ -206,8 +240,8 @@ class Compressed(Strategy):
         inners.check_kind(inner)
         if any(isinstance(layer, Compressed) for layer in inners.layers(inner)):
             msg = (
-                "Compressed: the strategy that it was given is compressed already; "
-                "write one Compressed(...) with all settings, outermost"
+                "Compressed: the inner strategy is compressed already; use a single "
+                "Compressed(...) with all settings, as the outermost wrapper"
             )
             raise SettingError(msg)
         if is_legacy := inners.is_legacy(inner):
@@ -244,46 +278,41 @@ class Compressed(Strategy):
         self._current_run: Run | None = None
         self._patience = Patience()
         self._has_advised = False
-        if inners.has_own_loop(inner):  # which may take other arguments
+        if inners.has_own_loop(inner):  # its start() may take other arguments
             vars(self)["start"] = self._start_own
         self._is_made = True
 
-    #: Whether `__init__` has ended. From then on, attributes that only the inner
-    #: strategy has are set there.
+    #: Whether `__init__` has finished; from then on `__setattr__` forwards assignments.
     _is_made = False
 
     @property
     def ledger(self) -> Ledger:
-        """Bytes and times of the training that was started last."""
-        return (
-            Ledger() if self._current_run is None else self._current_run.exchange.ledger
-        )
+        """Byte counts and timings of the most recent run."""
+        run = self._current_run
+        return Ledger() if run is None else run.exchange.ledger
 
     @property
     def mean_moments(self) -> ArrayRecord:
-        """The last mean of the clients' moments; empty before the first.
+        """The latest mean of the clients' optimizer moments; empty before round 1.
 
-        With it an optimizer on the server goes on where theirs are:
+        To continue with these moments on the server, call
         ``load_moments(optimizer, model, RecordDict({"moments": ...}))``.
         """
-        return (
-            ArrayRecord()
-            if self._current_run is None
-            else self._current_run.exchange.mean_moments()
-        )
+        run = self._current_run
+        return ArrayRecord() if run is None else run.exchange.mean_moments()
 
     def summary(self) -> None:
-        """Log the settings of the messages, then those of the inner strategy."""
-        codec = "as the clients send it" if self.uplink is None else self.uplink.codec
+        """Log the compression settings, then the inner strategy's summary."""
+        codec = "uncompressed" if self.uplink is None else self.uplink.codec
         log(INFO, "\t├──> Uplink: %s", codec)
         log(INFO, "\t├──> Feedback: %s", self.feedback)
         downlink: object = self.downlink
         if downlink is not None and self._run_settings.auto_downlink:
             downlink = USUAL  # it depends on the size of the model
-        if self._current_run is not None:  # which knows the model
+        if self._current_run is not None:  # the run knows the model
             link = self._current_run.exchange.downlink
             downlink = link.codec if isinstance(link, Downlink) else None
-        log(INFO, "\t├──> Downlink: %s", downlink or "whole models")
+        log(INFO, "\t├──> Downlink: %s", downlink or "uncompressed")
         if self.moments is not None:
             log(INFO, "\t├──> Moments: %s", self.moments)
         self.inner.summary()
@@ -303,48 +332,51 @@ class Compressed(Strategy):
         resume: str | Path | None = None,
         evict: str | Sequence[str] = (),
     ) -> Result:
-        """Train; see ``flwr.serverapp.strategy.Strategy.start``.
+        """Run the federated training; see ``flwr.serverapp.strategy.Strategy.start``.
 
-        Every start is a new training with empty memories and ledger, unless it resumes
-        one. The metrics of each round also hold its bytes, see `Ledger.round`.
+        Each call starts a new run with zero residuals and an empty ledger, unless it
+        resumes a run. The training metrics of each round also include its byte counts;
+        see `Ledger.round`.
 
         Parameters
         ----------
         grid : Grid
-            Connection to the nodes.
+            The Grid that the ServerApp receives.
         initial_arrays : ArrayRecord
-            The model; when resuming, only its names, shapes and dtypes are used.
+            The initial global model. When a run resumes, only its names, shapes and
+            dtypes are used.
         num_rounds : int
-            Number of the last round, those before a restart included.
+            The total number of rounds, including those before a restart.
         timeout : float, optional
-            Seconds to wait for the replies of a round; None waits for all.
+            Seconds to wait for the replies of a round; None waits for all replies.
         train_config, evaluate_config : ConfigRecord, optional
-            Settings that are sent to the nodes.
+            The configuration that is sent to the clients.
         evaluate_fn : callable, optional
-            Evaluates the model of a round on the server.
+            Evaluates the global model on the server after each round.
         should_stop : callable, optional
-            Called after each round with its number and the result so far; the training
-            ends if it returns True.
+            Early stopping: called after each round with the round number and the result
+            so far. The run ends if it returns True.
         resume : str or Path, optional
-            A checkpoint to continue from, with the model, the clients' memories, the
-            inner strategy's state, and all metrics of earlier rounds.
+            A checkpoint to resume from. It restores the global model, the server's
+            error-feedback state, the inner strategy's state and the earlier metrics.
         evict : str or sequence of str
-            Client keys to take out of the checkpoint's memories, as `evict` does.
+            Keys of clients to remove from the checkpoint's feedback state, as in
+            `evict`.
 
         Raises
         ------
         ProtocolError
-            If no client answers, three rounds in a row have no usable reply, or the
+            If no client replies, three rounds in a row have no usable reply, or the
             checkpoint cannot be read.
         SettingError
-            If the checkpoint is of another model, strategy or feedback, or if its
-            training has never met a client of ``evict``.
+            If the checkpoint has a different model, strategy or error-feedback method,
+            or if ``evict`` names an unknown client.
         """
         check_initial("Compressed", initial_arrays)
         if self.uplink is not None and isinstance(grid, CompressedGrid):
             msg = (
-                "Compressed: the grid is compressed already; give start() the Grid "
-                "that the ServerApp gets"
+                "Compressed: the grid is compressed already; pass start() the Grid "
+                "that the ServerApp receives"
             )
             raise SettingError(msg)
         self._patience = Patience()
@@ -366,15 +398,14 @@ class Compressed(Strategy):
         # A client may have to evaluate before it trains.
         exchange.timeout = min(timeout or LONGEST, LONGEST) * (1 + overlaps)
         exchange.in_turn = overlaps
-        # No later round would make up for what a single one has left out.
+        # A single round has no later round that could deliver its residual.
         is_single = num_rounds == 1 and not goes_on
         if is_single and settings.uplink is not None and settings.uplink.bounds_error:
             exchange.recovery.whole = True
         run.progress = run.begin(initial_arrays)
         self._current_run = run
-        self._run_settings.uplink = uplink = (
-            exchange.uplink
-        )  # subclasses read replies by it
+        # Subclasses need the fitted uplink to read replies.
+        self._run_settings.uplink = uplink = exchange.uplink
         if uplink is not None and exchange.downlink is None and is_deployed():
             exchange.downlink = KeptModels(uplink.exact)
         grid = prompt(grid)
@@ -392,8 +423,8 @@ class Compressed(Strategy):
         self.summary()
         if evict:
             exchange.evict(evict)
-        run.save()  # no ticket may ever be given twice
-        with device_of_app():  # subclasses may replace methods
+        run.save()  # so that no request ID is ever used twice
+        with device_of_app():  # subclasses may override methods
             about = self, plan, run.progress, run.save
             result = run_rounds(*about, overlaps=exchange.can_overlap)
         log(INFO, "Compressed: %s", exchange.ledger.summary())
@@ -404,21 +435,21 @@ class Compressed(Strategy):
         return Run(self._run_settings, self.inner)
 
     def _is_loop(self, initial: ArrayRecord) -> bool:
-        """Whether a loop calls `start` for every round or a few; say what it costs."""
+        """Return whether `start` is being called in a loop, and warn about it once."""
         if self._current_run is None:
             return False
         last = self._current_run.progress
         is_loop = bool(last.round) and downlinks.is_same(initial, last.arrays)
         if is_loop and not self._has_advised:
             self._has_advised = True
-            log(WARNING, _ANEW)
+            log(WARNING, _START_IN_LOOP)
         return is_loop
 
     def _start_own(self, *args: Any, **given: Any) -> Result:
-        """Let a strategy run its own ``start``, over a grid that compresses.
+        """Run the strategy's own ``start`` over a `CompressedGrid`.
 
-        After a restart it goes on from the model that clients were sent last, and
-        counts its rounds anew; `FedBuff` goes on with the last version.
+        A resumed strategy starts from the model that was last sent to the clients, and
+        counts its rounds from 1 again. `FedBuff` resumes from its last model version.
         """
         resume = values.path(given.pop("resume", None)) or self._run_settings.resume
         evict, every = given.pop("evict", ()), [*args, *given.values()]
@@ -442,7 +473,7 @@ class Compressed(Strategy):
             grid.evict(*([evict] if isinstance(evict, str) else evict))
         given = dict(zip(given, every[len(args) :], strict=True))
         if grid is not None and isinstance(self.inner, FedBuff):
-            given["progress"] = grid.lead()  # so that checkpoints have its versions
+            given["progress"] = grid.lead()  # checkpoints need its versions
         result = self.inner.start(*every[: len(args)], **given)
         if grid is not None and isinstance(result, Result):
             grid.save(result.arrays)
@@ -453,13 +484,13 @@ class Compressed(Strategy):
         return result
 
     def __getattr__(self, name: str) -> Any:
-        """Give an attribute that only the inner strategy has."""
+        """Return a setting, or an attribute of the inner strategy."""
         if name in ("inner", "_run_settings") or name.startswith("__"):
             raise AttributeError(name)
         return getattr(self._run_settings if name in _SETTINGS else self.inner, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        """Set attributes that only the inner strategy has there, as an app would."""
+        """Set a setting, an attribute of the inner strategy, or else the wrapper's."""
         ours = name in vars(self) or hasattr(type(self), name)
         if self._is_made and not ours and name in _SETTINGS:
             setattr(self._run_settings, name, value)
@@ -472,21 +503,21 @@ class Compressed(Strategy):
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Let the inner strategy choose nodes, and add requests to its messages."""
+        """Let the inner strategy sample nodes, and attach requests to its messages."""
         return self._configure("train", server_round, arrays, config, grid)
 
     @cpu_by_default()
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Let the inner strategy choose nodes; requests also settle the memories."""
+        """Let the inner strategy sample nodes; the requests acknowledge updates."""
         return self._configure("evaluate", server_round, arrays, config, grid)
 
     @cpu_by_default()
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Decode the replies, and let the inner strategy make the new model."""
+        """Decode the replies, and let the inner strategy aggregate them."""
         exchange, replies = self._started().exchange, list(replies)
         if exchange.uplink is None:
             Inbox(exchange).hear(replies, purpose="train")
@@ -505,7 +536,7 @@ class Compressed(Strategy):
     def aggregate_evaluate(
         self, server_round: int, replies: Iterable[Message]
     ) -> MetricRecord | None:
-        """Let the inner strategy average the evaluations that it can use."""
+        """Let the inner strategy aggregate the usable evaluation replies."""
         exchange, replies = self._started().exchange, list(replies)
         if exchange.uplink is not None:
             this = Round(exchange, exchange.uplink, server_round, self.inner)
@@ -515,30 +546,31 @@ class Compressed(Strategy):
             return self.inner.aggregate_evaluate(server_round, replies)
 
     def evict(self, *clients: str) -> None:
-        """Take clients out of the memories, for instance after a poisoned reply.
+        """Remove clients from the feedback state, for example after a poisoned update.
 
-        Call it between two rounds, as in ``evaluate_fn``. The clients start from zero
-        when they answer again. A checkpoint is written at once.
+        Call this between rounds, for example in ``evaluate_fn``. An evicted client
+        starts from a zero state in its next round. The checkpoint is written
+        immediately.
 
         Parameters
         ----------
         *clients : str
-            Client keys, as in the ledger and the log.
+            Client keys, as they appear in the ledger and the log.
 
         Raises
         ------
         SettingError
-            If the training has never met one of the clients.
+            If a client has never participated in the run.
         """
         self._started().evict(clients)
 
     def _started(self) -> Run:
         if self._current_run is None:
             msg = (
-                "Compressed: its own start() was not called. In a loop of your own, "
-                "wrap the Grid and leave the strategy as it is: grid = "
-                "CompressedGrid(grid). Among several wrappers it must be the outermost "
-                "wrapper, as in Compressed(DifferentialPrivacy...(FedAvg()))"
+                "Compressed: the run has not started, because start() of this wrapper "
+                "was not called. For a custom loop, leave the strategy unwrapped and "
+                "write grid = CompressedGrid(grid). With several wrappers, Compressed "
+                "must be the outermost wrapper: Compressed(DifferentialPrivacy...(...))"
             )
             raise ProtocolError(msg)
         return self._current_run
@@ -559,11 +591,11 @@ class Compressed(Strategy):
             messages = list(configure(round_, arrays, config, grid))
             exchange.ask(messages, purpose, round_)
             return messages
-        number = round_ - trains  # of rounds that have led to the model
+        number = round_ - trains  # the rounds that have produced this model
         if isinstance(exchange.downlink, Downlink):
             grid = ChoosingGrid(grid, exchange, round_, arrays, number)
-        # Clients register by messages to train, also if a resumed training begins with
-        # an evaluation: their app may have no function for it.
+        # Registration uses train messages even if a resumed run starts with an
+        # evaluation, because the ClientApp may have no evaluate function.
         seen = OrderedGrid(
             grid, exchange.registry, exchange.memories.fid, self.node_timeout
         )

@@ -1,6 +1,7 @@
-"""The loop over the rounds of a training, as ``Strategy.start`` of Flower has one.
+"""The round loop of `Compressed`, modeled on Flower's ``Strategy.start``.
 
-This one can continue after a restart, and ends if too many rounds had no usable reply.
+Unlike Flower's loop, it can resume from a checkpoint, and it raises an error after
+too many rounds without a usable reply.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from .ledger import for_log
 from .nodes.server_errors import outlast_server_errors
 from .nodes.waiting import UnderWay
 
-#: Rounds in a row without a usable reply that end a training.
+#: The number of consecutive rounds without a usable reply that ends a run.
 MAX_EMPTY_ROUNDS = 3
 
 EvaluateFn: TypeAlias = Callable[[int, ArrayRecord], MetricRecord | None]
@@ -45,21 +46,22 @@ _TABLES = (
 
 @dataclass
 class TrainingProgress:
-    """How far a training has come.
+    """The global model, the round number and the metrics of a run.
 
     Attributes
     ----------
     arrays : ArrayRecord
-        The model.
+        The global model.
     round : int
-        The last round that has ended; 0 before the first.
+        The last completed round; 0 before the first.
     result : Result
-        Result that ``start`` will return.
+        The result that ``start`` will return.
     first : list of str
-        Names, dtypes and shapes of the initial model, which rounds may change: trees
-        grow, and integers get fractions. Without them those of the model hold.
+        Names, dtypes and shapes of the initial model. Training may change these: trees
+        grow, and averaging turns integers into floats. If the list is empty, those of
+        ``arrays`` apply.
     is_evaluated : bool
-        Whether the result has the evaluations of the last round.
+        Whether the result includes the evaluations of the last round.
     """
 
     arrays: ArrayRecord
@@ -70,7 +72,7 @@ class TrainingProgress:
     _lines: dict[str, dict[int, bytes]] = field(default_factory=dict)
 
     def plain(self) -> dict[str, Any]:
-        """Give the state that must survive a restart."""
+        """Return the state for a checkpoint."""
         return {
             "arrays": self.arrays,
             "round": self.round,
@@ -81,7 +83,7 @@ class TrainingProgress:
         }
 
     def _written(self, table: str) -> NDArray[np.uint8]:
-        """Give a table as lines of JSON; each round is written once."""
+        """Return a metrics table as JSON lines; each round is serialized only once."""
         lines = self._lines.setdefault(table, {})
         for number, metrics in getattr(self.result, table).items():
             if number not in lines:
@@ -90,7 +92,7 @@ class TrainingProgress:
 
     @classmethod
     def resumed(cls, plain: dict[str, Any]) -> TrainingProgress:
-        """Continue from what `plain` gave."""
+        """Restore the progress from its state in a checkpoint."""
         result = Result()
         for table, rows in zip(_TABLES, plain["metrics"], strict=True):
             if isinstance(rows, np.ndarray):  # earlier releases wrote the records
@@ -99,25 +101,25 @@ class TrainingProgress:
             getattr(result, table).update(rows)
         if plain["aggregated"]:
             result.arrays = plain["arrays"]
-        # Earlier releases have written neither of these.
+        # Checkpoints of earlier releases lack these two keys.
         first, is_evaluated = plain.get("first", []), plain.get("evaluated", True)
         return cls(plain["arrays"], plain["round"], result, first, is_evaluated)
 
 
 @dataclass
 class Patience:
-    """Ends a training in which too many rounds in a row have no usable reply.
+    """Ends a run after too many consecutive rounds without a usable reply.
 
     Attributes
     ----------
     who : str
-        Name of the strategy, for the error's text.
+        Name of the strategy, for the error message.
     most : int
-        Number of empty rounds or requests in a row that ends the training.
+        The number of consecutive empty rounds or requests that ends the run.
     what : str
-        What is counted: ``rounds``, or single ``requests``.
+        The unit that is counted, for the error message, such as ``rounds``.
     num_empty : int
-        Number of rounds or requests since the last usable reply.
+        The number of rounds or requests since the last usable reply.
     """
 
     who: str = "Compressed"
@@ -138,16 +140,16 @@ class Patience:
         Raises
         ------
         ProtocolError
-            If too many in a row had none.
+            If too many in a row had no usable reply.
         """
         self.num_empty = 0 if usable else self.num_empty + number
         if self.num_empty < self.most:
             return
-        why = "no node answered"
+        why = "no node answered; check that the nodes are running, or raise the timeout"
         if errors:
             why = f"the last error was: {errors[-1].error.reason}"
         elif answered:
-            why = "none could be used, see the log"
+            why = "all replies were rejected, and the log says why"
         msg = (
             f"{self.who}: {self.num_empty} {self.what} in a row without a usable "
             f"reply; {why}"
@@ -171,7 +173,7 @@ class Plan:
         outlast_server_errors(self.grid, self.timeout)
 
     def evaluate(self, progress: TrainingProgress) -> None:
-        """Call the user's ``evaluate_fn``, and keep its metrics."""
+        """Call the app's ``evaluate_fn``, and record its metrics."""
         if self.evaluate_fn is None:
             return
         with device_of_app():
@@ -182,17 +184,17 @@ class Plan:
             progress.result.evaluate_metrics_serverapp[progress.round] = metrics
 
     def rounds_left(self, progress: TrainingProgress) -> range:
-        """Give the rounds to come, and say so where a checkpoint has all of them."""
+        """Return the remaining rounds; warn if the checkpoint covers them all."""
         if 0 < self.num_rounds <= progress.round:
             text = (
-                "Nothing is trained: the checkpoint is of round %s, and num_rounds=%s "
-                "counts the rounds before it too; raise num_rounds to go on"
+                "Nothing is trained: the checkpoint is from round %s, and "
+                "num_rounds=%s includes the earlier rounds; raise it to continue"
             )
             log(WARNING, text, progress.round, self.num_rounds)
         return range(progress.round + 1, self.num_rounds + 1)
 
     def stops_after(self, round_: int, result: Result) -> bool:
-        """Ask the user's ``should_stop``; log it if the training ends."""
+        """Return whether the app's ``should_stop`` ends the run, and log if so."""
         if self.should_stop is None:
             return False
         with device_of_app():
@@ -211,30 +213,30 @@ def run_rounds(
     *,
     overlaps: Callable[[], bool] = lambda: False,
 ) -> Result:
-    """Train and evaluate round after round, as ``Strategy.start`` of Flower does.
+    """Train and evaluate round by round, as Flower's ``Strategy.start`` does.
 
     Parameters
     ----------
     strategy : Strategy
-        Writes the requests and aggregates the replies.
+        Configures the messages and aggregates the replies.
     plan : Plan
-        Settings of the training, up to and including round ``num_rounds``.
+        The arguments of the run, which ends after round ``num_rounds``.
     progress : TrainingProgress
         Updated after every round.
     save : callable
-        Writes a checkpoint. Called when a round's training has been aggregated, before
-        any message tells a client so, and at the end. What it lacks of the last round's
-        evaluations is made up for when the training goes on.
+        Writes a checkpoint. It is called after each aggregation, before any message
+        acknowledges the updates, and at the end. A resumed run repeats the evaluations
+        that the checkpoint lacks.
     overlaps : callable, optional
-        Whether clients can be asked for the next training before they have evaluated
-        the last model. That saves them a wait, and the strategy gets the evaluations
-        after it has asked for that training.
+        Returns whether the next round's train messages may be sent before the clients
+        have evaluated the last model. This saves latency; the strategy then receives
+        the evaluations after it has configured the next round.
     """
     begin = time.monotonic()
     result = progress.result
     result.arrays = progress.arrays
     clients = UnderWay(plan.grid)
-    evaluating: list[Message] | None = None  # requests whose replies are to come
+    evaluating: list[Message] | None = None  # requests that await their replies
 
     def evaluate() -> None:
         nonlocal evaluating
@@ -250,7 +252,7 @@ def run_rounds(
         plan.evaluate(progress)
 
     def hear(*, trains: bool = False) -> list[Message]:
-        """Wait for all replies; aggregate evaluations, and give those to training."""
+        """Wait for all replies; aggregate the evaluations, and return the others."""
         nonlocal evaluating
         replies = list(clients.receive(plan.timeout))
         if evaluating is None:

@@ -1,4 +1,4 @@
-"""Writes and reads the checkpoints of all strategies."""
+"""Writes and reads the checkpoint files of all strategies."""
 
 from __future__ import annotations
 
@@ -16,44 +16,47 @@ from fl_lowrank.flower.serialization import pack, unpack
 
 from ..loop import TrainingProgress
 
-_ADVICE = "make room, or name another file by checkpoint="
-#: Whether the last attempt to write a training's checkpoint has succeeded.
+_ADVICE = "make room, or name another file with checkpoint="
+#: Whether the last attempt to write a run's checkpoint succeeded.
 _written: dict[tuple[Path, bytes], bool] = {}
 
 
 def write_checkpoint(
     who: str, path: Path, fid: bytes, state: Mapping[str, Any]
 ) -> bool:
-    """Replace a checkpoint, whole or not at all; its folder is made if need be.
+    """Replace a checkpoint atomically, and create its folder if necessary.
 
-    Finished rounds are worth more than a checkpoint: if a later one cannot be written,
-    the log says so, and the older one stays.
+    A failure after the first checkpoint does not end the run: it is logged, and the
+    previous checkpoint stays in place.
 
     Parameters
     ----------
     who : str
-        Name of the strategy, for messages to the user.
+        Name of the strategy, for log and error messages.
     path : Path
         Path of the checkpoint.
     fid : bytes
-        Id of the training.
+        ID of the run.
     state : Mapping[str, Any]
-        State of the training, which `pack` can write.
+        The state of the run, in types that `pack` can serialize.
 
     Returns
     -------
     bool
-        Whether it was written.
+        Whether the checkpoint was written.
 
     Raises
     ------
     SettingError
-        If the first checkpoint of a training cannot be written, unless the disk is
-        full.
+        If the first checkpoint of a run cannot be written for a reason other than a
+        full disk.
     """
     place = path, fid
     if place not in _written and path.is_dir():
-        msg = f"{who}: expected checkpoint to be a file, found the folder {path}"
+        msg = (
+            f"{who}: expected checkpoint to be a file, found the folder {path}; add a "
+            "file name"
+        )
         raise SettingError(msg)
     parts = pack(state)
     try:
@@ -65,7 +68,7 @@ def write_checkpoint(
             msg = f"{who}: cannot write the checkpoint {refusal}; {_ADVICE}"
             raise SettingError(msg) from error
         if _written.get(place, True):
-            text = "%s: cannot write the checkpoint %s; the one before stays, %s"
+            text = "%s: cannot write the checkpoint %s; the previous one is kept; %s"
             log(WARNING, text, who, refusal, _ADVICE)
         _written[place] = False
         return False
@@ -74,23 +77,23 @@ def write_checkpoint(
 
 
 def read_checkpoint(who: str, path: Path, part: str) -> dict[str, Any]:
-    """Read the checkpoint of a strategy of the same kind.
+    """Read a checkpoint that the same kind of strategy has written.
 
     Parameters
     ----------
     who : str
-        Name of the strategy, for messages to the user.
+        Name of the strategy, for error messages.
     path : Path
         Path of the checkpoint.
     part : str
-        Key that only checkpoints of this kind have.
+        A key that only this kind of checkpoint has.
 
     Raises
     ------
     ProtocolError
-        If there is no such file, or if it is damaged or of another version.
+        If the file is missing, corrupted or of an unknown format version.
     SettingError
-        If the checkpoint is of another kind of strategy.
+        If another kind of strategy has written the checkpoint.
     """
     try:
         state: dict[str, Any] = unpack(path.read_bytes())
@@ -102,7 +105,8 @@ def read_checkpoint(who: str, path: Path, part: str) -> dict[str, Any]:
         raise ProtocolError(msg) from error
     if part not in state:
         msg = (
-            f"{who}: {path} was written by a strategy of another kind; resume with that"
+            f"{who}: {path} was written by a strategy of another kind; resume with the "
+            "strategy that wrote it"
         )
         raise SettingError(msg)
     return state
@@ -111,19 +115,19 @@ def read_checkpoint(who: str, path: Path, part: str) -> dict[str, Any]:
 def progress_in(
     who: str, path: Path, state: dict[str, Any], initial: ArrayRecord
 ) -> TrainingProgress:
-    """Give the progress in a checkpoint; `SettingError` if its model is another one."""
+    """Return a checkpoint's progress; raise `SettingError` if its model differs."""
     progress = TrainingProgress.resumed(state["progress"])
     form = progress.first or form_of(progress.arrays)
     if form and form != form_of(initial):  # loops with several models store none
         msg = (
-            f"{who}: {path} holds a model of {len(progress.arrays)} arrays with other "
-            f"names, shapes or dtypes than the initial ones ({len(initial)}); resume "
-            "with the same model"
+            f"{who}: the model in {path} ({len(progress.arrays)} arrays) has other "
+            f"names, shapes or dtypes than the initial model ({len(initial)} arrays); "
+            "resume with the same model"
         )
         raise SettingError(msg)
     return progress
 
 
 def form_of(arrays: ArrayRecord) -> list[str]:
-    """Write names, dtypes and shapes of a model."""
+    """Return the name, dtype and shape of each array as a string."""
     return [f"{name} {a.dtype} {tuple(a.shape)}" for name, a in arrays.items()]

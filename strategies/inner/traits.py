@@ -1,4 +1,4 @@
-"""What is known about the strategies that `Compressed` wraps."""
+"""Properties of the inner strategy, and checks of the settings against them."""
 
 from __future__ import annotations
 
@@ -29,36 +29,36 @@ from fl_lowrank.types import Compressor
 
 from ..diloco import DiLoCo
 
-#: Aggregations that only use the weighted mean of the replies. Compared by identity,
-#: since Krum, FedMedian and QFedAvg are subclasses of FedAvg.
+#: Aggregation methods that use only the weighted mean. They are compared by identity,
+#: because Krum, FedMedian and QFedAvg are subclasses of FedAvg.
 LINEAR = tuple(
     cls.aggregate_train
     for cls in (FedAvg, FedAvgM, FedAdam, FedYogi, FedAdagrad, DiLoCo)
 )
 
-#: Wrappers whose noise hides one update of at most the norm that clients clip to.
+#: Differential privacy wrappers whose noise assumes that clients clip their updates.
 CLIPPED_BY_CLIENTS = (
     DifferentialPrivacyClientSideAdaptiveClipping,
     DifferentialPrivacyClientSideFixedClipping,
 )
 
-#: Wrappers on the server that clip every reply to a norm before they add noise.
+#: Differential privacy wrappers that clip each update on the server.
 CLIPPING = (
     DifferentialPrivacyServerSideAdaptiveClipping,
     DifferentialPrivacyServerSideFixedClipping,
 )
 
-#: All wrappers for privacy. They skip a round if a reply is an error, which any client
-#: could cause, and some of them divide by the number of replies.
+#: All differential privacy wrappers. They skip a round if any reply is an error, which
+#: any client could cause, and some divide by the number of replies.
 PRIVATE = (*CLIPPED_BY_CLIENTS, *CLIPPING)
 
-#: Name of the method that reads replies for all of Flower's strategies.
+#: Name of the method with which Flower's strategies validate replies.
 _CHECKS = "_check_and_log_replies"
 
-#: Name of the attribute with the function that averages metrics of evaluations.
+#: Name of the attribute whose function aggregates evaluation metrics.
 _EVALUATES = "evaluate_metrics_aggr_fn"
 
-#: Strategies whose models are files of trees.
+#: Strategies whose models are serialized decision trees.
 TREES = (FedXgbBagging, FedXgbCyclic)
 
 
@@ -72,7 +72,7 @@ def is_legacy(strategy: object) -> bool:
 
 
 def is_linear(strategy: Strategy) -> bool:
-    """Whether the strategy averages by one of `LINEAR`, unchanged."""
+    """Return whether the strategy aggregates with an unmodified `LINEAR` method."""
     cls = type(strategy)
     return (
         cls.aggregate_train in LINEAR
@@ -82,7 +82,7 @@ def is_linear(strategy: Strategy) -> bool:
 
 
 def is_users(strategy: Strategy) -> bool:
-    """Whether a user has written the aggregation of a strategy."""
+    """Return whether the strategy's aggregation is custom code, not Flower's."""
     return not type(strategy).aggregate_train.__module__.startswith("flwr.")
 
 
@@ -97,18 +97,12 @@ def has_server_momentum(strategy: object) -> bool:
 
 
 def has_own_loop(strategy: Strategy) -> bool:
-    """Whether a strategy has a ``start`` of its own."""
+    """Return whether the strategy overrides ``start``."""
     return not is_legacy(strategy) and type(strategy).start is not Strategy.start
 
 
 def check_kind(strategy: object) -> None:
-    """Refuse an object that is no strategy of the message API.
-
-    Raises
-    ------
-    SettingError
-        If it is a class, one of Flower's former strategies, or something else.
-    """
+    """Raise `SettingError` unless the object is a strategy of either Flower API."""
     name = type(strategy).__name__
     if isinstance(strategy, type):
         found = f"its class; write {strategy.__name__}()"
@@ -122,27 +116,26 @@ def check_kind(strategy: object) -> None:
 def check(
     strategy: Strategy, feedback: Feedback, *, linear: bool, per_node: bool
 ) -> None:
-    """Refuse a strategy and settings that cannot work together.
+    """Check that the settings can work with the strategy.
 
     Raises
     ------
     SettingError
-        If the strategy collects trees; if it looks at single replies, which a sum of
-        memories does not know; or if it clips single replies, and ``linear`` says that
-        it uses only their mean.
+        If the strategy aggregates decision trees, if it needs individual updates that
+        the aggregated feedback state cannot provide, or if ``linear`` would bypass its
+        clipping.
     """
     name = type(strategy).__name__
     if has_layer(strategy, TREES):
         msg = (
-            f"Compressed: {name} collects trees, which grow and are no arrays to "
-            "train; compression of XGBoost models is not offered: use the strategy by "
-            "itself"
+            f"Compressed: {name} aggregates decision trees, and compression of XGBoost "
+            "models is not supported; use the strategy without Compressed"
         )
         raise SettingError(msg)
     if linear and has_layer(strategy, CLIPPING):
         msg = (
-            f"Compressed: {name} clips single replies for differential privacy, which "
-            "linear=True would keep from it; leave linear= out"
+            f"Compressed: {name} clips individual updates for differential privacy, "
+            "but linear=True would pass it only their mean; omit linear="
         )
         raise SettingError(msg)
     if not linear and not per_node:
@@ -150,30 +143,30 @@ def check(
 
 
 def check_singly(name: str, feedback: Feedback) -> None:
-    """Refuse a feedback with a sum of memories if single replies are needed.
+    """Check that the error-feedback method can provide individual updates.
 
     Raises
     ------
     SettingError
-        With the reason, and what to use instead.
+        If the method keeps only an aggregated feedback state on the server.
     """
     if feedback.has_share:
         msg = (
-            f"Compressed: {name} looks at single replies, or sends clients models of "
-            f'their own, which cannot be paired with feedback="{feedback}"; use '
-            'memory="per-node", or feedback="ef"'
+            f"Compressed: {name} needs individual updates or sends clients different "
+            f'models, which feedback="{feedback}" does not support with memory="sum"; '
+            'use memory="per-node", or feedback="ef"'
         )
         raise SettingError(msg)
 
 
 def check_clipping(strategy: Strategy, feedback: Feedback, codec: ModelCodec) -> None:
-    """Refuse settings that would undo the clipping that clients do for privacy.
+    """Check that compression preserves client-side clipping for differential privacy.
 
     Raises
     ------
     SettingError
-        If messages can be longer than the clipped update: a memory adds older updates,
-        and not every compressor keeps the norm.
+        If a decoded update could have a larger norm than the clipped one: error
+        feedback adds the residual, and some compressors increase the norm.
     """
     if not has_layer(strategy, CLIPPED_BY_CLIENTS):
         return
@@ -185,22 +178,22 @@ def check_clipping(strategy: Strategy, feedback: Feedback, codec: ModelCodec) ->
         longer.append(f'feedback="{feedback}"')
     if longer:
         msg = (
-            f"Compressed: {type(strategy).__name__} relies on updates that clients "
-            f"have clipped, and {', '.join(longer)} can make them longer; use "
-            'feedback="plain" and compressors that keep the norm, as '
+            f"Compressed: {type(strategy).__name__} relies on client-side clipping, "
+            f"but {', '.join(longer)} can increase the norm of a clipped update; use "
+            'feedback="plain" and compressors that do not increase the norm, such as '
             'uplink="*: topk(fraction=0.3)"'
         )
         raise SettingError(msg)
 
 
 def check_moments(strategy: Strategy, *, linear: bool) -> None:
-    """Refuse strategies with which moments of optimizers cannot be averaged.
+    """Check that optimizer moments can be averaged under this strategy.
 
     Raises
     ------
     SettingError
-        If the strategy protects privacy or the model from single replies, and could not
-        do so for moments.
+        If the strategy provides differential privacy or robust aggregation, which
+        averaged moments would bypass, or if it uses the legacy API.
     """
     name, reason = type(strategy).__name__, ""
     if is_legacy(strategy):
@@ -208,14 +201,14 @@ def check_moments(strategy: Strategy, *, linear: bool) -> None:
     elif has_layer(strategy, PRIVATE):
         reason = f"{name} would neither clip them nor add noise"
     elif not linear and not is_users(strategy):
-        reason = f"{name} does not average replies, and moments would be averaged"
+        reason = f"{name} does not average the updates, but the moments would be"
     if reason:
-        msg = f"Compressed: moments cannot be exchanged: {reason}"
+        msg = f"Compressed: moments cannot be exchanged: {reason}; omit moments="
         raise SettingError(msg)
 
 
 def weight_key(strategy: Strategy) -> str:
-    """Give the name of the weight in clients' metrics; looks through wrappers."""
+    """Return the metrics key of a client's weight, also through wrappers."""
     for layer in layers(strategy):
         if hasattr(layer, "weighted_by_key"):
             return str(layer.weighted_by_key)
@@ -223,7 +216,7 @@ def weight_key(strategy: Strategy) -> str:
 
 
 def evaluates_by_metrics(strategy: Strategy) -> bool:
-    """Whether the strategy ignores arrays in replies to an evaluation."""
+    """Return whether the strategy ignores arrays in evaluation replies."""
     return all(
         type(layer).aggregate_evaluate.__module__.startswith("flwr.")
         for layer in layers(strategy)
@@ -232,25 +225,25 @@ def evaluates_by_metrics(strategy: Strategy) -> bool:
 
 
 def check_loss(strategy: Strategy, reply: Message) -> None:
-    """Raise `WireError` if a loss that weighs the reply is not finite."""
+    """Raise `WireError` if the loss that weights a reply (QFedAvg) is not finite."""
     key = getattr(strategy, "train_loss_key", "")
     for record in reply.content.metric_records.values():
         loss = record.get(key)
         if isinstance(loss, float) and not math.isfinite(loss):
-            msg = f"expected a finite number {key!r}, which weighs it, found {loss}"
+            msg = f"expected a finite number {key!r} as its weight, found {loss}"
             raise WireError(msg)
 
 
 def keeps_evaluations(strategy: Strategy) -> bool:
-    """Whether no code of a user's sees what clients find in their evaluations.
+    """Return whether no custom code reads the clients' evaluation results.
 
-    Nothing that follows a round then depends on them.
+    If so, the next round cannot depend on them, and may start before they arrive.
     """
     return _is_flowers(strategy) and averages_by_flower(strategy)
 
 
 def _is_flowers(strategy: Strategy) -> bool:
-    """Whether a strategy, and all that it wraps, are Flower's own and unchanged."""
+    """Return whether a strategy and all that it wraps are unmodified built-ins."""
     for layer in layers(strategy):
         cls = type(layer)
         is_known = cls.__module__.startswith("flwr.") or cls is DiLoCo
@@ -260,14 +253,14 @@ def _is_flowers(strategy: Strategy) -> bool:
 
 
 def averages_by_flower(strategy: Strategy) -> bool:
-    """Whether a function of Flower averages the metrics of evaluations."""
+    """Return whether Flower's own function aggregates the evaluation metrics."""
     functions = [getattr(layer, _EVALUATES, None) for layer in layers(strategy)]
     function = next((f for f in functions if f is not None), None)
     return getattr(function, "__module__", "").startswith("flwr.")
 
 
 def has_layer(strategy: Strategy, kinds: tuple[type, ...]) -> bool:
-    """Whether a strategy, or one that it wraps, is an instance of these classes."""
+    """Return whether a strategy, or one that it wraps, has one of Flower's classes."""
     names = {kind.__name__ for kind in kinds}  # the same in both of Flower's APIs
     return any(
         cls.__name__ in names and cls.__module__.startswith("flwr.")
@@ -277,7 +270,7 @@ def has_layer(strategy: Strategy, kinds: tuple[type, ...]) -> bool:
 
 
 def layers(strategy: object) -> Iterator[object]:
-    """Yield a strategy and those that it wraps, from outside in."""
+    """Yield a strategy and the strategies that it wraps, outermost first."""
     while strategy is not None:
         yield strategy
         strategy = getattr(strategy, "strategy", None)

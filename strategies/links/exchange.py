@@ -1,4 +1,4 @@
-"""The state of one training, and its requests to clients."""
+"""The server's protocol state, and the requests that it attaches to messages."""
 
 from __future__ import annotations
 
@@ -44,9 +44,9 @@ from .kept_models import KeptModels
 from .steering import Steering
 from .uplink import Uplink
 
-#: Most seconds after which a reply is of no use.
+#: The upper bound on the timeout of a request, in seconds.
 LONGEST = 86_400.0
-#: Compressor of updates that lose nothing.
+#: The compressor of lossless updates.
 _WHOLE = "identity()"
 _OF_THIS_RELEASE = UNADDRESSED.reading(levels.NEWEST)
 _NO_MODEL = SentModel({})
@@ -55,63 +55,65 @@ _REMOVED = "%s: removed %s from the feedback state"
 
 @dataclass
 class Exchange:
-    """The state of one training, and its one way to the clients.
+    """The server's protocol state in one run.
 
-    `ask` attaches requests to messages; `Inbox` is the way back.
+    `ask` attaches requests to outgoing messages, and `Inbox` processes the replies.
 
     Attributes
     ----------
     feedback : Feedback
-        The feedback around the clients' compressors.
+        The error-feedback method.
     uplink : Uplink, optional
-        Settings of the uplink; without them messages stay unchanged.
+        The uplink settings. None leaves all messages unchanged.
     limit : NormLimit
-        Refuses updates whose norm cannot be true.
+        Rejects updates with an implausible norm.
     seed : int
-        Seed of the clients' random numbers.
+        The seed of the clients' random numbers.
     timeout : float
-        Seconds after which a reply is of no use.
+        Seconds after which a request expires.
     scale_key : str
-        Key of the local learning rate in the messages' config.
+        The key of the clients' learning rate in a message's config.
     advice : Advice
-        What the log tells the user of the settings, in the strategy's name.
+        Logs warnings about the settings.
     registry : ClientRegistry
-        Client keys of the nodes.
+        The client keys of the nodes.
     memories : Memories
-        The server's side of the clients' memories, from the first model on.
+        The server side of error feedback; set when the initial model is known.
     ledger : Ledger
         Counts the bytes of all messages.
     downlink : Downlink or KeptModels, optional
-        Sends models in fewer bytes; None sends them unchanged.
+        Compresses or omits the models that are sent. None sends them unchanged.
     moments : Moments, optional
-        How moments of the clients' optimizers are exchanged.
+        The settings for exchanging the clients' optimizer moments.
     means : MomentAverage, optional
         Averages these moments.
     steering : Steering
-        Steers the step of `Waterfill` that clients share.
+        Adjusts the `Waterfill` quantization step that the clients share.
     unit : float
-        The last learning rate that was not 0, by which updates are divided.
+        The last nonzero learning rate, by which updates are divided.
     linear : bool
-        Whether the strategy uses only the weighted mean of replies, if all have one
-        model.
+        Whether the strategy needs only the weighted mean of the replies, provided that
+        all clients receive the same model.
     averages : bool
-        Whether statistics are averaged past the server's optimizer. Trainings that
-        began with an older release go on without that.
+        Whether running statistics are averaged directly, bypassing the server
+        optimizer. False for runs that an older release started.
     num_behind : int
-        Number of clients that could not follow the last models, and will get whole
-        ones.
+        The number of clients that could not apply the last model delta, and will
+        receive the full model.
     recovery : Recovery
-        Says when updates and models must be sent without loss.
+        Decides when updates and models must be sent losslessly.
     evict_after : int, optional
-        Rounds without an applied turn after which a client's memory is given up.
+        Rounds without an accepted update after which a client is evicted.
     in_turn : bool
-        Whether clients do one thing after the other, as deployed ones do. Then they may
-        be asked to train while they evaluate.
+        Whether each client processes its messages in order, as a SuperNode does. It can
+        then be sent a train message while it is still evaluating.
     evaluates : bool
-        Whether a client has answered an evaluation, so that the app can.
+        Whether a client has answered an evaluation, which shows that the app supports
+        it.
     under_way : list of (metadata, request)
-        Messages without a reply so far. They get their ids when they are sent. Loops
-        may never fetch some replies, so only requests hold the model that was sent.
+        The messages that await a reply; the metadata get their IDs when they are sent.
+        A loop may never pull some replies, so the model that was sent is kept only for
+        messages with a request.
     """
 
     feedback: Feedback
@@ -139,14 +141,15 @@ class Exchange:
     under_way: list[tuple[Metadata, Asked]] = field(default_factory=list)
 
     def can_overlap(self) -> bool:
-        """Whether clients can be asked to train before they have evaluated a model.
+        """Return whether the next round may be sent before the evaluation has finished.
 
-        Who cannot evaluate does not keep that model either, and training needs it.
+        A client without an evaluate function does not store the evaluated model, which
+        the next train message builds on.
         """
         return self.in_turn and self.evaluates
 
     def plain(self) -> dict[str, Any]:
-        """Give the state that must survive a restart, as it stands in checkpoints."""
+        """Return the state for a checkpoint."""
         leader = self.downlink if isinstance(self.downlink, Downlink) else None
         self._average_moments()
         return {
@@ -165,22 +168,22 @@ class Exchange:
             self.means.average(self.ledger)  # the round has ended
 
     def mean_moments(self) -> ArrayRecord:
-        """Give the last mean moments of the clients' optimizers, by parameter."""
+        """Return the latest mean of the clients' optimizer moments, by parameter."""
         self._average_moments()
         means = {} if self.means is None else self.means.tensors
         return record_of_views({name: x.numpy() for name, x in means.items()})
 
     def begin(self, plain: Mapping[str, Any]) -> None:
-        """Begin with the memories and the downlink that are set.
+        """Start the run, once ``memories`` and ``downlink`` are set.
 
-        A training that is resumed gets what `plain` gave; others get nothing. A
-        downlink or moments begin anew if the training had none.
+        ``plain`` is the state in the checkpoint, or empty for a new run. The downlink
+        and the moments start from scratch if the checkpoint has none.
         """
         self.registry.asks_initial = self.downlink is not None
         if self.moments is not None:
             limit = self.limit.factor
             self.means = MomentAverage(self.advice, self.moments, limit, self.seed)
-            # Clients keep files of a few trainings.
+            # One run ID for both, because clients store their state by run.
             self.means.memories.fid = self.memories.fid
         if not plain:
             return
@@ -205,28 +208,28 @@ class Exchange:
         reads_replies: bool = False,
         compresses: bool = True,
     ) -> list[Asked]:
-        """Add requests for the clients' mods to messages, and note who was asked what.
+        """Attach a request to each message, and record which replies are awaited.
 
-        A client's memory belongs to one model, and changes one turn after another. So a
-        client that gets several messages, or has yet to answer one, gets and returns
-        whole models; also one that has yet to say whose memory is its own.
+        A client's error-feedback state belongs to one model and changes one update at a
+        time. A client therefore exchanges uncompressed models if it is sent several
+        messages at once, has yet to answer an earlier one, or has not registered yet.
 
         Parameters
         ----------
         messages : sequence of Message
-            Messages of one purpose; they get their ids when they are sent.
+            Messages with the same purpose. They get their IDs when they are sent.
         purpose : str
-            Task of the clients, such as training.
+            ``"train"`` or ``"evaluate"``.
         round_ : int
-            Number of the round.
+            The round number.
         arrays : ArrayRecord, optional
-            The last model, if the strategy was given one.
+            The global model, if it is known.
         num_nodes : int
-            Number of all nodes, asked or not, by which a downlink plans.
+            The number of nodes, sampled or not; the downlink plans for absent ones.
         number : int
-            Number of the model, which grows with each new one.
+            The version number of the model, which grows with each new model.
         reads_replies : bool
-            Whether arrays of replies are read though they are no updates.
+            Whether the caller reads the arrays of evaluation replies.
         compresses : bool
             False leaves the messages unchanged, and only counts their bytes.
         """
@@ -246,7 +249,7 @@ class Exchange:
             if self.means is not None and trains:
                 due = replace(of_all, deadline=time.time() + self.timeout)
                 self.means.ask(single, by_client, due, self.ledger)
-            # Last, since deadlines count from here, and compressing may take minutes.
+            # Requests come last: deadlines start here, and compression can be slow.
             metrics_only = self.uplink.metrics_only and not reads_replies
             requests = self._requests(
                 single,
@@ -280,10 +283,10 @@ class Exchange:
         num_nodes: int,
         number: int,
     ) -> SentModel | None:
-        """Replace the models in messages by what the downlink makes of them.
+        """Replace the models in the messages by their compressed form.
 
-        Gives the model to which updates are added, if that is not the one in the
-        messages: see `older.given_models`.
+        Returns the model to which updates must be added if it differs from the one in
+        the messages; see `fl_lowrank.older.given_models`.
         """
         link, first = self.downlink, next(iter(asked.values()))
         if isinstance(link, KeptModels) and arrays is not None:
@@ -299,12 +302,12 @@ class Exchange:
     def _single(
         self, messages: Iterable[Message], asked: Sequence[Asked], *, trains: bool
     ) -> tuple[dict[str, Message], bool]:
-        """Give the messages whose models may be compressed, by client.
+        """Return the messages that can be compressed, by client key.
 
-        The second value says whether a client is sent several at once.
+        The second value is whether any client is sent several messages at once.
         """
         now, clients = time.time(), {about.client for about in asked}
-        self.under_way = [  # but for requests that nobody can answer any more
+        self.under_way = [  # drop the expired requests of these clients
             pair
             for pair in self.under_way
             if pair[1].client not in clients
@@ -313,7 +316,7 @@ class Exchange:
         ]
         waiting = [a.client for _, a in self.under_way if a.request.deadline > now]
         if self.in_turn and trains:
-            if self.downlink is not None:  # by then they hold the evaluated model
+            if self.downlink is not None:  # they will have the evaluated model
                 for client in clients.intersection(waiting):
                     self.downlink.heard(client)
             waiting = []
@@ -330,7 +333,7 @@ class Exchange:
     def _asked(
         self, messages: Iterable[Message], purpose: Purpose, round_: int
     ) -> list[Asked]:
-        """Note which model each client is sent."""
+        """Record the recipient and the model of each message."""
         patterns, personal = tuple[str, ...](), tuple[str, ...]()
         if self.uplink is not None:
             patterns = self.uplink.exact if purpose == "train" else ("*",)
@@ -354,19 +357,19 @@ class Exchange:
         round_: int,
         of_all: Request,
     ) -> dict[str, Request]:
-        """Write the requests to clients, by client.
+        """Return the request for each client, by client key.
 
         Parameters
         ----------
         messages : Mapping
-            Messages by client.
+            The messages, by client key.
         rates : sequence of float
-            Learning rates of all who train; without any, models are to be evaluated. If
-            all are 0, clients that do not know such rounds get the last other one.
+            The learning rates of all train messages; empty for an evaluation. If all
+            are 0, older clients get the last nonzero rate.
         round_ : int
-            Number of the round.
+            The round number.
         of_all : Request
-            What holds for all arrays of all clients.
+            The fields that all requests share.
         """
         uplink, memories, trains = self.uplink, self.memories, bool(rates)
         assert uplink is not None
@@ -397,7 +400,7 @@ class Exchange:
             if trains:
                 weight = memories.weight(client, singly=of_all.unweighed)
                 request = replace(request, weight=weight)
-            if trains and not memories.feedback.has_share:  # which is in one unit
+            if trains and not memories.feedback.has_share:  # a sum needs one scale
                 rate = learning_rate_in(message, self.scale_key)
                 request = replace(request, scale=rate or self.unit)
             requests[client] = replace(
@@ -408,12 +411,12 @@ class Exchange:
         return requests
 
     def evict(self, asked: str | Iterable[object]) -> None:
-        """Take clients out of the memories; they start from zero when they come back.
+        """Remove clients from the feedback state; they restart from a zero state.
 
         Raises
         ------
         SettingError
-            If the training has never met one of them.
+            If a client has never participated in the run.
         """
         known = self.memories.clients.keys() | self.ledger.clients
         clients = named_clients(asked, known)
@@ -424,17 +427,17 @@ class Exchange:
             self.means.memories.evict(clients)
 
     def evict_silent(self, round_: int) -> None:
-        """Take out clients that have had no applied turn for long, after a round."""
+        """Evict the clients without an accepted update in ``evict_after`` rounds."""
         if self.evict_after is not None and self.memories.feedback.has_share:
             self.evict(self.memories.silent_since(round_ - self.evict_after))
 
 
 def _attach(message: Message, request: Request) -> None:
-    """Put a request into a message, which then ends with its deadline.
+    """Add a request to a message, which then expires at the request's deadline.
 
-    Flower shares one content among all messages of a round, so the message gets one of
-    its own. The request goes into the only ConfigRecord if there is one, since some
-    mods refuse a second.
+    Flower shares one content among the messages of a round, so the message gets a copy.
+    The request goes into an existing ConfigRecord if there is one, because some mods
+    reject a second record.
     """
     content = RecordDict(dict(message.content.items()))
     key = next(iter(message.content.config_records), REQUEST_KEY)
@@ -445,7 +448,7 @@ def _attach(message: Message, request: Request) -> None:
 
 
 def learning_rate_in(message: Message, key: str) -> float:
-    """Read the local learning rate in a message's config; 1 if there is none."""
+    """Return the learning rate in a message's config, or 1 if there is none."""
     for record in message.content.config_records.values():
         value = record.get(key)
         if isinstance(value, int | float) and 0.0 <= value < float("inf"):

@@ -1,4 +1,4 @@
-"""The uplink's settings, and whether they fit the feedback and the model."""
+"""The uplink settings, and their validation against error feedback and the model."""
 
 from __future__ import annotations
 
@@ -26,10 +26,20 @@ from fl_lowrank.types import Additive
 
 @dataclass(frozen=True)
 class Uplink:
-    """Settings of the uplink that clients are told, as texts.
+    """The uplink settings that requests carry to the clients.
 
-    If the codec has schedules, clients are told its text for the round, and whether a
-    rule names statistics of normalisation layers.
+    Attributes
+    ----------
+    codec : Scheduled
+        The compressor or rules; a request carries the spec string for its round.
+    weight_key : str
+        The metrics key of the number of examples.
+    exact, personal : tuple of str
+        Patterns of lossless arrays, and of arrays that stay on the clients.
+    metrics_only : bool
+        Whether clients may omit arrays from their evaluation replies.
+    names_statistics : bool
+        Whether a rule names running statistics, which are then compressed.
     """
 
     codec: Scheduled
@@ -41,22 +51,22 @@ class Uplink:
 
     @property
     def codecs(self) -> tuple[ModelCodec, ...]:
-        """The codecs of all rounds, one for each text of the schedule."""
+        """The codecs of all rounds, one for each spec string of the schedule."""
         return _codecs(self.codec.texts)
 
     @cached_property
     def is_lossless(self) -> bool:
-        """Whether updates travel without loss in every round."""
+        """Whether updates are sent losslessly in every round."""
         return all(codec.is_lossless for codec in self.codecs)
 
     @cached_property
     def has_step(self) -> bool:
-        """Whether clients share a step of `Waterfill`, which the server controls."""
+        """Whether the server sets a `Waterfill` quantization step for all clients."""
         return any(codec.searches for codec in self.codecs)
 
     @property
     def bounds_error(self) -> bool:
-        """Whether updates are to keep an error, and not only a size."""
+        """Whether the compressor has an error target, and not only a size target."""
         common = self.codecs[0].common
         return common is not None and common.nmse is not None
 
@@ -73,15 +83,16 @@ class Uplink:
     def fitted(
         self, feedback: Feedback, arrays: ArrayRecord
     ) -> tuple[Uplink, Feedback]:
-        """Complete uplink and feedback for a model, and check them against each other.
+        """Fit the uplink and the error-feedback method to a model, and check both.
 
-        Adds the names of statistics that clients may not know by themselves.
+        The patterns of other frameworks' running statistics are added to ``exact``,
+        because older clients do not know them.
 
         Raises
         ------
         SettingError
-            If a compressor cannot be used with the feedback, or a pattern fits no
-            array.
+            If a compressor cannot be used with the error-feedback method, or a pattern
+            matches no array.
         """
         exact, layout = list(self.exact), layout_of_views(views_of(arrays))
         ruled = named_by(self.codecs[0].patterns, arrays)
@@ -110,5 +121,5 @@ class Uplink:
 
 @lru_cache(maxsize=8)
 def _codecs(texts: tuple[str, ...]) -> tuple[ModelCodec, ...]:
-    """Build the codecs of some texts, once for all copies of an `Uplink`."""
+    """Build the codecs of the spec strings, once for all copies of an `Uplink`."""
     return tuple(map(ModelCodec, texts))

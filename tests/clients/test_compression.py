@@ -132,7 +132,7 @@ def test_a_server_that_asks_for_nothing_is_named_once() -> None:
         for _ in range(2):
             client.answer(message(None, {"lr": 0.1}))
     (line,) = lines
-    assert "whole models are sent, uncompressed. If that is not intended" in line
+    assert "models are sent uncompressed. If that is not intended" in line
 
 
 def test_a_deployed_client_names_such_a_server_once_in_a_run(
@@ -145,7 +145,7 @@ def test_a_deployed_client_names_such_a_server_once_in_a_run(
             request_mod._logged.clear()  # each message has a new process
             client.context.run_id = run
             client.answer(message(None, {"lr": 0.1}))
-    assert ["whole models are sent" in line for line in lines] == [True, True]
+    assert ["are sent uncompressed" in line for line in lines] == [True, True]
 
 
 class MomentsClient(Client):

@@ -24,7 +24,7 @@ from strategies import Compressed, CompressedGrid
 from tests.strategies.federation import partition_of, record_of
 
 Records = dict[str, ArrayRecord | ConfigRecord]
-TOLD = "the server asks for nothing"
+TOLD = "the server does not request compression"
 
 
 def echo(message: Message, context: Context) -> Message:

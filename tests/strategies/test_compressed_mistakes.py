@@ -311,7 +311,7 @@ def test_a_model_that_is_no_record_is_named(strategy: Strategy, model: Any) -> N
             lambda grid: Compressed(FedAvg()).start(
                 CompressedGrid(grid), initial_arrays()
             ),
-            "compressed already; give start",
+            "compressed already; pass start",
         ),
         (lambda grid: Compressed(FedAvg(), moments="adamw"), "moments to be true or"),
         (

@@ -72,13 +72,13 @@ REFUSED: list[tuple[Callable[[], Strategy], dict[str, Any], str, dict[str, Any]]
     (
         clipped_by_clients,
         {},
-        'use feedback="plain" and compressors that keep the norm, as '
+        'use feedback="plain" and compressors that do not increase the norm, such as '
         'uplink="*: topk(fraction=0.3)"',
         {"feedback": "plain", "uplink": "*: topk(fraction=0.3)"},
     ),
     (median, EF21, 'use memory="per-node"', EF21 | {"memory": "per-node"}),
     (median, EF21, 'or feedback="ef"', EF21 | {"feedback": "ef"}),
-    (clipped_by_server, PLAIN | {"linear": True}, "leave linear= out", PLAIN),
+    (clipped_by_server, PLAIN | {"linear": True}, "omit linear=", PLAIN),
     (
         averages,
         {"uplink": None, "moments": True},

@@ -249,7 +249,7 @@ def test_a_finished_training_gives_its_result_again(tmp_path: Path) -> None:
         again = Compressed(FedAvg(), UPLINK).start(
             grid, initial_arrays(), num_rounds=2, resume=path
         )
-    assert any("the checkpoint is of round 2, and num_rounds=2" in x for x in lines)
+    assert any("the checkpoint is from round 2, and num_rounds=2" in x for x in lines)
     assert len(grid.events) == num_events
     assert np.array_equal(again.arrays["w"].numpy(), first.arrays["w"].numpy())
     assert again.train_metrics_clientapp == first.train_metrics_clientapp

@@ -82,7 +82,7 @@ def test_linear_strategies_go_with_every_memory(name: str, feedback: str) -> Non
 
 @pytest.mark.parametrize("name", OTHERS)
 def test_other_strategies_are_refused_a_sum_of_memories(name: str) -> None:
-    with pytest.raises(SettingError, match=r"looks at single replies.*per-node"):
+    with pytest.raises(SettingError, match=r"needs individual updates.*per-node"):
         Compressed(OTHERS[name](), "identity()", "ef21")
     # Without compression there is nothing to refuse.
     Compressed(OTHERS[name](), None, "ef21")
@@ -204,7 +204,7 @@ def test_dp_outlives_a_round_without_replies(name: str) -> None:
 
 @pytest.mark.parametrize("name", PRIVATE)
 def test_what_clips_single_replies_is_not_linear(name: str) -> None:
-    with pytest.raises(SettingError, match=r"clips single replies.*leave linear= out"):
+    with pytest.raises(SettingError, match=r"clips individual updates.*omit linear="):
         Compressed(OTHERS[name](), "identity()", "plain", linear=True)
 
 
@@ -256,7 +256,7 @@ def test_what_could_undo_the_clipping_is_refused(
     uplink: str, feedback: str, culprit: str, linear: bool | None
 ) -> None:
     make, _ = CLIENT_SIDE["fixed"]
-    with pytest.raises(SettingError, match=f"clipped, and .*{culprit}"):
+    with pytest.raises(SettingError, match=f"clipping, but .*{culprit}"):
         Compressed(make(), uplink, feedback, linear=linear)
 
 

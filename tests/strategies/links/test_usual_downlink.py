@@ -89,7 +89,7 @@ def test_the_log_says_how_models_travel(caplog: pytest.LogCaptureFixture) -> Non
         arrays = record_of(w=np.zeros(size, np.float32))
         train(strategy, app_of(lambda x, _: x), arrays=arrays, num_rounds=1)
     found = [line.partition("Downlink: ")[2] for line in caplog.messages]
-    expected = ["auto", DEFAULT_DOWNLINK, DEFAULT_DOWNLINK, "whole models"]
+    expected = ["auto", DEFAULT_DOWNLINK, DEFAULT_DOWNLINK, "uncompressed"]
     assert list(filter(None, found)) == expected
 
 

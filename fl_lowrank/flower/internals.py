@@ -145,6 +145,17 @@ _NO_DELIVERY_WAIT = (
 )
 
 
+def simulated_node_ids(grid: object) -> list[int]:
+    """Return the node IDs of Flower's simulation runtime, in the order of creation.
+
+    The list is empty for other grids, and if Flower stores its nodes differently.
+    """
+    if type(grid).__name__ != "InMemoryGrid":
+        return []
+    nodes = getattr(getattr(grid, "state", None), "nodes", None)
+    return list(nodes) if isinstance(nodes, dict) else []
+
+
 def is_deployed() -> bool:
     """Return whether this process serves a SuperLink or SuperNode, not a simulation.
 

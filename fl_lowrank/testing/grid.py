@@ -111,8 +111,18 @@ class LoopbackGrid(Network, Grid):
             raise_errors,
             new_process,
         )
+        self._has_node_configs = node_configs is not None
         self._run = Run.create_empty(run_id)
         become_server(run_id)
+
+    @property
+    def uniform_node_ids(self) -> list[int]:
+        """The node IDs by partition, if the grid is like Flower's simulation runtime.
+
+        The list is empty if nodes have their own configs, or if some are disconnected.
+        """
+        differ = self._has_node_configs or self.offline or self.gone
+        return [] if differ else self.node_ids
 
     def run_app(self, server_app: ServerApp) -> None:
         """Run a ServerApp on this grid, with the same run config as the clients."""

@@ -4,7 +4,8 @@ Node IDs change with each simulated run, and when a SuperNode without authentica
 restarts. Error-feedback state, sampling and random streams therefore use a client key.
 The client's mod reports the key when it registers: its ``partition-id``, or its node ID
 if it has none. In a deployment, registration takes about ten seconds. If the user turns
-it off, each client's key is derived from its node ID.
+it off, each client's key is derived from its node ID. In a large simulation, a few
+nodes register for all; see `simulated`.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ from fl_lowrank.wire.requests import HELLO, INITIAL_KEY, REQUEST_KEY
 
 from ..matching import is_unanswered, matched
 from .reads import Reads
+from .simulated import nodes_by_partition, select_representatives
 from .waiting import send_and_receive, tells_of_nobody
 
 #: Seconds before an unanswered registration request is repeated; doubles each time.
@@ -179,24 +181,43 @@ class ClientRegistry:
         if tells_of_nobody(grid):
             return self._refresh_deployed(grid, fid, timeout)
         self._collect_late_replies(grid, connected)
-        new = self._nodes_to_ask(connected)
-        errors: list[str] = []
-        if new:
-            if self._keys and all(self._tries[node] for node in new):
-                timeout = min(timeout, _RETRY_TIMEOUT)
-            registered, errors = self._request_and_wait(grid, new, fid, timeout)
-            self._asked_at |= dict.fromkeys(new, time.monotonic())
-            self._tries.update(new)
-            claimed = {key for key, *_ in registered.values()}
-            old_holders = [n for n in connected if self._keys.get(n) in claimed]
-            if old_holders:
-                self._drop_dead_holders(grid, old_holders, fid, timeout)
-            self._learn(registered, set(connected))
+        new = self._nodes_to_ask(grid, connected)
+        errors = self._register(grid, new, connected, fid, timeout)
+        if new and self._keys and nodes_by_partition(grid):
+            # The representatives have replied, so Flower has created all nodes.
+            connected = list(grid.get_node_ids())
+            others = [
+                n for n in self._nodes_to_ask(grid, connected) if not self._tries[n]
+            ]
+            self._register(grid, others, connected, fid, timeout)
         if new and not self._keys:  # disconnected nodes' keys count too
             if errors:
                 raise self._missing_mod_error(len(connected), errors[0])
             self._warn_no_registration(connected, timeout)
         return self._sorted_registered(connected)
+
+    def _register(
+        self,
+        grid: Grid,
+        new: Sequence[int],
+        connected: Sequence[int],
+        fid: bytes,
+        timeout: float,
+    ) -> list[str]:
+        """Ask new nodes to register and wait for them; return the error texts."""
+        if not new:
+            return []
+        if self._keys and all(self._tries[node] for node in new):
+            timeout = min(timeout, _RETRY_TIMEOUT)
+        registered, errors = self._request_and_wait(grid, new, fid, timeout)
+        self._asked_at |= dict.fromkeys(new, time.monotonic())
+        self._tries.update(new)
+        claimed = {key for key, *_ in registered.values()}
+        old_holders = [n for n in connected if self._keys.get(n) in claimed]
+        if old_holders:
+            self._drop_dead_holders(grid, old_holders, fid, timeout)
+        self._learn(registered, set(connected))
+        return errors
 
     def _sorted_registered(self, connected: Sequence[int]) -> list[int]:
         known = [n for n in connected if n in self._keys]
@@ -333,7 +354,7 @@ class ClientRegistry:
                 self._assume_registered(self._started_at.keys() - self._keys.keys())
         connected = list(self._started_at or grid.get_node_ids())
         silent = set() if again else {*self._pending.values()}
-        if new := sorted({*self._nodes_to_ask(connected)} - silent):
+        if new := sorted({*self._nodes_to_ask(grid, connected)} - silent):
             hellos = self._make_requests(new, fid, timeout)
             taken = set(grid.push_messages(hellos))
             asked = {m.metadata.message_id: m.metadata.dst_node_id for m in hellos}
@@ -377,12 +398,17 @@ class ClientRegistry:
             if due:
                 self._learn(due, set(connected))
 
-    def _nodes_to_ask(self, connected: Sequence[int]) -> list[int]:
+    def _nodes_to_ask(self, grid: Grid, connected: Sequence[int]) -> list[int]:
         """Return the unregistered nodes that are due for a registration request.
 
         A node that got a substitute key because of a duplicate is included once the
-        holder of the original key has disconnected.
+        holder of the original key has disconnected. Of a large simulation only the
+        representatives are asked, and their replies register the other nodes.
         """
+        if not self._keys.keys() >= set(connected):
+            simulated = nodes_by_partition(grid)
+            if simulated and self._infer_registrations(simulated):
+                connected = select_representatives(simulated)
         held = {self._keys[n] for n in connected if n in self._keys}
         for node in connected:
             key, mark, _ = self._keys.get(node, "").rpartition(f"@{node}")
@@ -397,6 +423,22 @@ class ClientRegistry:
             and now - self._asked_at.get(node, -math.inf)
             > RETRY_SECONDS * 2.0 ** (self._tries[node] - 1)
         ]
+
+    def _infer_registrations(self, simulated: Sequence[int]) -> bool:
+        """Register all nodes of a simulation like those that have replied, if any.
+
+        Return False, and register no node, if a reply contradicts the order of
+        ``simulated`` or shows that the nodes differ.
+        """
+        keys = {node: f"partition-{i}" for i, node in enumerate(simulated)}
+        reads = {self._reads[node] for node in self._keys}
+        if self._without_mod or len(reads) > 1 or self._keys.items() - keys.items():
+            return False
+        if reads:
+            self._keys, self._reads = keys, dict.fromkeys(keys, reads.pop())
+            text = "%s: these registrations apply to all %s simulated nodes"
+            log(INFO, text, self._who, len(keys))
+        return True
 
     def _drop_dead_holders(
         self, grid: Grid, old_holders: Sequence[int], fid: bytes, timeout: float

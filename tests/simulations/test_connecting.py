@@ -12,6 +12,7 @@ from simulations import connecting
 from simulations.client_app import app
 from simulations.connecting import wait_for_clients
 from simulations.errors import SimulationError
+from strategies.nodes.simulated import NUM_REPRESENTATIVES
 
 
 class Gathering(LoopbackGrid):
@@ -110,3 +111,9 @@ def test_a_node_without_data_is_told_how_to_start(
     # Where nobody has any, the training tells of it at once.
     grid = LoopbackGrid(app, 2, node_configs=[{"partition-id": 7}] * 2)
     assert wait_for_clients(grid, 60) == 2
+
+
+def test_few_nodes_of_a_large_simulation_are_asked() -> None:
+    grid = LoopbackGrid(app, 1000)
+    assert wait_for_clients(grid, 60) == 1000
+    assert len(grid.messages) == 2 * NUM_REPRESENTATIVES

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import weakref
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -167,12 +166,13 @@ def test_models_are_forgotten_though_some_replies_are_never_fetched(
     sent = []
     for number in range(6):
         arrays = model(number)
-        sent.append(weakref.ref(arrays["w"]))
+        sent.append(arrays["w"].data)
         ids = push(grid, arrays, under.node_ids)
         assert len(list(grid.pull_messages(ids[1:]))) == NUM_NODES - 1
     gc.collect()
     # The first one stays where the late reply to it could be compressed.
-    kept = [number for number, array in enumerate(sent[:-1]) if array() is not None]
+    alive = {id(x.data) for x in gc.get_objects() if type(x) is Array}
+    kept = [number for number, data in enumerate(sent[:-1]) if id(data) in alive]
     assert kept == ([] if uplink is None else [0])
 
 

@@ -116,7 +116,10 @@ def is_steady(ledger: Ledger) -> bool:
 def one_search() -> Iterator[None]:
     """Check that only clients of the first round search for a step."""
     search = mock.patch.object(
-        fll.Waterfill, "_fitted", autospec=True, side_effect=fll.Waterfill._fitted
+        fll.Waterfill,
+        "_encode_to_size",
+        autospec=True,
+        side_effect=fll.Waterfill._encode_to_size,
     )
     with search as searched:
         yield

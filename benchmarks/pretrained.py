@@ -247,8 +247,8 @@ def _cached_run(trained: Trained, seed: int, uplink: str, **settings: Any) -> Ru
     path = Path(tempfile.gettempdir(), name)
     if not path.exists():
         run = train(_task(trained, seed), uplink, seed=seed, **settings)
-        path.write_text(json.dumps(asdict(run)))
-    return Run(**json.loads(path.read_text()))
+        path.write_text(json.dumps(asdict(run)), "utf-8")
+    return Run(**json.loads(path.read_text("utf-8")))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -101,8 +101,9 @@ def check_overrides(
             found = settings[first][key], settings[other][key]
             if found[0] != found[1]:
                 raise SimulationError(
-                    f"--{key.replace('_', '-')} is what {first} ({found[0]!r}) and "
-                    f"{other} ({found[1]!r}) differ in: omit the flag, or {advice}."
+                    f"--{key.replace('_', '-')} would override the difference between "
+                    f"{first} ({found[0]!r}) and {other} ({found[1]!r}): omit the "
+                    f"flag, or {advice}."
                 )
 
 

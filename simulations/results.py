@@ -15,13 +15,16 @@ import json
 import platform
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from importlib import metadata
 from pathlib import Path
 from typing import Any, Protocol
 
 import fl_lowrank
 from fl_lowrank.defaults import DEFAULT_UPLINK
+from fl_lowrank.system import retry_while_in_use
 
 from .errors import SimulationError
 
@@ -83,7 +86,10 @@ class RunFolder:
                 f"{self.path} holds the rounds of another run: choose another out, or "
                 "resume that run from its checkpoint."
             )
-        versions = {name: metadata.version(name) for name in _VERSIONS_OF}
+        versions = {}
+        for name in _VERSIONS_OF:
+            with suppress(metadata.PackageNotFoundError):  # constriction is optional
+                versions[name] = metadata.version(name)
         versions["fl-lowrank"] = fl_lowrank.__version__
         versions["python"] = platform.python_version()
         config = {"run_config": settings.to_run_config(), "versions": versions}
@@ -184,7 +190,7 @@ class RunFolder:
         if self.path is not None:
             new = self.path / f"{name}.new"
             new.write_text(text, encoding="utf-8")
-            new.replace(self.path / name)
+            retry_while_in_use(partial(new.replace, self.path / name))
 
 
 def changed_settings(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Sequence
 from multiprocessing.process import BaseProcess
 from pathlib import Path
+
+from fl_lowrank.system import redirect_output
 
 from ..config import Settings
 from ..errors import SimulationError
@@ -50,9 +51,7 @@ def run_in_parallel(runs: Sequence[tuple[Run, Path, OnRound]], num_jobs: int) ->
 
 def run_in_process(run: Run, folder: Path) -> None:
     """Execute one run over the loopback grid, with its output sent to its log."""
-    with (folder / LOG_NAME).open("ab") as log:
-        os.dup2(log.fileno(), 1)
-        os.dup2(log.fileno(), 2)
+    redirect_output(folder / LOG_NAME)
     import torch
 
     torch.set_num_threads(1)  # batches are small; other runs use the other cores

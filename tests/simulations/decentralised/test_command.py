@@ -116,8 +116,8 @@ def test_an_experiment_goes_on_where_it_was_stopped(
         (["--resume"], "--resume needs the --name"),
         (["nothing"], "unknown experiment 'nothing'"),
         (["digits", "--only", "x"], "unknown setting 'x'"),
-        (["digits", "--topology", "torus:3x3"], "is what single ('complete:1') and"),
-        (["digits", "--gossip-edges", "3"], "--gossip-edges is what single (4) and"),
+        (["digits", "--topology", "torus:3x3"], "between single ('complete:1') and"),
+        (["digits", "--gossip-edges", "3"], "difference between single (4) and"),
         (["fashion", "--only", "cycle,torus", "--batch-size", "3"], "with --only"),
         (["--topology", "line:4"], "unknown topology 'line', choose one of cycle"),
         (

@@ -50,7 +50,7 @@ SMALL = (
         (["nope"], "unknown experiment 'nope'.*digits"),
         (
             ["digits-compare", "--uplink", "sign()"],
-            "--uplink is what identity .*differ",
+            "--uplink would override the difference between identity",
         ),
     ],
 )

@@ -61,7 +61,7 @@ def test_an_experiment_may_be_varied_in_what_its_settings_share() -> None:
         *("identity, lr=0.1", "identity, lr=0.2"),
         *("default, lr=0.1", "default, lr=0.2"),
     ]
-    with pytest.raises(SimulationError, match="--uplink would override .* identity"):
+    with pytest.raises(SimulationError, match=r"--uplink would override .* identity"):
         rows("digits-compare", "--uplink", "sign()", "--uplink", "f16()")
 
 

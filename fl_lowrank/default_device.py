@@ -14,39 +14,39 @@ from threading import local
 import torch
 
 
-class _Thread(local):
+class _ThreadState(local):
     """Per-thread state, since PyTorch's default device is thread-local."""
 
-    is_ours = False
+    in_library = False
     #: The active CPU override; None unless the app has chosen another default device.
     device: torch.device | None = None
 
-    def enter(self, *, ours: bool) -> None:
+    def enter(self, *, library: bool) -> None:
         """Override the default device for library code, or restore it for app code."""
         if self.device is not None:
             self.device.__exit__(None, None, None)
             self.device = None
-        self.is_ours = ours
+        self.in_library = library
         # An override slows down every call to PyTorch, so set it only if needed.
-        if ours and torch.empty(0).device.type != "cpu":
+        if library and torch.empty(0).device.type != "cpu":
             self.device = torch.device("cpu")
             self.device.__enter__()
 
 
-_thread = _Thread()
+_thread = _ThreadState()
 
 
 @contextmanager
-def _running(*, ours: bool) -> Iterator[None]:
-    before = _thread.is_ours
-    _thread.enter(ours=ours)
+def _switch_default(*, library: bool) -> Iterator[None]:
+    before = _thread.in_library
+    _thread.enter(library=library)
     try:
         yield
     finally:
-        _thread.enter(ours=before)
+        _thread.enter(library=before)
 
 
 #: Context manager for library code; also usable as a decorator, except on generators.
-cpu_by_default = partial(_running, ours=True)
+cpu_by_default = partial(_switch_default, library=True)
 #: Context manager for app code called by the library; the app may change the default.
-device_of_app = partial(_running, ours=False)
+device_of_app = partial(_switch_default, library=False)

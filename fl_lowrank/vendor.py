@@ -30,7 +30,7 @@ REQUIREMENTS = ("filelock>=3.30", "zstandard")
 #: Marks a folder as a vendored copy. It is Markdown because Flower bundles only known
 #: file types.
 NOTE = "VENDORED.md"
-_TEXT = """\
+_NOTE_TEMPLATE = """\
 # fl-lowrank {version}
 
 This copy was made by `python -m fl_lowrank.vendor`, and is under the
@@ -58,17 +58,17 @@ def vendor(app: Path) -> Path:
         raise SettingError(msg)
     target = app / "fl_lowrank"
     if target.exists():
-        _check_copy(target)
+        _check_replaceable(target)
     # Build the copy in a temporary folder, and move it into place once it is complete.
     with tempfile.TemporaryDirectory(prefix=".fl_lowrank-", dir=app) as folder:
         copy = Path(folder, "fl_lowrank")
-        for name, source in _sources().items():
+        for name, source in _source_files().items():
             (copy / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(source, copy / name)
-        text = _TEXT.format(
+        text = _NOTE_TEMPLATE.format(
             version=__version__,
             requirements=" and ".join(REQUIREMENTS),
-            digest=_digest(copy),
+            digest=_hash_folder(copy),
         )
         (copy / NOTE).write_text(text, "utf-8", newline="\n")
         if target.exists():
@@ -102,11 +102,11 @@ def left_out(app: Path) -> list[str]:
             raise SettingError(msg)
         with zipfile.ZipFile(packed[0]) as bundle:
             names = set(bundle.namelist())
-    copied = _files(app / "fl_lowrank")
+    copied = _list_bundled_files(app / "fl_lowrank")
     return [name for name in copied if f"fl_lowrank/{name}" not in names]
 
 
-def _sources() -> dict[str, Path]:
+def _source_files() -> dict[str, Path]:
     """Return this package's files, keyed by their paths in the installed package."""
     roots = {"": PACKAGE}
     for name in ("clients", "strategies"):
@@ -117,18 +117,18 @@ def _sources() -> dict[str, Path]:
     return {
         f"{prefix}{name}": root / name
         for prefix, root in roots.items()
-        for name in _files(root)
+        for name in _list_bundled_files(root)
         if name != NOTE
     }
 
 
-def _files(root: Path) -> list[str]:
+def _list_bundled_files(root: Path) -> list[str]:
     """Return the relative paths of the Python and Markdown files below a folder."""
     found = (path for kind in ("*.py", "*.md") for path in root.rglob(kind))
     return sorted(path.relative_to(root).as_posix() for path in found)
 
 
-def _digest(copy: Path) -> str:
+def _hash_folder(copy: Path) -> str:
     """Hash the names and contents of all files, except for `NOTE` and bytecode.
 
     The hash is the same on all systems, even if Git has converted the line endings.
@@ -142,7 +142,7 @@ def _digest(copy: Path) -> str:
     return found.hexdigest()
 
 
-def _check_copy(target: Path) -> None:
+def _check_replaceable(target: Path) -> None:
     """Raise unless a folder is an unmodified copy, other than the running package."""
     if PACKAGE.resolve() == target.resolve():
         msg = (
@@ -151,7 +151,7 @@ def _check_copy(target: Path) -> None:
         )
         raise SettingError(msg)
     note = target / NOTE
-    if not note.is_file() or _digest(target) not in note.read_text("utf-8"):
+    if not note.is_file() or _hash_folder(target) not in note.read_text("utf-8"):
         msg = (
             f"vendor: expected nothing or an unchanged copy at {target}, found other "
             "files; move or remove them"

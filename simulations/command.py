@@ -29,7 +29,7 @@ def run_command(action: Callable[[], None]) -> int:
     """
     escape_unencodable_output()
     for number in STOP_SIGNALS:
-        signal.signal(number, _leave)
+        signal.signal(number, _exit_on_signal)
     try:
         action()
     except SimulationError as error:
@@ -107,6 +107,6 @@ def check_overrides(
                 )
 
 
-def _leave(number: int, frame: FrameType | None) -> None:
+def _exit_on_signal(number: int, frame: FrameType | None) -> None:
     # An exception lets context managers stop all child processes.
     raise SystemExit(128 + number)

@@ -64,7 +64,7 @@ def test_few_packages_beyond_flower_and_pytorch() -> None:
 
 
 @pytest.mark.slow
-def test_the_two_lines_import_only_what_they_install() -> None:
+def test_library_imports_only_its_required_dependencies() -> None:
     installed = installed_with(declared())
     others = [
         package

@@ -22,7 +22,7 @@ from .cleanup import FOLDER, LOCK, MEMORY, remove_old, remove_unfinished
 from .file_slot import FileSlot
 from .reference import ReferenceSlot
 
-_PLAIN = re.compile(r"[a-z0-9][a-z0-9_-]{0,63}", re.ASCII)
+_SAFE_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,63}", re.ASCII)
 
 
 class FileHome(Home):
@@ -82,7 +82,7 @@ class FileHome(Home):
         durable: bool = True,
         patience: float = 60.0,
     ) -> None:
-        self.folder = values.path(folder) or _state_folder()
+        self.folder = values.path(folder) or _default_folder()
         self.durable = durable
         self.patience = patience
         if not self.folder.is_absolute():
@@ -101,7 +101,7 @@ class FileHome(Home):
     def peek(self, context: Context, fid: bytes) -> Memory | None:
         """Return the protocol state without locking; see `Home.peek`."""
         path = self.path(context, fid)
-        with self._usable(fid):
+        with self._require_usable_folder(fid):
             locked_files.make_folder(path.parent, durable=self.durable)
         slot = FileSlot(path, client_key(context), fid, self.durable)
         with suppress(WireError, OSError):
@@ -115,7 +115,7 @@ class FileHome(Home):
     ) -> Iterator[Slot]:
         """Open one part of a client's state while holding the client's lock."""
         path, lock = self.path(context, fid, part), None
-        with self._usable(fid):
+        with self._require_usable_folder(fid):
             lock = self._lock(path.parent)
         try:
             slot: FileSlot | ReferenceSlot
@@ -135,7 +135,7 @@ class FileHome(Home):
             if lock is not None:
                 locked_files.release(lock)
 
-    def _usable(self, fid: bytes) -> AbstractContextManager[None]:
+    def _require_usable_folder(self, fid: bytes) -> AbstractContextManager[None]:
         """Reject an unusable folder, unless this run already has files there."""
         files = f"*{FOLDER}/{fid.hex()}*{MEMORY}"
         return locked_files.usable(self.folder, lambda: any(self.folder.glob(files)))
@@ -148,7 +148,7 @@ class FileHome(Home):
                 return locked_files.acquire(folder / LOCK, self.patience)
 
 
-def _state_folder() -> Path:
+def _default_folder() -> Path:
     """Return the default folder for client state.
 
     Raises
@@ -168,6 +168,6 @@ def _state_folder() -> Path:
 
 def _folder_name(key: str) -> str:
     """Return a folder name that is unique to a key and valid on any file system."""
-    if _PLAIN.fullmatch(key):
+    if _SAFE_NAME.fullmatch(key):
         return key
     return f"={hashlib.sha256(key.encode(errors='surrogatepass')).hexdigest()}"

@@ -23,15 +23,15 @@ from . import locked_files, memory_format
 from .base import VARIABLE, Slot
 from .cleanup import BEFORE, STATE
 
-_UNSAVED = (
+_SAVE_FAILED = (
     "CompressionMod: cannot save %s; training continues without saving the state of "
     "%s. Make room, or name another folder in %s"
 )
 #: Folders and runs for which this process has already logged a failed save.
-_told: set[tuple[Path, bytes]] = set()
+_logged_failures: set[tuple[Path, bytes]] = set()
 
 
-class Earlier(Mapping[str, Tensor]):
+class _LazyTensors(Mapping[str, Tensor]):
     """The tensors of a previous state file, read on first access.
 
     Accessing a tensor raises `WireError` if the file is missing or corrupted.
@@ -104,16 +104,16 @@ class FileSlot(Slot):
             head = self._read_head(file)
             with (
                 suppress(FileNotFoundError),
-                locked_files.opened(self._state_path) as of_state,
+                locked_files.opened(self._state_path) as state_file,
             ):
-                newer = self._read_head(of_state)
+                newer = self._read_head(state_file)
                 if newer.ident == head.ident:
                     head = replace(head, memory=newer.memory)
             if not with_body:
                 return head, None
             memory = memory_format.read_body(head, file)
         if head.earlier:
-            before = Earlier(head.names, lambda: self._read_earlier(head.earlier))
+            before = _LazyTensors(head.names, lambda: self._read_earlier(head.earlier))
             memory = replace(memory, before=before)
         return head, memory
 
@@ -130,7 +130,9 @@ class FileSlot(Slot):
         is_new = self.memory is None or not _same_body(self.memory, memory)
         path = self.path if is_new else self._state_path
         ident = secrets.token_hex(16) if is_new else self._ident
-        earlier = self._keep(memory.before) if is_new and memory.before else ""
+        earlier = (
+            self._keep_rollback_file(memory.before) if is_new and memory.before else ""
+        )
         parts = memory_format.to_parts(
             memory, owner=self._owner, ident=ident, with_body=is_new, earlier=earlier
         )
@@ -139,10 +141,10 @@ class FileSlot(Slot):
             write_atomically(path, parts, durable=self._durable)
         except OSError as error:
             place = self.path.parent.parent, self._fid
-            if place not in _told:
-                _told.add(place)
+            if place not in _logged_failures:
+                _logged_failures.add(place)
                 refusal = refused(path, parts, error)
-                log(WARNING, _UNSAVED, refusal, self._owner, VARIABLE)
+                log(WARNING, _SAVE_FAILED, refusal, self._owner, VARIABLE)
             return
         if is_new:
             with suppress(OSError):  # a leftover is ignored, since its id differs
@@ -152,7 +154,7 @@ class FileSlot(Slot):
             self._earlier = earlier
         self.memory, self._ident = memory, ident
 
-    def _keep(self, before: Mapping[str, Tensor]) -> str:
+    def _keep_rollback_file(self, before: Mapping[str, Tensor]) -> str:
         """Keep the file that holds these tensors, and return its id; "" if none does.
 
         That file is the current state file or, if the last update was lost, the
@@ -160,12 +162,12 @@ class FileSlot(Slot):
         """
         if self.memory is None:
             return ""
-        if _are_among(before, self.memory.tensors):
+        if _is_subset(before, self.memory.tensors):
             with suppress(OSError):  # some file systems have no hard links
                 self._before_path.unlink(missing_ok=True)
                 os.link(self.path, self._before_path)
                 return self._ident
-        elif self._earlier and _are_among(before, self.memory.before or {}):
+        elif self._earlier and _is_subset(before, self.memory.before or {}):
             return self._earlier
         return ""
 
@@ -187,21 +189,21 @@ def _same_body(before: Memory, after: Memory) -> bool:
     `Memory.before` is ignored once the pending update is committed or rolled back.
     """
     return (
-        _same(before.tensors, after.tensors)
-        and _same(before.state, after.state)
+        _same_tensors(before.tensors, after.tensors)
+        and _same_tensors(before.state, after.state)
         and (
             after.pending is None
             or (
                 after.pending == before.pending
-                and _same(before.before or {}, after.before or {})
+                and _same_tensors(before.before or {}, after.before or {})
             )
         )
     )
 
 
-def _same(a: Mapping[str, Tensor], b: Mapping[str, Tensor]) -> bool:
+def _same_tensors(a: Mapping[str, Tensor], b: Mapping[str, Tensor]) -> bool:
     return list(a) == list(b) and all(value is b[name] for name, value in a.items())
 
 
-def _are_among(tensors: Mapping[str, Tensor], others: Mapping[str, Tensor]) -> bool:
+def _is_subset(tensors: Mapping[str, Tensor], others: Mapping[str, Tensor]) -> bool:
     return all(others.get(name) is value for name, value in tensors.items())

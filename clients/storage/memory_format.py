@@ -152,7 +152,7 @@ def read_head(file: BufferedIOBase) -> Head:
     data = frame + file.read(end - FRAME.size)
     checked(data, "memory")
     try:
-        head = _head_of(json.loads(data[FRAME.size : -CHECKSUM_SIZE]))
+        head = _parse_header(json.loads(data[FRAME.size : -CHECKSUM_SIZE]))
     except (AttributeError, KeyError, TypeError, ValueError, RecursionError) as error:
         msg = f"memory: found an invalid header: {error!r}"
         raise WireError(msg) from error
@@ -162,7 +162,7 @@ def read_head(file: BufferedIOBase) -> Head:
     return head
 
 
-def _head_of(plain: Mapping[str, Any]) -> Head:
+def _parse_header(plain: Mapping[str, Any]) -> Head:
     """Parse the JSON of a header; raise `ValueError` or similar if it is invalid."""
     if plain.get("order", sys.byteorder) != sys.byteorder:
         raise ValueError("expected this machine's byte order, found the opposite")

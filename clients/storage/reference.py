@@ -52,7 +52,7 @@ class ReferenceSlot(Slot):
         self._own.load()
         self.memory = self._own.memory
         if self.memory is not None and not self.memory.tensors:
-            model = self._file(self._link(self.memory))
+            model = self._model_slot(self._link_path(self.memory))
             model.load()
             if model.memory is None:
                 self.memory = None
@@ -61,14 +61,14 @@ class ReferenceSlot(Slot):
 
     def save(self, memory: Memory) -> None:
         """Link to the shared model, writing it if necessary, and save the rest."""
-        link = self._link(memory)
+        link = self._link_path(memory)
         shared = link.parent.parent / SHARED
         try:
             locked_files.make_folder(shared, durable=self._durable)
             with locked_files.locked(shared / LOCK, self._patience):
-                self._share(memory, link, shared / link.name)
+                self._link_to_shared(memory, link, shared / link.name)
         except (OSError, ProtocolError):
-            self._file(link).save(_model_of(memory))
+            self._model_slot(link).save(_shared_part(memory))
         if not link.exists():  # on a full disk the previous reference is kept
             return
         self._own.save(replace(memory, tensors={}))
@@ -82,7 +82,7 @@ class ReferenceSlot(Slot):
         with suppress(OSError, ProtocolError), locked_files.locked(shared / LOCK, 0.0):
             _remove_unused(shared)
 
-    def _share(self, memory: Memory, link: Path, shared: Path) -> None:
+    def _link_to_shared(self, memory: Memory, link: Path, shared: Path) -> None:
         """Link to a shared model file; the caller must hold the lock."""
         if link.exists():
             if self.memory is not None and self.memory.base == memory.base:
@@ -91,19 +91,19 @@ class ReferenceSlot(Slot):
                 shared.unlink()
             link.unlink()
         if not shared.exists():
-            self._file(shared).save(_model_of(memory))
+            self._model_slot(shared).save(_shared_part(memory))
         locked_files.make_folder(link.parent, durable=self._durable)
         os.link(shared, link)
 
-    def _link(self, memory: Memory) -> Path:
+    def _link_path(self, memory: Memory) -> Path:
         name = f"{self._fid.hex()}-model-{memory.base:016x}{MEMORY}"
         return self._own.path.with_name(name)
 
-    def _file(self, path: Path) -> FileSlot:
+    def _model_slot(self, path: Path) -> FileSlot:
         return FileSlot(path, "", self._fid, self._durable)
 
 
-def _model_of(memory: Memory) -> Memory:
+def _shared_part(memory: Memory) -> Memory:
     """Return the part of a reference that is the same for all clients."""
     return Memory(memory.fid, memory.feedback, base=memory.base, tensors=memory.tensors)
 

@@ -87,7 +87,7 @@ def main() -> int:
         for name in names:
             show_functions(name)
     elif arguments.json:
-        print(json.dumps({name: told(name) for name in names}))
+        print(json.dumps({name: transcript_or_error(name) for name in names}))
     else:
         for name in names:
             print(f"{name:22}{summary(listen(TRAININGS[name]))}", flush=True)
@@ -103,7 +103,7 @@ def show_functions(name: str) -> None:
     print(f"{name}: {num_functions} functions in {len(files)} files")
 
 
-def told(name: str) -> list[str]:
+def transcript_or_error(name: str) -> list[str]:
     """Return the transcript of a run, or its error message."""
     try:
         return listen(TRAININGS[name])
@@ -113,8 +113,8 @@ def told(name: str) -> list[str]:
 
 def compare(commit: str, names: Sequence[str]) -> int:
     """Compare the runs of a commit and of this tree; return 1 if any differs."""
-    with checked_out(commit) as tree:
-        processes = [started(folder, names) for folder in (tree, ROOT)]
+    with temporary_checkout(commit) as tree:
+        processes = [start_in(folder, names) for folder in (tree, ROOT)]
         outputs = [process.communicate()[0] for process in processes]
     if any(process.returncode for process in processes):
         return 2
@@ -141,7 +141,7 @@ def first_difference(before: Sequence[str], after: Sequence[str]) -> str:
 
 
 @contextmanager
-def checked_out(commit: str) -> Iterator[Path]:
+def temporary_checkout(commit: str) -> Iterator[Path]:
     """Yield a temporary checkout of a commit, with the test runs of this tree."""
     git = ["git", "-C", str(ROOT), "worktree"]
     with tempfile.TemporaryDirectory() as folder:
@@ -156,7 +156,7 @@ def checked_out(commit: str) -> Iterator[Path]:
             subprocess.run([*git, "remove", "--force", tree], check=True)
 
 
-def started(tree: Path, names: Sequence[str]) -> subprocess.Popen[str]:
+def start_in(tree: Path, names: Sequence[str]) -> subprocess.Popen[str]:
     """Start this command in a checkout, importing that checkout's packages."""
     return subprocess.Popen(
         [sys.executable, "-m", "tests.conversations", "--json", *names],

@@ -12,7 +12,7 @@ from tests.conversations.trainings import TRAININGS
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", NAMES)
-def test_every_byte_is_as_it_was(name: str) -> None:
+def test_messages_match_the_golden_hashes(name: str) -> None:
     assert summary(listen(TRAININGS[name])) == read().get(name), (
         f"the messages of the run {name!r} have changed. "
         f"`{COMMAND} --against COMMIT {name}` shows the first difference. If it is "
@@ -20,7 +20,7 @@ def test_every_byte_is_as_it_was(name: str) -> None:
     )
 
 
-def test_no_two_trainings_are_one() -> None:
+def test_golden_hashes_are_complete_and_distinct() -> None:
     found = read()
     assert found.keys() == set(NAMES)
     assert len(set(found.values())) == len(found)

@@ -26,7 +26,7 @@ def _default() -> Iterator[None]:
     torch.set_default_dtype(torch.float32)
 
 
-def test_each_side_has_its_own_default() -> None:
+def test_library_and_app_have_separate_default_devices() -> None:
     with cpu_by_default():
         assert found() == "cpu"
         with device_of_app(), cpu_by_default():
@@ -37,7 +37,7 @@ def test_each_side_has_its_own_default() -> None:
     assert found() == "meta"
 
 
-def test_an_app_may_change_it_in_between() -> None:
+def test_callback_may_change_the_default_device() -> None:
     torch.set_default_device(None)
     with cpu_by_default():
         with suppress(KeyError), device_of_app():
@@ -47,7 +47,7 @@ def test_an_app_may_change_it_in_between() -> None:
     assert found() == "meta"
 
 
-def test_a_context_of_the_app_comes_back() -> None:
+def test_device_context_of_the_app_is_restored() -> None:
     torch.set_default_device(None)
     with torch.device("meta"):
         with cpu_by_default():

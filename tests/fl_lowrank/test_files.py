@@ -14,7 +14,7 @@ from tests.platforms import posix_only
 
 
 @pytest.mark.parametrize("code", [errno.EINVAL, errno.ENOSYS, errno.ENOTSUP])
-def test_where_nothing_can_be_synchronised_files_are_written(
+def test_files_are_written_without_fsync_support(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     """As on old network drives."""
@@ -29,7 +29,7 @@ def test_where_nothing_can_be_synchronised_files_are_written(
 
 
 @posix_only("Windows does not flush folders")
-def test_a_folder_that_may_not_be_read_holds_files(
+def test_files_are_written_to_an_unreadable_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its owner may let others write in it and no more; root could read it."""
@@ -45,7 +45,7 @@ def test_a_folder_that_may_not_be_read_holds_files(
     assert (tmp_path / "file").read_bytes() == b"new"
 
 
-def test_a_file_that_did_not_reach_the_disk_is_an_error(
+def test_failed_fsync_raises_for_the_file_but_not_the_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The folder may fail afterwards: its files are in their places."""

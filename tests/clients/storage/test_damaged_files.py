@@ -1,4 +1,4 @@
-"""Damaged memories: a `WireError` or a memory, in no more bytes than there are."""
+"""Reading corrupted state raises `WireError` or succeeds, with bounded memory."""
 
 from __future__ import annotations
 
@@ -61,13 +61,13 @@ def read(data: bytes) -> Memory | None:
     return memory
 
 
-def test_an_honest_memory_is_taken_apart_and_put_together() -> None:
+def test_valid_state_survives_splitting_and_joining() -> None:
     data = to_bytes(a_memory())
     assert put_together(*taken_apart(data)) == data
     assert read(data) is not None
 
 
-def test_every_prefix_and_every_damaged_byte_is_noticed() -> None:
+def test_every_truncation_and_corrupted_byte_is_detected() -> None:
     data = to_bytes(a_memory())
     for size in range(len(data)):
         with pytest.raises(WireError):
@@ -80,7 +80,7 @@ def test_every_prefix_and_every_damaged_byte_is_noticed() -> None:
 
 
 @pytest.mark.slow
-def test_damage_with_fresh_checksums() -> None:
+def test_corruption_with_valid_checksums_is_rejected_or_harmless() -> None:
     data = to_bytes(a_memory())
     text, body = taken_apart(data)
     draw, accepted = random.Random(0), 0
@@ -105,7 +105,7 @@ def test_damage_with_fresh_checksums() -> None:
     assert NUM_MEMORIES // 50 < accepted < NUM_MEMORIES // 2
 
 
-def test_deep_and_long_heads() -> None:
+def test_deeply_nested_and_long_headers_are_rejected() -> None:
     _, body = taken_apart(to_bytes(a_memory()))
     for text in (b"[" * 100_000, b"9" * 100_000, b'{"fid":' * 10_000, b"{}", b"null"):
         assert read(put_together(text, body)) is None

@@ -1,4 +1,4 @@
-"""Which home a client has if its app does not say, and that the server never does."""
+"""The default storage backend of a client, which the server cannot influence."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ def with_config(**config: str) -> Context:
     return Context(1, 7, {"partition-id": 0, **named}, RecordDict(), {})
 
 
-def test_simulations_keep_small_memories_in_the_context(tmp_path: Path) -> None:
+def test_simulations_keep_small_state_in_the_context(tmp_path: Path) -> None:
     assert isinstance(choose("auto", context(0), FID, SMALL), ContextHome)
     assert not (tmp_path / "scratch").exists()
 
 
-def test_trainings_that_take_turns_in_a_context_keep_their_memories() -> None:
+def test_interleaved_runs_in_one_context_keep_their_state() -> None:
     here, elsewhere = context(0), context(0)
     memories = [replace(FULL, fid=bytes([i]) * 16, base=i) for i in range(9)]
     for base in (0, 100):
@@ -70,7 +70,7 @@ def test_trainings_that_take_turns_in_a_context_keep_their_memories() -> None:
     default.SCRATCH.close()
 
 
-def test_simulations_keep_large_memories_in_files_of_their_own(tmp_path: Path) -> None:
+def test_simulations_keep_large_state_in_temporary_files(tmp_path: Path) -> None:
     home = choose("auto", context(0), FID, LARGE)
     assert folder_of(home) == tmp_path / "scratch" / FID.hex()
     assert isinstance(home, FileHome)
@@ -101,7 +101,7 @@ def test_deployed_clients_keep_files(
 
 
 @pytest.mark.parametrize("deployed", [False, True])
-def test_who_runs_the_node_comes_first(
+def test_node_config_and_environment_override_the_default(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, deployed: bool
 ) -> None:
     if deployed:
@@ -114,7 +114,9 @@ def test_who_runs_the_node_comes_first(
         choose("auto", with_config(fl_lowrank_memory_dir="here"), FID, 8)
 
 
-def test_a_user_without_home_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_home_folder_raises_a_setting_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     deploy(monkeypatch)
 
     def homeless() -> Path:
@@ -125,7 +127,7 @@ def test_a_user_without_home_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
         choose("auto", context(), FID, 8)
 
 
-def test_the_mod_asks_for_the_home_of_its_model(
+def test_mod_selects_the_backend_by_model_size(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     client = Client()
@@ -143,7 +145,7 @@ def test_the_mod_asks_for_the_home_of_its_model(
     assert client.context.state
 
 
-def test_an_argument_is_used_as_it_is(
+def test_explicit_backend_overrides_the_environment(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("FL_LOWRANK_MEMORY_DIR", str(tmp_path / "environment"))
@@ -157,7 +159,7 @@ def test_an_argument_is_used_as_it_is(
     assert client.context.state
 
 
-def test_what_comes_with_the_run_names_no_path(tmp_path: Path) -> None:
+def test_server_cannot_choose_the_state_folder(tmp_path: Path) -> None:
     """Neither the run config nor the config of a message is looked at."""
     named = {"fl-lowrank-memory-dir": str(tmp_path / "named")}
     client = Client()
@@ -168,7 +170,7 @@ def test_what_comes_with_the_run_names_no_path(tmp_path: Path) -> None:
     assert default.load(client.context) is not None
 
 
-def test_a_home_that_cannot_be_used_is_an_error_of_the_client_alone(
+def test_unusable_folder_gives_an_error_reply_before_training(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "file").write_text("")
@@ -180,7 +182,7 @@ def test_a_home_that_cannot_be_used_is_an_error_of_the_client_alone(
     assert client.saw == []  # before an hour of training
 
 
-def test_the_key_of_the_context_is_left_to_its_owner(tmp_path: Path) -> None:
+def test_file_backend_ignores_state_in_the_context(tmp_path: Path) -> None:
     """A memory that the context still has is not looked at by a file's home."""
     client = Client()
     save(client.context, FULL)

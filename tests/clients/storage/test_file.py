@@ -1,4 +1,4 @@
-"""A memory in a file: whole or not at all, its owner's alone, and strictly read."""
+"""State files are written atomically, private to their owner, and validated."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def kept(home: FileHome, fid: bytes = FID, key: object = None) -> Memory | None:
         return slot.memory
 
 
-def test_what_is_saved_is_loaded_bit_for_bit(home: FileHome) -> None:
+def test_state_round_trip_is_bit_exact(home: FileHome) -> None:
     assert kept(home) is None
     for memory in (FULL, NEWER, LATER, Memory(FID, "plain"), FULL):
         keep(home, memory)
@@ -73,7 +73,7 @@ def test_what_is_saved_is_loaded_bit_for_bit(home: FileHome) -> None:
         assert_same_state(again.peek(context(), FID), memory)
 
 
-def test_clients_and_trainings_have_memories_of_their_own(home: FileHome) -> None:
+def test_each_client_and_run_has_separate_state(home: FileHome) -> None:
     keep(home, FULL)
     assert kept(home, OTHER_FID) is None
     assert kept(home, key=3) is None
@@ -90,7 +90,7 @@ def test_without_durability_files_are_the_same(tmp_path: Path) -> None:
     assert_same(kept(FileHome(tmp_path)), FULL)
 
 
-def test_short_numbers_take_two_bytes(home: FileHome) -> None:
+def test_bfloat16_entries_take_two_bytes(home: FileHome) -> None:
     tensors = {"w": torch.zeros(10_000, dtype=torch.bfloat16)}
     keep(home, Memory(FID, "ef(precision=bfloat16)", tensors=tensors))
     size = home.path(context(), FID).stat().st_size
@@ -110,7 +110,7 @@ def files(home: FileHome) -> dict[str, bytes]:
     return {p.name: p.read_bytes() for p in home.path(context(), FID).parent.iterdir()}
 
 
-def test_a_change_of_state_alone_leaves_the_numbers_where_they_are(
+def test_protocol_state_change_does_not_rewrite_tensors(
     home: FileHome,
 ) -> None:
     keep(home, NEWER)
@@ -130,7 +130,7 @@ def test_a_change_of_state_alone_leaves_the_numbers_where_they_are(
     assert_same(kept(home), FULL)
 
 
-def test_a_state_of_other_numbers_is_void(home: FileHome) -> None:
+def test_protocol_state_of_another_body_is_ignored(home: FileHome) -> None:
     """As after a death between replacing the memory and removing the state."""
     keep(home, NEWER)
     with home.open(context(), FID) as slot:
@@ -154,7 +154,9 @@ def test_a_state_of_other_numbers_is_void(home: FileHome) -> None:
         {"pending": (6, b"new")},
     ],
 )
-def test_any_other_change_is_written(home: FileHome, change: dict[str, object]) -> None:
+def test_changed_tensors_or_payload_rewrite_the_file(
+    home: FileHome, change: dict[str, object]
+) -> None:
     keep(home, NEWER)
     before = files(home)
     with home.open(context(), FID) as slot:
@@ -180,7 +182,7 @@ def turns_of(home: FileHome, number: int) -> Memory:
     return memory
 
 
-def test_what_was_before_a_turn_is_not_written_again(home: FileHome) -> None:
+def test_rollback_tensors_are_not_written_twice(home: FileHome) -> None:
     memory = turns_of(home, 3)
     sizes = {name.rpartition(".")[2]: len(x) for name, x in files(home).items()}
     assert sizes.keys() == {"full", "before", "lock"}
@@ -197,7 +199,7 @@ def test_what_was_before_a_turn_is_not_written_again(home: FileHome) -> None:
     assert files(home).keys() == {f"{FID.hex()}.full", "lock"}
 
 
-def test_where_files_have_no_links_all_is_written(
+def test_rollback_tensors_are_written_without_hard_links(
     home: FileHome, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def link(*_: object) -> None:
@@ -210,7 +212,7 @@ def test_where_files_have_no_links_all_is_written(
 
 
 @pytest.mark.parametrize("damage", ["missing", "cut", "another"])
-def test_what_was_before_is_read_as_strictly(home: FileHome, damage: str) -> None:
+def test_corrupted_rollback_file_is_rejected(home: FileHome, damage: str) -> None:
     turns_of(home, 2)
     path = home.path(context(), FID).with_suffix(".before")
     data = path.read_bytes()
@@ -264,7 +266,7 @@ DEATHS = {
         *((death, True) for death, (what, *_) in DEATHS.items() if what is not UNLINK),
     ],
 )
-def test_a_death_at_any_step_leaves_the_old_or_the_new_memory(
+def test_kill_at_any_step_leaves_the_old_or_the_new_state(
     home: FileHome, monkeypatch: pytest.MonkeyPatch, death: str, state_alone: bool
 ) -> None:
     (where, name), attempt, before, is_new = DEATHS[death]
@@ -308,7 +310,7 @@ def dying_unlink(self: Path, missing_ok: bool = False) -> None:
     raise Killed
 
 
-def test_a_file_that_is_half_written_is_no_memory(home: FileHome) -> None:
+def test_partially_written_file_is_ignored_and_removed(home: FileHome) -> None:
     keep(home, FULL)
     half = home.path(context(), FID).with_name("abc.tmp")
     half.write_bytes(b"FLM1...")
@@ -318,7 +320,7 @@ def test_a_file_that_is_half_written_is_no_memory(home: FileHome) -> None:
 
 @pytest.mark.parametrize("state_alone", [False, True])
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS])
-def test_a_full_disk_is_told_once_and_changes_nothing(
+def test_full_disk_is_logged_once_and_keeps_the_old_state(
     home: FileHome,
     monkeypatch: pytest.MonkeyPatch,
     warnings: pytest.LogCaptureFixture,
@@ -349,7 +351,7 @@ def test_a_full_disk_is_told_once_and_changes_nothing(
     assert_same(kept(home), NEWER)
 
 
-def test_without_locks_memories_are_kept(
+def test_state_is_saved_on_file_systems_without_locks(
     home: FileHome, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As on some network drives."""
@@ -363,7 +365,7 @@ def test_without_locks_memories_are_kept(
     assert_same(kept(home), NEWER)
 
 
-def test_a_place_that_is_no_folder_is_told(tmp_path: Path) -> None:
+def test_path_below_a_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     home = FileHome(tmp_path / "file" / "below")
     with pytest.raises(SettingError, match="Not a directory"):
@@ -372,7 +374,7 @@ def test_a_place_that_is_no_folder_is_told(tmp_path: Path) -> None:
         home.peek(context(), FID)
 
 
-def test_a_folder_that_cannot_be_written_ends_no_training_that_has_begun(
+def test_read_only_folder_does_not_stop_a_started_run(
     home: FileHome, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     keep(home, FULL)
@@ -407,7 +409,7 @@ def assert_lost(home: FileHome, warnings: pytest.LogCaptureFixture) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("which", ["state", "full"])
-def test_every_cut_and_sampled_flips_are_a_lost_memory(
+def test_truncations_and_bit_flips_count_as_lost_state(
     home: FileHome, warnings: pytest.LogCaptureFixture, which: str
 ) -> None:
     rng = random.Random(2)
@@ -435,7 +437,7 @@ def test_every_cut_and_sampled_flips_are_a_lost_memory(
     assert_same(kept(home), NEWER)
 
 
-def test_what_is_not_ours_is_a_lost_memory(
+def test_foreign_and_special_files_count_as_lost_state(
     home: FileHome, warnings: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
     keep(home, FULL)
@@ -464,7 +466,7 @@ def test_what_is_not_ours_is_a_lost_memory(
 
 
 @posix_only("files are not sparse by default on Windows")
-def test_a_huge_hole_is_not_read(
+def test_huge_sparse_file_is_not_read(
     home: FileHome, warnings: pytest.LogCaptureFixture
 ) -> None:
     """A file of 2^40 bytes on paper; reading them would need as much memory."""
@@ -482,7 +484,7 @@ def test_a_huge_hole_is_not_read(
 
 @posix_only("Windows has no mode bits")
 @pytest.mark.parametrize("mask", [0o000, 0o022])
-def test_files_are_their_owners_alone(home: FileHome, mask: int) -> None:
+def test_files_are_accessible_only_to_their_owner(home: FileHome, mask: int) -> None:
     before = os.umask(mask)
     try:
         keep(home, NEWER)
@@ -521,7 +523,9 @@ HOSTILE = [
 ]
 
 
-def test_hostile_keys_stay_inside_and_apart(home: FileHome, tmp_path: Path) -> None:
+def test_hostile_client_keys_get_distinct_folders_inside_the_root(
+    home: FileHome, tmp_path: Path
+) -> None:
     paths = [home.path(context(key), FID) for key in HOSTILE]
     assert len({str(p.parent).lower() for p in paths}) == len(HOSTILE)
     for number, key in enumerate(HOSTILE):

@@ -1,4 +1,4 @@
-"""Several requests of one client at once, in threads and in processes."""
+"""Concurrent requests to one client, in threads and in processes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.clients.test_compression import (
 
 
 @pytest.mark.slow
-def test_processes_take_turns_and_may_be_killed(tmp_path: Path) -> None:
+def test_state_survives_concurrent_and_killed_processes(tmp_path: Path) -> None:
     # No process overwrites the increments of another.
     together = count_together(tmp_path / "together")
     assert together == (NUM_PROCESSES * NUM_STEPS, True)
@@ -95,7 +95,7 @@ def refused(answer: Message) -> bool:
     return answer.has_error() and bool(re.search("is not newer", answer.error.reason))
 
 
-def test_of_two_copies_of_a_request_one_takes_a_turn(race: Race) -> None:
+def test_duplicate_concurrent_request_is_rejected(race: Race) -> None:
     race.begin("first")
     race.begin("second")  # it has passed the check of tickets as well
     reply = reply_in(race.end("second"))
@@ -117,7 +117,7 @@ def test_the_newer_request_need_not_wait_for_the_older_one(race: Race) -> None:
     assert memory.seen == (1, 2)
 
 
-def test_the_newer_request_settles_what_the_older_one_took_meanwhile(
+def test_newer_request_rolls_back_a_concurrent_older_update(
     race: Race,
 ) -> None:
     race.begin("first", ticket=(1, 1))
@@ -135,9 +135,7 @@ def test_the_newer_request_settles_what_the_older_one_took_meanwhile(
     np.testing.assert_allclose(memory.before["w"][:60], update[:60], rtol=1e-5)
 
 
-def test_a_memory_in_other_hands_is_an_error_and_no_deadlock(
-    tmp_path: Path, race: Race
-) -> None:
+def test_lock_timeout_gives_an_error_reply(tmp_path: Path, race: Race) -> None:
     home = FileHome(tmp_path, patience=0.1)
     race.mod.memory = home
     race.begin("late")
@@ -150,7 +148,7 @@ def test_a_memory_in_other_hands_is_an_error_and_no_deadlock(
     assert_same(race.memory, FULL)
 
 
-def test_readers_of_the_state_wait_for_nobody(tmp_path: Path, race: Race) -> None:
+def test_peek_does_not_wait_for_the_lock(tmp_path: Path, race: Race) -> None:
     home = FileHome(tmp_path, patience=0.0)
     with home.open(race.client.context, FID) as slot:
         slot.save(FULL)
@@ -159,7 +157,7 @@ def test_readers_of_the_state_wait_for_nobody(tmp_path: Path, race: Race) -> Non
         assert state.seen == FULL.seen
 
 
-def test_a_lock_ends_with_an_error(tmp_path: Path) -> None:
+def test_lock_is_released_after_an_exception(tmp_path: Path) -> None:
     home = FileHome(tmp_path, patience=0.0)
     here = Client().context
 

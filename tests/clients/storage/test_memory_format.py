@@ -31,7 +31,7 @@ from tests.clients.memories import (
 
 
 @pytest.mark.parametrize("memory", [FULL, Memory(bytes(16), "plain")])
-def test_what_is_saved_is_loaded_bit_for_bit(memory: Memory) -> None:
+def test_state_round_trip_is_bit_exact(memory: Memory) -> None:
     before = context()
     save(before, memory)
     proto = context_to_proto(before).SerializeToString()
@@ -63,14 +63,14 @@ def test_saving_replaces_and_touches_nothing_else() -> None:
 
 
 @pytest.mark.parametrize("record", [ConfigRecord({"a": 1}), ArrayRecord({})])
-def test_a_record_of_somebody_else_is_refused(record: ConfigRecord) -> None:
+def test_foreign_record_in_the_context_is_rejected(record: ConfigRecord) -> None:
     here = context()
     here.state[default.STATE_KEY] = record
     with pytest.raises(WireError, match="use another key for your own state"):
         default.load(here)
 
 
-def test_short_numbers_take_two_bytes() -> None:
+def test_16_bit_entries_take_two_bytes() -> None:
     def size(dtype: torch.dtype) -> int:
         tensors = {"w": torch.zeros(10_000, dtype=dtype)}
         return len(to_bytes(Memory(FID, "ef", tensors=tensors)))
@@ -89,7 +89,7 @@ def test_tensors_are_written_without_a_copy() -> None:
     )
 
 
-def test_what_cannot_be_read_is_not_written() -> None:
+def test_unsupported_dtypes_are_not_written() -> None:
     memory = Memory(FID, "ef", tensors={"w": torch.zeros(3, dtype=torch.int64)})
     with pytest.raises(InputError, match="expected tensors of float16"):
         to_bytes(memory)
@@ -98,7 +98,7 @@ def test_what_cannot_be_read_is_not_written() -> None:
 DATA = to_bytes(FULL)
 
 
-def test_every_cut_is_refused() -> None:
+def test_every_truncation_is_rejected() -> None:
     for size in range(len(DATA)):
         with pytest.raises(WireError):
             from_bytes(DATA[:size])
@@ -161,13 +161,13 @@ def headed(**changes: object) -> bytes:
         {"codec": [[1, "float32", [3]]]},
     ],
 )
-def test_heads_that_make_no_sense_are_refused(changes: dict[str, object]) -> None:
+def test_invalid_headers_are_rejected(changes: dict[str, object]) -> None:
     assert_same(from_bytes(headed()), FULL)
     with pytest.raises(WireError):
         from_bytes(headed(**changes))
 
 
-def test_shapes_that_no_tensor_has_are_refused() -> None:
+def test_invalid_shapes_are_rejected() -> None:
     empty = to_bytes(Memory(FID, "ef"))
     head, body = taken_apart(empty)
     head["tensors"] = [["w", "float32", [0, 2**63, 2**63]]]
@@ -185,7 +185,7 @@ def test_deep_nesting_is_refused() -> None:
         from_bytes(framed + checksum(framed))
 
 
-def test_a_head_alone_tells_the_state() -> None:
+def test_header_alone_holds_the_protocol_state() -> None:
     newer = replace(FULL, seen=(2_000_000_000, 1), pending=None)
     (data,) = memory_format.to_parts(
         newer, owner="node-1", ident="abc", with_body=False

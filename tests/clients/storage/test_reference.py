@@ -1,4 +1,4 @@
-"""Reference models lie on the disk once, as long as somebody follows them."""
+"""Each reference model is stored once, for as long as a client uses it."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def home(tmp_path: Path) -> FileHome:
     return FileHome(tmp_path, durable=False)
 
 
-def test_all_who_follow_a_model_share_its_file(home: FileHome) -> None:
+def test_clients_with_the_same_reference_share_one_file(home: FileHome) -> None:
     for client in range(30):
         follow(home, client, 1)
     assert num_models(home) < 1.1

@@ -69,9 +69,7 @@ def test_files_survive_restarts_and_the_context_does_not(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
-def test_deleted_files_are_a_lost_memory_like_any_other(
-    tmp_path: Path, feedback: str
-) -> None:
+def test_deleted_files_count_as_lost_state(tmp_path: Path, feedback: str) -> None:
     usual, _, _ = train(ContextHome(), feedback, restarts=False)
     in_context, _, told = train(
         ContextHome(), feedback, restarts=False, lose_in_round=4
@@ -105,7 +103,7 @@ def test_large_memories_of_simulations_do_not_stay_in_contexts(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_short_memories_are_short_on_disk(tmp_path: Path) -> None:
+def test_low_precision_residuals_are_smaller_on_disk(tmp_path: Path) -> None:
     sizes = []
     for feedback in ("ef", "ef(precision=float16)"):
         home = FileHome(tmp_path / feedback.replace("=", "-"))

@@ -1,4 +1,4 @@
-"""Folders of simulations live as long as somebody uses them."""
+"""The temporary folder of a simulation exists as long as a process uses it."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def leave_a_file(root: Path) -> None:
     os._exit(1)  # like a kill, this skips all cleanup
 
 
-def test_the_last_one_who_leaves_removes_the_folder(root: Path) -> None:
+def test_last_user_removes_the_folder(root: Path) -> None:
     first, second = Scratch(root), Scratch(root)
     folder = use(first.folder(fid(1)))
     assert first.folder(fid(1)) == second.folder(fid(1)) == folder
@@ -50,7 +50,7 @@ def test_the_last_one_who_leaves_removes_the_folder(root: Path) -> None:
 
 
 @pytest.mark.slow
-def test_what_a_killed_process_has_left_is_removed_an_hour_later(root: Path) -> None:
+def test_folder_of_a_killed_process_is_removed_after_an_hour(root: Path) -> None:
     with pytest.raises(BrokenProcessPool):
         processes.run(leave_a_file, root)
     left = root / fid(7).hex()
@@ -79,7 +79,7 @@ def test_folders_in_use_are_not_swept(root: Path) -> None:
     second.close()
 
 
-def test_a_process_holds_what_was_used_within_a_day(root: Path) -> None:
+def test_folders_idle_for_a_day_are_released(root: Path) -> None:
     mine, other = Scratch(root), Scratch(root)
     folders = [mine.folder(fid(i)) for i in range(10)]
     assert other.folder(fid(2)).exists()
@@ -131,7 +131,7 @@ def test_a_folder_that_others_could_write_to_is_refused(root: Path) -> None:
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT, errno.EROFS])
-def test_a_disk_that_takes_nothing_more_ends_no_training(
+def test_full_or_read_only_disk_does_not_stop_a_run(
     root: Path, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     """Ray may start other processes at any time."""

@@ -35,7 +35,7 @@ def test_a_sum_of_any_size(numel: int) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-def test_what_is_given_back_takes_no_memory_and_the_rest_stays() -> None:
+def test_released_part_frees_memory_and_keeps_the_rest() -> None:
     numel, size = 2**22, 2**25
     sums, total = sum_of_ones(numel)
     full = resident_bytes()
@@ -56,7 +56,7 @@ def test_a_total_outlives_its_sum() -> None:
     assert sum_of_ones(4096)[1][7:9].tolist() == [1.0, 1.0]
 
 
-def test_a_kernel_may_know_none_of_the_advice(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_buffer_works_without_madvise_support(monkeypatch: pytest.MonkeyPatch) -> None:
     """MADV_HUGEPAGE is an option of the kernel; Python has its name in any case."""
 
     class Refusing(mmap.mmap):

@@ -59,10 +59,23 @@ def local_gradient(
     return loss_gradient(_model(settings, parameters), x[drawn], y[drawn])
 
 
+def initial_arrays(context: Context) -> ArrayRecord:
+    """Build the initial model from the seed; return no arrays if it is to be sent."""
+    settings = Settings.from_run_config(context.run_config)
+    if settings.initial_model == "sent":
+        return ArrayRecord()
+    return ArrayRecord(_initial_model(settings).state_dict())
+
+
 require_packages()
 
 # `Compressed` needs the first mod, decentralised strategies need the second.
-app = ClientApp(mods=[CompressionMod(gradient=local_gradient), ConsensusMod()])
+app = ClientApp(
+    mods=[
+        CompressionMod(gradient=local_gradient, initial_arrays=initial_arrays),
+        ConsensusMod(),
+    ]
+)
 app.query()(report_partition)
 
 
@@ -156,11 +169,15 @@ def _received_model(settings: Settings, msg: Message) -> nn.Module:
     return _model(settings, msg.content.array_records["arrays"].to_torch_state_dict())
 
 
-def _model(settings: Settings, state: Mapping[str, Tensor]) -> nn.Module:
+def _initial_model(settings: Settings) -> nn.Module:
     data = load_dataset(settings.dataset, settings.train_samples)
-    model = build_model(
+    return build_model(
         settings.model, data.sample_shape, data.num_classes, settings.seed
     )
+
+
+def _model(settings: Settings, state: Mapping[str, Tensor]) -> nn.Module:
+    model = _initial_model(settings)
     model.load_state_dict(state)
     return model.to(select_device())
 

@@ -155,6 +155,12 @@ class Settings(TaskSettings):
         "quickly. identity() sends uncompressed models.",
         read=_downlink,
     )
+    initial_model: str = option(
+        "sent",
+        "How clients get the initial model with downlink compression: the server "
+        "sends it (sent), or each client builds it from the seed (seed).",
+        choices=("sent", "seed"),
+    )
     moments: str = option(
         "reset",
         "What happens to AdamW's moments after each round: they are discarded "

@@ -21,6 +21,10 @@ LOCK = "lock"  # name of the lock file
 MAX_AGE_SECONDS = 30 * 86_400.0
 #: Maximum number of other clients' folders that one call removes.
 _MAX_REMOVED = 64
+#: Above this number of client folders, a process looks for old ones once in each run.
+#: Otherwise each new client of a simulation would inspect the folders of all others.
+_MANY_FOLDERS = 100
+_inspected: set[tuple[Path, str]] = set()  # parent folder and run
 
 
 def remove_unfinished(folder: Path) -> None:
@@ -46,8 +50,11 @@ def remove_old(path: Path) -> None:
         if min(map(age, paths)) > MAX_AGE_SECONDS:
             for old in paths:
                 old.unlink(missing_ok=True)
-    num_removed = 0
-    for folder in path.parent.parent.glob(f"*{FOLDER}"):
+    root, num_removed = path.parent.parent, 0
+    if (root, _training(path)) in _inspected:
+        return
+    folders = list(root.glob(f"*{FOLDER}"))
+    for folder in folders:
         is_ours = (folder / LOCK).is_file() and not folder.is_symlink()
         if folder == path.parent or not is_ours or age(folder) <= MAX_AGE_SECONDS:
             continue
@@ -55,6 +62,8 @@ def remove_old(path: Path) -> None:
         num_removed += 1
         if num_removed >= _MAX_REMOVED:
             return
+    if len(folders) > _MANY_FOLDERS:
+        _inspected.add((root, _training(path)))
 
 
 def _remove_folder(folder: Path) -> None:

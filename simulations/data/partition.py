@@ -164,8 +164,9 @@ def _apply(
 
     partitioner.dataset = Table.from_dict({"label": labels, "index": indices})
     try:
+        # [:] reads a column at once; datasets 4 would otherwise read row by row.
         return [
-            np.asarray(partitioner.load_partition(i)["index"], dtype=np.int64)
+            np.asarray(partitioner.load_partition(i)[:]["index"], dtype=np.int64)
             for i in range(partitioner.num_partitions)
         ]
     except (ValueError, FloatingPointError) as error:

@@ -147,3 +147,15 @@ def test_a_folder_that_is_taken_away_is_made_again(home: FileHome) -> None:
         assert slot.memory is None
         slot.save(Memory(fid(1), "ef"))
     assert path.exists()
+
+
+def test_many_folders_are_inspected_once_in_each_run(
+    home: FileHome, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cleanup, "_MANY_FOLDERS", 2)
+    first, *_ = [keep(home, 1, key=key).parent for key in range(3)]
+    age(first, 31.0)
+    keep(home, 1, key=3)
+    assert first.exists()
+    keep(home, 2, key=3)
+    assert not first.exists()

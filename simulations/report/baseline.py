@@ -17,7 +17,15 @@ NAME = "plain Flower"
 SOURCE = f"{NAME}: a stored run of python -m simulations --uplink none."
 _FOLDER = Path(__file__).parents[1] / "experiments" / "uncompressed"
 #: Compression settings: only these may differ between a run and the baseline.
-_COMPRESSION = {"uplink", "feedback", "memory", "downlink", "max-norm", "evict-after"}
+_COMPRESSION = {
+    "uplink",
+    "feedback",
+    "memory",
+    "downlink",
+    "initial-model",
+    "max-norm",
+    "evict-after",
+}
 
 
 def baseline_of(summaries: Sequence[Summary]) -> Summary | None:

@@ -12,13 +12,14 @@ from typing import Literal
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context
 
-from fl_lowrank.errors import WireError
+from fl_lowrank.errors import SettingError, WireError
 from fl_lowrank.flower.internals import is_deployed
 from fl_lowrank.memory.client import Memory
 from fl_lowrank.parsing.names import folded
 from fl_lowrank.parsing.values import is_none, path
 
 from .base import NODE_KEY, VARIABLE, Home, Kept, Slot
+from .cluster import ADVICE, check_shared, is_on_cluster
 from .file import FileHome
 from .memory_format import read_body, read_head, to_parts
 from .simulation_folder import SCRATCH
@@ -58,7 +59,9 @@ def choose(
     files in the user's state folder (see `FileHome`). A simulated client stores files
     in a temporary folder if the model is larger than 1 MB, or if its Context already
     holds the state of another run; otherwise it uses the Context. The model size is
-    constant within a run, so the state never moves between backends.
+    constant within a run, so the state never moves between backends. On a Ray cluster
+    of several machines, the Context replaces the temporary folder, and any other folder
+    must be shared by all machines.
 
     Parameters
     ----------
@@ -72,12 +75,14 @@ def choose(
     model_bytes : int
         Total size of the arrays to compress.
     """
+    if home == "auto":
+        setting = str(context.node_config.get(NODE_KEY, ""))
+        if named := path(setting) or path(os.environ.get(VARIABLE)):
+            home = FileHome(named)
+    if is_on_cluster():
+        return _choose_on_cluster(home, context, fid)
     if home != "auto":
         return home
-    setting = str(context.node_config.get(NODE_KEY, ""))
-    named = path(setting) or path(os.environ.get(VARIABLE))
-    if named:
-        return FileHome(named)
     if is_deployed():
         return FileHome()
     if model_bytes > LARGE_BYTES:
@@ -85,6 +90,27 @@ def choose(
     if ContextHome.has_room(context, fid):
         return ContextHome()
     return FileHome(SCRATCH.folder(fid) / _name_of(context), durable=False)
+
+
+def _choose_on_cluster(
+    home: Home | Literal["auto"], context: Context, fid: bytes
+) -> Home:
+    """Select a backend that all machines can reach, or raise `SettingError`."""
+    if isinstance(home, FileHome):
+        states = (load(context, key, with_body=False) for key in _KEYS.values())
+        if any(state is not None and state.fid == fid for state in states):
+            return ContextHome()  # the client began on a machine with no folder set
+        check_shared(home, context, fid)
+    if home != "auto":
+        return home
+    check_shared(None, context, fid)
+    if not ContextHome.has_room(context, fid):
+        msg = (
+            "memory: expected room for this run in Flower's Context, found the state "
+            f"of another run; {ADVICE}"
+        )
+        raise SettingError(msg)
+    return ContextHome()
 
 
 def _name_of(context: Context) -> str:

@@ -25,6 +25,7 @@ from ..main import COMMANDS, PAPERS
 from ..options import add_flags, given_flags
 from ..results import RunFolder
 from ..strategy import build_strategy
+from .cluster import check_cluster
 from .gpus import check_gpus
 
 _DEFAULT_EXPERIMENT = "digits"
@@ -42,6 +43,7 @@ class Arguments:
     engine: str
     num_jobs: int
     num_gpus_per_client: float
+    ray_address: str
     resume: bool
 
 
@@ -92,7 +94,13 @@ def read_arguments(argv: Sequence[str] | None = None) -> Arguments:
             "does not have; add --engine loopback."
         )
     if found.engine == "flower":
-        check_gpus(found.num_gpus_per_client)
+        check_gpus(found.num_gpus_per_client, is_local=not found.ray_address)
+    if found.ray_address:
+        if found.engine != "flower":
+            raise SimulationError(
+                f"--ray-address needs --engine flower, found {found.engine}."
+            )
+        check_cluster(found.ray_address)
     return Arguments(
         runs=runs,
         compared=experiment.compared,
@@ -100,6 +108,7 @@ def read_arguments(argv: Sequence[str] | None = None) -> Arguments:
         engine=found.engine,
         num_jobs=found.num_jobs,
         num_gpus_per_client=found.num_gpus_per_client,
+        ray_address=found.ray_address,
         resume=found.resume,
     )
 
@@ -200,6 +209,13 @@ def _parser() -> argparse.ArgumentParser:
         default=0.0,
         help="fraction of a GPU that Ray reserves per client, e.g. 0.2 for five "
         "clients per GPU (default: %(default)s, all clients share the GPUs)",
+    )
+    parser.add_argument(
+        "--ray-address",
+        default="",
+        metavar="HOST:PORT",
+        help="run the clients on the Ray cluster with this head; this machine must be "
+        "one of its nodes (default: start Ray on this machine)",
     )
     title = "Keys of the run config. Repeat a flag to compare its values."
     add_flags(parser, title, Settings, action="append")

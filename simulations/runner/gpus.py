@@ -21,15 +21,18 @@ def gpu_share(asked: float) -> float:
     return _RAY_UNITS // num_clients / _RAY_UNITS * (1 - _MARGIN)
 
 
-def check_gpus(asked: float) -> None:
-    """Reject a GPU request that this machine cannot meet; Ray would take a minute."""
+def check_gpus(asked: float, *, is_local: bool = True) -> None:
+    """Reject a GPU request that cannot be met; Ray would take a minute.
+
+    GPUs are counted only if the clients run on this machine (`is_local`).
+    """
     least = 1 / _RAY_UNITS
     if asked != 0 and not (least <= asked < 1 or (asked >= 1 and asked.is_integer())):
         raise SimulationError(
             "--num-gpus-per-client must be a fraction of a GPU, e.g. 0.2 for five "
             f"clients per GPU, or an integer, found {asked:g}."
         )
-    if asked == 0:
+    if asked == 0 or not is_local:
         return
     import torch
 

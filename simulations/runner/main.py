@@ -95,7 +95,8 @@ def _with_flower(
     runs: Sequence[Run], root: Path, arguments: Arguments, console: Console
 ) -> None:
     console.print("Starting Flower's SuperLink and Ray; this takes a few seconds.")
-    with LocalSuperLink(root / "superlink.log") as link, Display(console) as display:
+    link = LocalSuperLink(root / "superlink.log", ray_address=arguments.ray_address)
+    with link, Display(console) as display:
         for run in runs:
             run_with_flower(
                 link,

@@ -24,6 +24,7 @@ from types import TracebackType
 from typing import Any
 
 from ..errors import SimulationError
+from .cluster import SHOW_GPUS, cluster_environment
 from .local import answers, command, free_port
 from .processes import MARK, stop_marked_processes
 
@@ -40,7 +41,7 @@ class LocalSuperLink:
 
     `options` are passed to ``flower-superlink``; the default selects Flower's
     simulation runtime. `trust` is the line of Flower's config.toml that tells ``flwr``
-    how to verify the connection.
+    how to verify the connection. With `ray_address`, simulations run on that cluster.
     """
 
     def __init__(
@@ -49,12 +50,14 @@ class LocalSuperLink:
         *,
         options: Sequence[str] = SIMULATION,
         trust: str = "insecure = true",
+        ray_address: str = "",
     ) -> None:
         self.log_path = log_path
         self.mark = uuid.uuid4().hex
         self.port = 0
         self._options = options
         self._trust = trust
+        self._ray_address = ray_address
         self._home = Path(tempfile.mkdtemp(prefix="flr-"))
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -126,7 +129,7 @@ class LocalSuperLink:
         mark that identifies these processes.
         """
         environment = dict(os.environ)
-        # With this variable, Ray would join an existing cluster.
+        # With this variable, Ray would join a cluster that the user did not name.
         environment.pop("RAY_ADDRESS", None)
         # The SuperLink starts its helpers by name, even outside an active environment.
         path = [str(Path(sys.executable).parent), environment.get("PATH", os.defpath)]
@@ -138,9 +141,10 @@ class LocalSuperLink:
             "FLWR_TELEMETRY_ENABLED": "0",
             "FLWR_DISABLE_UPDATE_CHECK": "1",
             "RAY_USAGE_STATS_ENABLED": "0",
-            # Otherwise Ray hides the GPU from clients that reserve no share of it.
-            "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
+            **SHOW_GPUS,
         }
+        if self._ray_address:
+            return environment | cluster_environment(self._ray_address)
         ray_folder = str(self._home / "ray")
         if len(ray_folder) <= _LONGEST_RAY_FOLDER:
             environment["RAY_TMPDIR"] = ray_folder

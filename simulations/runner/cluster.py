@@ -1,0 +1,48 @@
+"""Join an existing Ray cluster instead of starting Ray on this machine."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+
+from clients.storage.base import VARIABLE as MEMORY_VARIABLE
+from fl_lowrank.plugins import MODULES
+
+from ..data.dataset import DATA_VARIABLE
+from ..errors import SimulationError
+
+#: Without this setting, Ray hides the GPU from clients that reserve no share of it.
+SHOW_GPUS = {"RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0"}
+_CONNECT_SECONDS = 10.0
+
+
+def check_cluster(address: str) -> None:
+    """Reject an address at which nothing listens; Ray would retry for minutes."""
+    host, _, port = address.rpartition(":")
+    if not (host and port.isdecimal() and int(port) < 2**16) or "/" in host:
+        raise SimulationError(
+            f"--ray-address: expected HOST:PORT, found {address!r}; use the address "
+            "that `ray start --head` prints."
+        )
+    try:
+        socket.create_connection(
+            (host.strip("[]"), int(port)), _CONNECT_SECONDS
+        ).close()
+    except (OSError, UnicodeError) as error:
+        raise SimulationError(
+            f"--ray-address: expected the head of a Ray cluster at {address}, found "
+            f"none ({error}); start it with `ray start --head`."
+        ) from error
+
+
+def cluster_environment(address: str) -> dict[str, str]:
+    """Return the environment variables with which Flower joins a cluster.
+
+    A cluster's workers inherit the environment of ``ray start``, so the variables that
+    clients read are passed in the configuration of Ray's job.
+    """
+    names = (DATA_VARIABLE, MEMORY_VARIABLE, MODULES)
+    passed = {name: os.environ[name] for name in names if os.environ.get(name)}
+    job = {"runtime_env": {"env_vars": passed | SHOW_GPUS}}
+    return {"RAY_ADDRESS": address, "RAY_JOB_CONFIG_JSON_ENV_VAR": json.dumps(job)}

@@ -59,6 +59,7 @@ BESIDE_FLOWER = {
     "tests/simulations/runner/test_flower.py",
     "tests/strategies/links/test_downlink.py",
     "tests/strategies/nodes/test_prompt.py",
+    "tests/strategies/nodes/test_simulated.py",
     "tests/strategies/test_compressed_none.py",
 }
 #: The names that the installed Flower should have.

@@ -44,6 +44,7 @@ def cluster() -> Iterator[str]:
     # Ray would replace 127.0.0.1 with the machine's network address.
     address = f"{HOST}:{port}"
     head = ["--head", f"--port={port}", "--include-dashboard=false"]
+    head.append(f"--ray-client-server-port={free_port()}")
     nodes = {"a": [*head, f"--temp-dir={root / 'r'}"], "b": [f"--address={address}"]}
     start = [command("ray"), "start", f"--node-ip-address={HOST}"]
     try:

@@ -224,7 +224,7 @@ def serve_clients(pipe: Connection, compresses: bool) -> None:
         pipe.send(getattr(client, name)(ins))
 
 
-def measure_server(compresses: bool) -> float:
+def measure_server(num_clients: int, compresses: bool) -> float:
     """Return the growth of this process's peak memory during a run, in models."""
     pipe, other = multiprocessing.Pipe()
     spawn, lock = multiprocessing.get_context("spawn"), Lock()
@@ -238,7 +238,7 @@ def measure_server(compresses: bool) -> float:
     def read_kilobytes(field: str) -> int:
         return int(Path("/proc/self/status").read_text().split(field)[1].split()[0])
 
-    proxies = [Proxy(i, lambda *a, i=i: call(i, *a)) for i in range(NUM_CLIENTS)]
+    proxies = [Proxy(i, lambda *a, i=i: call(i, *a)) for i in range(num_clients)]
     before, rng = read_kilobytes("VmRSS:"), np.random.default_rng(0)
     initial = [rng.standard_normal(shape, np.float32) for shape in SHAPES]
     size = sum(x.nbytes for x in initial)
@@ -246,12 +246,13 @@ def measure_server(compresses: bool) -> float:
     return (read_kilobytes("VmHWM:") - before) * 1024 / size
 
 
-def compare_memory() -> None:
+def compare_memory(num_clients: int) -> None:
     """Print the peak memory of a plain and a compressed server (Linux only)."""
     # Large blocks go back to the system at once, so the peak is that of live data.
     environment = os.environ | {"MALLOC_MMAP_THRESHOLD_": "131072"}
     for name in ("plain", "compressed"):
         command = [sys.executable, "-m", "benchmarks.legacy", f"memory-{name}"]
+        command += "--clients", str(num_clients)
         subprocess.run(command, env=environment, check=True)
 
 
@@ -262,16 +263,21 @@ def main() -> None:
     parser.add_argument("benchmark", choices=kinds)
     parser.add_argument("--seeds", type=int, default=5, help="number of seeds")
     parser.add_argument("--rounds", type=int, default=20, help="rounds of each run")
+    parser.add_argument("--clients", type=int, default=10, help="of the memory runs")
     arguments = parser.parse_args()
     logging.getLogger("flwr").setLevel(logging.ERROR)
     torch.set_num_threads(1)
     if arguments.benchmark == "accuracy":
         compare_accuracy(arguments.seeds, arguments.rounds)
     elif arguments.benchmark == "memory":
-        compare_memory()
+        compare_memory(arguments.clients)
     else:
-        peak = measure_server(arguments.benchmark == "memory-compressed")
-        print(f"{arguments.benchmark}: {peak:.1f} models with {NUM_CLIENTS} clients")
+        peak = measure_server(
+            arguments.clients, arguments.benchmark == "memory-compressed"
+        )
+        print(
+            f"{arguments.benchmark}: {peak:.1f} models with {arguments.clients} clients"
+        )
 
 
 if __name__ == "__main__":

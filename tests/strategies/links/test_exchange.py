@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import weakref
 
 import numpy as np
 import pytest
@@ -27,11 +26,11 @@ def test_models_of_older_rounds_are_not_kept_for_lost_replies(
     uplink: str | None,
 ) -> None:
     """One client's replies to the training and to the evaluation never come."""
-    models: list[weakref.ref[Array]] = []
+    models: list[bytes] = []
 
     def note(server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
         if server_round:
-            models.append(weakref.ref(arrays["w"]))
+            models.append(arrays["w"].data)
         return None
 
     faults = ScriptedFaults({(i, 0): Fault(reply=LOST) for i in range(2, 20)})
@@ -39,9 +38,9 @@ def test_models_of_older_rounds_are_not_kept_for_lost_replies(
     strategy = Compressed(FedAvg(), uplink)
     result = train(strategy, grid=grid, num_rounds=5, evaluate_fn=note)
     gc.collect()  # records of Flower stand in cycles
-    alive = [model() for model in models if model() is not None]
-    assert len(alive) == 1
-    assert alive[0] is result.arrays["w"]
+    held = {id(x.data) for x in gc.get_objects() if type(x) is Array}
+    assert [id(data) in held for data in models] == [False] * 4 + [True]
+    assert models[-1] is result.arrays["w"].data
 
 
 def test_a_subclass_can_read_replies_with_statistics_of_other_frameworks() -> None:

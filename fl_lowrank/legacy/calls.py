@@ -177,7 +177,7 @@ class Calls:
         """Return the instructions with compressed models, and calls as proxies."""
         with self._lock:
             self._settle()  # results that a custom Server has not aggregated
-            self._round, pairs = round_, list(instructions)
+            self._round, pairs = round_, list[tuple[Any, Any]](instructions)
             models: dict[tuple[int, ...], ArrayRecord] = {}  # most rounds have one
             calls: dict[int, Call] = {}
             for i, (proxy, ins) in enumerate(pairs):
@@ -306,8 +306,10 @@ def _reply(call: Call, error: BaseException | None) -> Message | None:
     """Return the result of a call as a reply; None if it was lost without an error."""
     result, message = call.result, call.message
     if result is None:
+        if error is None:
+            return None
         code = ErrorCode.CLIENT_APP_RAISED_EXCEPTION
-        return error and Message(Error(code, repr(error)[:1000]), reply_to=message)
+        return Message(Error(code, repr(error)[:1000]), reply_to=message)
     if result.status.code != Code.OK and result.status.message.startswith(
         wire.REJECTED
     ):

@@ -20,6 +20,9 @@ if TYPE_CHECKING:
     from strategies.ledger import Purpose
     from strategies.run import Run
 
+#: Members of `Compressed` that yield to an inner strategy's attribute of the same name.
+_SHARED_NAMES = frozenset(("evict", "ledger", "start", "summary"))
+
 
 class LegacyStrategy(Strategy):
     """A mixin that makes `Compressed` a strategy of the legacy API.
@@ -46,7 +49,7 @@ class LegacyStrategy(Strategy):
         resumed = Parameters(to_tensors(calls.run.progress.arrays), NUMPY)
         layer = self.inner
         while layer is not None:  # FedAvgM keeps the current model in this attribute
-            if isinstance(vars(layer).get("initial_parameters"), Parameters):
+            if isinstance(getattr(layer, "initial_parameters", None), Parameters):
                 layer.initial_parameters = resumed
             layer = getattr(layer, "strategy", None)
         return resumed
@@ -139,7 +142,8 @@ class LegacyStrategy(Strategy):
         calls = self._calls or self._start_run(None)
         results = _argument(args, kwargs, 1, "results")
         failures = _argument(args, kwargs, 2, "failures")
-        calls.decompress(results, failures if isinstance(failures, list) else [])
+        lists = (x if isinstance(x, list) else [] for x in (results, failures))
+        calls.decompress(*lists)
         return calls
 
     # The wrapper stands in for the inner strategy wherever an app looks at it.
@@ -147,6 +151,11 @@ class LegacyStrategy(Strategy):
     @property  # type: ignore[misc]  # read-only: custom servers call isinstance()
     def __class__(self) -> type:
         return self.inner.__class__ if "inner" in vars(self) else type(self)
+
+    def __getattribute__(self, name: str) -> Any:
+        if name in _SHARED_NAMES and hasattr(self.inner, name):
+            return getattr(self.inner, name)
+        return object.__getattribute__(self, name)
 
     def __getattr__(self, name: str) -> Any:
         """Return an attribute of the inner strategy, or else a setting."""
@@ -157,6 +166,7 @@ class LegacyStrategy(Strategy):
     def __setattr__(self, name: str, value: Any) -> None:
         """Set an attribute on the inner strategy, whose methods may read it."""
         is_own = name in vars(self) or hasattr(type(self), name)
+        is_own = is_own and name not in _SHARED_NAMES
         if vars(self).get("_is_made") and not is_own:
             setattr(self.inner, name, value)
         else:

@@ -273,4 +273,5 @@ def layers(strategy: object) -> Iterator[object]:
     """Yield a strategy and the strategies that it wraps, outermost first."""
     while strategy is not None:
         yield strategy
-        strategy = getattr(strategy, "strategy", None)
+        inner = getattr(strategy, "strategy", None)
+        strategy = inner if hasattr(inner, "__dict__") else None  # or it is a label

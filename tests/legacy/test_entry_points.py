@@ -25,7 +25,7 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.testing import LoopbackGrid
 from simulations.runner.local import answers, free_port
 from simulations.runner.superlink import CONNECTION, LocalSuperLink
-from strategies import Compressed
+from strategies import Compressed, CompressedGrid
 from tests.deployment.federation import Federation
 from tests.deployment.node import wait_for
 from tests.legacy import programs
@@ -117,6 +117,15 @@ def test_an_app_finds_its_state_empty_in_the_first_round():
     strategy = Compressed(fedavg(fraction_evaluate=0.0))
     run_server_app(strategy, ClientApp(client_fn, [CompressionMod()]), 2)
     assert sizes == [0] * 2 * NUM_CLIENTS
+
+
+def test_a_compressed_grid_names_the_right_wrapper():
+    def workflow(grid, context):
+        DefaultWorkflow()(CompressedGrid(grid), context)
+
+    inner = Compressed(fedavg(), None)
+    with pytest.raises(SettingError, match=r"strategy = Compressed\(strategy\)"):
+        run_server_app(inner, APPS["mod"], workflow=workflow)
 
 
 def test_secure_aggregation_is_rejected_at_once():

@@ -146,6 +146,15 @@ def test_the_wrapper_stands_in_for_the_inner_strategy():
         assert other.added == 1
 
 
+def test_attributes_of_the_app_take_precedence(tmp_path):
+    inner = fedavg()
+    inner.ledger, inner.strategy = ["block"], "fedavg"
+    strategy = Compressed(inner, LOSSLESS, checkpoint=tmp_path / "checkpoint")
+    strategy.start = 12.5
+    train(strategy, wrapped(), 1)
+    assert (strategy.ledger, strategy.start, inner.start) == (["block"], 12.5, 12.5)
+
+
 def test_the_signature_shows_the_settings():
     assert {"uplink", "resume"} <= inspect.signature(Compressed).parameters.keys()
 

@@ -37,8 +37,8 @@ from fl_lowrank.wire.requests import (
 from .storage import Home, client_key, home_of
 
 #: Whether an outer mod is serving a request.
-_asked = ContextVar("_asked", default=False)
-_UNASKED = (
+_is_serving = ContextVar("_is_serving", default=False)
+_NO_REQUEST_WARNING = (
     "{}: the server does not request compression, so models are sent uncompressed. If "
     "that is not intended, wrap the server's strategy and do not set uplink=None: "
     "Compressed(FedAvg()) for CompressionMod and CompressedClient, or Consensus(...) "
@@ -101,11 +101,11 @@ class RequestMod(ABC):
         configs = message.content.config_records
         name = next((n for n, config in configs.items() if self.key in config), None)
         if name is None:
-            return self._pass_on(message, context, call_next)
+            return self._forward_to_app(message, context, call_next)
         data = configs[name].pop(self.key)
         if name == self.key and not configs[name]:
             del message.content[name]  # the server added the record for the request
-        request, asked = None, _asked.set(True)
+        request, asked = None, _is_serving.set(True)
         try:
             request = Request.unpack(data if isinstance(data, bytes) else b"")
             if request.purpose == HELLO:
@@ -117,28 +117,28 @@ class RequestMod(ABC):
             reads_reasons = request is not None and request.reads >= MANIFESTS
             return self._refuse(message, error, as_error=not reads_reasons)
         finally:
-            _asked.reset(asked)
+            _is_serving.reset(asked)
 
-    def _pass_on(
+    def _forward_to_app(
         self, message: Message, context: Context, call_next: ClientAppCallable
     ) -> Message:
         """Pass a message without a request to the app.
 
         Warns once per run if the server sends a model to train without any request.
         """
-        is_asked = _asked.get() or any(
+        is_asked = _is_serving.get() or any(
             name.startswith(REQUEST_KEY)
             for record in message.content.config_records.values()
             for name in record
         )
         trains = message.metadata.message_type.startswith(MessageType.TRAIN)
         if trains and not is_asked and _has_weights(message):
-            tell_once(context, WARNING, self._unasked)
+            tell_once(context, WARNING, self._no_request_warning)
         return call_next(message, context)
 
     @property
-    def _unasked(self) -> str:
-        return _UNASKED.format(type(self).__name__)
+    def _no_request_warning(self) -> str:
+        return _NO_REQUEST_WARNING.format(type(self).__name__)
 
     def _refuse(
         self, message: Message, error: CompressionError, *, as_error: bool = False
@@ -184,7 +184,7 @@ class RequestMod(ABC):
         ours = takewhile(lambda mod: isinstance(mod, RequestMod), running_mods())
         comes_first = any(mod is self for mod in ours)
         # The server is wrapped, so suppress the warning about uncompressed messages.
-        _is_new(context, self._unasked)
+        _mark_logged(context, self._no_request_warning)
         if not comes_first:
             text = (
                 "%s: other mods come before it, so each array needs its own HTTP "
@@ -219,11 +219,11 @@ def _has_weights(message: Message) -> bool:
 
 def tell_once(context: Context, level: int, text: str) -> None:
     """Log a message once per run."""
-    if _is_new(context, text):
+    if _mark_logged(context, text):
         log(level, "%s", text)
 
 
-def _is_new(context: Context, text: str) -> bool:
+def _mark_logged(context: Context, text: str) -> bool:
     """Record that a message was logged in this run; return whether it is new.
 
     A deployed client serves each message in a new process, so the record is kept in the

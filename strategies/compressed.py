@@ -29,7 +29,7 @@ from .aggregation.inbox import Inbox
 from .aggregation.round import Round
 from .fedbuff import FedBuff
 from .grid import CompressedGrid
-from .inner import traits as inners
+from .inner import traits
 from .ledger import Ledger, Purpose
 from .links import downlink as downlinks
 from .links.choosing_grid import ChoosingGrid
@@ -237,21 +237,21 @@ class Compressed(Strategy):
         moments: bool | Moments | None = None,
         registration: bool = True,
     ) -> None:
-        inners.check_kind(inner)
-        if any(isinstance(layer, Compressed) for layer in inners.layers(inner)):
+        traits.check_kind(inner)
+        if any(isinstance(layer, Compressed) for layer in traits.layers(inner)):
             msg = (
                 "Compressed: the inner strategy is compressed already; use a single "
                 "Compressed(...) with all settings, as the outermost wrapper"
             )
             raise SettingError(msg)
-        if is_legacy := inners.is_legacy(inner):
+        if is_legacy := traits.is_legacy(inner):
             self.__class__ = _with_legacy_api(type(self))
         self.inner = inner = cast(Strategy, inner)
-        if memory_mode(memory) == "sum" and (is_legacy or inners.has_own_loop(inner)):
+        if memory_mode(memory) == "sum" and (is_legacy or traits.has_own_loop(inner)):
             memory = "per-node"  # the strategy receives individual replies
         linear = values.optional(values.truth, "Compressed", "linear", linear)
         if is_legacy or linear is None:
-            linear = not is_legacy and inners.is_linear(inner)
+            linear = not is_legacy and traits.is_linear(inner)
         self._run_settings = Settings.parse(
             "Compressed",
             inner,
@@ -261,7 +261,7 @@ class Compressed(Strategy):
             exact=exact,
             personal=personal,
             scale_key=scale_key,
-            weight_key="num-examples" if is_legacy else inners.weight_key(inner),
+            weight_key="num-examples" if is_legacy else traits.weight_key(inner),
             linear=linear,
             seed=seed,
             node_timeout=node_timeout,
@@ -277,13 +277,13 @@ class Compressed(Strategy):
         self._run_settings.check_strategy(inner)
         self._current_run: Run | None = None
         self._patience = Patience()
-        self._has_advised = False
-        if inners.has_own_loop(inner):  # its start() may take other arguments
-            vars(self)["start"] = self._start_own
-        self._is_made = True
+        self._has_warned = False
+        if traits.has_own_loop(inner):  # its start() may take other arguments
+            vars(self)["start"] = self._start_custom_loop
+        self._is_initialized = True
 
     #: Whether `__init__` has finished; from then on `__setattr__` forwards assignments.
-    _is_made = False
+    _is_initialized = False
 
     @property
     def ledger(self) -> Ledger:
@@ -382,15 +382,17 @@ class Compressed(Strategy):
         self._patience = Patience()
         settings = replace(
             self._run_settings.with_uplink(
-                metrics_only=inners.evaluates_by_metrics(self.inner)
+                metrics_only=traits.evaluates_by_metrics(self.inner)
             ),
             resume=values.path(resume) or self._run_settings.resume,
         )
-        goes_on = settings.resume is not None or self._is_loop(initial_arrays)
+        continues_run = settings.resume is not None or self._is_called_in_loop(
+            initial_arrays
+        )
         overlaps = (
             tells_of_nobody(grid)
             and should_stop is None
-            and inners.keeps_evaluations(self.inner)
+            and traits.keeps_evaluations(self.inner)
             and type(self).aggregate_evaluate is Compressed.aggregate_evaluate
         )
         run = Run(settings, self.inner)
@@ -399,7 +401,7 @@ class Compressed(Strategy):
         exchange.timeout = min(timeout or LONGEST, LONGEST) * (1 + overlaps)
         exchange.in_turn = overlaps
         # A single round has no later round that could deliver its residual.
-        is_single = num_rounds == 1 and not goes_on
+        is_single = num_rounds == 1 and not continues_run
         if is_single and settings.uplink is not None and settings.uplink.bounds_error:
             exchange.recovery.whole = True
         run.progress = run.begin(initial_arrays)
@@ -434,18 +436,18 @@ class Compressed(Strategy):
         """Create the state of a run; the legacy API calls this in place of `start`."""
         return Run(self._run_settings, self.inner)
 
-    def _is_loop(self, initial: ArrayRecord) -> bool:
+    def _is_called_in_loop(self, initial: ArrayRecord) -> bool:
         """Return whether `start` is being called in a loop, and warn about it once."""
         if self._current_run is None:
             return False
         last = self._current_run.progress
         is_loop = bool(last.round) and downlinks.is_same(initial, last.arrays)
-        if is_loop and not self._has_advised:
-            self._has_advised = True
+        if is_loop and not self._has_warned:
+            self._has_warned = True
             log(WARNING, _START_IN_LOOP)
         return is_loop
 
-    def _start_own(self, *args: Any, **given: Any) -> Result:
+    def _start_custom_loop(self, *args: Any, **given: Any) -> Result:
         """Run the strategy's own ``start`` over a `CompressedGrid`.
 
         A resumed strategy starts from the model that was last sent to the clients, and
@@ -492,9 +494,9 @@ class Compressed(Strategy):
     def __setattr__(self, name: str, value: Any) -> None:
         """Set a setting, an attribute of the inner strategy, or else the wrapper's."""
         ours = name in vars(self) or hasattr(type(self), name)
-        if self._is_made and not ours and name in _SETTINGS:
+        if self._is_initialized and not ours and name in _SETTINGS:
             setattr(self._run_settings, name, value)
-        elif self._is_made and not ours and hasattr(self.inner, name):
+        elif self._is_initialized and not ours and hasattr(self.inner, name):
             setattr(self.inner, name, value)
         else:
             super().__setattr__(name, value)
@@ -518,13 +520,13 @@ class Compressed(Strategy):
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Decode the replies, and let the inner strategy aggregate them."""
-        exchange, replies = self._started().exchange, list(replies)
+        exchange, replies = self._require_run().exchange, list(replies)
         if exchange.uplink is None:
             Inbox(exchange).hear(replies, purpose="train")
             with device_of_app():
                 arrays, metrics = self.inner.aggregate_train(server_round, replies)
         else:
-            model = self._started().progress.arrays
+            model = self._require_run().progress.arrays
             this = Round(exchange, exchange.uplink, server_round, self.inner, model)
             arrays, metrics = this.aggregate_train(replies, self._patience)
         if metrics is not None:
@@ -537,7 +539,7 @@ class Compressed(Strategy):
         self, server_round: int, replies: Iterable[Message]
     ) -> MetricRecord | None:
         """Let the inner strategy aggregate the usable evaluation replies."""
-        exchange, replies = self._started().exchange, list(replies)
+        exchange, replies = self._require_run().exchange, list(replies)
         if exchange.uplink is not None:
             this = Round(exchange, exchange.uplink, server_round, self.inner)
             return this.aggregate_evaluate(replies)
@@ -562,9 +564,9 @@ class Compressed(Strategy):
         SettingError
             If a client has never participated in the run.
         """
-        self._started().evict(clients)
+        self._require_run().evict(clients)
 
-    def _started(self) -> Run:
+    def _require_run(self) -> Run:
         if self._current_run is None:
             msg = (
                 "Compressed: the run has not started, because start() of this wrapper "
@@ -583,7 +585,7 @@ class Compressed(Strategy):
         config: ConfigRecord,
         grid: Grid,
     ) -> list[Message]:
-        exchange, inner = self._started().exchange, self.inner
+        exchange, inner = self._require_run().exchange, self.inner
         trains = purpose == "train"
         configure = inner.configure_train if trains else inner.configure_evaluate
         configure = device_of_app()(configure)
@@ -606,7 +608,7 @@ class Compressed(Strategy):
         asked = exchange.ask(messages, purpose, round_, arrays, seen.num_nodes, number)
         if self.memory == "sum" and any(about.singly for about in asked):
             name = type(self.inner).__name__
-            inners.check_singly(name, exchange.memories.feedback)
+            traits.check_singly(name, exchange.memories.feedback)
         return messages
 
 

@@ -77,12 +77,12 @@ class TrainingProgress:
             "arrays": self.arrays,
             "round": self.round,
             "aggregated": bool(self.result.arrays),
-            "metrics": [self._written(table) for table in _TABLES],
+            "metrics": [self._serialize_table(table) for table in _TABLES],
             "first": self.first,
             "evaluated": self.is_evaluated,
         }
 
-    def _written(self, table: str) -> NDArray[np.uint8]:
+    def _serialize_table(self, table: str) -> NDArray[np.uint8]:
         """Return a metrics table as JSON lines; each round is serialized only once."""
         lines = self._lines.setdefault(table, {})
         for number, metrics in getattr(self.result, table).items():
@@ -248,10 +248,10 @@ def run_rounds(
             )
             clients.send(evaluating)
             if not overlaps():
-                hear()
+                receive_replies()
         plan.evaluate(progress)
 
-    def hear(*, trains: bool = False) -> list[Message]:
+    def receive_replies(*, trains: bool = False) -> list[Message]:
         """Wait for all replies; aggregate the evaluations, and return the others."""
         nonlocal evaluating
         replies = list(clients.receive(plan.timeout))
@@ -278,7 +278,7 @@ def run_rounds(
             number, progress.arrays, plan.train_config, plan.grid
         )
         clients.send(requests)
-        arrays, metrics = strategy.aggregate_train(number, hear(trains=True))
+        arrays, metrics = strategy.aggregate_train(number, receive_replies(trains=True))
         if arrays is not None:
             progress.arrays = result.arrays = arrays
         if metrics is not None:
@@ -290,7 +290,7 @@ def run_rounds(
         if plan.stops_after(number, result):
             break
     if evaluating is not None:
-        hear()
+        receive_replies()
     progress.is_evaluated = True
     save()
     log(INFO, "")

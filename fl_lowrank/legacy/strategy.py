@@ -167,7 +167,7 @@ class LegacyStrategy(Strategy):
         """Set an attribute on the inner strategy, whose methods may read it."""
         is_own = name in vars(self) or hasattr(type(self), name)
         is_own = is_own and name not in _SHARED_NAMES
-        if vars(self).get("_is_made") and not is_own:
+        if vars(self).get("_is_initialized") and not is_own:
             setattr(self.inner, name, value)
         else:
             object.__setattr__(self, name, value)

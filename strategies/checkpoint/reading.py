@@ -18,7 +18,7 @@ from ..loop import TrainingProgress
 
 _ADVICE = "make room, or name another file with checkpoint="
 #: Whether the last attempt to write a run's checkpoint succeeded.
-_written: dict[tuple[Path, bytes], bool] = {}
+_last_write_succeeded: dict[tuple[Path, bytes], bool] = {}
 
 
 def write_checkpoint(
@@ -52,7 +52,7 @@ def write_checkpoint(
         full disk.
     """
     place = path, fid
-    if place not in _written and path.is_dir():
+    if place not in _last_write_succeeded and path.is_dir():
         msg = (
             f"{who}: expected checkpoint to be a file, found the folder {path}; add a "
             "file name"
@@ -64,15 +64,15 @@ def write_checkpoint(
         write_atomically(path, parts)
     except OSError as error:
         refusal = refused(path, parts, error)
-        if place not in _written and not is_full(error):
+        if place not in _last_write_succeeded and not is_full(error):
             msg = f"{who}: cannot write the checkpoint {refusal}; {_ADVICE}"
             raise SettingError(msg) from error
-        if _written.get(place, True):
+        if _last_write_succeeded.get(place, True):
             text = "%s: cannot write the checkpoint %s; the previous one is kept; %s"
             log(WARNING, text, who, refusal, _ADVICE)
-        _written[place] = False
+        _last_write_succeeded[place] = False
         return False
-    _written[place] = True
+    _last_write_succeeded[place] = True
     return True
 
 

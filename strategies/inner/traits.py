@@ -53,10 +53,10 @@ CLIPPING = (
 PRIVATE = (*CLIPPED_BY_CLIENTS, *CLIPPING)
 
 #: Name of the method with which Flower's strategies validate replies.
-_CHECKS = "_check_and_log_replies"
+_VALIDATION_METHOD = "_check_and_log_replies"
 
 #: Name of the attribute whose function aggregates evaluation metrics.
-_EVALUATES = "evaluate_metrics_aggr_fn"
+_EVALUATION_AGGREGATOR = "evaluate_metrics_aggr_fn"
 
 #: Strategies whose models are serialized decision trees.
 TREES = (FedXgbBagging, FedXgbCyclic)
@@ -77,7 +77,8 @@ def is_linear(strategy: Strategy) -> bool:
     return (
         cls.aggregate_train in LINEAR
         and "aggregate_train" not in vars(strategy)
-        and getattr(cls, _CHECKS, None) is getattr(FedAvg, _CHECKS, None)
+        and getattr(cls, _VALIDATION_METHOD, None)
+        is getattr(FedAvg, _VALIDATION_METHOD, None)
     )
 
 
@@ -239,10 +240,10 @@ def keeps_evaluations(strategy: Strategy) -> bool:
 
     If so, the next round cannot depend on them, and may start before they arrive.
     """
-    return _is_flowers(strategy) and averages_by_flower(strategy)
+    return _is_unmodified_builtin(strategy) and averages_by_flower(strategy)
 
 
-def _is_flowers(strategy: Strategy) -> bool:
+def _is_unmodified_builtin(strategy: Strategy) -> bool:
     """Return whether a strategy and all that it wraps are unmodified built-ins."""
     for layer in layers(strategy):
         cls = type(layer)
@@ -254,7 +255,9 @@ def _is_flowers(strategy: Strategy) -> bool:
 
 def averages_by_flower(strategy: Strategy) -> bool:
     """Return whether Flower's own function aggregates the evaluation metrics."""
-    functions = [getattr(layer, _EVALUATES, None) for layer in layers(strategy)]
+    functions = [
+        getattr(layer, _EVALUATION_AGGREGATOR, None) for layer in layers(strategy)
+    ]
     function = next((f for f in functions if f is not None), None)
     return getattr(function, "__module__", "").startswith("flwr.")
 

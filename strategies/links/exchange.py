@@ -47,8 +47,8 @@ from .uplink import Uplink
 #: The upper bound on the timeout of a request, in seconds.
 LONGEST = 86_400.0
 #: The compressor of lossless updates.
-_WHOLE = "identity()"
-_OF_THIS_RELEASE = UNADDRESSED.reading(levels.NEWEST)
+_LOSSLESS = "identity()"
+_NEWEST_REQUEST = UNADDRESSED.reading(levels.NEWEST)
 _NO_MODEL = SentModel({})
 _REMOVED = "%s: removed %s from the feedback state"
 
@@ -233,29 +233,34 @@ class Exchange:
         compresses : bool
             False leaves the messages unchanged, and only counts their bytes.
         """
-        asked, trains = self._asked(messages, purpose, round_), purpose == "train"
+        asked, trains = (
+            self._describe_messages(messages, purpose, round_),
+            purpose == "train",
+        )
         if self.uplink is not None and messages and compresses:
-            single, has_several = self._single(messages, asked, trains=trains)
+            single, has_several = self._select_compressible(
+                messages, asked, trains=trains
+            )
             differ = trains and (has_several or len({id(a.sent) for a in asked}) > 1)
             singly = differ or not self.linear
             by_client = {about.client: about for about in asked}
             given = self._send_models(single, by_client, arrays, num_nodes, number)
-            of_all = replace(
-                _OF_THIS_RELEASE,
+            common = replace(
+                _NEWEST_REQUEST,
                 weight_key=self.uplink.weight_key,
                 personal=self.uplink.personal,
                 unweighed=singly,
             )
             if self.means is not None and trains:
-                due = replace(of_all, deadline=time.time() + self.timeout)
+                due = replace(common, deadline=time.time() + self.timeout)
                 self.means.ask(single, by_client, due, self.ledger)
             # Requests come last: deadlines start here, and compression can be slow.
             metrics_only = self.uplink.metrics_only and not reads_replies
-            requests = self._requests(
+            requests = self._build_requests(
                 single,
                 [learning_rate_in(m, self.scale_key) for m in messages if trains],
                 round_,
-                replace(of_all, metrics_only=metrics_only),
+                replace(common, metrics_only=metrics_only),
             )
             for client, request in requests.items():
                 _attach(single[client], request)
@@ -299,7 +304,7 @@ class Exchange:
                 return towards_given(link, first.sent)
         return None
 
-    def _single(
+    def _select_compressible(
         self, messages: Iterable[Message], asked: Sequence[Asked], *, trains: bool
     ) -> tuple[dict[str, Message], bool]:
         """Return the messages that can be compressed, by client key.
@@ -330,7 +335,7 @@ class Exchange:
             self.advice.of_several_models(several)
         return single, several is not None
 
-    def _asked(
+    def _describe_messages(
         self, messages: Iterable[Message], purpose: Purpose, round_: int
     ) -> list[Asked]:
         """Record the recipient and the model of each message."""
@@ -350,12 +355,12 @@ class Exchange:
             asked.append(Asked(client, round_, purpose, models[same], reads=reads))
         return asked
 
-    def _requests(
+    def _build_requests(
         self,
         messages: Mapping[str, Message],
         rates: Sequence[float],
         round_: int,
-        of_all: Request,
+        common: Request,
     ) -> dict[str, Request]:
         """Return the request for each client, by client key.
 
@@ -368,21 +373,21 @@ class Exchange:
             are 0, older clients get the last nonzero rate.
         round_ : int
             The round number.
-        of_all : Request
+        common : Request
             The fields that all requests share.
         """
         uplink, memories, trains = self.uplink, self.memories, bool(rates)
         assert uplink is not None
         self.unit = next(filter(None, rates), self.unit)
         zero_step = trains and not any(rates)
-        codec = _WHOLE if trains and self.recovery.whole else uplink.codec.at(round_)
+        codec = _LOSSLESS if trains and self.recovery.whole else uplink.codec.at(round_)
         step_options = dict[str, Any]()
         if trains and uplink.has_step and not zero_step:
             step_options = self.steering.options(round_, ModelCodec(codec))
             error = self.ledger.error(max(self.ledger.errors, default=0))
             self.advice.of_loss(ModelCodec(codec), error)
-        of_round = replace(
-            of_all,
+        round_request = replace(
+            common,
             purpose=TRAIN if trains else EVALUATE,
             zero_step=zero_step,
             scale=self.unit,
@@ -394,11 +399,11 @@ class Exchange:
         )
         requests = dict[str, Request]()
         for client, message in messages.items():
-            request = memories.open(client, of_round)
+            request = memories.open(client, round_request)
             if self.recovery.exact_model:
                 request = replace(request, feedback=without_ahead(request.feedback))
             if trains:
-                weight = memories.weight(client, singly=of_all.unweighed)
+                weight = memories.weight(client, singly=common.unweighed)
                 request = replace(request, weight=weight)
             if trains and not memories.feedback.has_share:  # a sum needs one scale
                 rate = learning_rate_in(message, self.scale_key)

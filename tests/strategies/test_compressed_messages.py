@@ -117,7 +117,7 @@ def test_the_users_code_sees_neither_request_nor_memory_and_keeps_its_state() ->
         assert context.state["mine"]["calls"] == 2 * NUM_ROUNDS
 
 
-def test_a_message_without_a_config_gets_one_for_the_way_only() -> None:
+def test_a_config_added_for_the_request_is_removed_again() -> None:
     class Bare(FedAvg):
         def configure_train(self, *args: object) -> list[Message]:
             messages = list(super().configure_train(*args))

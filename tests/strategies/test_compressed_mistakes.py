@@ -94,7 +94,7 @@ MISTAKES: dict[str, tuple[Callable[[Message], object], str]] = {
 @pytest.mark.parametrize(
     ("name", "feedback"), list(zip(MISTAKES, cycle(["ef", "ef21"]), strict=False))
 )
-def test_the_run_goes_on_without_the_client(name: str, feedback: str) -> None:
+def test_the_run_continues_without_a_faulty_client(name: str, feedback: str) -> None:
     change, reason = MISTAKES[name]
     app = quadratic_app([CompressionMod(), changing(change, BAD)])
     strategy = Compressed(FedAvg(), uplink="identity()", feedback=feedback)
@@ -119,7 +119,7 @@ def test_the_run_goes_on_without_the_client(name: str, feedback: str) -> None:
 @pytest.mark.sampled
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
 @pytest.mark.parametrize("metric", [{"more": 1.0}, {"loss": [0.0, 1.0]}])
-def test_metrics_cost_no_client_its_model(
+def test_odd_metrics_do_not_discard_an_update(
     metric: dict[str, float | list[float]], feedback: str
 ) -> None:
     app = quadratic_app(
@@ -273,7 +273,7 @@ def test_bad_settings_are_refused_at_construction(
         Compressed(FedAvg(), **options)
 
 
-def test_an_own_loop_sends_models_as_they_are() -> None:
+def test_identity_downlink_is_off_in_a_custom_loop() -> None:
     assert Compressed(OwnLoop(), downlink="identity()").downlink is None
 
 
@@ -284,7 +284,7 @@ def test_an_own_loop_sends_models_as_they_are() -> None:
         (Compressed(FedAvg()), "is compressed already"),
     ],
 )
-def test_what_is_no_strategy_to_wrap_is_named(given: Any, named: str) -> None:
+def test_an_invalid_inner_strategy_is_named(given: Any, named: str) -> None:
     with pytest.raises(SettingError, match=named):
         Compressed(given)
 
@@ -295,7 +295,9 @@ def test_what_is_no_strategy_to_wrap_is_named(given: Any, named: str) -> None:
     ids=["Compressed", "Consensus"],
 )
 @pytest.mark.parametrize("model", [{"w": torch.zeros(3)}, [np.zeros(3)]])
-def test_a_model_that_is_no_record_is_named(strategy: Strategy, model: Any) -> None:
+def test_a_model_that_is_not_an_array_record_is_named(
+    strategy: Strategy, model: Any
+) -> None:
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
     match = r"expected initial_arrays .*, found (dict|list); write ArrayRecord\("
     with pytest.raises(SettingError, match=match):

@@ -46,7 +46,7 @@ def run(
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", STRATEGIES)
-def test_it_is_the_plain_strategy_bit_for_bit(name: str) -> None:
+def test_uplink_none_equals_the_plain_strategy_bit_for_bit(name: str) -> None:
     make = STRATEGIES[name]
     plain, _, plain_seen = run(make(fraction_train=0.75))
     wrapped = Compressed(make(fraction_train=0.75), uplink=None)
@@ -89,7 +89,7 @@ def test_arrays_that_numpy_cannot_read_pass() -> None:
 
 
 @pytest.mark.slow
-def test_a_loop_of_its_own_is_counted_and_goes_on_from_a_checkpoint(
+def test_a_custom_loop_is_counted_and_resumes(
     tmp_path: Path,
 ) -> None:
     plain, _, plain_seen = run(OwnLoop())
@@ -107,7 +107,7 @@ def test_a_loop_of_its_own_is_counted_and_goes_on_from_a_checkpoint(
 
 
 @pytest.mark.parametrize("make", [OwnLoop, partial(FedBuff, 4, 4)])
-def test_a_loop_of_its_own_may_run_over_a_grid_that_compresses(
+def test_a_custom_loop_may_run_over_a_compressed_grid(
     make: Callable[[], Strategy],
 ) -> None:
     grid = CompressedGrid(LoopbackGrid(quadratic_app(), 4), "identity()")

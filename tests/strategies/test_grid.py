@@ -62,7 +62,7 @@ def own_loop(
     return w
 
 
-def test_a_loop_of_ones_own_trains_to_the_same_model() -> None:
+def test_a_custom_loop_trains_the_same_model() -> None:
     grid = CompressedGrid(LoopbackGrid(quadratic_app(), NUM_NODES), "identity()")
     expected = fedavg_by_hand(5, range(NUM_NODES))
     np.testing.assert_allclose(own_loop(grid, 5), expected, rtol=1e-4, atol=1e-6)
@@ -71,7 +71,7 @@ def test_a_loop_of_ones_own_trains_to_the_same_model() -> None:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("feedback", ["ef", "ef21", "plain"])
-def test_a_strategy_gives_what_compressed_gives(feedback: str) -> None:
+def test_a_strategy_over_the_grid_matches_compressed(feedback: str) -> None:
     grid = CompressedGrid(LoopbackGrid(quadratic_app(), NUM_NODES), UPLINK, feedback)
     ours = train(FedAvg(), grid=grid, num_rounds=6)
     memory = "per-node" if feedback == "ef21" else "sum"
@@ -91,7 +91,7 @@ def by_starts(strategy: Strategy, grid: Grid, num_rounds: int) -> ArrayRecord:
 
 
 @pytest.mark.slow
-def test_a_loop_over_starts_is_one_training() -> None:
+def test_repeated_starts_over_the_grid_are_one_run() -> None:
     """Its schedule goes on; a wrapped strategy says what to do instead."""
     uplink = "*: topk(fraction=cosine(1.0, 0.1, rounds=6))"
     whole = Compressed(FedAvg(), uplink, memory="per-node")
@@ -218,7 +218,7 @@ def memories(grid: LoopbackGrid) -> list[memory_format.Memory]:
     return [default.load(grid.contexts[node]) for node in grid.node_ids]
 
 
-def test_files_of_all_clients_are_looked_at_once_in_a_round(
+def test_client_vector_files_are_scanned_once_per_round(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Once for each reply took minutes with thousands of clients."""
@@ -234,7 +234,7 @@ def test_files_of_all_clients_are_looked_at_once_in_a_round(
     assert looks == [0] + 3 * [NUM_NODES]
 
 
-def test_what_the_app_has_got_is_delivered() -> None:
+def test_a_reply_that_the_app_receives_counts_as_delivered() -> None:
     """What it drops is lost there, as without compression, and is not sent again."""
     under = LoopbackGrid(quadratic_app(), NUM_NODES)
     own_loop(CompressedGrid(under, UPLINK), 2, dropped=[1])
@@ -260,7 +260,7 @@ def test_a_client_that_fails_is_an_error_to_the_app() -> None:
     assert sum("rejected the reply of partition-2" in line for line in lines) == 3
 
 
-def test_first_replies_are_judged_by_each_other() -> None:
+def test_first_update_norms_are_compared_with_each_other() -> None:
     """Nothing is known of usual norms yet, and the worst reply is read first."""
 
     def explode(reply: Message) -> None:
@@ -301,7 +301,7 @@ class Saving(FedAvg):
         return result
 
 
-def test_a_start_of_ones_own_is_run() -> None:
+def test_a_custom_start_method_is_run() -> None:
     strategy = Compressed(Saving(), UPLINK)
     result = train(strategy, num_rounds=3)
     assert strategy.saved is result.arrays  # what the inner strategy has

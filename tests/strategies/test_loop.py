@@ -31,7 +31,7 @@ def run(num_rounds: int, should_stop: ShouldStop | None = None) -> tuple[Result,
 
 
 @pytest.mark.parametrize("num_rounds", [0, 3])
-def test_they_are_those_of_flower(num_rounds: int) -> None:
+def test_results_equal_those_of_flowers_loop(num_rounds: int) -> None:
     random.seed(0)
     grid = LoopbackGrid(quadratic_app([]), NUM_NODES)
     expected = FedAvg().start(grid, initial_arrays(), num_rounds)
@@ -43,7 +43,7 @@ def test_they_are_those_of_flower(num_rounds: int) -> None:
     assert found.evaluate_metrics_clientapp == expected.evaluate_metrics_clientapp
 
 
-def test_they_end_when_the_user_says_so() -> None:
+def test_should_stop_ends_the_run() -> None:
     seen = []
 
     def should_stop(number: int, result: Result) -> bool:

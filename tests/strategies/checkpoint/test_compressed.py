@@ -87,7 +87,7 @@ def interrupted(make: Any, path: Path, *, at: int, num_rounds: int) -> Result:
     ("name", "feedback"),
     list(zip(INNERS, cycle(["ef21", "ef", "plain"]), strict=False)),
 )
-def test_resumed_is_as_if_never_interrupted(
+def test_a_resumed_run_equals_an_uninterrupted_one(
     name: str, feedback: str, tmp_path: Path
 ) -> None:
     def make(path: Path | None) -> Compressed:
@@ -141,7 +141,7 @@ DOWN = "*: ecsq(nmse=exponential(0.01, 0.3, rounds=6))"
 @pytest.mark.slow
 @pytest.mark.parametrize("downlink", [None, DOWN])
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
-def test_schedules_go_on_with_the_round(
+def test_schedules_resume_at_the_saved_round(
     feedback: str, downlink: str | None, tmp_path: Path
 ) -> None:
     strategies: list[Compressed] = []
@@ -187,7 +187,7 @@ def test_an_eviction_is_in_the_checkpoint_at_once(memory: str, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("memory", ["sum", "per-node"])
-def test_a_run_goes_on_without_a_clients_memory(memory: str, tmp_path: Path) -> None:
+def test_a_run_resumes_without_a_clients_state(memory: str, tmp_path: Path) -> None:
     path = tmp_path / "c"
 
     def make() -> Compressed:
@@ -207,7 +207,7 @@ def members_in(path: Path) -> set[str]:
     return {client for client, (applied, *_) in members.items() if applied}
 
 
-def test_what_grows_in_place_is_resumed() -> None:
+def test_attributes_modified_in_place_are_restored() -> None:
     class Noting(FedAvg):
         def __init__(self) -> None:
             super().__init__()
@@ -225,7 +225,7 @@ def test_what_grows_in_place_is_resumed() -> None:
 
 
 @pytest.mark.slow
-def test_ledger_goes_on(tmp_path: Path) -> None:
+def test_the_ledger_is_restored(tmp_path: Path) -> None:
     strategies: list[Compressed] = []
 
     def make(path: Path | None) -> Compressed:
@@ -288,7 +288,7 @@ def test_settings_are_those_of_the_new_strategy(tmp_path: Path) -> None:
     assert inner.m_t is not None
 
 
-def test_what_does_not_fit_is_refused(tmp_path: Path) -> None:
+def test_a_mismatched_checkpoint_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "c"
     train(Compressed(FedAvg(), UPLINK, checkpoint=path))
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
@@ -333,7 +333,7 @@ VALUE = {
 }
 
 
-def test_plain_values_come_back() -> None:
+def test_serializable_values_round_trip() -> None:
     assert is_plain(VALUE)
     found = unpack(b"".join(pack(VALUE)))
     assert list(found) == list(VALUE)
@@ -349,12 +349,12 @@ def test_plain_values_come_back() -> None:
         assert found["model"][key].data == array.data
 
 
-def test_what_is_not_plain_is_not_written() -> None:
+def test_unserializable_values_are_not_written() -> None:
     for value in (object(), print, {(): 2}, [b"x"], np.array([object()]), {"a": {2}}):
         assert not is_plain(value)
 
 
-def test_damage_is_noticed() -> None:
+def test_a_corrupted_checkpoint_is_detected() -> None:
     data = b"".join(pack(VALUE))
     for end in range(0, len(data), 7):
         with pytest.raises(WireError):
@@ -389,7 +389,7 @@ def test_a_failed_write_leaves_the_old_file(
     assert path.stat().st_mode & 0o777 == 0o600
 
 
-def test_an_app_without_evaluation_goes_on(tmp_path: Path) -> None:
+def test_an_app_without_evaluation_resumes(tmp_path: Path) -> None:
     """A resumed training begins with the evaluation that its checkpoint lacks."""
     path, app = tmp_path / "c", ClientApp(mods=[CompressionMod()])
     whole = quadratic_app([])

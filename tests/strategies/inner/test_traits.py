@@ -59,7 +59,7 @@ class Passing(Strategy):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", [*LINEAR, *OTHERS])
-def test_without_loss_every_strategy_gives_its_own_result(name: str) -> None:
+def test_lossless_uplink_preserves_every_strategys_result(name: str) -> None:
     make = (LINEAR | OTHERS)[name]
     plain = train(make(), num_rounds=3)
     ours = train(Compressed(make(), "identity()", "plain"), num_rounds=3)
@@ -74,14 +74,16 @@ def test_without_loss_every_strategy_gives_its_own_result(name: str) -> None:
 @pytest.mark.parametrize(
     ("name", "feedback"), list(zip(LINEAR, cycle(["ef21", "ef"]), strict=False))
 )
-def test_linear_strategies_go_with_every_memory(name: str, feedback: str) -> None:
+def test_linear_strategies_support_every_feedback_method(
+    name: str, feedback: str
+) -> None:
     plain = train(LINEAR[name](), num_rounds=4)
     ours = train(Compressed(LINEAR[name](), "identity()", feedback), num_rounds=4)
     assert distance(plain.arrays, ours.arrays) < 2e-6
 
 
 @pytest.mark.parametrize("name", OTHERS)
-def test_other_strategies_are_refused_a_sum_of_memories(name: str) -> None:
+def test_nonlinear_strategies_reject_an_aggregated_feedback_state(name: str) -> None:
     with pytest.raises(SettingError, match=r"needs individual updates.*per-node"):
         Compressed(OTHERS[name](), "identity()", "ef21")
     # Without compression there is nothing to refuse.
@@ -90,7 +92,7 @@ def test_other_strategies_are_refused_a_sum_of_memories(name: str) -> None:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", OTHERS)
-def test_error_feedback_goes_with_every_strategy(name: str) -> None:
+def test_ef_supports_every_strategy(name: str) -> None:
     """What has come is delivered, and what a strategy leaves out is lost there."""
     plain = train(OTHERS[name](), num_rounds=3)
     ours = train(Compressed(OTHERS[name](), "identity()"), num_rounds=3)
@@ -99,7 +101,7 @@ def test_error_feedback_goes_with_every_strategy(name: str) -> None:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", [*LINEAR, *OTHERS])
-def test_per_node_memories_go_with_every_strategy(name: str) -> None:
+def test_per_node_memory_supports_every_strategy(name: str) -> None:
     make = (LINEAR | OTHERS)[name]
     plain = train(make(), num_rounds=3)
     exact = Compressed(make(), "identity()", "ef21", memory="per-node")
@@ -123,7 +125,7 @@ class Recording(FedAvg):
         return super().aggregate_train(server_round, replies)
 
 
-def test_each_decoded_reply_is_what_its_client_remembers() -> None:
+def test_each_decoded_reply_equals_its_clients_state() -> None:
     inner = Recording()
     strategy = Compressed(inner, "*: topk(fraction=0.3)", "ef21", memory="per-node")
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
@@ -203,12 +205,12 @@ def test_dp_outlives_a_round_without_replies(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", PRIVATE)
-def test_what_clips_single_replies_is_not_linear(name: str) -> None:
+def test_server_side_clipping_rejects_linear(name: str) -> None:
     with pytest.raises(SettingError, match=r"clips individual updates.*omit linear="):
         Compressed(OTHERS[name](), "identity()", "plain", linear=True)
 
 
-def test_a_loss_that_is_no_number_does_not_reach_the_model() -> None:
+def test_a_nan_loss_does_not_reach_the_model() -> None:
     def spoil(reply: Message) -> None:
         reply.content["metrics"]["loss"] = float("nan")  # QFedAvg weighs by it
 
@@ -252,7 +254,7 @@ def test_clients_clip_before_they_compress(name: str, uplink: str) -> None:
     ],
 )
 @pytest.mark.parametrize("linear", [None, True])
-def test_what_could_undo_the_clipping_is_refused(
+def test_settings_that_could_undo_clipping_are_rejected(
     uplink: str, feedback: str, culprit: str, linear: bool | None
 ) -> None:
     make, _ = CLIENT_SIDE["fixed"]

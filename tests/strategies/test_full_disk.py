@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import resource
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -20,6 +19,8 @@ from clients.storage.simulation_folder import Scratch
 from fl_lowrank.testing import LoopbackGrid
 from strategies import Compressed, CompressedGrid
 from tests.strategies.federation import logged
+
+resource = pytest.importorskip("resource", reason="Windows has no resource limits")
 
 SIZE = 300_000  # 1.2 MB: in a simulation the memory of such a model is a file
 ROOM = 500_000

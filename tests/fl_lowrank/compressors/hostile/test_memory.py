@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import resource
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -39,6 +38,8 @@ from tests.forged_messages import (
     sketched,
 )
 from tests.processes import limit_memory
+
+resource = pytest.importorskip("resource", reason="Windows has no resource limits")
 
 pytestmark = pytest.mark.slow
 

@@ -151,3 +151,21 @@ def _sync_nothing() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "fsync", lambda fd: None)
         yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _keep_ray_local(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Stop Ray from querying cloud metadata servers when a test starts a cluster.
+
+    Ray does so even without usage statistics, unless the home folder holds a cluster
+    config. Tests therefore get a home with that file and links to the real entries.
+    """
+    home, config = tmp_path_factory.mktemp("home"), "ray_bootstrap_config.yaml"
+    (home / config).write_text("{}", encoding="utf-8")
+    with pytest.MonkeyPatch.context() as patch:
+        if os.name == "posix":  # the only systems on which tests start Ray
+            for entry in Path.home().glob("*"):
+                if entry.name != config:
+                    (home / entry.name).symlink_to(entry)
+            patch.setenv("HOME", str(home))
+        yield

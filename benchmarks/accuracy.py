@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import math
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -242,6 +243,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     losses = []
     for name in options.tasks:
+        print(f"Training {name} ...", file=sys.stderr)
         plain = [run_task(TASKS[name], seed, None) for seed in seeds]
         compressed = [run_task(TASKS[name], seed, settings) for seed in seeds]
         gap, row = summarize(plain, compressed)

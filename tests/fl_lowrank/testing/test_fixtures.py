@@ -19,6 +19,7 @@ from flwr.serverapp.strategy import FedAvg
 from fl_lowrank.flower.internals import ErrorCode
 from fl_lowrank.testing import EventKind, Fault, Federation, ScriptedFaults
 from strategies import Compressed
+from tests.platforms import posix_only
 from tests.strategies.federation import initial_arrays, quadratic_app
 
 ROOT = Path(__file__).parents[3]
@@ -152,6 +153,7 @@ def remembering_app(fail: Callable[[], object] = lambda: None) -> ClientApp:
     return app
 
 
+@posix_only("new_process needs fork")
 def test_global_variables_are_lost_where_each_message_has_a_process(
     federation: Federation,
 ) -> None:
@@ -168,6 +170,7 @@ def test_global_variables_are_lost_where_each_message_has_a_process(
     assert draws[0] != draws[1]
 
 
+@posix_only("new_process needs fork")
 def test_a_process_may_fail_or_die(federation: Federation) -> None:
     """An exception is that of the app, and leaves the state; who dies saves nothing."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import sys
 import zlib
 from itertools import cycle
 from pathlib import Path
@@ -386,7 +387,7 @@ def test_a_failed_write_leaves_the_old_file(
     assert [p.name for p in tmp_path.iterdir()] == ["c"]
     files.write_atomically(path, [b"n", b"ew"])
     assert path.read_bytes() == b"new"
-    assert path.stat().st_mode & 0o777 == 0o600
+    assert sys.platform == "win32" or path.stat().st_mode & 0o777 == 0o600
 
 
 def test_an_app_without_evaluation_resumes(tmp_path: Path) -> None:

@@ -427,7 +427,7 @@ def test_missing_nodes_are_named() -> None:
 
 def test_without_the_mod_training_ends_with_advice() -> None:
     for mods in ([], [CompressionMod()]):
-        with pytest.raises(ProtocolError, match=r"is ConsensusMod\(\) the first"):
+        with pytest.raises(ProtocolError, match=r"ConsensusMod\(\) is the first"):
             train(Consensus(MIXING), App(mods=mods), 5)
 
 

@@ -17,9 +17,9 @@ from tests.conversations.trainings import Training
 
 #: Start time of all runs. It must stay ahead of the real clock, which Flower uses.
 START = 4_000_000_000.0
-#: Metrics whose values are not hashed. They are floating-point reductions, whose last
-#: bits depend on the PyTorch version and the CPU; no message depends on them.
-INEXACT_METRICS = frozenset({"consensus_distance"})
+#: Metrics whose values are not hashed. Their last bits depend on the PyTorch version
+#: (a float64 norm) or on the system's math library (exponential waiting times).
+INEXACT_METRICS = frozenset({"consensus_distance", "time"})
 
 
 class World:

@@ -102,11 +102,11 @@ class LegacyStrategy(Strategy):
         self._calls = calls = Calls(run)
         model, saved = calls.read_model(initial), run.progress.arrays
         self._resumed_round = run.progress.round
+        # A new run begins with its first instruction, which may hold further arrays.
         if saved:
             calls.namer.remember(saved)
-        if model or saved:
             calls.begin(model or saved)
-        if model and run.settings.resume is None:
+        elif model:
             run.note_initial(model)
         if self._resumed_round:
             text = "Compressed: resuming; rounds 1 to %s are skipped"

@@ -117,6 +117,23 @@ def test_exact_takes_indices(exact):
     assert not np.allclose(model[2], expected[2], atol=1e-3)
 
 
+def test_exact_can_select_control_variates_that_the_strategy_appends():
+    variate = np.random.default_rng(0).normal(size=(40, 40)).astype(np.float32)
+
+    class Appending(FedAvg):
+        def configure_fit(self, server_round, parameters, client_manager):
+            extended = ndarrays_to_parameters([*initial_model(), 2 * variate])
+            return super().configure_fit(server_round, extended, client_manager)
+
+    class Returning(Quadratic):
+        def fit(self, parameters, config):
+            return [*super().fit(parameters[:3], config)[0], variate], 1, {}
+
+    inner = Appending(**options(fraction_evaluate=0.0))
+    model, _ = train(Compressed(inner, COARSE, exact=[3]), wrapped(Returning), 1)
+    np.testing.assert_allclose(model[3], variate, atol=1e-6)
+
+
 def test_personal_takes_indices():
     model, _ = train(Compressed(fedavg(), personal=[-1]), wrapped(), 2)
     np.testing.assert_allclose(model[2], initial_model()[2], atol=1e-6)

@@ -35,17 +35,17 @@ from benchmarks.speed import time_round_robin
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.errors import CompressionError, quiet
 from fl_lowrank.flower.arrays import SentModel
-from fl_lowrank.memory.server import Memories
+from fl_lowrank.memory.server import ServerFeedbackState
 from fl_lowrank.memory.usual import NormLimit
 from fl_lowrank.model.codec import ModelCodec, layout_of
-from fl_lowrank.model.compressed_sum import ReadUpdate, UpdateSum
+from fl_lowrank.model.compressed_sum import ParsedUpdate, UpdateSum
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.testing.transport import become_server
 from fl_lowrank.wire.requests import STYPE, Reply
 from strategies.aggregation.round import Round
-from strategies.links.exchange import Exchange
+from strategies.links.exchange import RunState
 from strategies.links.uplink import Uplink
-from strategies.matching import Asked
+from strategies.matching import PendingRequest
 
 NUM_CLIENTS = 100
 #: Minimum speed-up over dense averaging: of reading and adding, and of adding alone.
@@ -131,32 +131,33 @@ def dense_replies() -> list[Message]:
     ]
 
 
-def read(sums: UpdateSum, data: Sequence[bytes]) -> list[ReadUpdate]:
+def read(sums: UpdateSum, data: Sequence[bytes]) -> list[ParsedUpdate]:
     """Decode and check the bytes of the updates."""
     return [
-        _raise_if_error(found) for found in sums.read_all((one, LAYOUT) for one in data)
+        _raise_if_error(found)
+        for found in sums.parse_updates((one, LAYOUT) for one in data)
     ]
 
 
-def _raise_if_error(found: ReadUpdate | CompressionError) -> ReadUpdate:
+def _raise_if_error(found: ParsedUpdate | CompressionError) -> ParsedUpdate:
     if isinstance(found, CompressionError):
         raise found
     return found
 
 
-def add(sums: UpdateSum, messages: Sequence[ReadUpdate]) -> None:
+def add(sums: UpdateSum, messages: Sequence[ParsedUpdate]) -> None:
     """Add updates that have been read."""
     for i, message in enumerate(messages):
-        sums.put(str(i), message)
-    sums.close()
+        sums.add_update(str(i), message)
+    sums.finalize()
 
 
 def read_and_add(data: Sequence[bytes]) -> None:
     """Read and add one reply after the other, as a server does in each round."""
     sums = UpdateSum(LAYOUT)
-    for i, found in enumerate(sums.read_all((one, LAYOUT) for one in data)):
-        sums.put(str(i), _raise_if_error(found))
-    sums.close()
+    for i, found in enumerate(sums.parse_updates((one, LAYOUT) for one in data)):
+        sums.add_update(str(i), _raise_if_error(found))
+    sums.finalize()
 
 
 class PeakRecordingFedAvg(FedAvg):
@@ -174,27 +175,27 @@ class PeakRecordingFedAvg(FedAvg):
 
 def server_round(text: str, inner: FedAvg) -> Callable[[], object]:
     """Return a function that aggregates a round's replies as `Compressed` does."""
-    memories = Memories(feedbacks.named("ef"))
+    memories = ServerFeedbackState(feedbacks.named("ef"))
     arrays = ArrayRecord(update(0))
     sent = SentModel({"arrays": arrays})
     matched = []
     for i, lossy in enumerate(replies(text)):
-        request = memories.open(str(i))
+        request = memories.open_request(str(i))
         exact, _ = ModelCodec("identity()").encode({}, {}, fll.rng.stream(0))
         packed = Reply.to(request, turn=i + 1, lossy=lossy, exact=exact).pack()
         array = Array("uint8", (len(packed),), STYPE, packed)
         message = message_of(i, ArrayRecord({"fl-lowrank": array}))
-        matched.append((Asked(str(i), 1, "train", sent, request), message))
+        matched.append((PendingRequest(str(i), 1, "train", sent, request), message))
     uplink = Uplink(parse_scheduled(text), "num-examples", ())
     limit = NormLimit(1000.0)
-    exchange = Exchange(memories.feedback, uplink, limit, 0, 600.0, scale_key="lr")
+    exchange = RunState(memories.feedback, uplink, limit, 0, 600.0, scale_key="lr")
     exchange.memories = memories
     round_ = Round(exchange, exchange.uplink, 1, inner)
 
     def run() -> object:
-        accepted, memories = round_.collect(matched)
+        accepted, memories = round_.decode_and_stage(matched)
         assert len(accepted) == NUM_CLIENTS
-        return round_.average(accepted, memories, [])
+        return round_.aggregate_mean(accepted, memories, [])
 
     return run
 

@@ -41,7 +41,7 @@ from rich.table import Table
 from torch.nn.functional import cross_entropy
 
 from clients import CompressionMod, load_moments, moments_of
-from fl_lowrank.defaults import DEFAULT_UPLINK, USUAL
+from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK
 from fl_lowrank.errors import quiet
 from fl_lowrank.testing import LoopbackGrid
 from strategies import Compressed
@@ -284,7 +284,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--downlink",
         nargs="?",
-        const=USUAL,
+        const=AUTO,
         help="compress the downlink with this spec string, or with the default if "
         "none follows",
     )

@@ -13,7 +13,7 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.model.encoding import Encoded, read_payloads
-from fl_lowrank.parsing.names import choices, find
+from fl_lowrank.parsing.names import find, format_choices
 from fl_lowrank.rng import Rng
 from fl_lowrank.types import State
 from fl_lowrank.wire.requests import Request
@@ -27,16 +27,16 @@ _TENSOR_SECONDS = 2e-4
 _BUS_BYTES = 10e9  # bytes per second between host and GPU
 
 
-def device_named(name: str) -> str:
+def parse_device(name: str) -> str:
     """Parse the name of one of `DEVICES`; raise `SettingError` for any other."""
     device = find(str(name), DEVICES)
     if device is None:
-        msg = f"device: found {name!r}; {choices(str(name), DEVICES)}"
+        msg = f"device: found {name!r}; {format_choices(str(name), DEVICES)}"
         raise SettingError(msg)
     return device
 
 
-def is_quicker_on_gpu(update: Mapping[str, Tensor]) -> bool:
+def is_faster_on_gpu(update: Mapping[str, Tensor]) -> bool:
     """Estimate whether a GPU encodes the update faster, including the transfer."""
     numel = sum(x.numel() for x in update.values())
     size = sum(x.nbytes for x in update.values())
@@ -104,7 +104,7 @@ class DeviceCodec(ModelCodec):
         if self.device == "auto":
             # PyTorch has no type annotations for this function.
             in_use = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
-            takes_gpu = in_use and is_quicker_on_gpu(update)
+            takes_gpu = in_use and is_faster_on_gpu(update)
         if takes_gpu:
             try:
                 encoded = super().encode(

@@ -17,11 +17,11 @@ from torch import Tensor
 
 from fl_lowrank.default_device import device_of_app
 from fl_lowrank.errors import SettingError
-from fl_lowrank.flower.arrays import copies_of
+from fl_lowrank.flower.arrays import copy_to_tensors
 from fl_lowrank.importance import solve
 from fl_lowrank.types import Importance, State
 
-from .trained import Trained
+from .trained import TrainingResult
 
 #: The user's function: takes parameters, request and context; returns gradients by
 #: name.
@@ -31,7 +31,7 @@ GradientFn: TypeAlias = Callable[
 
 
 @dataclass
-class Weighing:
+class ImportanceUpdater:
     """Refreshes the importance weights for one update.
 
     Attributes
@@ -72,9 +72,9 @@ class Weighing:
         with device_of_app():
             return self.gradient(parameters, self.message, self.context)
 
-    def renew(
+    def refresh_weights(
         self,
-        trained: Trained,
+        trained: TrainingResult,
         state: State,
         to_send: Mapping[str, Tensor],
         known: Mapping[str, Tensor],
@@ -93,7 +93,7 @@ class Weighing:
             State of the compressors.
         to_send, known : Mapping
             The tensors to compress now, and the part of the update that the server
-            already has; both are multiplied by `Trained.factor`.
+            already has; both are multiplied by `TrainingResult.factor`.
 
         Raises
         ------
@@ -108,7 +108,7 @@ class Weighing:
         if not due:
             return state
         others = {n: x for n, x in trained.arrays.after.items() if n not in to_send}
-        at = copies_of({**trained.arrays.sent, **trained.arrays.before, **others})
+        at = copy_to_tensors({**trained.arrays.sent, **trained.arrays.before, **others})
         factor = trained.factor
         for name, value in to_send.items():
             at[name] = at[name] + known.get(name, 0.0) / factor

@@ -12,7 +12,7 @@ import torch
 from flwr.app import ArrayRecord, Context, Message
 
 from fl_lowrank.default_device import device_of_app
-from fl_lowrank.downlink.follower import follow
+from fl_lowrank.downlink.follower import apply_broadcast
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.downlink.shared_model import fingerprint
 from fl_lowrank.flower.arrays import (
@@ -20,7 +20,7 @@ from fl_lowrank.flower.arrays import (
     check_initial,
     layout_of_views,
     record_of_views,
-    tensors_of,
+    record_to_tensors,
 )
 from fl_lowrank.wire.manifest import Record
 from fl_lowrank.wire.requests import REQUEST_KEY, STYPE, Request
@@ -34,10 +34,10 @@ InitialFn: TypeAlias = Callable[[Context], ArrayRecord]
 _COMPLEX = "complex/"
 
 
-def tell_initial(initial: InitialFn, context: Context) -> bytes:
+def fingerprint_initial_arrays(initial: InitialFn, context: Context) -> bytes:
     """Return the fingerprints of the initial arrays that the client already has."""
     arrays = _load_initial_arrays(initial, context)
-    each = (tensors_of(ArrayRecord({name: arrays[name]})) for name in arrays)
+    each = (record_to_tensors(ArrayRecord({name: arrays[name]})) for name in arrays)
     return b"".join(fingerprint(tensor).to_bytes(8, "little") for tensor in each)
 
 
@@ -72,21 +72,21 @@ def restore_model(
     }
     home = choose(where, context, request.fid, sent.model_bytes)
     with home.open(context, request.fid, "reference") as slot:
-        memory, model = follow(
+        memory, model = apply_broadcast(
             slot.memory,
             request,
             sent,
-            tensors_of(record),
+            record_to_tensors(record),
             notes,
             lambda: (
                 {}
                 if initial is None
-                else tensors_of(_load_initial_arrays(initial, context))
+                else record_to_tensors(_load_initial_arrays(initial, context))
             ),
         )
         if memory is not slot.memory:
             slot.save(memory)
-    if not sent.is_whole and not sent.manifest.new:
+    if not sent.is_uncompressed and not sent.manifest.new:
         notes = memory.state
     arrays = {name: x.numpy() for name, x in model.items()}
     arrays |= {n: as_complex(x) for n, x in arrays.items() if _COMPLEX + n in notes}

@@ -82,19 +82,19 @@ class RequestMod(ABC):
         if not _LEGACY_RECORDS.isdisjoint(message.content):
             from fl_lowrank.legacy.mod import serve
 
-            return serve(self, self._answer, message, context, call_next)
+            return serve(self, self._handle_request, message, context, call_next)
         if not is_coalesced(message.content):
-            return self._answer(message, context, call_next)
+            return self._handle_request(message, context, call_next)
         try:
             message.content = separate(message.content)
         except WireError as error:
-            return self._refuse(message, error)
-        reply = self._answer(message, context, call_next)
+            return self._reject(message, error)
+        reply = self._handle_request(message, context, call_next)
         if not reply.has_error():
             reply.content = coalesce(reply.content)
         return reply
 
-    def _answer(
+    def _handle_request(
         self, message: Message, context: Context, call_next: ClientAppCallable
     ) -> Message:
         """Remove the request from a message, so the app never sees it, and serve it."""
@@ -115,7 +115,7 @@ class RequestMod(ABC):
             return self._serve(message, context, call_next, request)
         except CompressionError as error:
             reads_reasons = request is not None and request.reads >= MANIFESTS
-            return self._refuse(message, error, as_error=not reads_reasons)
+            return self._reject(message, error, as_error=not reads_reasons)
         finally:
             _is_serving.reset(asked)
 
@@ -133,14 +133,14 @@ class RequestMod(ABC):
         )
         trains = message.metadata.message_type.startswith(MessageType.TRAIN)
         if trains and not is_asked and _has_weights(message):
-            tell_once(context, WARNING, self._no_request_warning)
+            log_once(context, WARNING, self._no_request_warning)
         return call_next(message, context)
 
     @property
     def _no_request_warning(self) -> str:
         return _NO_REQUEST_WARNING.format(type(self).__name__)
 
-    def _refuse(
+    def _reject(
         self, message: Message, error: CompressionError, *, as_error: bool = False
     ) -> Message:
         """Reject a message with an ordinary reply that states the reason.
@@ -167,7 +167,7 @@ class RequestMod(ABC):
     ) -> Message:
         """Serve a train or evaluate request, and return the reply."""
 
-    def _initial(self, context: Context) -> bytes:
+    def _initial_fingerprints(self, context: Context) -> bytes:
         """Return the fingerprints of the client's initial arrays; see `INITIAL_KEY`."""
         del context
         return b""
@@ -201,7 +201,7 @@ class RequestMod(ABC):
         if not comes_first:
             # Servers up to release 0.4 read only "format".
             about["format"], about["own-format"] = COALESCED - 1, NEWEST
-        initial = self._initial(context) if request.initial else b""
+        initial = self._initial_fingerprints(context) if request.initial else b""
         if initial:  # Flower's mods cannot count empty values
             about[INITIAL_KEY] = initial
         return Message(RecordDict({REQUEST_KEY: about}), reply_to=message)
@@ -217,7 +217,7 @@ def _has_weights(message: Message) -> bool:
     )
 
 
-def tell_once(context: Context, level: int, text: str) -> None:
+def log_once(context: Context, level: int, text: str) -> None:
     """Log a message once per run."""
     if _mark_logged(context, text):
         log(level, "%s", text)

@@ -14,22 +14,22 @@ from torch import Tensor
 
 from fl_lowrank.errors import InputError
 from fl_lowrank.flower.arrays import Model, check_same_model, layout_of_views
-from fl_lowrank.model.array_kinds import leaves_range
+from fl_lowrank.model.array_kinds import violates_non_negativity
 from fl_lowrank.model.codec import Layout
-from fl_lowrank.model.exact_arrays import split_layout
+from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.model.precision import undo_rounding
-from fl_lowrank.model.travel import TrainedArrays, ways_up
+from fl_lowrank.model.travel import TrainedArrays, select_uplink_encodings
 from fl_lowrank.types import State, all_finite
 from fl_lowrank.wire import levels
 from fl_lowrank.wire.payloads import TensorLayout
 from fl_lowrank.wire.requests import Request
-from fl_lowrank.wire.ways import Way
+from fl_lowrank.wire.ways import ArrayEncoding
 
 _NUMPY = {torch.float32: np.float32, torch.float64: np.float64}
 
 
 @dataclass(frozen=True)
-class Trained:
+class TrainingResult:
     """A model before and after local training, with the encoding of each array.
 
     Attributes
@@ -38,24 +38,24 @@ class Trained:
         The arrays' values.
     lossy : Mapping
         Layouts of the compressed updates; all other arrays are sent exactly.
-    ways : dict
+    encodings : dict
         Encoding of each array, except those that the request requires to be exact.
     factor : float
         Factor by which the model's delta is multiplied to give the update.
-    notes : dict
+    findings : dict
         Findings about the arrays, to be stored for the next update.
     """
 
     arrays: TrainedArrays
     lossy: Layout
-    ways: dict[str, Way]
+    encodings: dict[str, ArrayEncoding]
     factor: float
-    notes: State
+    findings: State
 
 
-def compare(
+def compute_update(
     received: Model, model: Model, request: Request, state: State, weight: float = 1.0
-) -> tuple[Trained, dict[str, Tensor]]:
+) -> tuple[TrainingResult, dict[str, Tensor]]:
     """Compute the update, and select an encoding for each array.
 
     Parameters
@@ -82,7 +82,7 @@ def compare(
     InputError
         If training has produced non-finite values.
     """
-    after = _aligned(received, model, request)
+    after = _align_arrays(received, model, request)
     layout = layout_of_views(after)
     # Older servers require the layout that was sent.
     if request.reads < levels.OWN_WAYS:
@@ -92,31 +92,37 @@ def compare(
     forms = received.layout | layout
     sent = {n: x for n, x in received.views.items() if forms[n] == received.layout[n]}
     before = {n: sent[n] if n in sent else _zeros_like(x) for n, x in after.items()}
-    compressed, _ = split_layout(layout, request.exact)
+    compressed, _ = split_lossy_and_exact(layout, request.exact)
     after |= undo_rounding(sent, after, [name for name in compressed if name in sent])
 
     beside = {r.prefix + name for r in received.records[1:] for name in r.names}
     arrays = TrainedArrays(layout, before, after, sent, received.arrays.keys(), beside)
 
-    lossy, ways, notes = ways_up(arrays, request, state)
-    for name in (name for name, way in ways.items() if way == Way("exact", "own")):
+    lossy, ways, notes = select_uplink_encodings(arrays, request, state)
+    for name in (
+        name for name, way in ways.items() if way == ArrayEncoding("exact", "own")
+    ):
         t = replace(layout[name], dtype=torch.float64)
         weighted_update(before, after, {name: t}, 1.0)  # raises for NaN
-    zeros = {n: _zeros_like(after[n]) for n, way in ways.items() if way.is_change}
+    zeros = {n: _zeros_like(after[n]) for n, way in ways.items() if way.is_delta}
     factor = weight / request.unit
     update = weighted_update(before | zeros, after, lossy, factor)
-    return Trained(arrays, lossy, ways, factor, notes), update
+    return TrainingResult(arrays, lossy, ways, factor, notes), update
 
 
-def within_range(trained: Trained, name: str, with_error: Tensor) -> Tensor:
+def drop_residual_if_negative(
+    trained: TrainingResult, name: str, with_residual: Tensor
+) -> Tensor:
     """Omit the residual from a lossless update if it would cause negative values."""
     before, after, factor = trained.arrays.before, trained.arrays.after, trained.factor
-    if not leaves_range(after[name], before[name] + (with_error / factor).numpy()):
-        return with_error
+    if not violates_non_negativity(
+        after[name], before[name] + (with_residual / factor).numpy()
+    ):
+        return with_residual
     return weighted_update(before, after, {name: trained.lossy[name]}, factor)[name]
 
 
-def _aligned(
+def _align_arrays(
     received: Model, model: Model, request: Request
 ) -> dict[str, NDArray[Any]]:
     """Return the trained arrays in the order and precision of the received ones.

@@ -1,7 +1,7 @@
 """The client's update pipeline, from the trained model to the compressed reply.
 
-`take_turn` runs all steps for the model. Optimizer moments are a second `ArrayGroup`,
-for which `moment_exchange` runs a subset of the same steps.
+`compress_update` runs all steps for the model. Optimizer moments are a second
+`ArrayGroup`, for which `moment_exchange` runs a subset of the same steps.
 """
 
 from __future__ import annotations
@@ -21,25 +21,25 @@ from torch import Tensor
 
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.feedback import Tensors
-from fl_lowrank.flower.arrays import Model, array_of, copies_of
+from fl_lowrank.flower.arrays import Model, build_array, copy_to_tensors
 from fl_lowrank.memory import client as protocol
-from fl_lowrank.memory.client import Memory
-from fl_lowrank.model.array_kinds import holds
+from fl_lowrank.memory.client import ClientState
+from fl_lowrank.model.array_kinds import all_entries_satisfy
 from fl_lowrank.model.codec import Layout, ModelCodec, layout_of
 from fl_lowrank.model.encoding import Encoded
 from fl_lowrank.model.exact_coding import encode_exact
-from fl_lowrank.model.ranges import ANY, range_of
-from fl_lowrank.model.travel import checked_up
+from fl_lowrank.model.ranges import UNBOUNDED, detect_clamp_range
+from fl_lowrank.model.travel import validate_uplink_reconstruction
 from fl_lowrank.rng import Rng
-from fl_lowrank.sampling import Entries, sample
+from fl_lowrank.sampling import Entries, sample_entries
 from fl_lowrank.wire import levels
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.requests import Reply, Request
-from fl_lowrank.wire.ways import CODED, Way
+from fl_lowrank.wire.ways import CODED, ArrayEncoding
 
-from .importance import Weighing
-from .storage.base import Home, Kept, Slot
-from .trained import Trained, compare, within_range
+from .importance import ImportanceUpdater
+from .storage.base import Home, Slot, StateKind
+from .trained import TrainingResult, compute_update, drop_residual_if_negative
 
 
 @dataclass(frozen=True)
@@ -66,19 +66,21 @@ class ArrayGroup:
     layout: Layout
     home: Home
     context: Context
-    part: Kept = "memory"
+    part: StateKind = "memory"
 
-    def open(self) -> AbstractContextManager[Slot]:
+    def open_state(self) -> AbstractContextManager[Slot]:
         """Open and lock the group's state; other requests wait for the lock."""
         return self.home.open(self.context, self.request.fid, self.part)
 
-    def settle(self) -> None:
+    def commit_or_roll_back(self) -> None:
         """Commit or roll back the pending update, when no new update is sent."""
-        with self.open() as slot:
-            slot.save(protocol.settle(slot.memory, self.request, self.layout))
+        with self.open_state() as slot:
+            slot.save(
+                protocol.commit_or_roll_back(slot.memory, self.request, self.layout)
+            )
 
 
-def go_ahead(group: ArrayGroup, received: Model, message: Message) -> Model:
+def apply_step_ahead(group: ArrayGroup, received: Model, message: Message) -> Model:
     """Apply step-ahead error feedback to the received model, before local training.
 
     Adds the fraction ``ahead`` of the client's residual (`Feedback.begin`), and
@@ -94,10 +96,10 @@ def go_ahead(group: ArrayGroup, received: Model, message: Message) -> Model:
     request, feedback = group.request, feedbacks.named(group.request.feedback)
     if request.zero_step or feedback.has_share or not feedback.has_memory:
         return received
-    with group.open() as slot:
-        memory = protocol.settle(slot.memory, request, group.layout)
+    with group.open_state() as slot:
+        memory = protocol.commit_or_roll_back(slot.memory, request, group.layout)
     views, model = received.views, {*received.records[0].names}
-    lacking = {
+    residuals = {
         name: x
         for name, x in memory.tensors.items()
         if name in group.layout
@@ -106,14 +108,14 @@ def go_ahead(group: ArrayGroup, received: Model, message: Message) -> Model:
         and f"changes/{name}" not in memory.state
     }
     factor, moved = request.unit / (request.weight or 1.0), dict[str, Array]()
-    for name, part in feedback.begin(lacking).items():
+    for name, part in feedback.begin(residuals).items():
         array, sent = received.arrays[name], torch.from_numpy(views[name].copy("C"))
-        ahead, (low, high) = sent + factor * part, range_of(views[name])
-        if holds(views[name], lambda x: x >= 0.0):
+        ahead, (low, high) = sent + factor * part, detect_clamp_range(views[name])
+        if all_entries_satisfy(views[name], lambda x: x >= 0.0):
             low = max(low, 0.0)
-        if (low, high) != ANY:
+        if (low, high) != UNBOUNDED:
             ahead = torch.where((ahead > low) & (ahead < high), ahead, sent)
-        moved[name] = array_of([ahead.reshape(-1)], array.dtype, array.shape)
+        moved[name] = build_array([ahead.reshape(-1)], array.dtype, array.shape)
     if not moved:
         return received
     key = received.records[0].key  # the record whose arrays have no prefix
@@ -121,13 +123,13 @@ def go_ahead(group: ArrayGroup, received: Model, message: Message) -> Model:
     return Model(dict(message.content.array_records.items()))
 
 
-def take_turn(
+def compress_update(
     group: ArrayGroup,
     received: Model,
     model: Model,
     codec: ModelCodec,
     weight: float,
-    weighing: Weighing | None,
+    weighing: ImportanceUpdater | None,
 ) -> Reply:
     """Compute the update, add the residual, encode the sum, and save the state.
 
@@ -141,7 +143,7 @@ def take_turn(
         Codec of the request's compressor.
     weight : float
         The client's weight, by which the update is multiplied.
-    weighing : Weighing, optional
+    weighing : ImportanceUpdater, optional
         Refreshes the importance weights, if a compressor needs them.
 
     Raises
@@ -152,24 +154,26 @@ def take_turn(
         If the update cannot be compressed, for instance because it is not finite.
     """
     begin, request = time.perf_counter(), group.request
-    with group.open() as slot:
-        memory = kept = protocol.settle(slot.memory, request, group.layout)
-        trained, update = compare(received, model, request, memory.state, weight)
+    with group.open_state() as slot:
+        memory = kept = protocol.commit_or_roll_back(slot.memory, request, group.layout)
+        trained, update = compute_update(received, model, request, memory.state, weight)
         if request.zero_step:  # learning rate 0: the residual is not sent or changed
             request = replace(request, feedback=feedbacks.Plain.name)
             memory = replace(memory, state={})
-        memory, to_send, known = with_error(memory, request, update, trained.ways)
+        memory, to_send, known = add_residual(
+            memory, request, update, trained.encodings
+        )
         if weighing is not None and not request.zero_step:
-            state = weighing.renew(trained, memory.state, to_send, known)
+            state = weighing.refresh_weights(trained, memory.state, to_send, known)
             memory = replace(memory, state=state)
         del update  # free a model's worth of RAM before encoding
         trained, memory, reply, changes = _encode_with_fallback(
             trained, memory, request, to_send, known, codec
         )
-        memory = replace(memory, state=memory.state | trained.notes)
-        exact, manifest = describe(trained, model, request)
+        memory = replace(memory, state=memory.state | trained.findings)
+        exact, manifest = encode_exact_and_manifest(trained, model, request)
         if codec.common is not None and not request.zero_step:
-            loss = changes.loss(to_send)
+            loss = changes.measure_distortion(to_send)
             step, overall = loss.step / weight, loss.overall
             manifest = replace(manifest, step=step, overall=overall, nmse=loss.nmse)
         seconds = time.perf_counter() - begin
@@ -178,30 +182,30 @@ def take_turn(
 
 
 def _encode_with_fallback(
-    trained: Trained,
-    memory: Memory,
+    trained: TrainingResult,
+    memory: ClientState,
     request: Request,
     to_send: Tensors,
     known: Tensors,
     codec: ModelCodec,
-) -> tuple[Trained, Memory, Reply, Encoded]:
+) -> tuple[TrainingResult, ClientState, Reply, Encoded]:
     """Encode an update, and encode it again if compression has harmed an array.
 
     ``known`` is the part of the update that the server already has in its aggregated
     feedback state, as with EF21. Nothing can be removed from that state.
     """
-    first, factor, to_send = trained.ways, trained.factor, dict(to_send)
+    first, factor, to_send = trained.encodings, trained.factor, dict(to_send)
 
-    def encode(ways: Mapping[str, Way]) -> tuple[Memory, Reply, Encoded]:
+    def encode(ways: Mapping[str, ArrayEncoding]) -> tuple[ClientState, Reply, Encoded]:
         for name in to_send:
-            if ways[name].travel == "lossless" and not known:
-                to_send[name] = within_range(trained, name, to_send[name])
-        return encoded(memory, request, to_send, codec, ways)
+            if ways[name].mode == "lossless" and not known:
+                to_send[name] = drop_residual_if_negative(trained, name, to_send[name])
+        return encode_update(memory, request, to_send, codec, ways)
 
     pending, reply, changes = encode(first)
     kept = () if known else feedbacks.named(request.feedback).keys(to_send)
     residuals = {name: pending.tensors[name] for name in kept}
-    decoded = cache(lambda: changes.received(trained.lossy, alone=True))
+    decoded = cache(lambda: changes.reconstruct(trained.lossy, alone=True))
 
     def reconstruct(name: str) -> NDArray[Any]:
         # A residual that is stored in full precision saves decoding the payload.
@@ -213,18 +217,23 @@ def _encode_with_fallback(
     def sample_residual(name: str) -> Entries | None:
         if name not in residuals:
             return None
-        return sample(residuals[name].to(torch.float32).numpy()) / factor
+        return sample_entries(residuals[name].to(torch.float32).numpy()) / factor
 
-    ways, notes = checked_up(trained.arrays, first, codec, reconstruct, sample_residual)
-    if any(way.travel != first[name].travel for name, way in ways.items()):
+    ways, notes = validate_uplink_reconstruction(
+        trained.arrays, first, codec, reconstruct, sample_residual
+    )
+    if any(way.mode != first[name].mode for name, way in ways.items()):
         pending, reply, changes = encode(ways)
-    trained = replace(trained, ways=ways, notes=trained.notes | notes)
+    trained = replace(trained, encodings=ways, findings=trained.findings | notes)
     return trained, pending, reply, changes
 
 
-def with_error(
-    memory: Memory, request: Request, update: Tensors, ways: Mapping[str, Way] = {}
-) -> tuple[Memory, dict[str, Tensor], Tensors]:
+def add_residual(
+    memory: ClientState,
+    request: Request,
+    update: Tensors,
+    ways: Mapping[str, ArrayEncoding] = {},
+) -> tuple[ClientState, dict[str, Tensor], Tensors]:
     """Add the stored residuals to an update.
 
     Returns the state while the update is in flight, the tensors to compress, and the
@@ -236,7 +245,7 @@ def with_error(
     stored = dict(memory.tensors)
     if feedback.has_share:  # nothing can be removed from an aggregated state
         ways = {}
-    for key in feedback.keys(n for n, way in ways.items() if way.travel == "exact"):
+    for key in feedback.keys(n for n, way in ways.items() if way.mode == "exact"):
         stored.pop(key, None)
     errors = dict[str, Tensor]()
     for name, value in update.items():
@@ -246,31 +255,31 @@ def with_error(
             own = feedback.init({name: value})
         errors |= own
     remembered, to_send = feedback.prepare(errors, update)
-    under_way = replace(memory, tensors=stored | remembered)
+    pending_state = replace(memory, tensors=stored | remembered)
     if feedback.has_share:
-        return under_way, to_send, remembered
+        return pending_state, to_send, remembered
     # If this update is lost, the previous residuals are restored.
-    return replace(under_way, before=memory.tensors), to_send, {}
+    return replace(pending_state, before=memory.tensors), to_send, {}
 
 
-def encoded(
-    memory: Memory,
+def encode_update(
+    memory: ClientState,
     request: Request,
     to_send: Tensors,
     codec: ModelCodec,
-    ways: Mapping[str, Way] = {},
-) -> tuple[Memory, Reply, Encoded]:
+    ways: Mapping[str, ArrayEncoding] = {},
+) -> tuple[ClientState, Reply, Encoded]:
     """Compress the tensors into a reply, and record the update as pending."""
-    turn, rng = protocol.new_turn(), Rng(request.draws)
-    lossless = [name for name in to_send if ways.get(name, CODED).travel == "lossless"]
-    relative = [name for name in to_send if ways.get(name, CODED).travel == "relative"]
+    turn, rng = protocol.new_update_id(), Rng(request.draws)
+    lossless = [name for name in to_send if ways.get(name, CODED).mode == "lossless"]
+    relative = [name for name in to_send if ways.get(name, CODED).mode == "relative"]
     changes = codec.encode(to_send, memory.state, rng, lossless, relative)
     payload, state = changes
     memory = replace(memory, state=state)
     feedback = feedbacks.named(request.feedback)
     if feedback.has_memory:
         layout = layout_of(to_send)
-        memory = protocol.under_way(memory, feedback, turn, layout, changes)
+        memory = protocol.mark_pending(memory, feedback, turn, layout, changes)
     reply = Reply.to(
         request,
         base=memory.base,
@@ -281,8 +290,8 @@ def encoded(
     return memory, reply, changes
 
 
-def describe(
-    trained: Trained, model: Model, request: Request
+def encode_exact_and_manifest(
+    trained: TrainingResult, model: Model, request: Request
 ) -> tuple[bytes, Manifest]:
     """Encode the exact arrays, and build the manifest of all arrays.
 
@@ -305,15 +314,17 @@ def describe(
         and np.array_equal(after[name], sent[name], equal_nan=True)
     )
     kept = {name: after[name] for name in exact if name not in unchanged}
-    data, bits = encode_exact(copies_of(kept), request.reads)
+    data, bits = encode_exact(copy_to_tensors(kept), request.reads)
     if request.reads < levels.MANIFESTS:
         return data, Manifest()
     as_sent = len(model.records) == 1 and after.keys() == sent.keys()
     new = {n: t for n, t in {**lossy, **exact}.items() if n not in sent}
-    ways = trained.ways
+    ways = trained.encodings
     # Report ranges even for arrays that are sent exactly in this update.
-    models = [name for name in sorted(ways) if not ways[name].is_change]
-    kept_in = {n: range_of(after[n], trained.arrays.before[n]) for n in models}
+    models = [name for name in sorted(ways) if not ways[name].is_delta]
+    kept_in = {
+        n: detect_clamp_range(after[n], trained.arrays.before[n]) for n in models
+    }
     return data, Manifest(
         records=() if as_sent else model.records,
         new=new,
@@ -321,12 +332,12 @@ def describe(
         ways={
             name: way
             for name, way in ways.items()
-            if way.why or way.is_change or way.travel in ("exact", "ruled")
+            if way.why or way.is_delta or way.mode in ("exact", "ruled")
         },
         bits=bits,
         zero_step=request.zero_step,
         complex=frozenset(
             name for name in new if model.arrays[name].dtype.startswith("complex")
         ),
-        ranges={name: ends for name, ends in kept_in.items() if ends != ANY},
+        ranges={name: ends for name, ends in kept_in.items() if ends != UNBOUNDED},
     )

@@ -23,7 +23,7 @@ from torch import Tensor
 from .errors import CompressionError, InputError
 from .model.codec import layout_of
 from .parsing import command
-from .parsing.numbers import several, whole
+from .parsing.numbers import parse_int, parse_number_list
 from .parsing.patterns import check_rules
 from .parsing.rules import parse
 from .report import (
@@ -51,7 +51,7 @@ from .wire.payloads import TensorLayout
 
 def _shape(text: str) -> Shape:
     try:
-        shape = tuple(several(text.strip("()[] "), whole))
+        shape = tuple(parse_number_list(text.strip("()[] "), parse_int))
     except ValueError:
         shape = (-1,)
     if min(shape, default=1) < 0 or math.prod(shape) > MAX_ENTRIES:
@@ -82,7 +82,7 @@ def _parser() -> argparse.ArgumentParser:
         help="show only this compressor, e.g. 'svd(rank=4)'; repeatable")  # fmt: skip
     add("--add", action="append", metavar="SPEC", default=[],
         help="also show this compressor; repeatable")  # fmt: skip
-    add("--repeats", type=command.whole, default=3, metavar="N",
+    add("--repeats", type=command.parse_int, default=3, metavar="N",
         help="number of timing runs, of which the fastest is reported "
         "(default: %(default)s)")  # fmt: skip
     add("--model", metavar="FILE", help="a model update or checkpoint, in the same "
@@ -208,7 +208,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Print the table that the arguments select, and return the exit code."""
     escape_unencodable_output()
     parser = _parser()
-    options = parser.parse_args(command.flags(arguments))
+    options = parser.parse_args(command.normalize_flags(arguments))
     show = _show_file if options.file else _show_shape
     if _wants_model_report(parser, options):
         show = _show_model

@@ -27,7 +27,7 @@ from .errors import CompressionError, InputError, ProtocolError, SettingError
 from .feedback import Tensors
 from .model.codec import ModelCodec
 from .model.compressed_sum import UpdateSum
-from .model.pairing import fitted
+from .model.pairing import configure_feedback
 from .mps import move_off_mps
 from .numerics.entries import working_dtype
 from .parsing.patterns import check_rules
@@ -122,7 +122,9 @@ class CompressedMean:
             )
             raise SettingError(msg)
         self._codec = codecs[0]
-        self.feedback = fitted(feedbacks.named(feedback), codecs, self.layout)
+        self.feedback = configure_feedback(
+            feedbacks.named(feedback), codecs, self.layout
+        )
         self.turn = 0
         self._draws = stream(seed, rank)
         self._memory = self.feedback.init(zeros)
@@ -247,15 +249,15 @@ class CompressedMean:
         exact = self.feedback.has_share
         total, alone = (UpdateSum(self.layout, exact=exact) for _ in range(2))
         with_layout = ((data, self.layout) for data in messages)
-        for worker, read in enumerate(total.read_all(with_layout)):
+        for worker, read in enumerate(total.parse_updates(with_layout)):
             if isinstance(read, CompressionError):
                 raise read
             for sums in (total, alone) if worker == own else (total,):
-                sums.put(str(worker), read)
-        arrived, failed = total.close()
+                sums.add_update(str(worker), read)
+        arrived, failed = total.finalize()
         for error in failed.values():
             raise error
-        sent, _ = alone.close()
+        sent, _ = alone.finalize()
         return arrived, {
             name: x.to(self._work_devices[name], self.layout[name].dtype)
             for name, x in sent.items()

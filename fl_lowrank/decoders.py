@@ -9,7 +9,7 @@ from torch import Tensor
 from .compressors.common import DECODERS, addend, decode, decode_alone
 from .errors import InputError, WireError
 from .mps import move_off_mps
-from .numerics.partial_sums import add_all, merge
+from .numerics.partial_sums import add_all, merge_addends
 from .plugins import KINDS
 from .rng import stream
 from .types import Additive, Compressor, Payload, State, all_finite
@@ -71,7 +71,7 @@ def accumulate(
     """
     parts = zip(map(addend, payloads), weights, strict=True)
     total = move_off_mps(out)
-    add_all(merge(list(parts)), total)
+    add_all(merge_addends(list(parts)), total)
     if total is not out:
         out.copy_(total)
     if not all_finite(total):

@@ -22,24 +22,26 @@ DEFAULT_UPLINK = (
     "waterfill(ratio=0.01, nmse=exponential(0.0003, 0.2, rounds=14), most=7000)"
 )
 #: 2% of the model's bytes (50x), or more while the model changes fast.
-DEFAULT_DOWNLINK = "waterfill(ratio=0.02, nmse=exponential(0.05, 0.9, rounds=20))"
+DOWNLINK_50X = "waterfill(ratio=0.02, nmse=exponential(0.05, 0.9, rounds=20))"
 #: The defaults for strategies with server momentum: 40x and 33x.
 MOMENTUM_UPLINK = "waterfill(ratio=0.025, nmse=0.02, most=7000)"
 MOMENTUM_DOWNLINK = "waterfill(ratio=0.03, nmse=0.2)"
 #: Selects the default downlink, unless the model is tiny or the uplink is lossless.
-USUAL = "auto"
+AUTO = "auto"
 
 
-def downlink_of(value: str | Compressor | bool | None) -> str | Compressor | None:
+def resolve_downlink_setting(
+    value: str | Compressor | bool | None,
+) -> str | Compressor | None:
     """Return the compressor that a ``downlink`` setting names; None for no compression.
 
-    True stands for `DEFAULT_DOWNLINK` and False for None, also as strings.
+    True stands for `DOWNLINK_50X` and False for None, also as strings.
     """
     if value is None or isinstance(value, Compressor):
         return value
     try:
-        is_on = values.truth("downlink", "downlink", value)
+        is_on = values.parse_bool("downlink", "downlink", value)
     except SettingError:
         text = str(value)
         return None if values.is_none(text) else text
-    return DEFAULT_DOWNLINK if is_on else None
+    return DOWNLINK_50X if is_on else None

@@ -55,12 +55,14 @@ def write_atomically(
         sync_folder(path.parent)
 
 
-def is_full(error: OSError) -> bool:
+def is_out_of_space(error: OSError) -> bool:
     """Return whether an error means a full disk, an exceeded quota or a size limit."""
     return error.errno in _OUT_OF_SPACE
 
 
-def refused(path: Path, parts: Sequence[bytes | memoryview], error: OSError) -> str:
+def describe_write_error(
+    path: Path, parts: Sequence[bytes | memoryview], error: OSError
+) -> str:
     """Describe a failed write: the path, the size of the contents and the reason."""
     size = sum(memoryview(part).nbytes for part in parts)
     return f"{path} of {size} bytes ({error.strerror or error})"

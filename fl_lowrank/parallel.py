@@ -20,7 +20,7 @@ Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 
-def in_threads(
+def map_in_threads(
     function: Callable[[Item], Result], items: Iterable[Item], num_bytes: int
 ) -> Iterator[Result]:
     """Yield a function's result for each item, in the order of the items.

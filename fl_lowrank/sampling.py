@@ -18,7 +18,7 @@ _GOLDEN = (math.sqrt(5.0) - 1.0) / 2.0  # its multiples are equidistributed modu
 
 # Cached, because the same array sizes occur in every message.
 @lru_cache(maxsize=128)
-def spread(size: int, most: int) -> NDArray[np.int64]:
+def spread_indices(size: int, most: int) -> NDArray[np.int64]:
     """Return up to ``most`` increasing indices, spread over ``range(size)``.
 
     The indices are jittered, because a fixed stride often equals the row length of a
@@ -29,6 +29,6 @@ def spread(size: int, most: int) -> NDArray[np.int64]:
     return ((numbers + numbers * _GOLDEN % 1.0) * strides).astype(np.int64)
 
 
-def sample(x: NDArray[Any], most: int = 256) -> Entries:
+def sample_entries(x: NDArray[Any], most: int = 256) -> Entries:
     """Return up to ``most`` evenly spread entries of an array, as float64."""
-    return x.reshape(-1)[spread(x.size, most)].astype(np.float64)
+    return x.reshape(-1)[spread_indices(x.size, most)].astype(np.float64)

@@ -77,7 +77,7 @@ def vendor(app: Path) -> Path:
     return target
 
 
-def left_out(app: Path) -> list[str]:
+def files_omitted_from_bundle(app: Path) -> list[str]:
     """Return the files of the copy that ``flwr build`` omits from the app's bundle.
 
     Raises
@@ -171,7 +171,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     app = parser.parse_args(arguments).app
     try:
         target = vendor(app)
-        missing = left_out(app)
+        missing = files_omitted_from_bundle(app)
     except SettingError as error:
         print(f"python -m fl_lowrank.{error}", file=sys.stderr)
         return 2

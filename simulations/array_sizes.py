@@ -10,7 +10,7 @@ from flwr.app import ArrayRecord, Message
 
 from fl_lowrank.errors import CompressionError
 from fl_lowrank.flower.arrays import SentModel
-from fl_lowrank.flower.coalescing import tied_in
+from fl_lowrank.flower.coalescing import find_tied_arrays
 from fl_lowrank.model.codec import read_sizes
 from fl_lowrank.wire.requests import STYPE, Reply
 
@@ -55,7 +55,7 @@ def merge_groups(sizes: Mapping[tuple[str, ...], int]) -> dict[str, int]:
 def _sizes_in(message: Message, model: SentModel) -> dict[tuple[str, ...], int]:
     sizes: dict[tuple[str, ...], int] = {}
     for record in message.content.array_records.values():
-        tied = tied_in(record)
+        tied = find_tied_arrays(record)
         for name, array in record.items():
             if name in tied:  # a tied array is sent once, under its first name
                 sizes[tied[name], name] = 0
@@ -64,7 +64,7 @@ def _sizes_in(message: Message, model: SentModel) -> dict[tuple[str, ...], int]:
                 sizes[name,] = len(array.data)
                 continue
             reply = Reply.unpack(array.data)
-            parts = model.parts_of(reply.manifest)
+            parts = model.reply_layout(reply.manifest)
             sizes |= read_sizes(reply.lossy, tuple(parts.lossy))
             sizes |= read_sizes(reply.exact, tuple(parts.exact))
     return sizes

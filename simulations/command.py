@@ -12,7 +12,7 @@ from types import FrameType
 from typing import Any
 
 from fl_lowrank.parsing import command
-from fl_lowrank.parsing.values import path
+from fl_lowrank.parsing.values import parse_path
 from fl_lowrank.system import STOP_SIGNALS, escape_unencodable_output
 
 from .errors import SimulationError
@@ -59,11 +59,14 @@ def add_folder_flags(parser: argparse.ArgumentParser, num_jobs: int, jobs: str) 
         help="parent of the output folder (%(default)s)",
     )
     parser.add_argument(
-        "--num-jobs", type=command.whole, default=num_jobs, help=f"{jobs} (%(default)s)"
+        "--num-jobs",
+        type=command.parse_int,
+        default=num_jobs,
+        help=f"{jobs} (%(default)s)",
     )
 
 
-def folder_of(found: argparse.Namespace, experiment: str) -> Path:
+def output_folder(found: argparse.Namespace, experiment: str) -> Path:
     """Return the output folder that the flags of `add_folder_flags` specify.
 
     Without ``--name``, the folder is named after the experiment and the current time.
@@ -73,7 +76,7 @@ def folder_of(found: argparse.Namespace, experiment: str) -> Path:
     if found.resume and not found.name:
         raise SimulationError("--resume needs the --name of the folder to resume.")
     name = found.name or f"{experiment}-{time.strftime('%Y%m%d-%H%M%S')}"
-    return (path(found.out) or Path()).resolve() / name
+    return (parse_path(found.out) or Path()).resolve() / name
 
 
 def check_unused(folder: Path) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from fl_lowrank import feedback
-from fl_lowrank.defaults import DEFAULT_UPLINK, USUAL, downlink_of
+from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK, resolve_downlink_setting
 from fl_lowrank.parsing import names, values
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.schedules import Cosine
@@ -38,9 +38,9 @@ def _uplink(text: str) -> str:
 
 @functools.cache
 def _downlink(text: str) -> str:
-    if text.strip().lower() == USUAL:
-        return USUAL
-    found = downlink_of(text)
+    if text.strip().lower() == AUTO:
+        return AUTO
+    found = resolve_downlink_setting(text)
     return "identity()" if found is None else str(parse_scheduled(found))
 
 
@@ -149,7 +149,7 @@ class Settings(TaskSettings):
         choices=("sum", "per-node"),
     )
     downlink: str = option(
-        USUAL,
+        AUTO,
         "Spec string of the compressor for the global model. If the uplink is "
         "compressed, auto targets 100x compression, and less while the model changes "
         "quickly. identity() sends uncompressed models.",

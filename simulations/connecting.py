@@ -11,7 +11,7 @@ from flwr.app import ConfigRecord, Context, Message, MessageType, RecordDict
 from flwr.serverapp import Grid
 
 from fl_lowrank.flower.internals import log
-from strategies.matching import is_unanswered, matched
+from strategies.matching import is_unanswered, match_by_request_id
 from strategies.nodes.simulated import nodes_by_partition, select_representatives
 from strategies.nodes.waiting import send_and_receive
 
@@ -112,7 +112,7 @@ def _query_partitions(
     ]
     replies = send_and_receive(grid, requests, timeout=timeout)
     asked = {m.metadata.message_id: m.metadata.dst_node_id for m in requests}
-    valid, errors = matched("Waiting for clients", asked, replies)
+    valid, errors = match_by_request_id("Waiting for clients", asked, replies)
     places: dict[int, PartitionInfo | None] = {}
     for request, reply in valid.items():
         about = reply.content.config_records.get("place", ConfigRecord())

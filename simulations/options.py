@@ -42,9 +42,9 @@ class Option:
         """Convert user input to the option's type; `who` prefixes error messages."""
         try:
             if self.kind is float:
-                return values.real(who, self.key, value)
+                return values.parse_float(who, self.key, value)
             if self.kind is int:
-                return values.whole(who, self.key, value)
+                return values.parse_int(who, self.key, value)
             if isinstance(value, bool) or not isinstance(value, str | int | float):
                 msg = f"{self.key} must be a string, found {value!r}."
                 raise SimulationError(f"{who}: {msg}")

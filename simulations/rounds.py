@@ -11,7 +11,7 @@ from torch import nn
 
 from fl_lowrank.testing import TimedGrid
 from strategies import Ledger
-from strategies.checkpoint.reading import progress_in, read_checkpoint
+from strategies.checkpoint.reading import read_checkpoint, read_progress
 
 from .config import Settings
 from .data import Dataset
@@ -49,7 +49,7 @@ class StoredProgress:
         The stored model must match `initial` in names, shapes and dtypes.
         """
         state = read_checkpoint("Compressed", checkpoint, "book")
-        progress = progress_in("Compressed", checkpoint, state, initial)
+        progress = read_progress("Compressed", checkpoint, state, initial)
         return cls(
             progress.round,
             progress.arrays,

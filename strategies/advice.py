@@ -11,8 +11,8 @@ from fl_lowrank.flower.internals import log
 from fl_lowrank.model.codec import ModelCodec
 
 from .error_floor import WINDOW, ErrorFloorDetector
-from .matching import Asked
-from .replies import Answer
+from .matching import PendingRequest
+from .replies import ParsedReply
 
 _SEVERAL = (
     "%s: %s receives several models at once, which are therefore sent uncompressed; to "
@@ -122,24 +122,24 @@ class Advice:
     _logged: set[str] = field(default_factory=set)
     _floor: ErrorFloorDetector = field(default_factory=ErrorFloorDetector)
 
-    def once(self, text: str, *about: object) -> None:
+    def warn_once(self, text: str, *about: object) -> None:
         """Log a warning, unless the same template has been logged before."""
         if text not in self._logged:
             self._logged.add(text)
             log(WARNING, text, self.who, *about)
 
-    def of_several_models(self, client: str) -> None:
+    def warn_of_several_models(self, client: str) -> None:
         """Warn that a client receives several models at once, all uncompressed."""
-        self.once(_SEVERAL, client)
+        self.warn_once(_SEVERAL, client)
 
-    def of_loss(self, codec: ModelCodec, error: float) -> None:
+    def warn_of_small_budget(self, codec: ModelCodec, error: float) -> None:
         """Warn if the byte budget is so small that it slows down training."""
         asked = codec.common
         if asked is not None and asked.nmse is None and error > _HIGH_NMSE:
             better = replace(asked, nmse=_HIGH_NMSE / 2.0)
-            self.once(_SMALL_BUDGET, asked, 100.0 * error, better)
+            self.warn_once(_SMALL_BUDGET, asked, 100.0 * error, better)
 
-    def warn_of_error_floor(self, answer: Answer) -> None:
+    def warn_of_error_floor(self, answer: ParsedReply) -> None:
         """Warn if classic error feedback keeps the model from converging."""
         asked, nmse = answer.asked, answer.reply.manifest.nmse
         if _ERROR_FLOOR in self._logged or not isinstance(
@@ -151,9 +151,11 @@ class Advice:
             return
         reports_nmse = ModelCodec(asked.request.codec).common is not None
         if nmse > _NEGLIGIBLE_NMSE if reports_nmse else answer.lossy_names:
-            self.once(_ERROR_FLOOR, WINDOW, 100.0 * jitter)
+            self.warn_once(_ERROR_FLOOR, WINDOW, 100.0 * jitter)
 
-    def of_whole_models(self, reason: str, asked: Collection[Asked]) -> None:
+    def warn_of_uncompressed_models(
+        self, reason: str, asked: Collection[PendingRequest]
+    ) -> None:
         """Warn that the downlink sends large models uncompressed, and why.
 
         The first occurrence is ignored, because it may be an exception, such as a
@@ -163,16 +165,19 @@ class Advice:
         is_first = reason not in self._logged
         self._logged.add(reason)
         if size >= _SMALL_MODEL and not is_first:
-            self.once(_UNCOMPRESSED[reason], shown([*next(iter(asked)).sent.arrays]))
+            self.warn_once(
+                _UNCOMPRESSED[reason],
+                format_array_names([*next(iter(asked)).sent.arrays]),
+            )
 
-    def of_lossless_arrays(self, answer: Answer) -> None:
+    def warn_of_lossless_arrays(self, answer: ParsedReply) -> None:
         """Warn about a reply's large arrays that are sent losslessly, and say why."""
         layout = answer.parts.layout
         least = _MIN_FRACTION * sum(t.numel for t in layout.values())
         by_reason = dict[str, list[str]]()
         for name, t in layout.items():
-            way = answer.reply.manifest.way(name)
-            is_new = way.travel == "exact" and name not in answer.asked.sent.arrays
+            way = answer.reply.manifest.encoding_of(name)
+            is_new = way.mode == "exact" and name not in answer.asked.sent.arrays
             reason = "new" if is_new else way.why
             is_large = t.numel >= max(_MIN_ENTRIES, least)
             if name not in self._logged and (is_large or reason == "ruled"):
@@ -180,10 +185,10 @@ class Advice:
         for reason, names in by_reason.items():
             if reason in _LOSSLESS:
                 self._logged.update(names)
-                about = answer.asked.client, shown(names)
+                about = answer.asked.client, format_array_names(names)
                 log(WARNING, _LOSSLESS[reason], self.who, *about)
 
 
-def shown(names: Sequence[str]) -> str:
+def format_array_names(names: Sequence[str]) -> str:
     """Format the first five array names for the log."""
     return ", ".join(map(repr, names[:5])) + (", ..." if names[5:] else "")

@@ -27,16 +27,16 @@ from flwr.serverapp.strategy import Result
 from fl_lowrank.flower.internals import log
 
 from .grid import CompressedGrid
-from .ledger import Purpose, for_log
-from .loop import Plan, TrainingProgress
-from .nodes.prompt import prompt
+from .ledger import Purpose, select_logged_metrics
+from .loop import RunArguments, TrainingProgress
+from .nodes.prompt import with_nonblocking_pull
 from .nodes.waiting import (
-    Attendance,
     ForwardingGrid,
+    LivenessMonitor,
     await_delivery,
-    gone,
+    needs_liveness_polling,
     poll_replies,
-    tells_of_nobody,
+    unavailable_reply,
 )
 
 _MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.05, 3.0  # between two polls, with backoff
@@ -75,7 +75,7 @@ class AsynchronousStrategy(Protocol):
 
 
 @dataclass
-class Mailbox:
+class NodeQueues:
     """Keeps at most one message per node in flight, and collects the replies.
 
     A SuperNode handles one message at a time. In a simulation, two messages to one node
@@ -99,13 +99,13 @@ class Mailbox:
     in_flight: dict[str, Message] = field(default_factory=dict)
     _rejected: list[Message] = field(default_factory=list)
     _poll_seconds: float = _MIN_POLL_SECONDS
-    _attendance: Attendance | None = field(init=False)
+    _attendance: LivenessMonitor | None = field(init=False)
 
     def __post_init__(self) -> None:
         if not isinstance(self.grid, CompressedGrid):  # which is non-blocking already
-            self.grid = prompt(self.grid)
-        needs_polling = tells_of_nobody(self.grid)
-        self._attendance = Attendance(self.grid) if needs_polling else None
+            self.grid = with_nonblocking_pull(self.grid)
+        needs_polling = needs_liveness_polling(self.grid)
+        self._attendance = LivenessMonitor(self.grid) if needs_polling else None
 
     def nodes(self, kind: str) -> set[int]:
         """Return the nodes with a queued or sent message of this type."""
@@ -137,7 +137,7 @@ class Mailbox:
 
     def receive(self) -> list[tuple[Message, Message]]:
         """Return the new (request, reply) pairs; sleep briefly if there are none."""
-        answered = [(message, gone(message)) for message in self._rejected]
+        answered = [(message, unavailable_reply(message)) for message in self._rejected]
         self._rejected = []
         if self.in_flight:
             requests = dict(self.in_flight)
@@ -169,7 +169,7 @@ def _seeded_sampling(
 
 
 def run_versions(
-    strategy: AsynchronousStrategy, plan: Plan, progress: TrainingProgress
+    strategy: AsynchronousStrategy, plan: RunArguments, progress: TrainingProgress
 ) -> Result:
     """Produce versions of the global model while clients train continuously.
 
@@ -181,7 +181,7 @@ def run_versions(
     ----------
     strategy : AsynchronousStrategy
         Configures the messages, and aggregates replies into new versions.
-    plan : Plan
+    plan : RunArguments
         Settings of the run. The timeout applies to each message.
     progress : TrainingProgress
         Updated after every version, which counts as a round.
@@ -189,7 +189,7 @@ def run_versions(
     begin = time.monotonic()
     if isinstance(plan.grid, CompressedGrid):
         plan.grid.begin(progress.arrays)
-    mailbox, result = Mailbox(plan.grid, plan.timeout), progress.result
+    mailbox, result = NodeQueues(plan.grid, plan.timeout), progress.result
     result.arrays = progress.arrays
     if progress.round == 0:
         plan.evaluate(progress)
@@ -229,10 +229,14 @@ def run_versions(
                 log(INFO, "")
                 log(INFO, "[VERSION %s/%s]", progress.round, plan.num_rounds)
                 if metrics is not None:
-                    log(INFO, "\t└──> Aggregated MetricRecord: %s", for_log(metrics))
+                    log(
+                        INFO,
+                        "\t└──> Aggregated MetricRecord: %s",
+                        select_logged_metrics(metrics),
+                    )
                     result.train_metrics_clientapp[progress.round] = metrics
                 plan.evaluate(progress)
-                if plan.stops_after(progress.round, result):
+                if plan.should_stop_after(progress.round, result):
                     last = progress.round
         if num_asked and len(answers) == num_asked:
             metrics = strategy.aggregate_evaluate(evaluated, answers)

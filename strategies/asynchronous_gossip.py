@@ -17,7 +17,7 @@ from fl_lowrank.consensus import Flows, Pairs, Rows, Tick, draw_tick
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.internals import log
 from fl_lowrank.parsing import values
-from fl_lowrank.parsing.names import listed
+from fl_lowrank.parsing.names import split_names
 from fl_lowrank.topology import Topology
 
 from .decentralised.base import Decentralised
@@ -77,8 +77,10 @@ class AsynchronousGossip(Decentralised):
             checkpoint=checkpoint,
         )
         n = topology.num_nodes
-        told = listed(speeds) if isinstance(speeds, str) else speeds or [1.0] * n
-        self.speeds = tuple(values.real(self.name, "speeds", speed) for speed in told)
+        told = split_names(speeds) if isinstance(speeds, str) else speeds or [1.0] * n
+        self.speeds = tuple(
+            values.parse_float(self.name, "speeds", speed) for speed in told
+        )
         usable = all(0.0 < speed < math.inf for speed in self.speeds)
         if len(self.speeds) != n or not usable or n < 2:
             msg = (

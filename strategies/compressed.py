@@ -13,13 +13,13 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
 from fl_lowrank.default_device import cpu_by_default, device_of_app
-from fl_lowrank.defaults import DEFAULT_UPLINK, USUAL
+from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK
 from fl_lowrank.downlink.leader import Downlink
 from fl_lowrank.errors import ProtocolError, SettingError
 from fl_lowrank.flower.arrays import check_initial
 from fl_lowrank.flower.compatibility import missing_error
 from fl_lowrank.flower.internals import is_deployed, log
-from fl_lowrank.memory.create import MemoryMode, memory_mode
+from fl_lowrank.memory.create import MemoryMode, parse_memory_mode
 from fl_lowrank.moments.settings import Moments
 from fl_lowrank.parsing import values
 from fl_lowrank.rng import stream
@@ -32,14 +32,14 @@ from .grid import CompressedGrid
 from .inner import traits
 from .ledger import Ledger, Purpose
 from .links import downlink as downlinks
-from .links.choosing_grid import ChoosingGrid
-from .links.exchange import LONGEST
-from .links.kept_models import KeptModels
-from .loop import EvaluateFn, Patience, Plan, ShouldStop, run_rounds
-from .nodes.coalescing import coalescing
-from .nodes.prompt import prompt
+from .links.choosing_grid import ClientSelectionGrid
+from .links.exchange import MAX_TIMEOUT_SECONDS
+from .links.kept_models import ClientModelCache
+from .loop import EvaluateFn, Patience, RunArguments, ShouldStop, run_rounds
+from .nodes.coalescing import with_coalescing
+from .nodes.prompt import with_nonblocking_pull
 from .nodes.sampling import OrderedGrid
-from .nodes.waiting import tells_of_nobody
+from .nodes.waiting import needs_liveness_polling
 from .run import Run
 from .settings import ArraySelection, Settings
 
@@ -221,7 +221,7 @@ class Compressed(Strategy):
         uplink: str | Compressor | None = DEFAULT_UPLINK,
         feedback: str | None = "ef",
         *,
-        downlink: str | Compressor | bool | None = USUAL,
+        downlink: str | Compressor | bool | None = AUTO,
         exact: ArraySelection = (),
         personal: ArraySelection = (),
         scale_key: str = "lr",
@@ -237,8 +237,10 @@ class Compressed(Strategy):
         moments: bool | Moments | None = None,
         registration: bool = True,
     ) -> None:
-        traits.check_kind(inner)
-        if any(isinstance(layer, Compressed) for layer in traits.layers(inner)):
+        traits.check_is_strategy(inner)
+        if any(
+            isinstance(layer, Compressed) for layer in traits.unwrap_strategies(inner)
+        ):
             msg = (
                 "Compressed: the inner strategy is compressed already; use a single "
                 "Compressed(...) with all settings, as the outermost wrapper"
@@ -247,9 +249,13 @@ class Compressed(Strategy):
         if is_legacy := traits.is_legacy(inner):
             self.__class__ = _with_legacy_api(type(self))
         self.inner = inner = cast(Strategy, inner)
-        if memory_mode(memory) == "sum" and (is_legacy or traits.has_own_loop(inner)):
+        if parse_memory_mode(memory) == "sum" and (
+            is_legacy or traits.overrides_start(inner)
+        ):
             memory = "per-node"  # the strategy receives individual replies
-        linear = values.optional(values.truth, "Compressed", "linear", linear)
+        linear = values.parse_optional(
+            values.parse_bool, "Compressed", "linear", linear
+        )
         if is_legacy or linear is None:
             linear = not is_legacy and traits.is_linear(inner)
         self._run_settings = Settings.parse(
@@ -278,7 +284,7 @@ class Compressed(Strategy):
         self._current_run: Run | None = None
         self._patience = Patience()
         self._has_warned = False
-        if traits.has_own_loop(inner):  # its start() may take other arguments
+        if traits.overrides_start(inner):  # its start() may take other arguments
             vars(self)["start"] = self._start_custom_loop
         self._is_initialized = True
 
@@ -308,7 +314,7 @@ class Compressed(Strategy):
         log(INFO, "\t├──> Feedback: %s", self.feedback)
         downlink: object = self.downlink
         if downlink is not None and self._run_settings.auto_downlink:
-            downlink = USUAL  # it depends on the size of the model
+            downlink = AUTO  # it depends on the size of the model
         if self._current_run is not None:  # the run knows the model
             link = self._current_run.exchange.downlink
             downlink = link.codec if isinstance(link, Downlink) else None
@@ -382,37 +388,43 @@ class Compressed(Strategy):
         self._patience = Patience()
         settings = replace(
             self._run_settings.with_uplink(
-                metrics_only=traits.evaluates_by_metrics(self.inner)
+                metrics_only=traits.ignores_evaluation_arrays(self.inner)
             ),
-            resume=values.path(resume) or self._run_settings.resume,
+            resume=values.parse_path(resume) or self._run_settings.resume,
         )
         continues_run = settings.resume is not None or self._is_called_in_loop(
             initial_arrays
         )
         overlaps = (
-            tells_of_nobody(grid)
+            needs_liveness_polling(grid)
             and should_stop is None
-            and traits.keeps_evaluations(self.inner)
+            and traits.can_defer_evaluation(self.inner)
             and type(self).aggregate_evaluate is Compressed.aggregate_evaluate
         )
         run = Run(settings, self.inner)
         exchange = run.exchange
         # A client may have to evaluate before it trains.
-        exchange.timeout = min(timeout or LONGEST, LONGEST) * (1 + overlaps)
-        exchange.in_turn = overlaps
+        exchange.timeout = min(timeout or MAX_TIMEOUT_SECONDS, MAX_TIMEOUT_SECONDS) * (
+            1 + overlaps
+        )
+        exchange.pipeline_evaluation = overlaps
         # A single round has no later round that could deliver its residual.
         is_single = num_rounds == 1 and not continues_run
-        if is_single and settings.uplink is not None and settings.uplink.bounds_error:
-            exchange.recovery.whole = True
+        if (
+            is_single
+            and settings.uplink is not None
+            and settings.uplink.has_error_target
+        ):
+            exchange.recovery.uncompressed = True
         run.progress = run.begin(initial_arrays)
         self._current_run = run
         # Subclasses need the fitted uplink to read replies.
         self._run_settings.uplink = uplink = exchange.uplink
         if uplink is not None and exchange.downlink is None and is_deployed():
-            exchange.downlink = KeptModels(uplink.exact)
-        grid = prompt(grid)
-        plan = Plan(
-            grid if uplink is None else coalescing(grid, exchange.registry),
+            exchange.downlink = ClientModelCache(uplink.exact)
+        grid = with_nonblocking_pull(grid)
+        plan = RunArguments(
+            grid if uplink is None else with_coalescing(grid, exchange.registry),
             num_rounds,
             timeout,
             ConfigRecord() if train_config is None else train_config,
@@ -425,10 +437,10 @@ class Compressed(Strategy):
         self.summary()
         if evict:
             exchange.evict(evict)
-        run.save()  # so that no request ID is ever used twice
+        run.save_checkpoint()  # so that no request ID is ever used twice
         with device_of_app():  # subclasses may override methods
-            about = self, plan, run.progress, run.save
-            result = run_rounds(*about, overlaps=exchange.can_overlap)
+            about = self, plan, run.progress, run.save_checkpoint
+            result = run_rounds(*about, overlaps=exchange.can_overlap_evaluation)
         log(INFO, "Compressed: %s", exchange.ledger.summary())
         return result
 
@@ -453,7 +465,9 @@ class Compressed(Strategy):
         A resumed strategy starts from the model that was last sent to the clients, and
         counts its rounds from 1 again. `FedBuff` resumes from its last model version.
         """
-        resume = values.path(given.pop("resume", None)) or self._run_settings.resume
+        resume = (
+            values.parse_path(given.pop("resume", None)) or self._run_settings.resume
+        )
         evict, every = given.pop("evict", ()), [*args, *given.values()]
         grid: CompressedGrid | None = None
         for i, value in enumerate(every):
@@ -506,14 +520,14 @@ class Compressed(Strategy):
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
         """Let the inner strategy sample nodes, and attach requests to its messages."""
-        return self._configure("train", server_round, arrays, config, grid)
+        return self._configure_messages("train", server_round, arrays, config, grid)
 
     @cpu_by_default()
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
         """Let the inner strategy sample nodes; the requests acknowledge updates."""
-        return self._configure("evaluate", server_round, arrays, config, grid)
+        return self._configure_messages("evaluate", server_round, arrays, config, grid)
 
     @cpu_by_default()
     def aggregate_train(
@@ -522,7 +536,7 @@ class Compressed(Strategy):
         """Decode the replies, and let the inner strategy aggregate them."""
         exchange, replies = self._require_run().exchange, list(replies)
         if exchange.uplink is None:
-            Inbox(exchange).hear(replies, purpose="train")
+            Inbox(exchange).match_replies(replies, purpose="train")
             with device_of_app():
                 arrays, metrics = self.inner.aggregate_train(server_round, replies)
         else:
@@ -543,7 +557,7 @@ class Compressed(Strategy):
         if exchange.uplink is not None:
             this = Round(exchange, exchange.uplink, server_round, self.inner)
             return this.aggregate_evaluate(replies)
-        Inbox(exchange).hear(replies, purpose="evaluate")
+        Inbox(exchange).match_replies(replies, purpose="evaluate")
         with device_of_app():
             return self.inner.aggregate_evaluate(server_round, replies)
 
@@ -577,7 +591,7 @@ class Compressed(Strategy):
             raise ProtocolError(msg)
         return self._current_run
 
-    def _configure(
+    def _configure_messages(
         self,
         purpose: Purpose,
         round_: int,
@@ -591,24 +605,28 @@ class Compressed(Strategy):
         configure = device_of_app()(configure)
         if exchange.uplink is None:
             messages = list(configure(round_, arrays, config, grid))
-            exchange.ask(messages, purpose, round_)
+            exchange.attach_requests(messages, purpose, round_)
             return messages
         number = round_ - trains  # the rounds that have produced this model
         if isinstance(exchange.downlink, Downlink):
-            grid = ChoosingGrid(grid, exchange, round_, arrays, number)
+            grid = ClientSelectionGrid(grid, exchange, round_, arrays, number)
         # Registration uses train messages even if a resumed run starts with an
         # evaluation, because the ClientApp may have no evaluate function.
         seen = OrderedGrid(
             grid, exchange.registry, exchange.memories.fid, self.node_timeout
         )
-        messages = seen.messages_of(
+        messages = seen.configure_messages(
             lambda nodes: configure(round_, arrays, config, nodes),
             stream(self.seed, purpose, round_),
         )
-        asked = exchange.ask(messages, purpose, round_, arrays, seen.num_nodes, number)
-        if self.memory == "sum" and any(about.singly for about in asked):
+        asked = exchange.attach_requests(
+            messages, purpose, round_, arrays, seen.num_nodes, number
+        )
+        if self.memory == "sum" and any(
+            about.needs_individual_update for about in asked
+        ):
             name = type(self.inner).__name__
-            traits.check_singly(name, exchange.memories.feedback)
+            traits.check_individual_updates(name, exchange.memories.feedback)
         return messages
 
 

@@ -116,7 +116,7 @@ class Consensus(Decentralised):
             self.compressor = None
         else:
             self.compressor = ModelCodec(compressor)
-        gamma = values.optional(values.real, self.name, "gamma", gamma)
+        gamma = values.parse_optional(values.parse_float, self.name, "gamma", gamma)
         self.gamma = gamma
         if gamma is not None and (self.compressor is None or not 0.0 < gamma <= 1.0):
             msg = (

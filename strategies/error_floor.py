@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from fl_lowrank.sampling import Arrays, Entries, sample
+from fl_lowrank.sampling import Arrays, Entries, sample_entries
 
 #: Number of consecutive rounds that are examined.
 WINDOW = 20
@@ -47,7 +47,7 @@ class ErrorFloorDetector:
         if round_ <= self._round:
             self._clients.add(client)
             return 0.0
-        parts = [sample(x) for x in model.values() if x.dtype.kind == "f"]
+        parts = [sample_entries(x) for x in model.values() if x.dtype.kind == "f"]
         entries = np.concatenate([np.empty(0), *parts])
         entries = np.nan_to_num(entries, posinf=0.0, neginf=0.0)
         if self._clients != self._previous_clients or (

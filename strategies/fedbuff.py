@@ -27,7 +27,7 @@ from fl_lowrank.model.exact_arrays import is_statistic
 from fl_lowrank.parsing import values
 
 from .asynchronous import run_versions
-from .loop import EvaluateFn, Patience, Plan, ShouldStop, TrainingProgress
+from .loop import EvaluateFn, Patience, RunArguments, ShouldStop, TrainingProgress
 
 #: The run ends after this many consecutive failures per concurrent client.
 _MAX_FAILURES = 3
@@ -115,8 +115,8 @@ class FedBuff(FedAvg):
             )
             raise SettingError(msg)
         super().__init__(**options)
-        self.concurrency = values.whole(who, "concurrency", concurrency, least=1)
-        self.buffer_size = values.whole(who, "buffer_size", buffer_size, least=1)
+        self.concurrency = values.parse_int(who, "concurrency", concurrency, least=1)
+        self.buffer_size = values.parse_int(who, "buffer_size", buffer_size, least=1)
         self.server_learning_rate = server_learning_rate
         self.staleness = staleness
         #: Nodes with a pending evaluation, which are not sampled for training.
@@ -202,7 +202,9 @@ class FedBuff(FedAvg):
                 text = "%s: no usable update from node %s: %s"
                 log(WARNING, text, type(self).__name__, node, reason)
             errors = [reply] if reply.has_error() else []
-            self._patience.count(usable=not reason, answered=True, errors=errors)
+            self._patience.record_outcome(
+                usable=not reason, answered=True, errors=errors
+            )
         if len(self.ages) < self.buffer_size:
             return None, None
         arrays = self._new_version()
@@ -322,7 +324,7 @@ class FedBuff(FedAvg):
         log(INFO, "Starting %s strategy:", type(self).__name__)
         self.summary()
         self._reset()
-        plan = Plan(
+        plan = RunArguments(
             grid,
             num_rounds,
             timeout,

@@ -82,7 +82,7 @@ class Gossip(Decentralised):
             )
             raise SettingError(msg)
         self.num_edges = self.whole("num_edges", num_edges)
-        self.matching = values.truth(self.name, "matching", matching)
+        self.matching = values.parse_bool(self.name, "matching", matching)
         self.period = self.whole("period", period)
 
     def summary(self) -> None:

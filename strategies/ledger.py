@@ -10,9 +10,9 @@ from typing import Any, Literal, NamedTuple, TypeAlias, get_args
 import numpy as np
 from flwr.app import Message, MetricRecord
 
-from fl_lowrank.flower.coalescing import data_of, socket_bytes
+from fl_lowrank.flower.coalescing import estimate_socket_bytes, unique_array_data
 
-from .nodes.reads import Reads
+from .nodes.reads import ClientCapabilities
 
 Direction = Literal["up", "down"]
 Purpose = Literal["train", "evaluate"]
@@ -30,7 +30,8 @@ class Entry:
     ``size_bytes`` is the sum of ``len(array.data)``, which Flower sends unchanged;
     ``dense_bytes`` is the uncompressed size of the same arrays. ``socket_up`` and
     ``socket_down`` estimate the network traffic that the message causes for a deployed
-    client, including the client's own calls to fetch or send it; see `socket_bytes`.
+    client, including the client's own calls to fetch or send it; see
+    `estimate_socket_bytes`.
     """
 
     round: int
@@ -44,7 +45,7 @@ class Entry:
 
 
 @dataclass(frozen=True)
-class Addressee:
+class MessageContext:
     """The client that a message is sent to or received from, and its purpose.
 
     Attributes
@@ -55,14 +56,14 @@ class Addressee:
         Round of the request.
     purpose : str
         The client's task, ``"train"`` or ``"evaluate"``.
-    reads : Reads
+    reads : ClientCapabilities
         The client's capabilities, which determine whether its messages are coalesced.
     """
 
     client: str
     round: int
     purpose: Purpose
-    reads: Reads = field(default_factory=Reads, kw_only=True)
+    reads: ClientCapabilities = field(default_factory=ClientCapabilities, kw_only=True)
 
 
 class Totals(NamedTuple):
@@ -187,7 +188,7 @@ class Ledger:
         self,
         message: Message,
         direction: Direction,
-        about: Addressee,
+        about: MessageContext,
         dense_bytes: int,
     ) -> None:
         """Record a message, with its records as the sender wrote them.
@@ -202,13 +203,19 @@ class Ledger:
                 about.client,
                 direction,
                 about.purpose,
-                sum(len(data) for record in records for data in data_of(record)),
+                sum(
+                    len(data)
+                    for record in records
+                    for data in unique_array_data(record)
+                ),
                 dense_bytes,
-                *socket_bytes(content, direction, coalesced=about.reads.coalesced),
+                *estimate_socket_bytes(
+                    content, direction, coalesced=about.reads.coalesced
+                ),
             )
         )
 
-    def correct(self, about: Addressee, dense_bytes: int) -> None:
+    def correct(self, about: MessageContext, dense_bytes: int) -> None:
         """Set the uncompressed size of a client's last reply, once it is parsed."""
         i = self._last[about.client, about.purpose]
         entry = self.entries[i]
@@ -373,7 +380,7 @@ class Ledger:
         )
 
 
-def for_log(metrics: Mapping[str, Any]) -> MetricRecord:
+def select_logged_metrics(metrics: Mapping[str, Any]) -> MetricRecord:
     """Select the metrics of a round to log: the app's own, and the uplink bytes.
 
     All metrics remain available in the result and in `Ledger.rounds`.

@@ -28,9 +28,9 @@ from fl_lowrank.default_device import device_of_app
 from fl_lowrank.errors import ProtocolError
 from fl_lowrank.flower.internals import log
 
-from .ledger import for_log
-from .nodes.server_errors import outlast_server_errors
-from .nodes.waiting import UnderWay
+from .ledger import select_logged_metrics
+from .nodes.server_errors import retry_on_server_errors
+from .nodes.waiting import InFlightMessages
 
 #: The number of consecutive rounds without a usable reply that ends a run.
 MAX_EMPTY_ROUNDS = 3
@@ -71,7 +71,7 @@ class TrainingProgress:
     is_evaluated: bool = False
     _lines: dict[str, dict[int, bytes]] = field(default_factory=dict)
 
-    def plain(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
         return {
             "arrays": self.arrays,
@@ -91,7 +91,7 @@ class TrainingProgress:
         return np.frombuffer(b"\n".join(lines.values()), np.uint8)
 
     @classmethod
-    def resumed(cls, plain: dict[str, Any]) -> TrainingProgress:
+    def from_state_dict(cls, plain: dict[str, Any]) -> TrainingProgress:
         """Restore the progress from its state in a checkpoint."""
         result = Result()
         for table, rows in zip(_TABLES, plain["metrics"], strict=True):
@@ -127,7 +127,7 @@ class Patience:
     what: str = "rounds"
     num_empty: int = 0
 
-    def count(
+    def record_outcome(
         self,
         *,
         usable: bool,
@@ -158,7 +158,7 @@ class Patience:
 
 
 @dataclass(frozen=True)
-class Plan:
+class RunArguments:
     """The arguments of `Strategy.start`."""
 
     grid: Grid
@@ -170,7 +170,7 @@ class Plan:
     should_stop: ShouldStop | None = None
 
     def __post_init__(self) -> None:
-        outlast_server_errors(self.grid, self.timeout)
+        retry_on_server_errors(self.grid, self.timeout)
 
     def evaluate(self, progress: TrainingProgress) -> None:
         """Call the app's ``evaluate_fn``, and record its metrics."""
@@ -193,7 +193,7 @@ class Plan:
             log(WARNING, text, progress.round, self.num_rounds)
         return range(progress.round + 1, self.num_rounds + 1)
 
-    def stops_after(self, round_: int, result: Result) -> bool:
+    def should_stop_after(self, round_: int, result: Result) -> bool:
         """Return whether the app's ``should_stop`` ends the run, and log if so."""
         if self.should_stop is None:
             return False
@@ -207,7 +207,7 @@ class Plan:
 
 def run_rounds(
     strategy: Strategy,
-    plan: Plan,
+    plan: RunArguments,
     progress: TrainingProgress,
     save: Callable[[], None],
     *,
@@ -219,7 +219,7 @@ def run_rounds(
     ----------
     strategy : Strategy
         Configures the messages and aggregates the replies.
-    plan : Plan
+    plan : RunArguments
         The arguments of the run, which ends after round ``num_rounds``.
     progress : TrainingProgress
         Updated after every round.
@@ -235,7 +235,7 @@ def run_rounds(
     begin = time.monotonic()
     result = progress.result
     result.arrays = progress.arrays
-    clients = UnderWay(plan.grid)
+    clients = InFlightMessages(plan.grid)
     evaluating: list[Message] | None = None  # requests that await their replies
 
     def evaluate() -> None:
@@ -282,12 +282,16 @@ def run_rounds(
         if arrays is not None:
             progress.arrays = result.arrays = arrays
         if metrics is not None:
-            log(INFO, "\t└──> Aggregated MetricRecord: %s", for_log(metrics))
+            log(
+                INFO,
+                "\t└──> Aggregated MetricRecord: %s",
+                select_logged_metrics(metrics),
+            )
             result.train_metrics_clientapp[number] = metrics
         progress.round, progress.is_evaluated = number, False
         save()
         evaluate()
-        if plan.stops_after(number, result):
+        if plan.should_stop_after(number, result):
             break
     if evaluating is not None:
         receive_replies()
@@ -297,7 +301,9 @@ def run_rounds(
     log(INFO, "Training finished in %.2f s", time.monotonic() - begin)
     log(INFO, "")
     log(INFO, "Final results:")
-    trained = {k: for_log(m) for k, m in result.train_metrics_clientapp.items()}
+    trained = {
+        k: select_logged_metrics(m) for k, m in result.train_metrics_clientapp.items()
+    }
     for line in str(replace(result, train_metrics_clientapp=trained)).splitlines():
         log(INFO, "\t%s", line)
     return result

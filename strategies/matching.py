@@ -18,12 +18,12 @@ from fl_lowrank.flower.arrays import SentModel
 from fl_lowrank.flower.internals import ErrorCode, log, make_message
 from fl_lowrank.wire.requests import REFUSAL_KEY, STYPE, TRAIN, Request
 
-from .ledger import Addressee, Purpose
+from .ledger import MessageContext, Purpose
 
 #: Placeholder request for a client that replies as it would without fl-lowrank.
 NO_REQUEST = Request(TRAIN, bytes(16), 0, (0, 0), 0, 0, 1.0, 0.0)
 NO_ARRAYS = "found 0 arrays in the reply; expected those of the trained model"
-OTHER_FORM = (
+INCONSISTENT_KEYS = (
     "the keys of its records or metrics differ from those of most replies; return the "
     "same keys from all clients"
 )
@@ -40,7 +40,7 @@ _UNANSWERED = (
 
 
 @dataclass(frozen=True)
-class Asked(Addressee):
+class PendingRequest(MessageContext):
     """A message to a client whose reply is still outstanding.
 
     Attributes
@@ -49,17 +49,17 @@ class Asked(Addressee):
         The model for the client, before compression.
     request : Request
         The request to the client's mod; `NO_REQUEST` if there is none.
-    singly : bool
+    needs_individual_update : bool
         Whether the strategy needs this client's individual update, not only the mean.
     """
 
     sent: SentModel
     request: Request = NO_REQUEST
-    singly: bool = False
+    needs_individual_update: bool = False
 
 
 #: A request with its reply.
-Heard: TypeAlias = tuple[Asked, Message]
+MatchedReply: TypeAlias = tuple[PendingRequest, Message]
 
 
 def purpose_of(message: Message) -> Purpose | None:
@@ -74,7 +74,7 @@ def purpose_of(message: Message) -> Purpose | None:
     return purposes.get(kind)
 
 
-def matched(
+def match_by_request_id(
     who: str, asked: Collection[str], replies: Iterable[Message]
 ) -> tuple[dict[str, Message], dict[str, Message]]:
     """Match replies with requests; return valid replies and errors by request ID.
@@ -93,7 +93,7 @@ def matched(
     """
     valid: dict[str, Message] = {}
     errors: dict[str, Message] = {}
-    for message in map(as_error, replies):
+    for message in map(refusal_to_error, replies):
         request = message.metadata.reply_to_message_id
         if not request and message.has_error():
             # Flower did not accept the request, so it has no ID.
@@ -116,24 +116,24 @@ def is_unanswered(reply: Message) -> bool:
     return reply.has_error() and reply.error.code in _UNANSWERED
 
 
-def is_ours(reply: Message) -> bool:
+def is_from_mod(reply: Message) -> bool:
     """Return whether an fl-lowrank mod wrote a reply, which may be a refusal."""
     if reply.has_error():
         return False
-    return is_compressed(reply) or as_error(reply) is not reply
+    return is_compressed(reply) or refusal_to_error(reply) is not reply
 
 
-def as_error(reply: Message) -> Message:
+def refusal_to_error(reply: Message) -> Message:
     """Convert a mod's refusal, which is sent as an ordinary reply, into an error."""
     if reply.has_error() or reply.content.array_records:
         return reply
     for record in reply.content.config_records.values():
         if isinstance(reason := record.get(REFUSAL_KEY), str):
-            return failed(reply, reason)
+            return error_reply(reply, reason)
     return reply
 
 
-def failed(reply: Message, reason: str) -> Message:
+def error_reply(reply: Message, reason: str) -> Message:
     """Return an error message that replaces a reply."""
     error = Error(ErrorCode.MOD_FAILED_PRECONDITION, reason)
     return make_message(metadata=reply.metadata, error=error)
@@ -169,7 +169,7 @@ def is_compressed(message: Message) -> bool:
     return any(array.stype == STYPE for record in records for array in record.values())
 
 
-def most_common(forms: Sequence[Hashable]) -> list[bool]:
+def agrees_with_majority(forms: Sequence[Hashable]) -> list[bool]:
     """Return for each reply whether it has the most common structure.
 
     Flower aborts the run when replies differ, so the minority is rejected. If no two
@@ -181,7 +181,7 @@ def most_common(forms: Sequence[Hashable]) -> list[bool]:
     return [form == usual for form in forms]
 
 
-def form_of_metrics(message: Message, *, lengths: bool) -> Hashable:
+def metrics_structure(message: Message, *, lengths: bool) -> Hashable:
     """Return a reply's metric names, and optionally the ``lengths`` of its lists."""
     return tuple(
         (

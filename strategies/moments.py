@@ -24,10 +24,10 @@ from torch import Tensor
 from fl_lowrank import moments
 from fl_lowrank.errors import CompressionError, SettingError, WireError
 from fl_lowrank.feedback import EF, Plain, named
-from fl_lowrank.flower.arrays import in_array
+from fl_lowrank.flower.arrays import wrap_bytes_in_record
 from fl_lowrank.flower.internals import log
-from fl_lowrank.memory.server import Memories, Staged
-from fl_lowrank.memory.usual import Norm, NormLimit, within_limits
+from fl_lowrank.memory.server import ServerFeedbackState, StagedUpdate
+from fl_lowrank.memory.usual import NormLimit, UpdateNorm, decode_and_check_norms
 from fl_lowrank.model.codec import Layout, ModelCodec, layout_of
 from fl_lowrank.moments import FIRST, KEY, SECOND, STEPS, MomentsMessage
 from fl_lowrank.moments.settings import COMPACT
@@ -41,8 +41,8 @@ from fl_lowrank.wire.requests import REQUEST_KEY, Reply, Request
 
 from .advice import Advice
 from .ledger import Ledger
-from .matching import Asked
-from .replies import Answer
+from .matching import PendingRequest
+from .replies import ParsedReply
 
 #: Limit on the entries of a client's moments: per byte of the model, and the minimum
 #: limit for small models.
@@ -59,7 +59,7 @@ _OLD = (
 )
 
 
-def read_moments(
+def parse_moments_setting(
     who: str, given: bool | Moments | None, uplink: object
 ) -> Moments | None:
     """Parse the setting ``moments``: True selects `COMPACT`, and None disables it.
@@ -70,7 +70,7 @@ def read_moments(
         If moments are enabled without an uplink, so that clients get no requests.
     """
     if not isinstance(given, Moments):
-        is_on = values.optional(values.truth, who, "moments", given)
+        is_on = values.parse_optional(values.parse_bool, who, "moments", given)
         given = COMPACT if is_on else None
     if given is not None and uplink is None:
         msg = (
@@ -134,7 +134,7 @@ class MomentAverage:
         See `NormLimit`; each kind of moment has its own limit.
     seed : int
         Random seed for the compressors.
-    memories : Memories
+    memories : ServerFeedbackState
         Protocol state for first moments, separate from that of the model. It uses no
         error feedback: first moments are sent as differences from the received means,
         which already reflects earlier compression error, and a residual would be stale
@@ -152,7 +152,9 @@ class MomentAverage:
     settings: Moments
     max_norm: float | None
     seed: int
-    memories: Memories = field(default_factory=partial(Memories, Plain()))
+    memories: ServerFeedbackState = field(
+        default_factory=partial(ServerFeedbackState, Plain())
+    )
     tensors: dict[str, Tensor] = field(default_factory=dict)
     averaged: dict[str, int] = field(default_factory=dict)
     trained: dict[str, int] = field(default_factory=dict)
@@ -164,31 +166,33 @@ class MomentAverage:
     _answers: list[_ClientMoments] = field(default_factory=list)
     _limits: dict[str, NormLimit] = field(default_factory=dict)
 
-    def plain(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
         return {
             "feedback": str(self.memories.feedback),
-            "memories": self.memories.plain(),
+            "memories": self.memories.state_dict(),
             "tensors": self.tensors,
             "averaged": self.averaged,
             "trained": self.trained,
         }
 
-    def resume(self, plain: Mapping[str, Any]) -> None:
+    def load_state_dict(self, plain: Mapping[str, Any]) -> None:
         """Restore the state from a checkpoint.
 
         In runs started with release 0.3 or earlier, clients keep residuals of moments.
         """
         feedback, fid = named(plain.get("feedback", EF.name)), self.memories.fid
-        self.memories = replace(Memories.resumed(feedback, plain["memories"]), fid=fid)
+        self.memories = replace(
+            ServerFeedbackState.from_state_dict(feedback, plain["memories"]), fid=fid
+        )
         self.tensors = plain["tensors"]
         self.averaged = plain["averaged"]
         self.trained = plain["trained"]
 
-    def ask(
+    def attach_requests(
         self,
         messages: Mapping[str, Message],
-        asked: Mapping[str, Asked],
+        asked: Mapping[str, PendingRequest],
         shared: Request,
         ledger: Ledger,
     ) -> None:
@@ -219,9 +223,9 @@ class MomentAverage:
         averaged = self.settings.averaged(self._round)
         stay = [f"{k}*" for k in (FIRST, SECOND, STEPS) if k not in averaged]
         for client, message in messages.items():
-            settings = moments_for(asked[client].reads.level, self.settings)
+            settings = moments_for(asked[client].reads.protocol_version, self.settings)
             if settings is None:
-                self.advice.once(_OLD, client)
+                self.advice.warn_once(_OLD, client)
                 continue
             if KEY in message.content:
                 who = self.advice.who
@@ -232,25 +236,28 @@ class MomentAverage:
                 raise SettingError(msg)
             last = self.trained.get(client, 0)
             kinds = tuple(k for k, made in self.averaged.items() if made >= last)
-            way = settings, asked[client].reads.level, kinds
+            way = settings, asked[client].reads.protocol_version, kinds
             if way not in written:
                 written[way] = self._compress_means(*way, draws)
             means, codec = written[way], settings.up(self._round)
-            opened = self.memories.open(client, shared)
+            opened = self.memories.open_request(client, shared)
             request = replace(
                 opened,
                 draws=draws.child(client).child(str(opened.ticket[1])).key,
                 codec=codec,
                 plugins=needs(codec),
                 personal=(*shared.personal, *stay),
-                weight=self.memories.weight(client, singly=True),
+                weight=self.memories.client_weight(client, individually=True),
             )
             self._asked[client] = self._round, request, means
             data = MomentsMessage(request.pack(), means.layout, means.payload).pack()
             ledger.add_moments(
                 self._round, "down", len(data), dense=num_bytes(means.layout)
             )
-            contents = {**dict(message.content.items()), KEY: in_array(data)}
+            contents = {
+                **dict(message.content.items()),
+                KEY: wrap_bytes_in_record(data),
+            }
             message.content = RecordDict(contents)
 
     def _compress_means(
@@ -266,7 +273,9 @@ class MomentAverage:
         # Decode again, so that the server uses the same values as the clients.
         return _Means(layout, payload, ModelCodec.decode(payload, layout))
 
-    def take(self, about: Asked, reply: Message, ledger: Ledger) -> None:
+    def extract_moments(
+        self, about: PendingRequest, reply: Message, ledger: Ledger
+    ) -> None:
         """Move the moments out of a reply, leaving only the model in it."""
         records = reply.content.array_records
         record = records.get(KEY, ArrayRecord())
@@ -275,7 +284,7 @@ class MomentAverage:
             ledger.add_moments(about.round, "up", len(data))
             del reply.content[KEY]
 
-    def deliver(self, answer: Answer, ledger: Ledger) -> None:
+    def accept_moments(self, answer: ParsedReply, ledger: Ledger) -> None:
         """Queue a client's moments for averaging, once its update is accepted."""
         client, num_examples = answer.asked.client, answer.num_examples
         data, asked = self._received.pop(client, None), self._asked.pop(client, None)
@@ -287,7 +296,7 @@ class MomentAverage:
         if asked is None or not num_examples or not kinds:
             return
         if data is None:
-            self.advice.once(_MISSING, client)
+            self.advice.warn_once(_MISSING, client)
             return
         _, request, sent = asked
         try:
@@ -313,19 +322,19 @@ class MomentAverage:
         forms = Counter(tuple(answer.layout.items()) for answer in answers)
         usual = dict(forms.most_common(1)[0][0])
         sums = {n: torch.zeros(t.shape, dtype=torch.float64) for n, t in usual.items()}
-        decoded = within_limits(
+        decoded = decode_and_check_norms(
             answers, lambda some: (a.decoded(usual) for a in some), self._norms
         )
         for answer, tensors in decoded:
             try:
                 if isinstance(tensors, CompressionError):
                     raise tensors
-                self.memories.claim(answer.client, answer.reply)
+                self.memories.close_request(answer.client, answer.reply)
             except CompressionError as error:
                 self._log_discarded(answer.client, error)
                 continue
-            turn = Staged(answer.client, answer.reply.turn, answer.weight)
-            self.memories.apply([turn], self._round)
+            turn = StagedUpdate(answer.client, answer.reply.turn, answer.weight)
+            self.memories.apply_updates([turn], self._round)
             for name, x in tensors.items():
                 sums[name].add_(x, alpha=answer.num_examples)
             total += answer.num_examples
@@ -340,7 +349,7 @@ class MomentAverage:
 
     def _norms(
         self, answer: _ClientMoments, tensors: dict[str, Tensor] | CompressionError
-    ) -> list[Norm]:
+    ) -> list[UpdateNorm]:
         """Return the norm of each kind of moment, for outlier detection.
 
         For second moments and step counts the square root of the norm is used, because
@@ -354,7 +363,7 @@ class MomentAverage:
             own = float(torch.linalg.vector_norm(x, dtype=torch.float64))
             norms[kind] = math.hypot(norms[kind], own)
         return [
-            Norm(
+            UpdateNorm(
                 self._limits.setdefault(kind, NormLimit(self.max_norm)),
                 answer.client,
                 norm if f"{kind}/" == FIRST else math.sqrt(norm),

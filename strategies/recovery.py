@@ -19,7 +19,7 @@ from flwr.app import ArrayRecord, Message
 from fl_lowrank.feedback import Feedback
 from fl_lowrank.flower.internals import ErrorCode, log
 
-from .advice import shown
+from .advice import format_array_names
 from .matching import is_unanswered
 
 _FAILED = (
@@ -66,20 +66,20 @@ class Recovery:
 
     Attributes
     ----------
-    whole : bool
+    uncompressed : bool
         Whether models and updates are sent uncompressed in the next round.
     exact_model : bool
         Whether clients get the exact global model in the next round.
-    sound : ArrayRecord, optional
+    last_good_model : ArrayRecord, optional
         The last model that a client could train, if its update was lossy. None in a
         custom loop, whose model cannot be replaced.
     lossy : sequence of str
         Arrays whose last updates were lossy.
     """
 
-    whole: bool = False
+    uncompressed: bool = False
     exact_model: bool = False
-    sound: ArrayRecord | None = None
+    last_good_model: ArrayRecord | None = None
     lossy: Sequence[str] = ()
     _permanent: Fallback = Fallback.NONE
     _has_worked: bool = False
@@ -88,10 +88,12 @@ class Recovery:
     @property
     def fallback(self) -> Fallback:
         """The fallback of the next round."""
-        return Fallback.UNCOMPRESSED if self.whole else Fallback(self.exact_model)
+        return (
+            Fallback.UNCOMPRESSED if self.uncompressed else Fallback(self.exact_model)
+        )
 
-    def _set(self, fallback: Fallback) -> None:
-        self.whole = fallback >= Fallback.UNCOMPRESSED
+    def _set_fallback(self, fallback: Fallback) -> None:
+        self.uncompressed = fallback >= Fallback.UNCOMPRESSED
         self.exact_model = fallback >= Fallback.EXACT_MODEL
 
     def record_success(self, sent: ArrayRecord | None, lossy: Sequence[str]) -> None:
@@ -100,8 +102,8 @@ class Recovery:
             self._has_worked = False
         elif self.lossy:
             self._has_worked = True
-        self.sound, self.lossy = sent if lossy else None, lossy
-        self._set(self._permanent)
+        self.last_good_model, self.lossy = sent if lossy else None, lossy
+        self._set_fallback(self._permanent)
 
     def record_failure(
         self,
@@ -142,15 +144,23 @@ class Recovery:
         residuals = dict.fromkeys(self.lossy, torch.zeros(1, dtype=torch.float32))
         model, action = None, ""
         if not self.exact_model and (sent_lossy or feedback.begin(residuals)):
-            self._set(Fallback.EXACT_MODEL)
+            self._set_fallback(Fallback.EXACT_MODEL)
             action = _EXACT_MODEL % period
-        elif self.sound is not None:
-            self._set(Fallback.UNCOMPRESSED)
-            model, action, self.lossy = self.sound, _UNCOMPRESSED % period, ()
+        elif self.last_good_model is not None:
+            self._set_fallback(Fallback.UNCOMPRESSED)
+            model, action, self.lossy = self.last_good_model, _UNCOMPRESSED % period, ()
         else:
             self._has_given_up = True  # only the custom loop can repair its model
         if not self._has_worked:
             self._permanent = self.fallback
         advice = action + _NAME_ARRAYS
-        log(WARNING, _FAILED, who, len(raised), shown(names), advice, raised[-1].reason)
+        log(
+            WARNING,
+            _FAILED,
+            who,
+            len(raised),
+            format_array_names(names),
+            advice,
+            raised[-1].reason,
+        )
         return model

@@ -18,23 +18,23 @@ from torch import Tensor
 
 from fl_lowrank.default_device import cpu_by_default
 from fl_lowrank.errors import WireError
-from fl_lowrank.flower.arrays import Parts, SentModel, array_of
-from fl_lowrank.memory.server import SLICE, Staged
-from fl_lowrank.memory.usual import num_examples
+from fl_lowrank.flower.arrays import ReplyLayout, SentModel, build_array
+from fl_lowrank.memory.server import SLICE, StagedUpdate
+from fl_lowrank.memory.usual import read_num_examples
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.exact_coding import decode_exact
-from fl_lowrank.model.ranges import ANY, around
+from fl_lowrank.model.ranges import UNBOUNDED, enclosing_range
 from fl_lowrank.wire.requests import Reply
 
-from .aggregation.restored import RestoredOnRead
-from .matching import Asked, is_compressed, reply_bytes
+from .aggregation.restored import LazyArrayRecord
+from .matching import PendingRequest, is_compressed, reply_bytes
 
 #: No genuine array has entries of this magnitude, unless it had them before.
 _MAX_PLAUSIBLE = 1e18
 _NO_EXAMPLES = "it holds a model that was trained on 0 examples"
 
 
-def with_records(
+def replace_reply_records(
     message: Message,
     records: Mapping[str, ArrayRecord],
     weight: tuple[str, float] | None = None,
@@ -59,16 +59,16 @@ def with_records(
 
 
 @dataclass
-class Answer:
+class ParsedReply:
     """A client's reply to a training request, parsed but not yet decoded.
 
     Attributes
     ----------
-    asked : Asked
+    asked : PendingRequest
         The client, its request, and the model that it received.
     message, reply : Message and Reply
         The message from Flower, and what `CompressionMod` wrote in it.
-    parts : Parts
+    parts : ReplyLayout
         Layouts of the reply's compressed and exact arrays.
     num_examples : float
         Number of training examples; 1 if the reply has none and the strategy weights
@@ -79,16 +79,16 @@ class Answer:
         The decoded update; empty if only the sum of all updates is needed.
     """
 
-    asked: Asked
+    asked: PendingRequest
     message: Message
     reply: Reply
-    parts: Parts
+    parts: ReplyLayout
     num_examples: float
     weight: float
     update: Mapping[str, Tensor] = field(default_factory=dict)
 
     @classmethod
-    def read(cls, asked: Asked, message: Message) -> Self:
+    def parse(cls, asked: PendingRequest, message: Message) -> Self:
         """Parse a reply's header and manifest, and determine its weights.
 
         Raises
@@ -99,39 +99,41 @@ class Answer:
         reply = Reply.unpack(reply_bytes(message))
         metrics, request = message.content.metric_records, asked.request
         optional = request.unweighed
-        number = num_examples(metrics, request.weight_key, optional=optional)
+        number = read_num_examples(metrics, request.weight_key, optional=optional)
         weight = request.weight_of(number, weighed=reply.weighed)
         if not weight or not (number or optional):
             raise WireError(_NO_EXAMPLES)
         (key,) = message.content.array_records
-        parts = asked.sent.parts_of(reply.manifest, key)
+        parts = asked.sent.reply_layout(reply.manifest, key)
         return cls(asked, message, reply, parts, number, weight)
 
     @property
-    def turn(self) -> Staged:
+    def staged_update(self) -> StagedUpdate:
         """The record of this update, which is committed if the reply is accepted."""
-        return Staged(self.asked.client, self.reply.turn, self.weight)
+        return StagedUpdate(self.asked.client, self.reply.turn, self.weight)
 
     @property
     def lossy_names(self) -> list[str]:
         """Names of the arrays that were compressed lossily."""
         names = ModelCodec(self.asked.request.codec).lossy_names(self.parts.lossy)
-        return [n for n in names if self.reply.manifest.way(n).travel != "lossless"]
+        return [
+            n for n in names if self.reply.manifest.encoding_of(n).mode != "lossless"
+        ]
 
-    def exact(self) -> dict[str, Tensor]:
+    def decode_exact_arrays(self) -> dict[str, Tensor]:
         """Decode the changed exact arrays; raise `WireError` if they are corrupted."""
         reply = self.reply
         return decode_exact(reply.exact, self.parts.exact, reply.manifest.bits)
 
     @cached_property
-    def degenerate(self) -> frozenset[str]:
+    def find_degenerate_arrays(self) -> frozenset[str]:
         """Exact arrays in which ordinary values have become NaN, infinite or huge.
 
         No stricter test applies, because counters and running statistics may differ
         widely between clients.
         """
         names = set()
-        for name, tensor in self.exact().items():
+        for name, tensor in self.decode_exact_arrays().items():
             with np.errstate(invalid="ignore"):
                 new = np.abs(tensor.numpy().reshape(-1).astype(np.float64))
                 absurd = ~(new < _MAX_PLAUSIBLE)
@@ -145,7 +147,7 @@ class Answer:
                 names.add(name)
         return frozenset(names)
 
-    def content_on_read(self) -> RecordDict:
+    def lazy_content(self) -> RecordDict:
         """Return the reply's original content, with arrays that are decoded lazily.
 
         With an aggregated feedback state, as in EF21, the arrays reflect only what this
@@ -157,39 +159,41 @@ class Answer:
             if not self.update:
                 lossy = self.parts.lossy
                 self.update = ModelCodec.decode(self.reply.lossy, lossy, alone=True)
-            return self.whole().content.array_records[key]
+            return self.reconstruct_message().content.array_records[key]
 
         arrays = {
-            r.key: RestoredOnRead(partial(restore, r.key)) for r in self.parts.records
+            r.key: LazyArrayRecord(partial(restore, r.key)) for r in self.parts.records
         }
-        return with_records(self.message, arrays).content
+        return replace_reply_records(self.message, arrays).content
 
-    def whole(self) -> Message:
+    def reconstruct_message(self) -> Message:
         """Return the reply as the client's app wrote it, up to compression error."""
         updates = {name: [x.reshape(-1)] for name, x in self.update.items()}
         sent, factor = self.asked.sent, self.asked.request.unit / self.weight
-        records = records_of(sent, self.parts, self.exact(), updates, factor, [self])
-        return with_records(self.message, records)
+        records = reconstruct_records(
+            sent, self.parts, self.decode_exact_arrays(), updates, factor, [self]
+        )
+        return replace_reply_records(self.message, records)
 
 
-def evaluated(reply: Message, sent: SentModel) -> Message:
+def restore_evaluation_reply(reply: Message, sent: SentModel) -> Message:
     """Restore the arrays of a reply to an evaluation."""
     if not is_compressed(reply):
         return reply
     answer = Reply.unpack(reply_bytes(reply))
     (key,) = reply.content.array_records
-    parts = sent.parts_of(answer.manifest, key)
+    parts = sent.reply_layout(answer.manifest, key)
     changed = decode_exact(answer.exact, parts.exact, answer.manifest.bits)
-    return with_records(reply, records_of(sent, parts, changed))
+    return replace_reply_records(reply, reconstruct_records(sent, parts, changed))
 
 
-def records_of(
+def reconstruct_records(
     sent: SentModel,
-    parts: Parts,
+    parts: ReplyLayout,
     exactly: Mapping[str, Tensor],
     updates: Mapping[str, Iterable[Tensor]] = MappingProxyType({}),
     factor: float = 1.0,
-    answers: Sequence[Answer] = (),
+    answers: Sequence[ParsedReply] = (),
 ) -> dict[str, ArrayRecord]:
     """Reconstruct a reply's records from its exact arrays and its updates.
 
@@ -209,17 +213,17 @@ def records_of(
         if name in exactly:
             values: Iterable[Tensor] = [exactly[name].reshape(-1)]
         else:
-            is_change = parts.manifest.way(name).is_change
+            is_change = parts.manifest.encoding_of(name).is_delta
             base = None if is_change else sent.views.get(name)
             values = _add_update(base, updates[name], factor)
-            ranges = [a.reply.manifest.ranges.get(name, ANY) for a in answers]
-            if ANY not in ranges:
-                low, high = around(ranges)
+            ranges = [a.reply.manifest.ranges.get(name, UNBOUNDED) for a in answers]
+            if UNBOUNDED not in ranges:
+                low, high = enclosing_range(ranges)
                 values = (part.clamp_(low, high) for part in values)
         if before is not None and sent.layout[name] == layout:
-            arrays[name] = array_of(values, before.dtype, before.shape)
+            arrays[name] = build_array(values, before.dtype, before.shape)
         else:
-            arrays[name] = array_of(values, *parts.new_form(name))
+            arrays[name] = build_array(values, *parts.dtype_and_shape(name))
     return {
         record.key: ArrayRecord({n: arrays[record.prefix + n] for n in record.names})
         for record in parts.records

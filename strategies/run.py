@@ -14,17 +14,22 @@ from fl_lowrank.downlink.leader import Downlink
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.arrays import snapshot
 from fl_lowrank.flower.internals import log
-from fl_lowrank.memory.create import memories_of
-from fl_lowrank.memory.per_client import PerClientMemories
+from fl_lowrank.memory.create import create_server_state
+from fl_lowrank.memory.per_client import PerClientFeedbackState
 from fl_lowrank.memory.usual import NormLimit
 
 from .advice import Advice
 from .aggregation.inbox import Inbox
-from .checkpoint.reading import form_of, progress_in, read_checkpoint, write_checkpoint
+from .checkpoint.reading import (
+    describe_layout,
+    read_checkpoint,
+    read_progress,
+    write_checkpoint,
+)
 from .inner.state import InnerState
 from .ledger import Purpose
 from .links import downlink as downlinks
-from .links.exchange import LONGEST, Exchange
+from .links.exchange import MAX_TIMEOUT_SECONDS, RunState
 from .loop import TrainingProgress
 from .nodes.registry import ClientRegistry
 from .settings import Settings
@@ -59,12 +64,12 @@ class Run:
 
     def __init__(self, settings: Settings, strategy: Strategy | None) -> None:
         self.settings = settings
-        self.exchange = Exchange(
+        self.exchange = RunState(
             settings.feedback,
             settings.uplink,
             NormLimit(settings.max_norm),
             settings.seed,
-            LONGEST,
+            MAX_TIMEOUT_SECONDS,
             settings.scale_key,
             Advice(settings.who),
             ClientRegistry(settings.who, asks=settings.registration),
@@ -79,7 +84,9 @@ class Run:
         self._checkpoint: dict[str, Any] = {}  # its content, until the run begins
         if settings.resume is not None:
             self._checkpoint = read_checkpoint(settings.who, settings.resume, "book")
-            self.progress = TrainingProgress.resumed(self._checkpoint["progress"])
+            self.progress = TrainingProgress.from_state_dict(
+                self._checkpoint["progress"]
+            )
         self._to_evict: tuple[str, ...] = ()
         self._model_number, self._last_sent = -1, ArrayRecord()
 
@@ -101,8 +108,10 @@ class Run:
         settings, exchange, state = self.settings, self.exchange, self._checkpoint
         feedback = exchange.feedback
         if exchange.uplink is not None:
-            exchange.uplink, feedback = exchange.uplink.fitted(feedback, initial)
-        progress = TrainingProgress(initial, first=form_of(initial))
+            exchange.uplink, feedback = exchange.uplink.configure_for_model(
+                feedback, initial
+            )
+        progress = TrainingProgress(initial, first=describe_layout(initial))
         if settings.resume is not None:
             if state["feedback"] == str(exchange.feedback):  # saved before fitting
                 feedback = exchange.feedback
@@ -113,19 +122,19 @@ class Run:
                     "error-feedback method"
                 )
                 raise SettingError(msg)
-            progress = progress_in(settings.who, settings.resume, state, initial)
-            self._inner_state.resume(state["inner"])
+            progress = read_progress(settings.who, settings.resume, state, initial)
+            self._inner_state.load_state_dict(state["inner"])
         folder = settings.memory_dir
-        exchange.memories = memories_of(feedback, folder, state.get("book"))
+        exchange.memories = create_server_state(feedback, folder, state.get("book"))
         self._protect_client_vectors()
         if exchange.uplink is not None:
-            exchange.downlink = downlinks.begin(
+            exchange.downlink = downlinks.create_downlink(
                 settings.downlink,
                 initial,
                 exchange.uplink.exact,
                 settings.seed,
                 state,
-                is_usual=settings.auto_downlink,
+                auto=settings.auto_downlink,
             )
         exchange.begin(state)
         if isinstance(exchange.downlink, Downlink):
@@ -135,9 +144,9 @@ class Run:
             exchange.evict(self._to_evict)
         return progress
 
-    def note_initial(self, initial: ArrayRecord) -> None:
+    def record_initial_model(self, initial: ArrayRecord) -> None:
         """Record the initial model's form, which a run that resumes must match."""
-        self.progress.first = form_of(initial)
+        self.progress.first = describe_layout(initial)
 
     def log_settings(self) -> None:
         """Log the uplink compressor and the error-feedback method in one line."""
@@ -146,13 +155,16 @@ class Run:
             log(INFO, "%s: %s, feedback %s", self.settings.who, *about)
 
     @cpu_by_default()
-    def save(self) -> None:
+    def save_checkpoint(self) -> None:
         """Replace the checkpoint atomically, if the settings name one."""
         path, exchange = self.settings.checkpoint, self.exchange
         if path is None or not self.has_begun:
             return
-        state = exchange.plain()
-        state |= {"progress": self.progress.plain(), "inner": self._inner_state.plain()}
+        state = exchange.state_dict()
+        state |= {
+            "progress": self.progress.state_dict(),
+            "inner": self._inner_state.state_dict(),
+        }
         if write_checkpoint(self.settings.who, path, exchange.memories.fid, state):
             self._protect_client_vectors()
 
@@ -163,14 +175,14 @@ class Run:
             self._to_evict += (clients,) if isinstance(clients, str) else (*clients,)
         elif clients:
             self.exchange.evict(clients)
-            self.save()
+            self.save_checkpoint()
 
-    def note_model(self, messages: Sequence[Message]) -> ArrayRecord | None:
+    def record_shared_model(self, messages: Sequence[Message]) -> ArrayRecord | None:
         """Return the model that all messages share, if any, and number it if it is new.
 
         The downlink needs these numbers when the app, not `Compressed`, runs the loop.
         """
-        model = downlinks.model_in(messages)
+        model = downlinks.shared_array_record(messages)
         if model is None:
             return None
         self._model_number += not downlinks.is_same(model, self._last_sent)
@@ -187,8 +199,8 @@ class Run:
         model: ArrayRecord | None,
         num_nodes: int,
     ) -> None:
-        """Attach requests to messages and compress the ``model`` from `note_model`."""
-        self.exchange.ask(
+        """Attach requests, and compress the ``model`` from `record_shared_model`."""
+        self.exchange.attach_requests(
             messages, purpose, round_, model, num_nodes, self._model_number
         )
 
@@ -204,17 +216,17 @@ class Run:
         if not self.has_begun:
             return replies
         if exchange.uplink is not None:
-            return Inbox(exchange).whole(replies, given_up, round_)
+            return Inbox(exchange).decompress_replies(replies, given_up, round_)
         # Without an uplink, the replies' bytes are only counted.
-        known = {m.message_id for m, _ in exchange.under_way}
+        known = {m.message_id for m, _ in exchange.in_flight}
         ours = [m for m in replies if m.metadata.reply_to_message_id in known]
-        Inbox(exchange).hear(ours, given_up, round_)
+        Inbox(exchange).match_replies(ours, given_up, round_)
         return replies
 
     def _protect_client_vectors(self) -> None:
         """Keep the per-client vector files that the newest checkpoint refers to."""
         memories = self.exchange.memories
-        if isinstance(memories, PerClientMemories):
+        if isinstance(memories, PerClientFeedbackState):
             clients = memories.clients.items()
-            memories.files.note_checkpoint({c: m.applied for c, m in clients})
-            memories.settled()
+            memories.files.protect_checkpoint_files({c: m.applied for c, m in clients})
+            memories.remove_stale_files()

@@ -13,18 +13,18 @@ from flwr.serverapp.strategy import Strategy
 from fl_lowrank import defaults
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.feedback import Feedback
-from fl_lowrank.memory.create import MemoryMode, memory_folder, memory_mode
+from fl_lowrank.memory.create import MemoryMode, choose_state_folder, parse_memory_mode
 from fl_lowrank.memory.usual import NormLimit
 from fl_lowrank.moments.settings import Moments
 from fl_lowrank.parsing import values
-from fl_lowrank.parsing.names import listed
+from fl_lowrank.parsing.names import split_names
 from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
 from fl_lowrank.types import Compressor
 
 from .inner import traits
 from .links import downlink as downlinks
 from .links.uplink import Uplink
-from .moments import read_moments
+from .moments import parse_moments_setting
 
 #: Selects arrays: by name patterns, or by indices if the arrays have no names.
 ArraySelection: TypeAlias = str | int | Iterable[str | int]
@@ -99,13 +99,13 @@ class Settings:
         SpecError, SettingError
             If a setting is invalid.
         """
-        method, mode = feedbacks.named(feedback), memory_mode(memory)
-        file, folder = values.path(checkpoint), values.path(memory_dir)
+        method, mode = feedbacks.named(feedback), parse_memory_mode(memory)
+        file, folder = values.parse_path(checkpoint), values.parse_path(memory_dir)
         if method.has_share or folder is not None:
-            folder = memory_folder(mode, folder, file)
-        max_norm = values.optional(values.real, who, "max_norm", max_norm)
+            folder = choose_state_folder(mode, folder, file)
+        max_norm = values.parse_optional(values.parse_float, who, "max_norm", max_norm)
         NormLimit(max_norm)  # validates the range
-        link, default_downlink = None, defaults.DEFAULT_DOWNLINK
+        link, default_downlink = None, defaults.DOWNLINK_50X
         if traits.has_server_momentum(strategy):
             default_downlink = defaults.MOMENTUM_DOWNLINK
             if uplink == defaults.DEFAULT_UPLINK:
@@ -117,22 +117,22 @@ class Settings:
             who=who,
             uplink=link,
             feedback=method,
-            downlink=downlinks.read(downlink, link, default_downlink),
-            auto_downlink=downlinks.is_usual(downlink),
+            downlink=downlinks.parse_setting(downlink, link, default_downlink),
+            auto_downlink=downlinks.is_auto(downlink),
             scale_key=scale_key,
             linear=linear,
-            seed=values.whole(who, "seed", seed),
-            node_timeout=values.real(who, "node_timeout", node_timeout, least=0),
+            seed=values.parse_int(who, "seed", seed),
+            node_timeout=values.parse_float(who, "node_timeout", node_timeout, least=0),
             checkpoint=file,
-            resume=values.path(resume),
+            resume=values.parse_path(resume),
             memory=mode,
             memory_dir=folder,
-            evict_after=values.optional(
-                values.whole, who, "evict_after", evict_after, least=1
+            evict_after=values.parse_optional(
+                values.parse_int, who, "evict_after", evict_after, least=1
             ),
             max_norm=max_norm,
-            moments=read_moments(who, moments, link),
-            registration=values.truth(who, "registration", registration),
+            moments=parse_moments_setting(who, moments, link),
+            registration=values.parse_bool(who, "registration", registration),
         )
 
     def check_strategy(self, strategy: Strategy) -> None:
@@ -141,7 +141,9 @@ class Settings:
             for codec in self.uplink.codecs:
                 traits.check_clipping(strategy, self.feedback, codec)
             per_node = self.memory == "per-node"
-            traits.check(strategy, self.feedback, linear=self.linear, per_node=per_node)
+            traits.check_compatible(
+                strategy, self.feedback, linear=self.linear, per_node=per_node
+            )
         if self.moments is not None:
             traits.check_moments(strategy, linear=self.linear)
 
@@ -155,5 +157,5 @@ def _parse_patterns(selection: ArraySelection | None) -> tuple[str, ...]:
     if isinstance(selection, int | Integral):
         return (str(selection),)
     if selection is None or isinstance(selection, str):
-        return listed(selection)
-    return listed(list(selection))
+        return split_names(selection)
+    return split_names(list(selection))

@@ -26,9 +26,9 @@ from fl_lowrank.flower.internals import HTTP_GRID_MODULE, PRIVATE_NAMES
 from fl_lowrank.testing import LoopbackGrid
 from fl_lowrank.testing.transport import set_metadata
 from strategies import Compressed, matching
-from strategies.nodes.prompt import prompt
-from strategies.nodes.server_errors import outlast_server_errors
-from strategies.nodes.waiting import tells_of_nobody
+from strategies.nodes.prompt import with_nonblocking_pull
+from strategies.nodes.server_errors import retry_on_server_errors
+from strategies.nodes.waiting import needs_liveness_polling
 from tests.missing_names import expect_one_warning, renamed_in_source
 from tests.strategies.federation import logged, quadratic_app, train
 
@@ -162,7 +162,7 @@ def test_error_replies_work_with_the_fallback(monkeypatch: pytest.MonkeyPatch) -
     grid = LoopbackGrid(ClientApp(), 1)
     request = Message(RecordDict(), grid.node_ids[0], "train")
     reply = Message(Error(0, "first"), reply_to=request)
-    error = matching.failed(reply, "second")
+    error = matching.error_reply(reply, "second")
     assert (error.error.reason, error.metadata) == ("second", reply.metadata)
 
 
@@ -219,12 +219,12 @@ def test_without_the_name_http_grid(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["flwr-serverapp"])
     with logged() as lines:
         grid = http_grid("HttpGrid", "HttpGrid")
-        assert prompt(grid) is not grid
+        assert with_nonblocking_pull(grid) is not grid
     assert not lines
     grid = http_grid("HttpGrid", "RestGrid")
     with expect_one_warning("HttpGrid"):
-        assert prompt(grid) is grid
-        assert not tells_of_nobody(grid)
+        assert with_nonblocking_pull(grid) is grid
+        assert not needs_liveness_polling(grid)
 
 
 @pytest.mark.slow
@@ -235,7 +235,7 @@ def test_without_the_retry_invoker(name: str, monkeypatch: pytest.MonkeyPatch) -
     owners = {"_retry_invoker": grid, "invoke": type(invoker), "max_tries": invoker}
     monkeypatch.delattr(owners[name], name)
     with expect_one_warning(name):
-        outlast_server_errors(grid, 10.0)
+        retry_on_server_errors(grid, 10.0)
     assert "invoke" not in vars(invoker)
 
 

@@ -1,6 +1,6 @@
 """Storage backends for client state: Flower's Context, or files.
 
-Client state (a `Memory`) consists of the error-feedback residual and the protocol
+Client state (a `ClientState`) consists of the error-feedback residual and the protocol
 state. A storage backend (a `Home`) gives one request at a time access to the state of a
 run. `FileHome` writes the state to disk before the reply is sent, so it survives a
 restart. `ContextHome` keeps the state for as long as Flower's Context exists, that is,

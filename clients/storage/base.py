@@ -8,7 +8,7 @@ from typing import Literal, TypeAlias
 
 from flwr.app import Context
 
-from fl_lowrank.memory.client import Memory
+from fl_lowrank.memory.client import ClientState
 
 #: Node config key and environment variable that set the folder for client state.
 NODE_KEY = "fl-lowrank-memory-dir"
@@ -17,7 +17,7 @@ VARIABLE = "FL_LOWRANK_MEMORY_DIR"
 #: Parts of a client's state: the error-feedback state of model updates, the reference
 #: model of downlink compression, the error-feedback state of exchanged optimizer
 #: moments, and the moments that stay on the client.
-Kept: TypeAlias = Literal["memory", "reference", "moments", "own-moments"]
+StateKind: TypeAlias = Literal["memory", "reference", "moments", "own-moments"]
 
 
 def client_key(context: Context) -> str:
@@ -31,14 +31,14 @@ class Slot(ABC):
 
     Attributes
     ----------
-    memory : Memory, optional
+    memory : ClientState, optional
         The state as last saved; None if there is none, or if it is unreadable.
     """
 
-    memory: Memory | None
+    memory: ClientState | None
 
     @abstractmethod
-    def save(self, memory: Memory) -> None:
+    def save(self, memory: ClientState) -> None:
         """Replace the stored state atomically.
 
         When this method returns, the state is as durable as the backend allows. On a
@@ -52,7 +52,7 @@ class Home(ABC):
     """Base class of storage backends, which store a state for each client and run."""
 
     @abstractmethod
-    def peek(self, context: Context, fid: bytes) -> Memory | None:
+    def peek(self, context: Context, fid: bytes) -> ClientState | None:
         """Return the protocol state of a run without its tensors, and without locking.
 
         The result may be outdated by the time it is used. It serves only to skip local
@@ -66,7 +66,7 @@ class Home(ABC):
 
     @abstractmethod
     def open(
-        self, context: Context, fid: bytes, part: Kept = "memory"
+        self, context: Context, fid: bytes, part: StateKind = "memory"
     ) -> AbstractContextManager[Slot]:
         """Open one part of a client's state; other requests wait until the block ends.
 

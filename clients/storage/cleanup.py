@@ -27,7 +27,7 @@ _MANY_FOLDERS = 100
 _inspected: set[tuple[Path, str]] = set()  # parent folder and run
 
 
-def remove_unfinished(folder: Path) -> None:
+def remove_temporary_files(folder: Path) -> None:
     """Remove temporary files of killed processes; the caller must hold the lock."""
     for path in _files(folder):
         if path.suffix == TEMPORARY:
@@ -44,14 +44,14 @@ def remove_old(path: Path) -> None:
     trainings: dict[str, list[Path]] = {}
     for file in _files(path.parent):
         if file.suffix in (MEMORY, STATE, BEFORE):
-            trainings.setdefault(_training(file), []).append(file)
-    trainings.pop(_training(path), None)
+            trainings.setdefault(_run_id_of(file), []).append(file)
+    trainings.pop(_run_id_of(path), None)
     for paths in trainings.values():
         if min(map(age, paths)) > MAX_AGE_SECONDS:
             for old in paths:
                 old.unlink(missing_ok=True)
     root, num_removed = path.parent.parent, 0
-    if (root, _training(path)) in _inspected:
+    if (root, _run_id_of(path)) in _inspected:
         return
     folders = list(root.glob(f"*{FOLDER}"))
     for folder in folders:
@@ -63,7 +63,7 @@ def remove_old(path: Path) -> None:
         if num_removed >= _MAX_REMOVED:
             return
     if len(folders) > _MANY_FOLDERS:
-        _inspected.add((root, _training(path)))
+        _inspected.add((root, _run_id_of(path)))
 
 
 def _remove_folder(folder: Path) -> None:
@@ -76,7 +76,7 @@ def _remove_folder(folder: Path) -> None:
         folder.rmdir()
 
 
-def _training(path: Path) -> str:
+def _run_id_of(path: Path) -> str:
     """Return the id of the run that a file belongs to."""
     return path.stem.partition("-")[0]
 

@@ -14,14 +14,14 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Context
 
 from fl_lowrank.errors import SettingError, WireError
 from fl_lowrank.flower.internals import is_deployed
-from fl_lowrank.memory.client import Memory
-from fl_lowrank.parsing.names import folded
-from fl_lowrank.parsing.values import is_none, path
+from fl_lowrank.memory.client import ClientState
+from fl_lowrank.parsing.names import normalize_name
+from fl_lowrank.parsing.values import is_none, parse_path
 
-from .base import NODE_KEY, VARIABLE, Home, Kept, Slot
+from .base import NODE_KEY, VARIABLE, Home, Slot, StateKind
 from .cluster import ADVICE, check_shared, is_on_cluster
 from .file import FileHome
-from .memory_format import read_body, read_head, to_parts
+from .memory_format import read_body, read_header, serialize_state
 from .simulation_folder import SCRATCH
 
 #: Simulated clients store their state in files for models above this size, because
@@ -31,7 +31,7 @@ _NAME_KEY = "fl-lowrank-name"
 STATE_KEY = "fl-lowrank"
 REFERENCE_KEY = "fl-lowrank-reference"
 #: Keys in ``context.state``, by the part that is stored there.
-_KEYS: dict[Kept, str] = {
+_KEYS: dict[StateKind, str] = {
     "memory": STATE_KEY,
     "reference": REFERENCE_KEY,
     "moments": "fl-lowrank-moments",
@@ -44,7 +44,7 @@ def home_of(memory: Home | str | None) -> Home | Literal["auto"]:
     """Parse ``memory=``: a backend, the folder of a `FileHome`, or "auto"."""
     if isinstance(memory, Home):
         return memory
-    if is_none(memory) or folded(str(memory)) == "auto":
+    if is_none(memory) or normalize_name(str(memory)) == "auto":
         return "auto"
     return FileHome(str(memory))
 
@@ -77,7 +77,7 @@ def choose(
     """
     if home == "auto":
         setting = str(context.node_config.get(NODE_KEY, ""))
-        if named := path(setting) or path(os.environ.get(VARIABLE)):
+        if named := parse_path(setting) or parse_path(os.environ.get(VARIABLE)):
             home = FileHome(named)
     if is_on_cluster():
         return _choose_on_cluster(home, context, fid)
@@ -97,7 +97,9 @@ def _choose_on_cluster(
 ) -> Home:
     """Select a backend that all machines can reach, or raise `SettingError`."""
     if isinstance(home, FileHome):
-        states = (load(context, key, with_body=False) for key in _KEYS.values())
+        states = (
+            load_from_context(context, key, with_body=False) for key in _KEYS.values()
+        )
         if any(state is not None and state.fid == fid for state in states):
             return ContextHome()  # the client began on a machine with no folder set
         check_shared(home, context, fid)
@@ -143,39 +145,39 @@ class ContextHome(Home):
     def has_room(context: Context, fid: bytes) -> bool:
         """Return whether the Context is free of other runs' state."""
         keys = _KEYS.values()
-        states = (load(context, key, with_body=False) for key in keys)
+        states = (load_from_context(context, key, with_body=False) for key in keys)
         return all(state is None or state.fid == fid for state in states)
 
-    def peek(self, context: Context, fid: bytes) -> Memory | None:
+    def peek(self, context: Context, fid: bytes) -> ClientState | None:
         """Return the protocol state, reading only the header."""
         del fid
-        return load(context, with_body=False)
+        return load_from_context(context, with_body=False)
 
     @contextmanager
     def open(
-        self, context: Context, fid: bytes, part: Kept = "memory"
+        self, context: Context, fid: bytes, part: StateKind = "memory"
     ) -> Iterator[Slot]:
         """Open the state in the Context, regardless of which run it belongs to."""
         del fid
         key = _KEYS[part]
-        yield _ContextSlot(load(context, key), context, key)
+        yield _ContextSlot(load_from_context(context, key), context, key)
 
 
 @dataclass
 class _ContextSlot(Slot):
-    memory: Memory | None
+    memory: ClientState | None
     context: Context
     key: str
 
-    def save(self, memory: Memory) -> None:
-        data = b"".join(to_parts(memory, has_checksum=False))
+    def save(self, memory: ClientState) -> None:
+        data = b"".join(serialize_state(memory, has_checksum=False))
         array = Array(dtype="uint8", shape=(len(data),), stype=_STYPE, data=data)
         self.context.state[self.key] = ArrayRecord({"memory": array})
 
 
-def load(
+def load_from_context(
     context: Context, key: str = STATE_KEY, *, with_body: bool = True
-) -> Memory | None:
+) -> ClientState | None:
     """Return the state that a `ContextHome` stored in the Context, or None.
 
     ``with_body=False`` omits the tensors.
@@ -196,5 +198,5 @@ def load(
         )
         raise WireError(msg)
     file = BytesIO(array.data)
-    head = read_head(file)
+    head = read_header(file)
     return read_body(head, file, has_checksum=False) if with_body else head.memory

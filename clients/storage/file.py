@@ -12,13 +12,13 @@ from pathlib import Path
 from flwr.app import Context
 
 from fl_lowrank.errors import SettingError, WireError
-from fl_lowrank.memory.client import Memory
+from fl_lowrank.memory.client import ClientState
 from fl_lowrank.parsing import values
 from fl_lowrank.system import user_state_folder
 
 from . import locked_files
-from .base import NODE_KEY, VARIABLE, Home, Kept, Slot, client_key
-from .cleanup import FOLDER, LOCK, MEMORY, remove_old, remove_unfinished
+from .base import NODE_KEY, VARIABLE, Home, Slot, StateKind, client_key
+from .cleanup import FOLDER, LOCK, MEMORY, remove_old, remove_temporary_files
 from .file_slot import FileSlot
 from .reference import ReferenceSlot
 
@@ -82,7 +82,7 @@ class FileHome(Home):
         durable: bool = True,
         patience: float = 60.0,
     ) -> None:
-        self.folder = values.path(folder) or _default_folder()
+        self.folder = values.parse_path(folder) or _default_folder()
         self.durable = durable
         self.patience = patience
         if not self.folder.is_absolute():
@@ -92,13 +92,13 @@ class FileHome(Home):
             )
             raise SettingError(msg)
 
-    def path(self, context: Context, fid: bytes, part: Kept = "memory") -> Path:
+    def path(self, context: Context, fid: bytes, part: StateKind = "memory") -> Path:
         """Return the path of a state file, which need not exist."""
         folder = self.folder / f"{_folder_name(client_key(context))}{FOLDER}"
         name = fid.hex() if part == "memory" else f"{fid.hex()}-{part}"
         return folder / f"{name}{MEMORY}"
 
-    def peek(self, context: Context, fid: bytes) -> Memory | None:
+    def peek(self, context: Context, fid: bytes) -> ClientState | None:
         """Return the protocol state without locking; see `Home.peek`."""
         path = self.path(context, fid)
         with self._require_usable_folder(fid):
@@ -111,7 +111,7 @@ class FileHome(Home):
 
     @contextmanager
     def open(
-        self, context: Context, fid: bytes, part: Kept = "memory"
+        self, context: Context, fid: bytes, part: StateKind = "memory"
     ) -> Iterator[Slot]:
         """Open one part of a client's state while holding the client's lock."""
         path, lock = self.path(context, fid, part), None
@@ -126,7 +126,7 @@ class FileHome(Home):
                 )
             if lock is not None:
                 with suppress(OSError):
-                    remove_unfinished(path.parent)
+                    remove_temporary_files(path.parent)
                     if not path.exists():
                         remove_old(path)
             slot.load()
@@ -138,7 +138,9 @@ class FileHome(Home):
     def _require_usable_folder(self, fid: bytes) -> AbstractContextManager[None]:
         """Reject an unusable folder, unless this run already has files there."""
         files = f"*{FOLDER}/{fid.hex()}*{MEMORY}"
-        return locked_files.usable(self.folder, lambda: any(self.folder.glob(files)))
+        return locked_files.require_usable_folder(
+            self.folder, lambda: any(self.folder.glob(files))
+        )
 
     def _lock(self, folder: Path) -> int:
         while True:

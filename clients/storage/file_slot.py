@@ -15,9 +15,9 @@ from pathlib import Path
 from torch import Tensor
 
 from fl_lowrank.errors import WireError
-from fl_lowrank.files import refused, write_atomically
+from fl_lowrank.files import describe_write_error, write_atomically
 from fl_lowrank.flower.internals import log
-from fl_lowrank.memory.client import Memory
+from fl_lowrank.memory.client import ClientState
 
 from . import locked_files, memory_format
 from .base import VARIABLE, Slot
@@ -37,7 +37,7 @@ class _LazyTensors(Mapping[str, Tensor]):
     Accessing a tensor raises `WireError` if the file is missing or corrupted.
     """
 
-    def __init__(self, names: list[str], read: Callable[[], Memory]) -> None:
+    def __init__(self, names: list[str], read: Callable[[], ClientState]) -> None:
         self._names, self._read = names, read
 
     @cached_property
@@ -98,34 +98,34 @@ class FileSlot(Slot):
 
     def read(
         self, *, with_body: bool = True
-    ) -> tuple[memory_format.Head, Memory | None]:
+    ) -> tuple[memory_format.Header, ClientState | None]:
         """Read and validate the state, combined with the newest protocol state."""
-        with locked_files.opened(self.path) as file:
-            head = self._read_head(file)
+        with locked_files.open_regular_file(self.path) as file:
+            head = self._read_header(file)
             with (
                 suppress(FileNotFoundError),
-                locked_files.opened(self._state_path) as state_file,
+                locked_files.open_regular_file(self._state_path) as state_file,
             ):
-                newer = self._read_head(state_file)
+                newer = self._read_header(state_file)
                 if newer.ident == head.ident:
                     head = replace(head, memory=newer.memory)
             if not with_body:
                 return head, None
             memory = memory_format.read_body(head, file)
         if head.earlier:
-            before = _LazyTensors(head.names, lambda: self._read_earlier(head.earlier))
+            before = _LazyTensors(head.names, lambda: self._read_previous(head.earlier))
             memory = replace(memory, before=before)
         return head, memory
 
-    def _read_earlier(self, ident: str) -> Memory:
-        with locked_files.opened(self._before_path) as file:
-            head = self._read_head(file)
+    def _read_previous(self, ident: str) -> ClientState:
+        with locked_files.open_regular_file(self._before_path) as file:
+            head = self._read_header(file)
             if head.ident != ident:
                 msg = f"memory: expected the file with id {ident}, found {head.ident}"
                 raise WireError(msg)
             return memory_format.read_body(head, file)
 
-    def save(self, memory: Memory) -> None:
+    def save(self, memory: ClientState) -> None:
         """Write the complete state, or only the header if the body is unchanged."""
         is_new = self.memory is None or not _same_body(self.memory, memory)
         path = self.path if is_new else self._state_path
@@ -133,7 +133,7 @@ class FileSlot(Slot):
         earlier = (
             self._keep_rollback_file(memory.before) if is_new and memory.before else ""
         )
-        parts = memory_format.to_parts(
+        parts = memory_format.serialize_state(
             memory, owner=self._owner, ident=ident, with_body=is_new, earlier=earlier
         )
         try:
@@ -143,7 +143,7 @@ class FileSlot(Slot):
             place = self.path.parent.parent, self._fid
             if place not in _logged_failures:
                 _logged_failures.add(place)
-                refusal = refused(path, parts, error)
+                refusal = describe_write_error(path, parts, error)
                 log(WARNING, _SAVE_FAILED, refusal, self._owner, VARIABLE)
             return
         if is_new:
@@ -171,8 +171,8 @@ class FileSlot(Slot):
             return self._earlier
         return ""
 
-    def _read_head(self, file: BufferedIOBase) -> memory_format.Head:
-        head = memory_format.read_head(file)
+    def _read_header(self, file: BufferedIOBase) -> memory_format.Header:
+        head = memory_format.read_header(file)
         if (head.owner, head.memory.fid) != (self._owner, self._fid):
             msg = (
                 f"memory: expected the state of {self._owner} in run "
@@ -183,10 +183,10 @@ class FileSlot(Slot):
         return head
 
 
-def _same_body(before: Memory, after: Memory) -> bool:
+def _same_body(before: ClientState, after: ClientState) -> bool:
     """Return whether the tensors are the same objects, and no new payload is pending.
 
-    `Memory.before` is ignored once the pending update is committed or rolled back.
+    `ClientState.before` is ignored once the pending update is committed or rolled back.
     """
     return (
         _same_tensors(before.tensors, after.tensors)

@@ -18,7 +18,7 @@ from pathlib import Path
 from filelock import lock_descriptor, unlock_descriptor
 
 from fl_lowrank.errors import ProtocolError, SettingError, WireError
-from fl_lowrank.files import is_full
+from fl_lowrank.files import is_out_of_space
 from fl_lowrank.system import open_no_follow, sync_folder
 
 from .base import VARIABLE
@@ -27,7 +27,7 @@ _POLL_SECONDS = 0.02
 
 
 @contextmanager
-def usable(folder: Path, is_used: Callable[[], bool]) -> Iterator[None]:
+def require_usable_folder(folder: Path, is_used: Callable[[], bool]) -> Iterator[None]:
     """Turn an `OSError` from creating files in a folder into a `SettingError`.
 
     The operator of a node should learn of an unusable folder before local training
@@ -37,7 +37,7 @@ def usable(folder: Path, is_used: Callable[[], bool]) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        if is_full(error) or is_used():
+        if is_out_of_space(error) or is_used():
             return
         msg = (
             f"memory: expected a folder for files and locks in {folder}, found: "
@@ -64,7 +64,7 @@ def make_folder(path: Path, *, durable: bool) -> None:
         sync_folder(path.parent)
 
 
-def opened(path: Path) -> BufferedReader:
+def open_regular_file(path: Path) -> BufferedReader:
     """Open a regular file for reading.
 
     Raises

@@ -33,8 +33,8 @@ import numpy as np
 import torch
 
 from fl_lowrank.errors import InputError, WireError
-from fl_lowrank.memory.client import REFERENCE, Memory
-from fl_lowrank.wire.framing import CHECKSUM_SIZE, DTYPES, checked, checksum
+from fl_lowrank.memory.client import REFERENCE, ClientState
+from fl_lowrank.wire.framing import CHECKSUM_SIZE, DTYPES, checksum, verify_checksum
 
 FRAME = struct.Struct("<4sI")
 _MAGIC = b"FLM1"
@@ -43,21 +43,22 @@ _ALIGNMENT = 8
 _MODEL_DTYPES = {str(t).removeprefix("torch."): t for t in DTYPES.values()}
 _FLOATS = {n: _MODEL_DTYPES[n] for n in ("float16", "bfloat16", "float32", "float64")}
 
-#: Fields of a `Memory` that the header stores under the same names.
+#: Fields of a `ClientState` that the header stores under the same names.
 _STATE = ("feedback", "epoch", "seen", "base")
-#: The name of `Memory.error_dropped` in the stored state of all releases.
+#: The name of `ClientState.error_dropped` in the stored state of all releases.
 _ERROR_DROPPED = "gave_up"
-#: Fields of a `Memory` that hold tensors, by their names in the header. A field that is
-#: None is omitted, as in the state of earlier releases.
+#: Fields of a `ClientState` that hold tensors, by their names in the header. A field
+#: that is None is omitted, as in the state of earlier releases.
 _PARTS = {"tensors": "tensors", "before": "before", "codec": "state"}
-#: Header key that locates the tensors of `Memory.before` if they are in another file.
+#: Header key that locates the tensors of `ClientState.before` if they are in another
+#: file.
 _EARLIER = "earlier"
 #: Name, dtype and shape of a tensor.
 Entry: TypeAlias = tuple[str, torch.dtype, list[int]]
 
 
-def to_parts(
-    memory: Memory,
+def serialize_state(
+    memory: ClientState,
     *,
     owner: str = "",
     ident: str = "",
@@ -69,7 +70,7 @@ def to_parts(
 
     ``has_checksum=False`` writes zeros in place of the body's checksum, which is
     sufficient where the transport has its own checksum. If another file already holds
-    the tensors of `Memory.before`, pass that file's ``ident`` as ``earlier``.
+    the tensors of `ClientState.before`, pass that file's ``ident`` as ``earlier``.
 
     Raises
     ------
@@ -107,7 +108,7 @@ def to_parts(
 
 
 @dataclass(frozen=True)
-class Head:
+class Header:
     """The parsed header of stored client state.
 
     Attributes
@@ -116,28 +117,29 @@ class Head:
         Id of the body that the header belongs to.
     owner : str
         Client key; empty in a Context, which belongs to one client.
-    memory : Memory
+    memory : ClientState
         The state without tensors; its pending payload is empty.
     parts : dict
-        Names, dtypes and shapes of the tensors in the body, by field of `Memory`.
+        Names, dtypes and shapes of the tensors in the body, by field of `ClientState`.
     body_size : int
         Number of bytes after the header, including the checksum; 0 without a body.
     earlier : str
-        Id of the file that holds the tensors of `Memory.before`; empty for this file.
+        Id of the file that holds the tensors of `ClientState.before`; empty for this
+        file.
     names : list of str
         Names of the tensors in that file.
     """
 
     ident: str
     owner: str
-    memory: Memory
+    memory: ClientState
     parts: dict[str, list[Entry]]
     body_size: int
     earlier: str = ""
     names: list[str] = field(default_factory=list)
 
 
-def read_head(file: BufferedIOBase) -> Head:
+def read_header(file: BufferedIOBase) -> Header:
     """Read and validate a header, leaving the file positioned at the body."""
     size = file.seek(0, os.SEEK_END)
     file.seek(0)
@@ -150,7 +152,7 @@ def read_head(file: BufferedIOBase) -> Head:
         msg = f"memory: expected a header of {end} bytes, found {size} bytes in total"
         raise WireError(msg)
     data = frame + file.read(end - FRAME.size)
-    checked(data, "memory")
+    verify_checksum(data, "memory")
     try:
         head = _parse_header(json.loads(data[FRAME.size : -CHECKSUM_SIZE]))
     except (AttributeError, KeyError, TypeError, ValueError, RecursionError) as error:
@@ -162,7 +164,7 @@ def read_head(file: BufferedIOBase) -> Head:
     return head
 
 
-def _parse_header(plain: Mapping[str, Any]) -> Head:
+def _parse_header(plain: Mapping[str, Any]) -> Header:
     """Parse the JSON of a header; raise `ValueError` or similar if it is invalid."""
     if plain.get("order", sys.byteorder) != sys.byteorder:
         raise ValueError("expected this machine's byte order, found the opposite")
@@ -200,10 +202,10 @@ def _parse_header(plain: Mapping[str, Any]) -> Head:
     sizes = [prod(shape) * dtype.itemsize for _, dtype, shape in entries]
     filled = sum(size + -size % _ALIGNMENT for size in sizes)
     epoch, base, turn = numbers
-    return Head(
+    return Header(
         plain["ident"],
         plain["owner"],
-        Memory(
+        ClientState(
             fid,
             plain["feedback"],
             epoch,
@@ -219,14 +221,16 @@ def _parse_header(plain: Mapping[str, Any]) -> Head:
     )
 
 
-def read_body(head: Head, file: BufferedIOBase, *, has_checksum: bool = True) -> Memory:
+def read_body(
+    head: Header, file: BufferedIOBase, *, has_checksum: bool = True
+) -> ClientState:
     """Read the body that follows a header; the tensors are views of one buffer."""
     body = np.empty(head.body_size, np.uint8).data
     if file.readinto(body) < len(body):
         msg = f"memory: expected a body of {len(body)} bytes, found a truncated one"
         raise WireError(msg)
     if has_checksum:
-        checked(body, "memory")
+        verify_checksum(body, "memory")
     place = 0
     parts: dict[str, Any] = {}
     for part, entries in head.parts.items():

@@ -14,7 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from fl_lowrank.errors import ProtocolError
-from fl_lowrank.memory.client import Memory
+from fl_lowrank.memory.client import ClientState
 
 from . import locked_files
 from .base import Slot
@@ -59,7 +59,7 @@ class ReferenceSlot(Slot):
             else:
                 self.memory = replace(self.memory, tensors=model.memory.tensors)
 
-    def save(self, memory: Memory) -> None:
+    def save(self, memory: ClientState) -> None:
         """Link to the shared model, writing it if necessary, and save the rest."""
         link = self._link_path(memory)
         shared = link.parent.parent / SHARED
@@ -82,7 +82,7 @@ class ReferenceSlot(Slot):
         with suppress(OSError, ProtocolError), locked_files.locked(shared / LOCK, 0.0):
             _remove_unused(shared)
 
-    def _link_to_shared(self, memory: Memory, link: Path, shared: Path) -> None:
+    def _link_to_shared(self, memory: ClientState, link: Path, shared: Path) -> None:
         """Link to a shared model file; the caller must hold the lock."""
         if link.exists():
             if self.memory is not None and self.memory.base == memory.base:
@@ -95,7 +95,7 @@ class ReferenceSlot(Slot):
         locked_files.make_folder(link.parent, durable=self._durable)
         os.link(shared, link)
 
-    def _link_path(self, memory: Memory) -> Path:
+    def _link_path(self, memory: ClientState) -> Path:
         name = f"{self._fid.hex()}-model-{memory.base:016x}{MEMORY}"
         return self._own.path.with_name(name)
 
@@ -103,9 +103,11 @@ class ReferenceSlot(Slot):
         return FileSlot(path, "", self._fid, self._durable)
 
 
-def _shared_part(memory: Memory) -> Memory:
+def _shared_part(memory: ClientState) -> ClientState:
     """Return the part of a reference that is the same for all clients."""
-    return Memory(memory.fid, memory.feedback, base=memory.base, tensors=memory.tensors)
+    return ClientState(
+        memory.fid, memory.feedback, base=memory.base, tensors=memory.tensors
+    )
 
 
 def _remove_unused(shared: Path) -> None:

@@ -28,7 +28,7 @@ _LOCK_TIMEOUT_SECONDS = 10.0
 MAX_IDLE_SECONDS = 86_400.0
 #: A folder that no process holds is kept for this long, because a simulation that
 #: starts a process for each message has no holder between two messages.
-SPARED_SECONDS = 3_600.0
+ABANDONED_AFTER_SECONDS = 3_600.0
 
 
 class Scratch:
@@ -60,7 +60,9 @@ class Scratch:
         root = user_temp_folder("fl-lowrank") if self._root is None else self._root
         folder = root / fid.hex()
         if folder not in self._held:
-            with locked_files.usable(root, lambda: os.path.isdir(folder)):
+            with locked_files.require_usable_folder(
+                root, lambda: os.path.isdir(folder)
+            ):
                 _make_private(root)
                 if not self._held:
                     atexit.register(self.close)
@@ -129,7 +131,10 @@ def _remove_abandoned(root: Path) -> None:
     for path in root.iterdir():
         if _DISCARDED_FOLDER.fullmatch(path.name):
             shutil.rmtree(path, ignore_errors=True)
-        elif _RUN_FOLDER.fullmatch(path.name) and _idle_seconds(path) > SPARED_SECONDS:
+        elif (
+            _RUN_FOLDER.fullmatch(path.name)
+            and _idle_seconds(path) > ABANDONED_AFTER_SECONDS
+        ):
             _remove_if_unused(path)
 
 

@@ -32,7 +32,7 @@ from ..errors import InputError, WireError
 from .gaps import read_random_gaps, write_random_gaps
 from .numbers import entropy_bits, pack_mask, read_varint, unpack_mask, write_varint
 from .planning import FRAME_BYTES, PATIENCE
-from .rice import MAX_BITS, decode_rice_places, plan_rice
+from .rice import MAX_BITS, decode_rice_indices, plan_rice
 from .symbols import decode_symbols, plan_stream
 
 _MANY_GAPS = 4096  # limit on the distinct gaps that a table can hold
@@ -154,7 +154,7 @@ def decode_index_sets(
     for (universe, count, _), members in alike.items():
         bodies = [sets[i][0][1 + len(write_varint(count)) :] for i in members]
         with suppress(WireError):  # the loop below finds the invalid set
-            rows = decode_rice_places(bodies, count, universe)
+            rows = decode_rice_indices(bodies, count, universe)
             found.update(zip(members, map(torch.from_numpy, rows), strict=True))
     decoded = list[Tensor | WireError]()
     for i, one in enumerate(sets):
@@ -165,7 +165,7 @@ def decode_index_sets(
     return decoded
 
 
-def announced_bytes(data: bytes, universe: int) -> int:
+def decoded_size_bound(data: bytes, universe: int) -> int:
     """Return a bound on the bytes of a decoded set, without decoding it."""
     head = _read_rice_header(data, universe)
     return 8 * (universe if head is None else head[0])
@@ -223,7 +223,7 @@ def _read_gaps(data: bytes, universe: int, form: int) -> NDArray[np.int64]:
             f"count of {count}; the data are corrupted"
         )
     if form == _RICE:
-        rows = decode_rice_places([data[pos:]], count, universe)
+        rows = decode_rice_indices([data[pos:]], count, universe)
         return rows.reshape(-1)
     if form == _RANDOM:
         gaps = read_random_gaps(data[pos:], count, universe)

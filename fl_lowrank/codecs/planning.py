@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from ..sampling import spread
+from ..sampling import spread_indices
 from .numbers import entropy_bits
 from .tables import (
     INT64_MAX,
@@ -51,7 +51,7 @@ class Histogram(NamedTuple):
     outside: NDArray[np.int64]
 
 
-class Planned(NamedTuple):
+class TablePlan(NamedTuple):
     """A frequency table, and the size of the stream in bits without its framing.
 
     ``slots`` holds the slots of the distinct values in the window, followed by those of
@@ -88,7 +88,7 @@ def histogram(values: NDArray[np.integer[Any]], low: int, high: int) -> Histogra
     if size <= MAX_CORE_SIZE:
         offsets = wide - low
         return Histogram(low, np.bincount(offsets, minlength=size), offsets, none)
-    sample = wide[spread(len(wide), _SAMPLE_SIZE)]
+    sample = wide[spread_indices(len(wide), _SAMPLE_SIZE)]
     # Use a value that occurs as the median, so that the window is never empty.
     median = int(np.partition(sample, len(sample) // 2)[len(sample) // 2])
     start = median - MAX_CORE_SIZE // 2
@@ -111,7 +111,7 @@ def _count_bytes(places: NDArray[np.uint8], size: int) -> NDArray[np.int64]:
     return counts
 
 
-def plan(found: Histogram, patience: int = PATIENCE) -> Planned:
+def plan(found: Histogram, patience: int = PATIENCE) -> TablePlan:
     """Choose a core and a precision by their cost on the histogram.
 
     Parameters
@@ -145,7 +145,7 @@ def _weighted_values(
 ) -> tuple[NDArray[np.int64], NDArray[np.float64]]:
     """Return the window's values and at most ``most`` others, with their weights."""
     kinds = np.flatnonzero(found.counts)
-    outside = found.outside[spread(len(found.outside), most)]
+    outside = found.outside[spread_indices(len(found.outside), most)]
     values = np.concatenate([kinds + found.start, outside])
     masses = np.full(len(values), len(found.outside) / max(len(outside), 1))
     masses[: len(kinds)] = found.counts[kinds]
@@ -154,7 +154,7 @@ def _weighted_values(
 
 def _plan_for_core(
     core: tuple[int, int], values: NDArray[np.int64], masses: NDArray[np.float64]
-) -> Planned:
+) -> TablePlan:
     """Find the best count precision for a core, given values and their frequencies."""
     low, high = core
     below = max(low - int(values.min()), 0).bit_length()
@@ -170,7 +170,7 @@ def _plan_for_core(
     costs = coded + table_bits(slots, levels)
     best = int(costs.argmin())
     bits = float(costs[best]) + float(masses @ widths)
-    return Planned(Table(alphabet, slots, levels[best], best), of_values, bits)
+    return TablePlan(Table(alphabet, slots, levels[best], best), of_values, bits)
 
 
 def _candidate_cores(found: Histogram) -> Iterator[tuple[int, int]]:

@@ -132,7 +132,7 @@ def decode_rice(data: bytes, count: int) -> Tensor:
     return torch.from_numpy(high)
 
 
-def decode_rice_places(
+def decode_rice_indices(
     rows: Sequence[bytes], count: int, universe: int
 ) -> NDArray[np.int64]:
     """Decode a batch of Rice-coded gap vectors to sorted indices in one pass.

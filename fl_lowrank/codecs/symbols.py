@@ -34,7 +34,7 @@ from .numbers import (
     write_varint,
     zigzag,
 )
-from .planning import FRAME_BYTES, PATIENCE, Histogram, Planned, histogram, plan
+from .planning import FRAME_BYTES, PATIENCE, Histogram, TablePlan, histogram, plan
 from .tables import INT64_MAX, Entries, Table
 
 _MODE_VARINTS, _MODE_ANS = 65, 66
@@ -237,7 +237,7 @@ def _read_varints(data: bytes, count: int) -> NDArray[np.int64]:
 
 
 def _write_ans(
-    values: NDArray[np.integer[Any]], found: Histogram, planned: Planned
+    values: NDArray[np.integer[Any]], found: Histogram, planned: TablePlan
 ) -> bytes:
     table, slots, _ = planned
     kinds = np.flatnonzero(found.counts)

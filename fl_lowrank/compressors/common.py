@@ -13,7 +13,7 @@ from torch import Tensor
 
 from ..errors import InputError, SettingError, WireError
 from ..numerics.entries import largest_magnitude, working_dtype
-from ..numerics.partial_sums import Addend, Factors, Patched, add_all
+from ..numerics.partial_sums import Addend, Factors, LowRankPlusSparse, add_all
 from ..rng import Rng
 from ..types import Coding, Compressor, Field, Kind, Payload, all_finite
 
@@ -31,7 +31,7 @@ def decode(payload: Payload) -> Tensor:
         If the fields of the payload contradict each other.
     """
     cls = DECODERS[payload.kind]
-    return cls.decode(payload if cls.reads_nested else resolved(payload))
+    return cls.decode(payload if cls.reads_nested else decode_nested_fields(payload))
 
 
 def addend(payload: Payload) -> Addend:
@@ -43,7 +43,7 @@ def addend(payload: Payload) -> Addend:
         If the fields of the payload contradict each other.
     """
     cls = DECODERS[payload.kind]
-    return cls.addend(payload if cls.reads_nested else resolved(payload))
+    return cls.addend(payload if cls.reads_nested else decode_nested_fields(payload))
 
 
 def decode_alone(payload: Payload) -> Tensor:
@@ -53,14 +53,14 @@ def decode_alone(payload: Payload) -> Tensor:
     less memory.
     """
     found = addend(payload)
-    if not isinstance(found, Factors | Patched):
+    if not isinstance(found, Factors | LowRankPlusSparse):
         return decode(payload)
     out = torch.zeros(payload.shape, dtype=working_dtype(payload.dtype))
     add_all([(found, 1.0)], out)
-    return finish(payload, out)
+    return cast_and_reshape(payload, out)
 
 
-def resolved(payload: Payload) -> Payload:
+def decode_nested_fields(payload: Payload) -> Payload:
     """Replace nested payloads by their decoded tensors, which decoders expect."""
     if not any(f.coding == Coding.NESTED for f in payload.fields.values()):
         return payload
@@ -104,14 +104,14 @@ def check_bytes(who: str, number: int) -> None:
         raise SettingError(msg)
 
 
-def need(condition: bool, payload: Payload, what: str) -> None:
+def require_valid(condition: bool, payload: Payload, what: str) -> None:
     """Raise `WireError`, describing the problem as ``what``, unless ``condition``."""
     if not condition:
-        raise fault(payload, what)
+        raise invalid_payload_error(payload, what)
 
 
-def fault(payload: Payload, what: str) -> WireError:
-    """Build the `WireError` that `need` raises.
+def invalid_payload_error(payload: Payload, what: str) -> WireError:
+    """Build the `WireError` that `require_valid` raises.
 
     Hot loops call this directly, so that ``what`` is formatted only on failure.
     """
@@ -122,31 +122,33 @@ def fault(payload: Payload, what: str) -> WireError:
     return WireError(msg)
 
 
-def finish(payload: Payload, flat: Tensor) -> Tensor:
+def cast_and_reshape(payload: Payload, flat: Tensor) -> Tensor:
     """Cast decoded values to the payload's dtype and shape, clipping on overflow.
 
     The input was finite, so clipping to the finite range never increases the error.
     """
-    return settled(payload, flat).reshape(payload.shape)
+    return cast_and_clip(payload, flat).reshape(payload.shape)
 
 
-def settled(payload: Payload, values: Tensor) -> Tensor:
-    """Cast decoded values to the payload's dtype like `finish`, without reshaping."""
+def cast_and_clip(payload: Payload, values: Tensor) -> Tensor:
+    """Cast decoded values like `cast_and_reshape`, but keep their shape."""
     out = values.to(payload.dtype)
     if payload.dtype.is_floating_point and not all_finite(out):
-        need(not bool(out.isnan().any()), payload, "decodes to NaN")
+        require_valid(not bool(out.isnan().any()), payload, "decodes to NaN")
         largest = torch.finfo(payload.dtype).max
         out = out.clamp(-largest, largest)
     return out
 
 
-def check_range(who: str, x: Tensor, factor: float) -> None:
+def check_scaling_overflow(who: str, x: Tensor, factor: float) -> None:
     """Raise `InputError` if ``x * factor`` would overflow the dtype of ``x``."""
     peak = float(largest_magnitude(x.detach()))
-    check_peak(who, peak, x.dtype, factor)
+    check_peak_overflow(who, peak, x.dtype, factor)
 
 
-def check_peak(who: str, peak: float, dtype: torch.dtype, factor: float) -> None:
+def check_peak_overflow(
+    who: str, peak: float, dtype: torch.dtype, factor: float
+) -> None:
     """Raise `InputError` if ``peak * factor`` would overflow ``dtype``."""
     if peak * factor > torch.finfo(dtype).max:
         msg = (
@@ -156,7 +158,7 @@ def check_peak(who: str, peak: float, dtype: torch.dtype, factor: float) -> None
         raise InputError(msg)
 
 
-def narrowed(values: Tensor, dtype: torch.dtype) -> Tensor:
+def cast_if_finite(values: Tensor, dtype: torch.dtype) -> Tensor:
     """Cast values to ``dtype``, or return them unchanged if any would overflow."""
     narrow = values.to(dtype)
     return narrow if all_finite(narrow) else values
@@ -170,11 +172,11 @@ def draw_seed(rng: Rng, purpose: str) -> int:
 def read_seed(payload: Payload) -> int:
     """Read the field ``seed`` of a payload."""
     seed = payload.tensor("seed")
-    need(seed.numel() == 1 and int(seed) >= 0, payload, "no seed")
+    require_valid(seed.numel() == 1 and int(seed) >= 0, payload, "no seed")
     return int(seed)
 
 
-def shift(x: Tensor, exponent: int) -> Tensor:
+def scale_by_power_of_two(x: Tensor, exponent: int) -> Tensor:
     """Multiply by ``2^exponent``, in two steps if the factor itself could overflow."""
     if abs(exponent) < 100:
         return x * 2.0**exponent

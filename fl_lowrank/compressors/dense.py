@@ -28,7 +28,12 @@ from ..types import (
     State,
     check_input,
 )
-from .common import fault, finish, need, shift
+from .common import (
+    cast_and_reshape,
+    invalid_payload_error,
+    require_valid,
+    scale_by_power_of_two,
+)
 
 DENSE = Kind(0, "dense", ("values",), (Coding.RAW,), inner=("values",))
 HALF = Kind(1, "half", ("values", "exponent"), (Coding.RAW, Coding.VARINTS))
@@ -84,8 +89,10 @@ class Identity(Compressor):
     def decode(payload: Payload) -> Tensor:
         """Reshape the values to the payload's shape."""
         values = payload.tensor("values")
-        need(values.numel() == payload.numel, payload, f"{values.numel()} values")
-        return finish(payload, values)
+        require_valid(
+            values.numel() == payload.numel, payload, f"{values.numel()} values"
+        )
+        return cast_and_reshape(payload, values)
 
 
 @dataclass(frozen=True)
@@ -120,7 +127,7 @@ class F16(Compressor):
         work = check_input(self.name, x).reshape(-1).to(torch.float64)
         peak = float(largest_magnitude(work))
         exponent = math.frexp(peak)[1] - 15 if peak > 0.0 else 0
-        half = shift(work, -exponent).to(torch.float16)
+        half = scale_by_power_of_two(work, -exponent).to(torch.float16)
         fields = {
             "values": Field(Coding.RAW, half),
             "exponent": Field(Coding.VARINTS, torch.tensor([exponent])),
@@ -132,12 +139,18 @@ class F16(Compressor):
         """Undo the power-of-two scaling."""
         values, exponent = payload.tensor("values"), payload.tensor("exponent")
         if values.dtype != torch.float16 or values.numel() != payload.numel:
-            raise fault(payload, f"{values.numel()} values of {values.dtype}")
+            raise invalid_payload_error(
+                payload, f"{values.numel()} values of {values.dtype}"
+            )
         if exponent.numel() != 1:
-            raise fault(payload, f"{exponent.numel()} exponents")
+            raise invalid_payload_error(payload, f"{exponent.numel()} exponents")
         power = int(exponent)
         if not -1100 < power < 1024:
-            raise fault(payload, f"exponent {power}")
+            raise invalid_payload_error(payload, f"exponent {power}")
         if payload.dtype == torch.float32 and abs(power) < _EXACT_POWER:
-            return shift(values.to(torch.float32), power).reshape(payload.shape)
-        return finish(payload, shift(values.to(torch.float64), power))
+            return scale_by_power_of_two(values.to(torch.float32), power).reshape(
+                payload.shape
+            )
+        return cast_and_reshape(
+            payload, scale_by_power_of_two(values.to(torch.float64), power)
+        )

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from ..errors import SettingError
 from ..parsing import numbers
-from ..parsing.names import listed
+from ..parsing.names import split_names
 from ..rng import Rng
 from ..topology import Topology, networkx
 
@@ -32,7 +32,7 @@ def periods_of(
     found: list[object]
     found = list(periods) if isinstance(periods, Iterable) else [periods] * n
     if isinstance(periods, str):
-        texts = listed(periods)
+        texts = split_names(periods)
         found = [*texts] * (n if len(texts) == 1 else 1)
     whole = [whole_number(period, 1) for period in found]
     if len(whole) != n or None in whole:
@@ -48,7 +48,7 @@ def whole_number(value: object, least: int) -> int | None:
     """Parse an integer, also from NumPy or a string; None if invalid or too small."""
     try:
         if isinstance(value, str):
-            number = numbers.whole(value)
+            number = numbers.parse_int(value)
         else:
             number = operator.index(cast("SupportsIndex", value))
     except (TypeError, ValueError):

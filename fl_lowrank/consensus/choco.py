@@ -122,7 +122,7 @@ class Choco:
             received = ModelCodec.decode(data, layout_of(update))
             public[i] += torch.cat([q.reshape(-1) for q in received.values()]).to(x)
         mixed, kept = x.clone(), state.rest.clone()
-        rest.gain(
+        rest.add_corrections(
             mixed,
             kept,
             lambda part: self.mixing.flow(public[:, part], active, self.gamma),

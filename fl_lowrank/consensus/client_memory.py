@@ -22,7 +22,7 @@ from torch import Tensor
 
 from ..errors import InputError, WireError
 from ..memory import client as memory_protocol
-from ..memory.client import Memory
+from ..memory.client import ClientState
 from ..model.codec import ModelCodec
 from ..rng import Rng
 from ..types import State
@@ -36,14 +36,17 @@ _MODEL, _REST, _PUBLIC = "model/", "rest/", "public/"
 _LARGEST = 2**53
 
 
-def receive(
-    memory: Memory | None, request: Request, relay_message: RelayMessage, rows: Rows
-) -> Memory | None:
+def apply_request(
+    memory: ClientState | None,
+    request: Request,
+    relay_message: RelayMessage,
+    rows: Rows,
+) -> ClientState | None:
     """Commit or roll back the last message, and apply a pending correction once.
 
     Returns
     -------
-    Memory or None
+    ClientState or None
         The new state. None if the state is lost or does not match the relay's public
         copy, and the relay message has no model to restart from.
 
@@ -54,60 +57,60 @@ def receive(
     WireError
         If the relay message is corrupted.
     """
-    memory = memory_protocol.admit(memory, request)
+    memory = memory_protocol.accept_request(memory, request)
     pending = memory.pending
-    if not memory.tensors or not fits(rows, memory.tensors):
+    if not memory.tensors or not matches_layout(rows, memory.tensors):
         memory = replace(memory, base=0, pending=None)
     elif pending is not None and request.applied == pending[0]:
         try:
-            tensors = settle(rows, memory.tensors, pending[1])
+            tensors = commit_message(rows, memory.tensors, pending[1])
             memory = replace(memory, tensors=tensors, base=pending[0])
         except WireError as error:  # written by an older version
-            memory_protocol.tell_loss("ConsensusMod", error)
+            memory_protocol.log_state_lost("ConsensusMod", error)
             memory = replace(memory, base=0)
     if memory.base != request.applied:
         if not relay_message.model:
             return None
         model = ModelCodec.decode(relay_message.model, rows.whole)
         tracks = request.feedback == TRACKED
-        memory = Memory(
+        memory = ClientState(
             memory.fid,
             memory.feedback,
             seen=memory.seen,
             base=request.applied,
-            tensors=begin(rows, model, tracks=tracks),
+            tensors=initialize_state(rows, model, tracks=tracks),
         )
     if relay_message.flow and memory.epoch != request.epoch:
         flow = ModelCodec.decode(relay_message.flow, rows.flows)
-        tensors = gain(memory.tensors, flow)
+        tensors = add_correction(memory.tensors, flow)
         memory = replace(memory, epoch=request.epoch, tensors=tensors)
     return replace(memory, pending=None)
 
 
-def speak(
-    memory: Memory, request: Request, rows: Rows
-) -> tuple[Memory, int, bytes, bytes]:
+def encode_outgoing_message(
+    memory: ClientState, request: Request, rows: Rows
+) -> tuple[ClientState, int, bytes, bytes]:
     """Encode this client's message to its neighbors, and mark it as pending.
 
     Returns
     -------
-    tuple of Memory, int, bytes and bytes
+    tuple of ClientState, int, bytes and bytes
         The state to save, the message ID, the encoded parameters and the encoded
         statistics.
     """
-    lossy, exact, state = message(
+    lossy, exact, state = encode_model(
         rows,
         memory.tensors,
         ModelCodec(request.codec, reads=request.reads),
         memory.state,
         Rng(request.draws),
     )
-    turn = memory_protocol.new_turn()
+    turn = memory_protocol.new_update_id()
     kept = lossy if request.feedback == TRACKED else b""
     return replace(memory, pending=(turn, kept), state=state), turn, lossy, exact
 
 
-def begin(rows: Rows, model: Mapping[str, Tensor], *, tracks: bool) -> State:
+def initialize_state(rows: Rows, model: Mapping[str, Tensor], *, tracks: bool) -> State:
     """Initialize the client's state tensors from a public copy.
 
     Parameters
@@ -127,7 +130,7 @@ def begin(rows: Rows, model: Mapping[str, Tensor], *, tracks: bool) -> State:
     return state
 
 
-def fits(rows: Rows, state: State) -> bool:
+def matches_layout(rows: Rows, state: State) -> bool:
     """Return whether ``state`` holds a model of this layout."""
     wanted = {_MODEL + n: (t.shape, torch.float64) for n, t in rows.others.items()}
     for name, tensor in rows.mixed.items():
@@ -142,7 +145,7 @@ def model_of(rows: Rows, state: State) -> dict[str, Tensor]:
     return {n: state[_MODEL + n].to(t.dtype) for n, t in rows.layout.items()}
 
 
-def gain(state: State, flow: Mapping[str, Tensor]) -> State:
+def add_correction(state: State, flow: Mapping[str, Tensor]) -> State:
     """Add a correction, clamping running variances that a late one makes negative."""
     after = dict(state)
     for name, x in flow.items():
@@ -153,7 +156,7 @@ def gain(state: State, flow: Mapping[str, Tensor]) -> State:
     return after
 
 
-def train(
+def record_training(
     state: State, before: Mapping[str, Tensor], after: Mapping[str, Tensor]
 ) -> State:
     """Replace the model ``before`` with the trained model ``after``.
@@ -175,7 +178,7 @@ def train(
     return new
 
 
-def message(
+def encode_model(
     rows: Rows, state: State, codec: ModelCodec, memory: State, rng: Rng
 ) -> tuple[bytes, bytes, State]:
     """Encode the model for the neighbors.
@@ -207,7 +210,7 @@ def message(
     return data, lossless_bytes(statistics), memory
 
 
-def settle(rows: Rows, state: State, data: bytes) -> State:
+def commit_message(rows: Rows, state: State, data: bytes) -> State:
     """Add a delivered message to the public copy."""
     if not any(_PUBLIC + name in state for name in rows.parameters):
         return state
@@ -234,4 +237,6 @@ def _total(state: State, name: str) -> Tensor:
 def _store_rounded(
     state: dict[str, Tensor], name: str, exact: Tensor, dtype: torch.dtype
 ) -> None:
-    state[_MODEL + name], state[_REST + name] = rounding_residual.rounded(exact, dtype)
+    state[_MODEL + name], state[_REST + name] = rounding_residual.round_with_residual(
+        exact, dtype
+    )

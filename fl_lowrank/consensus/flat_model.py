@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 import torch
 from torch import Tensor
 
-from ..model.exact_arrays import split_layout
+from ..model.exact_arrays import split_lossy_and_exact
 from ..wire.payloads import Layout, TensorLayout
 from .choco import rows_as_tensors
 
@@ -39,7 +39,7 @@ class Rows:
 
     def __init__(self, layout: Layout, patterns: Iterable[str] = ()) -> None:
         self.layout = dict(layout)
-        self.parameters, exact = split_layout(layout, patterns)
+        self.parameters, exact = split_lossy_and_exact(layout, patterns)
         self.statistics = {n: t for n, t in exact.items() if t.dtype.is_floating_point}
         self.others = {n: t for n, t in exact.items() if n not in self.statistics}
         mixed = (*self.parameters.values(), *self.statistics.values())

@@ -37,7 +37,7 @@ import torch
 from torch import Tensor
 
 from ..errors import ProtocolError, WireError
-from ..memory.client import new_turn
+from ..memory.client import new_update_id
 from ..model.codec import ModelCodec, layout_of
 from ..plugins import needs
 from ..wire import levels
@@ -115,7 +115,7 @@ class Relay:
         self.patterns = tuple(patterns)
         self.rows = Rows(layout_of(initial), patterns)
         self.fid = secrets.token_bytes(16)
-        n, first = flows.topology.num_nodes, new_turn()
+        n, first = flows.topology.num_nodes, new_update_id()
         self.public = self.rows.join(initial).repeat(n, 1)
         self.clients = [RelayedClient(first) for _ in range(n)]
         self.edges = EdgeBytes(flows.topology)
@@ -260,7 +260,7 @@ class Relay:
             flows = self.flows.of(self.public, self.rows.num_parameters, mixing)
             for vertex in topology.vertices_at(mixing).tolist():
                 client = self.clients[vertex]
-                client.flow_id, client.flow = new_turn(), flows[vertex].clone()
+                client.flow_id, client.flow = new_update_id(), flows[vertex].clone()
         self.held = {}
         return mixing
 

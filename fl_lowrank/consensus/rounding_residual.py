@@ -22,7 +22,7 @@ from ..mixing.edge_exchange import slices
 DTYPE = torch.float32
 
 
-def rounded(exact: Tensor, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
+def round_with_residual(exact: Tensor, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
     """Split float64 values into rounded values and their rounding residual.
 
     Parameters
@@ -46,7 +46,7 @@ def total(x: Tensor, rest: Tensor) -> Tensor:
     return x.to(torch.float64, copy=True).add_(rest)
 
 
-def gain(
+def add_corrections(
     x: Tensor, rest: Tensor, flow: Callable[[slice], Tensor], vertices: Tensor
 ) -> None:
     """Add corrections to the models of vertices, in place.
@@ -69,4 +69,4 @@ def gain(
     for columns in slices(x):
         there, kept = x[:, columns], rest[:, columns]
         gained = total(there[some], kept[some]).add_(flow(columns)[some])
-        there[some], kept[some] = rounded(gained, x.dtype)
+        there[some], kept[some] = round_with_residual(gained, x.dtype)

@@ -9,13 +9,13 @@ import torch
 from torch import Tensor
 
 from ..compressors.allocation.waterfill import Waterfill
-from ..compressors.quantization.sparse_dithering import LEAST_ERROR
+from ..compressors.quantization.sparse_dithering import MIN_ERROR
 from ..model.codec import Layout, ModelCodec
-from ..model.exact_arrays import named_by
-from ..model.travel import checked_down
+from ..model.exact_arrays import explicitly_matched
+from ..model.travel import validate_downlink_reconstruction
 from ..rng import Rng
 from ..types import State, Tensors, all_finite
-from ..wire.ways import Way
+from ..wire.ways import ArrayEncoding
 
 #: Largest normalized squared error (NMSE) of the model that a client receives; ordinary
 #: networks stay below 0.01. A delta that would exceed it is encoded again with more
@@ -37,7 +37,7 @@ def difference(model: Tensors, reference: Tensors, layout: Layout) -> dict[str, 
     return change
 
 
-def moved(reference: Tensors, data: bytes, layout: Layout) -> dict[str, Tensor]:
+def apply_delta(reference: Tensors, data: bytes, layout: Layout) -> dict[str, Tensor]:
     """Decode a delta and return the reference with the delta added.
 
     Raises
@@ -53,7 +53,7 @@ def moved(reference: Tensors, data: bytes, layout: Layout) -> dict[str, Tensor]:
 
 
 @dataclass(frozen=True)
-class Change:
+class CompressedDelta:
     """A compressed delta and the model that it reconstructs.
 
     Attributes
@@ -71,10 +71,10 @@ class Change:
     data: bytes
     state: State
     model: dict[str, Tensor]
-    harmed: Mapping[str, Way] = field(default_factory=dict)
+    harmed: Mapping[str, ArrayEncoding] = field(default_factory=dict)
 
 
-def compressed(
+def compress_delta(
     model: Tensors,
     reference: Tensors,
     layout: Layout,
@@ -85,7 +85,7 @@ def compressed(
     relative: Collection[str] = (),
     *,
     checks: bool = True,
-) -> Change | None:
+) -> CompressedDelta | None:
     """Compress the delta from a reference to a model.
 
     An array that a per-layer rule names explicitly is compressed as the rule says, even
@@ -113,11 +113,11 @@ def compressed(
     change = difference(model, reference, layout)
     if not all(map(all_finite, change.values())):
         return None
-    others = layout.keys() - lossless - named_by(codec.patterns, layout)
+    others = layout.keys() - lossless - explicitly_matched(codec.patterns, layout)
     data, after = codec.encode(change, state, rng, lossless, relative)
-    decoded = moved(reference, data, layout)
+    decoded = apply_delta(reference, data, layout)
     if not checks:
-        return Change(data, after, decoded)
+        return CompressedDelta(data, after, decoded)
     size = 0.0 if codec.common is None else _squared_norm(model[n] for n in layout)
 
     def nmse_of(other: Tensors) -> float:
@@ -130,12 +130,14 @@ def compressed(
         # matrix factorization, so later deltas do not correct the error. The new target
         # is therefore below the limit by the same factor as the error was above it.
         nmse = _MAX_MODEL_NMSE**2 / error / nmse_of(reference)
-        finer = Waterfill(nmse=min(max(nmse, LEAST_ERROR), 0.9))
+        finer = Waterfill(nmse=min(max(nmse, MIN_ERROR), 0.9))
         codec = ModelCodec(finer, reads=codec.reads)
         data, after = codec.encode(change, state, rng, lossless, relative)
-        decoded = moved(reference, data, layout)
+        decoded = apply_delta(reference, data, layout)
     arrays = ({name: x[name].numpy() for name in others} for x in (model, decoded))
-    return Change(data, after, decoded, checked_down(*arrays))
+    return CompressedDelta(
+        data, after, decoded, validate_downlink_reconstruction(*arrays)
+    )
 
 
 def _squared_norm(tensors: Iterable[Tensor]) -> float:

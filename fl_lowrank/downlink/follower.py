@@ -15,34 +15,34 @@ import torch
 from torch import Tensor
 
 from ..errors import ProtocolError, WireError
-from ..memory.client import REFERENCE, Memory
+from ..memory.client import REFERENCE, ClientState
 from ..model.codec import Layout, layout_of
-from ..model.exact_arrays import split_layout
+from ..model.exact_arrays import split_lossy_and_exact
 from ..model.exact_coding import decode_exact
 from ..types import State, Tensors
 from ..wire.payloads import TensorLayout
 from ..wire.requests import Request
-from .change import moved
+from .change import apply_delta
 from .message import Broadcast
-from .shared_model import ZERO_MODEL, fingerprint, followed
+from .shared_model import ZERO_MODEL, apply_links, fingerprint
 
 #: Prefix of exact arrays in the state of a stored reference.
 _EXACT = "exact/"
 
 
-def follow(
-    memory: Memory | None,
+def apply_broadcast(
+    memory: ClientState | None,
     request: Request,
     sent: Broadcast,
     whole: dict[str, Tensor],
     notes: State,
     initial: Callable[[], Tensors] = dict,
-) -> tuple[Memory, dict[str, Tensor]]:
+) -> tuple[ClientState, dict[str, Tensor]]:
     """Advance the client's reference to the server's and reconstruct the model.
 
     Parameters
     ----------
-    memory : Memory, optional
+    memory : ClientState, optional
         The stored state that holds the reference, if there is one.
     request : Request
         Its patterns select the exact arrays.
@@ -58,7 +58,7 @@ def follow(
 
     Returns
     -------
-    tuple of Memory and dict
+    tuple of ClientState and dict
         The state, which must be saved if it is a new object, and the model.
 
     Raises
@@ -75,9 +75,9 @@ def follow(
         own = {} if base == ZERO_MODEL else initial()
         tensors = {n: _or_zeros(t, own.get(n)) for n, t in sent.manifest.new.items()}
         before = replace(before, base=base, tensors=tensors, state={})
-    model = whole if sent.is_whole else _with_exact_arrays(before)
-    lossy, exact = split_layout(layout_of(model), request.exact)
-    if sent.is_whole:
+    model = whole if sent.is_uncompressed else _with_exact_arrays(before)
+    lossy, exact = split_lossy_and_exact(layout_of(model), request.exact)
+    if sent.is_uncompressed:
         computed = fingerprint({name: model[name] for name in lossy})
         if computed != sent.reference:
             msg = (
@@ -90,8 +90,8 @@ def follow(
         same, bits = sent.manifest.unchanged, sent.manifest.bits
         changed = {n: t for n, t in exact.items() if n not in same}
         model |= decode_exact(sent.exact, changed, bits)
-    reconstructed = model | moved(model, sent.rest, lossy) if sent.rest else model
-    is_new = sent.is_whole or begins
+    reconstructed = model | apply_delta(model, sent.rest, lossy) if sent.rest else model
+    is_new = sent.is_uncompressed or begins
     if before.base == sent.reference and not is_new:
         return before, reconstructed
     # Clients with the same reference share one file, regardless of when they joined.
@@ -108,7 +108,7 @@ def follow(
     ), reconstructed
 
 
-def _with_exact_arrays(memory: Memory) -> dict[str, Tensor]:
+def _with_exact_arrays(memory: ClientState) -> dict[str, Tensor]:
     """Return a stored reference together with its exact arrays."""
     return {n: memory.state.get(_EXACT + n, x) for n, x in memory.tensors.items()}
 
@@ -120,10 +120,10 @@ def _or_zeros(layout: TensorLayout, tensor: Tensor | None) -> Tensor:
     return tensor
 
 
-def _stored_reference(memory: Memory | None, request: Request) -> Memory:
+def _stored_reference(memory: ClientState | None, request: Request) -> ClientState:
     """Return this run's stored reference, or an empty one; reject a stale request."""
     if memory is None or (memory.fid, memory.feedback) != (request.fid, REFERENCE):
-        return Memory(request.fid, REFERENCE)
+        return ClientState(request.fid, REFERENCE)
     if request.ticket < memory.seen:
         msg = (
             f"request {request.ticket} is older than request {memory.seen}, which has "
@@ -134,7 +134,7 @@ def _stored_reference(memory: Memory | None, request: Request) -> Memory:
 
 
 def _advance_reference(
-    before: Memory, sent: Broadcast, layout: Layout, whole: Tensors | None
+    before: ClientState, sent: Broadcast, layout: Layout, whole: Tensors | None
 ) -> dict[str, Tensor]:
     """Advance the stored reference to the server's."""
     if not before.base and not sent.manifest.new:
@@ -144,4 +144,4 @@ def _advance_reference(
         )
         raise ProtocolError(msg)
     held = {name: before.tensors[name] for name in layout}
-    return followed(held, before.base, sent.links, sent.reference, layout, whole)
+    return apply_links(held, before.base, sent.links, sent.reference, layout, whole)

@@ -15,7 +15,7 @@ from typing import Any
 from ..errors import log
 from ..types import Tensors
 from ..wire.payloads import layout_of, num_bytes
-from .shared_model import LEAST_BYTES, START_RATIO, ReferenceChain, fingerprints
+from .shared_model import MIN_MODEL_BYTES, START_RATIO, ReferenceChain, fingerprints
 
 _DIFFERS = (
     "Compressed: %s has different initial arrays from the server. %s of %s differ, "
@@ -47,7 +47,9 @@ class InitialModel:
         """Fingerprint the initial model if any client has its own initial arrays."""
         return cls(fingerprints(model) if any(own) else {})
 
-    def is_known(self, model: Tensors, own: Sequence[Collection[int]]) -> bool:
+    def is_held_by_clients(
+        self, model: Tensors, own: Sequence[Collection[int]]
+    ) -> bool:
         """Whether clients have enough of the model to use it as the first reference.
 
         Otherwise all clients start from an approximation, which costs at most
@@ -64,7 +66,7 @@ class InitialModel:
         missing_bytes = sum(_size(model, self._differing_names(has)) for has in own)
         return bool(self.arrays) and missing_bytes <= START_RATIO * size
 
-    def missing(
+    def missing_arrays(
         self, client: str, own: Collection[int], chain: ReferenceChain
     ) -> frozenset[str] | None:
         """Return the names of the arrays that a client needs in addition to its own.
@@ -72,7 +74,7 @@ class InitialModel:
         Return None if the client must be sent the complete model. The first client
         whose arrays differ is logged.
         """
-        if not self.arrays or not own or chain.num_bytes < LEAST_BYTES:
+        if not self.arrays or not own or chain.num_bytes < MIN_MODEL_BYTES:
             return None
         other = self._differing_names(own)
         if other and not self._has_logged:
@@ -80,7 +82,7 @@ class InitialModel:
             size = _size(chain.tensors, other) / 1e6
             counts = len(other), len(self.arrays)
             log(WARNING, _DIFFERS, client, *counts, min(other), size)
-        links = chain.since(self.reference) if self.reference else None
+        links = chain.links_since(self.reference) if self.reference else None
         if links is None:
             return None
         needed = _size(chain.tensors, other) + sum(len(link.data) for link in links)
@@ -89,7 +91,7 @@ class InitialModel:
     def _differing_names(self, own: Collection[int]) -> frozenset[str]:
         return frozenset(name for name, x in self.arrays.items() if x not in own)
 
-    def plain(self) -> list[Any]:
+    def checkpoint_state(self) -> list[Any]:
         """Return the state for a checkpoint."""
         return [dict(self.arrays), self.reference]
 

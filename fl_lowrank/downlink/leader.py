@@ -14,9 +14,9 @@ from torch import Tensor
 
 from ..errors import WireError, log
 from ..model.codec import Layout, ModelCodec, layout_of
-from ..model.exact_arrays import named_by, split_layout
+from ..model.exact_arrays import explicitly_matched, split_lossy_and_exact
 from ..model.exact_coding import encode_exact
-from ..model.travel import Reports, lossless_down
+from ..model.travel import LosslessReports, select_lossless_downlink_arrays
 from ..parsing.scheduled import Scheduled
 from ..rng import Rng, stream
 from ..types import State, Tensors, all_finite
@@ -24,7 +24,7 @@ from ..wire import levels
 from ..wire.framing import open_sealed
 from ..wire.manifest import Manifest, Record
 from ..wire.payloads import TensorLayout, num_bytes
-from .change import compressed, difference
+from .change import compress_delta, difference
 from .initial import InitialModel
 from .lineage import Lineage
 from .message import Broadcast, Link
@@ -49,18 +49,18 @@ class ModelMessage:
         A packed `Broadcast`.
     reference : int
         Fingerprint of the reference that a client holds after this message.
-    beside : Mapping
+    uncompressed_arrays : Mapping
         Uncompressed arrays that accompany ``data``: the complete model for clients
         without a usable reference, or the arrays that differ from the client's own
         initial arrays.
-    is_whole : bool
+    is_uncompressed : bool
         Whether ``beside`` is the complete model.
     """
 
     data: bytes
     reference: int
-    beside: Tensors = field(default_factory=dict)
-    is_whole: bool = False
+    uncompressed_arrays: Tensors = field(default_factory=dict)
+    is_uncompressed: bool = False
 
 
 @dataclass
@@ -106,7 +106,7 @@ class Downlink:
         detection.
     slopes : Mapping
         Only used in runs that started with release 0.5; see `older.given_models`.
-    why_whole : str
+    why_uncompressed : str
         Why the last model bypasses the reference and is sent uncompressed: ``"turns"``
         if it does not descend from the previous model, ``"lossless"`` if most of its
         bytes must be lossless. Empty if the model is compressed.
@@ -131,7 +131,7 @@ class Downlink:
         created. All clients already have these arrays.
     reads : int
         Lowest protocol version of all recipients so far; see `ModelCodec`.
-    whole : bool
+    force_lossless : bool
         Whether models are currently sent losslessly, regardless of the compressor.
     records : tuple of Record
         The message's ArrayRecords, if there are several.
@@ -157,14 +157,14 @@ class Downlink:
     state: State = field(default_factory=dict)
     constant: dict[str, int] = field(default_factory=dict)
     reads: int = levels.NEWEST
-    whole: bool = False
+    force_lossless: bool = False
     pairs: frozenset[str] = frozenset()
     records: tuple[Record, ...] = ()
     initial: InitialModel = field(default_factory=InitialModel)
     checks: bool = True
     slopes: Mapping[str, float] = field(default_factory=dict)
-    why_whole: str = ""
-    _reports: Reports = field(default_factory=Reports)
+    why_uncompressed: str = ""
+    _reports: LosslessReports = field(default_factory=LosslessReports)
     _lineage: Lineage = field(default_factory=Lineage)
     _layout: list[tuple[str, TensorLayout]] = field(default_factory=list)
     _sent: dict[object, ModelMessage] = field(default_factory=dict)
@@ -172,10 +172,10 @@ class Downlink:
     #: Reference of each client's last message, and whether that was uncompressed.
     _unanswered: dict[str, tuple[int, bool]] = field(default_factory=dict)
 
-    def plain(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
         chain = self.chain
-        self.lossless |= self._reports.agreed()  # include pending reports
+        self.lossless |= self._reports.pop_majority()  # include pending reports
         links = (
             [] if chain is None else [[k.before, _array(k.data)] for k in chain.links]
         )
@@ -184,8 +184,8 @@ class Downlink:
             "tensors": None if chain is None else chain.tensors,
             "links": links,
             "step": _array(self.rest),
-            "number": -1 if self.why_whole else self.number,
-            "model": 0 if self.why_whole else self.model,
+            "number": -1 if self.why_uncompressed else self.number,
+            "model": 0 if self.why_uncompressed else self.model,
             "lossless": sorted(self.lossless),
             "uneven": sorted(self.uneven),
             "judges": self.checks,
@@ -196,11 +196,11 @@ class Downlink:
             "refusals": self.refusals,
             "state": self.state,
             "constant": self.constant,
-            "initial": self.initial.plain(),
+            "initial": self.initial.checkpoint_state(),
         }
 
-    def resume(self, plain: Mapping[str, Any]) -> None:
-        """Restore the state that `plain` returned, unless ``exact`` has changed.
+    def load_state_dict(self, plain: Mapping[str, Any]) -> None:
+        """Restore the state that `state_dict` returned, unless ``exact`` has changed.
 
         If this release cannot read the stored deltas of an older one, they are dropped,
         and clients that would need them receive the uncompressed model.
@@ -223,8 +223,8 @@ class Downlink:
         if plain["tensors"] is not None:
             self.chain = ReferenceChain(plain["tensors"], links)
 
-    def begin(self, model: int, read: Callable[[], dict[str, Tensor]]) -> str:
-        """Inspect a model before it is sent, and return `why_whole`.
+    def inspect_model(self, model: int, read: Callable[[], dict[str, Tensor]]) -> str:
+        """Inspect a model before it is sent, and return `why_uncompressed`.
 
         Parameters
         ----------
@@ -241,18 +241,20 @@ class Downlink:
                 return ""
             tensors = read()
             layout = layout_of(tensors)
-            lossy, _ = split_layout(layout, self.exact)
-            self.lossless |= self._reports.agreed()
+            lossy, _ = split_lossy_and_exact(layout, self.exact)
+            self.lossless |= self._reports.pop_majority()
             if self.chain is not None:  # initial weights may be an identity matrix
                 arrays = {name: tensors[name].numpy() for name in lossy}
-                self.lossless.update(lossless_down(arrays, is_first=False))
-            ruled = named_by(ModelCodec(self.codec.texts[-1]).patterns, lossy)
+                self.lossless.update(
+                    select_lossless_downlink_arrays(arrays, is_first=False)
+                )
+            ruled = explicitly_matched(ModelCodec(self.codec.texts[-1]).patterns, lossy)
             own = {n: t for n, t in lossy.items() if n in self.lossless - ruled}
             self._lineage.add(tensors)
-            self.why_whole = "" if self._lineage.is_followed else "turns"
+            self.why_uncompressed = "" if self._lineage.is_followed else "turns"
             if 2 * num_bytes(own) >= num_bytes(layout):
-                self.why_whole = "lossless"
-        return self.why_whole
+                self.why_uncompressed = "lossless"
+        return self.why_uncompressed
 
     def send(
         self,
@@ -294,14 +296,18 @@ class Downlink:
         for client, level in clients.items():
             held, missing = self.held.get(client, 0), None
             if not held and client not in self.refusals:
-                missing = self.initial.missing(client, having.get(client, ()), chain)
+                missing = self.initial.missing_arrays(
+                    client, having.get(client, ()), chain
+                )
                 held = 0 if missing is None else self.initial.reference
-            links = chain.since(held) if held or level >= levels.ZERO_MODEL else None
+            links = (
+                chain.links_since(held) if held or level >= levels.ZERO_MODEL else None
+            )
             if self.refusals.get(client, 0) >= MAX_REFUSALS:
                 links = None
             reads_manifests = level >= levels.MANIFESTS
             message = self._build_message(chain, read, links, reads_manifests, missing)
-            self._unanswered[client] = message.reference, message.is_whole
+            self._unanswered[client] = message.reference, message.is_uncompressed
             sent.append(message)
         return sent
 
@@ -313,21 +319,21 @@ class Downlink:
             if self.chain is not None:
                 self.chain.links.clear()
 
-    def learn(self, reply: Manifest) -> None:
+    def record_encodings(self, reply: Manifest) -> None:
         """Record which arrays must be lossless according to a reply."""
         if self.checks:
             self._reports.add(
                 reply.ways, () if self.chain is None else self.chain.tensors
             )
 
-    def heard(self, client: str) -> None:
+    def record_reply(self, client: str) -> None:
         """Record that a client has replied, and thus holds the reference last sent."""
         if client in self._unanswered:
             self.held[client], was_whole = self._unanswered.pop(client)
             if not was_whole:
                 self.refusals.pop(client, None)
 
-    def refused(self, client: str) -> bool:
+    def record_rejection(self, client: str) -> bool:
         """Record a rejected message; return whether an uncompressed one will help."""
         _, was_whole = self._unanswered.pop(client, (0, True))
         self.held.pop(client, None)
@@ -352,14 +358,14 @@ class Downlink:
         self._sent.clear()
         # After a resume, only the layout of the compressed arrays is known.
         before, self._layout = self._layout, [*layout_of(tensors).items()]
-        if self.whole:
+        if self.force_lossless:
             self._start_chain(ReferenceChain(model), exact_fingerprints)
             return
         chain = self.chain
         prefixes = [record.prefix for record in self.records if record.prefix]
         text = self.codec.at(number + 1)
         codec = ModelCodec(text, reads=self.reads, apart=prefixes)
-        ruled = named_by(codec.patterns, lossy)
+        ruled = explicitly_matched(codec.patterns, lossy)
         lossless_names = {
             n for n in self.lossless & lossy.keys() if all_finite(model[n])
         }
@@ -375,12 +381,14 @@ class Downlink:
             or [*layout_of(chain.tensors).items()] != [*layout_of(model).items()]
         ):
             initial = InitialModel.of(model, own)
-            is_known = codec.is_lossless or initial.is_known(model, own)
+            is_known = codec.is_lossless or initial.is_held_by_clients(model, own)
             # Only the first reference is lossy. Otherwise its error would recur when
             # the server alternates between models with different layouts.
             is_first = chain is None and not is_known
             chain = (
-                ReferenceChain.near(tracked, lossy, self.reads) if is_first else None
+                ReferenceChain.approximating(tracked, lossy, self.reads)
+                if is_first
+                else None
             )
             if chain is None or not chain.links:
                 chain = ReferenceChain(model)
@@ -394,7 +402,7 @@ class Downlink:
             return
         moves = num_absent <= CATCH_UP_RATIO * self.asked
         moves = moves or any(bool(chain.tensors[name].any()) for name in lossless_names)
-        change = compressed(
+        change = compress_delta(
             tracked if moves else model,
             chain.tensors,
             lossy,
@@ -418,7 +426,7 @@ class Downlink:
         if not moves:
             self.rest = change.data
             return
-        chain.move(change.data, change.model)
+        chain.advance(change.data, change.model)
         self.rest = _encode_lossless_delta(model, chain.tensors, lossy, lossless_names)
         self.asked = 0
         known = {chain.end, *(link.before for link in chain.links)}
@@ -437,7 +445,7 @@ class Downlink:
         self, tensors: dict[str, Tensor]
     ) -> tuple[dict[str, Tensor], Layout, dict[str, Tensor]]:
         """Return the lossy arrays, their payload layout, and the exact arrays."""
-        lossy, exact = split_layout(layout_of(tensors), self.exact)
+        lossy, exact = split_lossy_and_exact(layout_of(tensors), self.exact)
         return {k: tensors[k] for k in lossy}, lossy, {k: tensors[k] for k in exact}
 
     def _build_message(
@@ -461,7 +469,9 @@ class Downlink:
             beside = {name: chain.tensors[name] for name in missing or ()}
             sent = Broadcast(chain.end, chain.num_bytes, rest=self.rest)
             if links is None:
-                sent = replace(sent, is_whole=True, manifest=Manifest(self.records))
+                sent = replace(
+                    sent, is_uncompressed=True, manifest=Manifest(self.records)
+                )
                 beside = chain.tensors | exact_arrays
             else:
                 begins = bool(links) and links[0].before == ZERO_MODEL
@@ -478,7 +488,7 @@ class Downlink:
                 manifest = Manifest(self.records, new, same, bits=bits, complex=pairs)
                 sent = replace(sent, links=links, exact=data, manifest=manifest)
             self._sent[key] = ModelMessage(
-                sent.pack(), chain.end, beside, sent.is_whole
+                sent.pack(), chain.end, beside, sent.is_uncompressed
             )
         return self._sent[key]
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from ..model.codec import layout_of
-from ..sampling import Entries, sample
+from ..sampling import Entries, sample_entries
 from ..types import Tensors
 from ..wire.payloads import TensorLayout
 
@@ -56,7 +56,7 @@ class Lineage:
     def add(self, model: Tensors) -> None:
         """Record a model that is about to be sent, and decide whether to track it."""
         layout = [*layout_of(model).items()]
-        parts = [sample(x.numpy()) for x in model.values()]
+        parts = [sample_entries(x.numpy()) for x in model.values()]
         entries = np.nan_to_num(np.concatenate([np.empty(0), *parts]))
         comparable = [sent for sent in self._history if sent.layout == layout]
         reference = next((s for s in reversed(self._history) if s.is_followed), None)

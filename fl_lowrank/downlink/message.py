@@ -66,7 +66,7 @@ class Broadcast:
         Fingerprint of the reference after all links.
     model_bytes : int
         Size of the model, from which a client decides where to store the reference.
-    is_whole : bool
+    is_uncompressed : bool
         Whether the reference accompanies the message as uncompressed arrays. There are
         no links in that case.
     links : tuple of Link
@@ -79,7 +79,7 @@ class Broadcast:
 
     reference: int
     model_bytes: int
-    is_whole: bool = False
+    is_uncompressed: bool = False
     links: tuple[Link, ...] = ()
     rest: bytes = b""
     exact: bytes = b""
@@ -87,9 +87,11 @@ class Broadcast:
 
     def pack(self) -> bytes:
         """Serialize the header, its checksum and the payloads."""
-        exact = self.manifest.framed() + self.exact if self.manifest else self.exact
+        exact = (
+            self.manifest.pack_framed() + self.exact if self.manifest else self.exact
+        )
         header = _HEADER.pack(
-            int(self.is_whole) | _HAS_MANIFEST * bool(self.manifest),
+            int(self.is_uncompressed) | _HAS_MANIFEST * bool(self.manifest),
             self.reference,
             self.model_bytes,
             len(self.links),
@@ -129,7 +131,7 @@ class Broadcast:
         reader.finish()
         manifest = Manifest()
         if flags & _HAS_MANIFEST:
-            manifest, after = Manifest.split(exact_data)
+            manifest, after = Manifest.unpack_framed(exact_data)
             exact_data = bytes(after)
         return Broadcast(
             reference, model_bytes, is_whole, links, change, exact_data, manifest

@@ -24,11 +24,11 @@ from torch import Tensor
 from ..errors import ProtocolError
 from ..model.array_kinds import has_one_sign
 from ..model.codec import Layout, ModelCodec
-from ..model.travel import lossless_down
+from ..model.travel import select_lossless_downlink_arrays
 from ..rng import Rng
 from ..types import Tensors
 from ..wire.payloads import layout_of, num_bytes
-from .change import compressed, moved
+from .change import apply_delta, compress_delta
 from .message import MAX_LINKS, Link
 
 #: Fingerprint that stands for an all-zero reference, which need not be sent.
@@ -38,7 +38,7 @@ START = "ecsq(nmse=0.0005)"
 #: Upper bound on the size of the compressed initial model, as a fraction of its bytes.
 START_RATIO = 0.2
 #: Smaller models are sent uncompressed, because their metadata would cost as much.
-LEAST_BYTES = 1 << 14
+MIN_MODEL_BYTES = 1 << 14
 
 
 def fingerprint(tensors: Tensors) -> int:
@@ -58,7 +58,7 @@ def fingerprints(tensors: Tensors) -> dict[str, int]:
     return {name: fingerprint({name: x}) for name, x in tensors.items()}
 
 
-def followed(
+def apply_links(
     reference: Tensors,
     held: int,
     links: Sequence[Link],
@@ -103,7 +103,7 @@ def followed(
     start = len(chain) - 1 - chain[::-1].index(held)
     tensors = dict(reference)
     for link in links[start:]:
-        tensors = moved(tensors, link.data, layout)
+        tensors = apply_delta(tensors, link.data, layout)
     tensors |= whole or {}
     is_new = start < len(links) or whole is not None
     if is_new and (computed := fingerprint(tensors)) != end:
@@ -139,29 +139,29 @@ class ReferenceChain:
         self.end = fingerprint(self.tensors)
 
     @classmethod
-    def near(
+    def approximating(
         cls, model: dict[str, Tensor], layout: Layout, reads: int
     ) -> ReferenceChain:
         """Start a chain with a delta from zero that approximates the model.
 
         The delta takes about a fifth of the model's bytes. The model itself becomes the
-        reference if it is small (see `LEAST_BYTES`) or has non-finite values. For
+        reference if it is small (see `MIN_MODEL_BYTES`) or has non-finite values. For
         ``reads``, see `ModelCodec`.
         """
-        if num_bytes(layout_of(model)) < LEAST_BYTES:
+        if num_bytes(layout_of(model)) < MIN_MODEL_BYTES:
             return cls(model)
         zeros = {name: torch.zeros_like(x) for name, x in model.items()}
         arrays = {name: model[name].numpy() for name in layout}
-        lossless = list(lossless_down(arrays, is_first=True))
+        lossless = list(select_lossless_downlink_arrays(arrays, is_first=True))
         codec = ModelCodec(START, reads=reads)
-        change = compressed(model, zeros, layout, codec, {}, Rng(0), lossless)
+        change = compress_delta(model, zeros, layout, codec, {}, Rng(0), lossless)
         if change is None:
             return cls(model)
         # Clients would report an array that lost its other sign as clamped at zero.
         signed = [name for name in arrays if not has_one_sign(arrays[name])]
         if lost := [n for n in signed if has_one_sign(change.model[n].numpy())]:
             lossless += lost
-            change = compressed(model, zeros, layout, codec, {}, Rng(0), lossless)
+            change = compress_delta(model, zeros, layout, codec, {}, Rng(0), lossless)
             assert change is not None  # the same finite values as before
         return cls(change.model, [Link(ZERO_MODEL, change.data)])
 
@@ -170,7 +170,7 @@ class ReferenceChain:
         """Uncompressed size of the reference."""
         return num_bytes(layout_of(self.tensors))
 
-    def move(self, data: bytes, tensors: dict[str, Tensor]) -> None:
+    def advance(self, data: bytes, tensors: dict[str, Tensor]) -> None:
         """Advance the reference to ``tensors``; keep the delta for absent clients."""
         end = fingerprint(tensors)
         if end == self.end:
@@ -184,7 +184,7 @@ class ReferenceChain:
                 del self.links[: place + 1]
                 return
 
-    def since(self, held: int) -> tuple[Link, ...] | None:
+    def links_since(self, held: int) -> tuple[Link, ...] | None:
         """Return the links from an earlier reference, or None if it is unknown."""
         if held == self.end:
             return ()

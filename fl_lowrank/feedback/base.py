@@ -291,7 +291,7 @@ class EF(Feedback):
 
     def refusal(self, guarantee: Guarantee) -> str | None:
         """Reject compressors whose error can be as large as their input."""
-        return refuse_expanding(guarantee)
+        return reason_to_reject_expanding(guarantee)
 
     def fitted(self, guarantee: Guarantee) -> EF:
         """Fill in the default of ``ahead``."""
@@ -325,7 +325,7 @@ def check_pair(feedback: Feedback, guarantee: Guarantee, what: str) -> None:
         raise SettingError(msg)
 
 
-def refuse_expanding(guarantee: Guarantee) -> str | None:
+def reason_to_reject_expanding(guarantee: Guarantee) -> str | None:
     """Return why a compressor would make the residual grow, or None."""
     match guarantee:
         case Unbiased() if guarantee.expands:
@@ -341,7 +341,7 @@ def refuse_expanding(guarantee: Guarantee) -> str | None:
     return None
 
 
-def variance_of(guarantee: Guarantee) -> float | None:
+def relative_variance_of(guarantee: Guarantee) -> float | None:
     """Return omega of an unbiased compressor, or None for a biased one."""
     match guarantee:
         case Exact():
@@ -351,9 +351,9 @@ def variance_of(guarantee: Guarantee) -> float | None:
     return None
 
 
-def refuse_biased(guarantee: Guarantee) -> str | None:
+def reason_to_reject_biased(guarantee: Guarantee) -> str | None:
     """Return why a biased compressor is rejected, or None if it is unbiased."""
-    if variance_of(guarantee) is not None:
+    if relative_variance_of(guarantee) is not None:
         return None
     found = guarantee.reason if isinstance(guarantee, NoGuarantee) else str(guarantee)
     return (

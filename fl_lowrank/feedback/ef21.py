@@ -10,7 +10,7 @@ from torch import Tensor
 
 from ..errors import SettingError
 from ..types import Guarantee
-from .base import Feedback, Tensors, refuse_expanding
+from .base import Feedback, Tensors, reason_to_reject_expanding
 
 
 class Tracking(Feedback):
@@ -77,7 +77,7 @@ class EF21(Tracking):
 
     def refusal(self, guarantee: Guarantee) -> str | None:
         """Reject compressors whose error can be as large as their input."""
-        return refuse_expanding(guarantee)
+        return reason_to_reject_expanding(guarantee)
 
 
 @dataclass(frozen=True)
@@ -122,20 +122,23 @@ class EF21SGDM(EF21):
         self, memory: Tensors, update: Tensors
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Compress the moving average minus the shared estimate."""
-        shared, mean = slot(memory, "", update), slot(memory, "mean/", update)
+        shared, mean = (
+            extract_slot(memory, "", update),
+            extract_slot(memory, "mean/", update),
+        )
         if any(bool(v.any()) for v in mean.values()):
             mean = {k: v + self.momentum * (update[k] - v) for k, v in mean.items()}
         else:
             mean = dict(update)  # the average starts at the first update
-        pending = joined({"": shared, "mean/": mean})
+        pending = join_slots({"": shared, "mean/": mean})
         return pending, {k: v - shared[k] for k, v in mean.items()}
 
 
-def slot(memory: Tensors, name: str, like: Tensors) -> dict[str, Tensor]:
+def extract_slot(memory: Tensors, name: str, like: Tensors) -> dict[str, Tensor]:
     """Extract the tensors with one prefix from a state, keyed as in ``like``."""
     return {k: memory[name + k] for k in like}
 
 
-def joined(slots: Mapping[str, Tensors]) -> dict[str, Tensor]:
+def join_slots(slots: Mapping[str, Tensors]) -> dict[str, Tensor]:
     """Merge groups of tensors into one state, prefixing their keys."""
     return {name + k: v for name, part in slots.items() for k, v in part.items()}

@@ -8,8 +8,8 @@ from typing import ClassVar
 from torch import Tensor
 
 from ..types import Guarantee
-from .base import Tensors, refuse_expanding
-from .ef21 import joined, slot
+from .base import Tensors, reason_to_reject_expanding
+from .ef21 import extract_slot, join_slots
 from .variance import Diana
 
 
@@ -52,17 +52,23 @@ class EFDiana(Diana):
         self, memory: Tensors, update: Tensors
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Compress the residual plus the update, minus the shift."""
-        shift, error = slot(memory, "", update), slot(memory, "error/", update)
+        shift, error = (
+            extract_slot(memory, "", update),
+            extract_slot(memory, "error/", update),
+        )
         total = {k: u + error[k] for k, u in update.items()}
         to_send = {k: v - shift[k] for k, v in total.items()}
-        return joined({"": shift, "error/": total}), to_send
+        return join_slots({"": shift, "error/": total}), to_send
 
     def after(self, memory: Tensors, sent: Tensors) -> dict[str, Tensor]:
         """Subtract shift and message from the residual, and update the shift."""
-        shift, total = slot(memory, "", sent), slot(memory, "error/", sent)
+        shift, total = (
+            extract_slot(memory, "", sent),
+            extract_slot(memory, "error/", sent),
+        )
         error = {k: v - shift[k] - sent[k].to(v) for k, v in total.items()}
-        return joined({"": self.moved(shift, sent), "error/": error})
+        return join_slots({"": self.moved(shift, sent), "error/": error})
 
     def refusal(self, guarantee: Guarantee) -> str | None:
         """Reject compressors whose error can be as large as their input."""
-        return refuse_expanding(guarantee)
+        return reason_to_reject_expanding(guarantee)

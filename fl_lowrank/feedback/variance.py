@@ -9,8 +9,8 @@ from torch import Tensor
 
 from ..errors import SettingError
 from ..types import Guarantee
-from .base import Feedback, Tensors, refuse_biased, variance_of
-from .ef21 import Tracking, joined, slot
+from .base import Feedback, Tensors, reason_to_reject_biased, relative_variance_of
+from .ef21 import Tracking, extract_slot, join_slots
 
 
 def _check_rate(who: str, rate: float | None) -> None:
@@ -68,7 +68,7 @@ class Diana(Feedback):
 
     def fitted(self, guarantee: Guarantee) -> Diana:
         """Derive the default rate from the compressor's variance."""
-        omega = variance_of(guarantee)
+        omega = relative_variance_of(guarantee)
         if self.rate is not None or omega is None:
             return self
         return replace(self, rate=1.0 / (1.0 + omega))
@@ -99,7 +99,7 @@ class Diana(Feedback):
 
     def refusal(self, guarantee: Guarantee) -> str | None:
         """Reject biased compressors."""
-        return refuse_biased(guarantee)
+        return reason_to_reject_biased(guarantee)
 
 
 @dataclass(frozen=True)
@@ -141,7 +141,7 @@ class Dasha(Tracking):
 
     def fitted(self, guarantee: Guarantee) -> Dasha:
         """Derive the default rate from the compressor's variance."""
-        omega = variance_of(guarantee)
+        omega = relative_variance_of(guarantee)
         if self.rate is not None or omega is None:
             return self
         return replace(self, rate=1.0 / (2.0 * omega + 1.0))
@@ -151,18 +151,21 @@ class Dasha(Tracking):
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Compress the change of the update, plus a correction of the estimate."""
         rate = _require_rate(self.name, self.rate)
-        shared, told = slot(memory, "", update), slot(memory, "told/", update)
+        shared, told = (
+            extract_slot(memory, "", update),
+            extract_slot(memory, "told/", update),
+        )
         to_send = {
             k: u - told[k] - rate * (shared[k] - told[k]) for k, u in update.items()
         }
-        return joined({"": shared, "told/": told, "newest/": update}), to_send
+        return join_slots({"": shared, "told/": told, "newest/": update}), to_send
 
     def after(self, memory: Tensors, sent: Tensors) -> dict[str, Tensor]:
         """Update the estimate as the receiver did, and store the update as ``h``."""
         shared = self.moved(memory, sent)
-        newest = slot(memory, "newest/", sent)
-        return joined({"": shared, "told/": newest, "newest/": newest})
+        newest = extract_slot(memory, "newest/", sent)
+        return join_slots({"": shared, "told/": newest, "newest/": newest})
 
     def refusal(self, guarantee: Guarantee) -> str | None:
         """Reject biased compressors."""
-        return refuse_biased(guarantee)
+        return reason_to_reject_biased(guarantee)

@@ -25,11 +25,11 @@ from torch import Tensor
 
 from ..errors import InputError, ProtocolError, SettingError, WireError
 from ..model.codec import Layout
-from ..model.exact_arrays import split_layout
+from ..model.exact_arrays import split_lossy_and_exact
 from ..wire.manifest import Manifest, Record
 from ..wire.payloads import TensorLayout
 from ..wire.requests import REQUEST_KEY, STYPE
-from .coalescing import tied_in
+from .coalescing import find_tied_arrays
 from .internals import NUMPY
 
 #: Number of cached ``.npy`` headers; every message of a run repeats the same ones.
@@ -129,13 +129,13 @@ class Model:
     @cached_property
     def num_bytes(self) -> int:
         """Uncompressed size of the arrays; Flower sends equal arrays only once."""
-        tied = tied_in(self.arrays)
+        tied = find_tied_arrays(self.arrays)
         arrays = (array for name, array in self.arrays.items() if name not in tied)
         return sum(prod(a.shape) * np.dtype(a.dtype).itemsize for a in arrays)
 
 
 @dataclass(frozen=True)
-class Parts:
+class ReplyLayout:
     """The layout of a reply, split into compressed and exact arrays.
 
     Attributes
@@ -157,7 +157,7 @@ class Parts:
     lossy: Layout
     exact: Layout
 
-    def new_form(self, name: str) -> tuple[str, tuple[int, ...]]:
+    def dtype_and_shape(self, name: str) -> tuple[str, tuple[int, ...]]:
         """Return the dtype and shape of an array that is new or has changed them."""
         dtype, shape = self.layout[name].dtype, self.layout[name].shape
         kind = torch.empty(0, dtype=dtype).numpy().dtype
@@ -165,7 +165,7 @@ class Parts:
             kind, shape = np.result_type(kind, np.complex64), shape[:-1]
         return str(kind), tuple(shape)
 
-    def unlike(self, most: Parts) -> str | None:
+    def describe_difference(self, most: ReplyLayout) -> str | None:
         """Describe how the arrays differ from those of most replies, or return None."""
         own, usual = (
             {record.key + "/" + name for record in p.records for name in record.names}
@@ -210,7 +210,7 @@ class SentModel(Model):
         kept = tuple(personal)
         self.personal = {n for n in self.arrays if any(fnmatchcase(n, p) for p in kept)}
 
-    def parts_of(self, manifest: Manifest, key: str = "") -> Parts:
+    def reply_layout(self, manifest: Manifest, key: str = "") -> ReplyLayout:
         """Work out a reply's layout from its manifest; ``key`` names its first record.
 
         Raises
@@ -235,9 +235,11 @@ class SentModel(Model):
             raise WireError(msg)
         if not manifest.records and key:
             records = (replace(self.records[0], key=key), *self.records[1:])
-        ruled = {n for n, way in manifest.ways.items() if way.travel == "ruled"}
-        lossy, _ = split_layout(layout, self._patterns, ruled)
-        lossy = {n: t for n, t in lossy.items() if manifest.way(n).travel != "exact"}
+        ruled = {n for n, way in manifest.ways.items() if way.mode == "ruled"}
+        lossy, _ = split_lossy_and_exact(layout, self._patterns, ruled)
+        lossy = {
+            n: t for n, t in lossy.items() if manifest.encoding_of(n).mode != "exact"
+        }
         exact = {n: t for n, t in layout.items() if n not in lossy}
         unchanged, other_form = manifest.unchanged, manifest.new.keys() & self.layout
         strange = (unchanged | manifest.bits) - exact.keys()
@@ -249,7 +251,7 @@ class SentModel(Model):
             )
             raise WireError(msg)
         exact = {n: t for n, t in exact.items() if n not in unchanged}
-        return Parts(manifest, records, layout, lossy, exact)
+        return ReplyLayout(manifest, records, layout, lossy, exact)
 
 
 def snapshot(arrays: Mapping[str, Array]) -> ArrayRecord:
@@ -291,12 +293,12 @@ def _torch_dtype(dtype: np.dtype[Any]) -> torch.dtype:
     return torch.from_numpy(np.empty(0, dtype)).dtype
 
 
-def copies_of(views: Mapping[str, NDArray[Any]]) -> dict[str, Tensor]:
+def copy_to_tensors(views: Mapping[str, NDArray[Any]]) -> dict[str, Tensor]:
     """Copy arrays into tensors."""
     return {name: torch.from_numpy(view.copy("C")) for name, view in views.items()}
 
 
-def tensors_of(record: ArrayRecord) -> dict[str, Tensor]:
+def record_to_tensors(record: ArrayRecord) -> dict[str, Tensor]:
     """Copy the arrays of a record into new tensors.
 
     Raises
@@ -304,7 +306,7 @@ def tensors_of(record: ArrayRecord) -> dict[str, Tensor]:
     InputError
         If PyTorch does not support an array's dtype.
     """
-    return copies_of(views_of(record))
+    return copy_to_tensors(views_of(record))
 
 
 def check_initial(who: str, arrays: object) -> None:
@@ -318,7 +320,7 @@ def check_initial(who: str, arrays: object) -> None:
         raise SettingError(msg)
 
 
-def only_arrays(message: Message, what: str) -> ArrayRecord:
+def single_array_record(message: Message, what: str) -> ArrayRecord:
     """Return a message's only ArrayRecord, or raise `ProtocolError`."""
     records = list(message.content.array_records.values())
     if len(records) != 1:
@@ -352,7 +354,7 @@ def check_same_model(
         raise ProtocolError(msg)
 
 
-def in_array(data: bytes, key: str = REQUEST_KEY) -> ArrayRecord:
+def wrap_bytes_in_record(data: bytes, key: str = REQUEST_KEY) -> ArrayRecord:
     """Wrap bytes in a record with a single array, which Flower sends unchanged."""
     array = Array(dtype="uint8", shape=(len(data),), stype=STYPE, data=data)
     return ArrayRecord({key: array})
@@ -380,7 +382,7 @@ def _npy_header(dtype: np.dtype[Any], shape: tuple[int, ...]) -> bytes:
     return head.getvalue()
 
 
-def array_of(parts: Iterable[Tensor], dtype: str, shape: Iterable[int]) -> Array:
+def build_array(parts: Iterable[Tensor], dtype: str, shape: Iterable[int]) -> Array:
     """Build an Array from the slices of a flat tensor; complex values come as pairs.
 
     The bytes equal those that Flower would write, and are the only large allocation.
@@ -398,20 +400,20 @@ def array_of(parts: Iterable[Tensor], dtype: str, shape: Iterable[int]) -> Array
     return Array(dtype, shape, NUMPY, file.getvalue())
 
 
-def record_of(tensors: Mapping[str, Tensor], like: ArrayRecord) -> ArrayRecord:
+def tensors_to_record(tensors: Mapping[str, Tensor], like: ArrayRecord) -> ArrayRecord:
     """Convert tensors to a record with the order and dtypes of ``like``.
 
     Conversion to integers truncates, as when PyTorch loads a mean from plain Flower.
     """
     return ArrayRecord(
         {
-            name: array_of([tensors[name].reshape(-1)], array.dtype, array.shape)
+            name: build_array([tensors[name].reshape(-1)], array.dtype, array.shape)
             for name, array in like.items()
         }
     )
 
 
-def conformed(
+def match_order_and_dtypes(
     record: ArrayRecord, like: ArrayRecord, floats: Collection[str] = ()
 ) -> ArrayRecord:
     """Return a record in the order and dtypes of ``like``, copying only to convert.
@@ -427,8 +429,8 @@ def conformed(
             continue
         is_complex = [kind.startswith("complex") for kind in (array.dtype, dtype)]
         if array.dtype != dtype and is_complex[0] == is_complex[1]:
-            values = tensors_of(ArrayRecord({name: array}))[name]
-            ordered[name] = array_of([values.reshape(-1)], dtype, array.shape)
+            values = record_to_tensors(ArrayRecord({name: array}))[name]
+            ordered[name] = build_array([values.reshape(-1)], dtype, array.shape)
     return ordered
 
 

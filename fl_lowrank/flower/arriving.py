@@ -56,7 +56,7 @@ class _ReplyFinder(_Interceptor):
     def __init__(self, grid: Grid) -> None:
         super().__init__(grid)
         self.was_called = False
-        self.replies: list[ArrivingReply] = []
+        self.replies: list[UploadingReply] = []
 
     def PullMessages(self, request: Any) -> Any:
         self.was_called = True
@@ -70,11 +70,11 @@ class _ReplyFinder(_Interceptor):
             listing = type(response)()
             listing.messages_list.append(message)
             listing.message_object_trees.append(tree)
-            self.replies.append(ArrivingReply(self._grid, listing))
+            self.replies.append(UploadingReply(self._grid, listing))
         return type(response)()
 
 
-class ArrivingReply(_Interceptor):
+class UploadingReply(_Interceptor):
     """A reply whose upload has begun.
 
     Attributes
@@ -148,7 +148,7 @@ class ArrivingReply(_Interceptor):
 
 def find_replies(
     grid: Grid, *requests: Iterable[str]
-) -> tuple[list[ArrivingReply], list[Message]]:
+) -> tuple[list[UploadingReply], list[Message]]:
     """Find the replies whose upload has begun.
 
     Parameters
@@ -161,7 +161,7 @@ def find_replies(
 
     Returns
     -------
-    arriving : list of ArrivingReply
+    arriving : list of UploadingReply
         Replies that have yet to be downloaded.
     complete : list of Message
         Replies that Flower has downloaded and confirmed because it bypassed the

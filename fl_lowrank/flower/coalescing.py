@@ -49,7 +49,7 @@ LARGE = 1 << 22
 #: One layer takes about 80 characters.
 _MAX_TEXT = 1 << 20
 #: Size of the ``.npy`` header of almost every array.
-HEAD = 128
+NPY_HEADER_BYTES = 128
 
 _CONFIG, _METRICS, _ARRAYS, _PACKED = "c", "m", "a", "p"
 
@@ -146,7 +146,7 @@ def separate(content: RecordDict) -> RecordDict:
         raise _invalid_message(error) from error
 
 
-def metrics_in(content: RecordDict) -> list[MetricRecord]:
+def read_metrics(content: RecordDict) -> list[MetricRecord]:
     """Return a message's metrics, coalesced or not, without unpacking its arrays."""
     if not is_coalesced(content):
         return list(content.metric_records.values())
@@ -162,12 +162,17 @@ def metrics_in(content: RecordDict) -> list[MetricRecord]:
     return [MetricRecord(metrics) for metrics in found.values()]
 
 
-def tied_in(record: Mapping[str, Array]) -> dict[str, str]:
+def find_tied_arrays(record: Mapping[str, Array]) -> dict[str, str]:
     """Map the name of each duplicate array to the name of its first occurrence."""
     ties, firsts = dict[str, str](), dict[tuple[Any, ...], list[str]]()
     for name, array in record.items():
         # The last bytes distinguish most arrays without a full comparison.
-        form = array.dtype, tuple(array.shape), array.stype, array.data[-HEAD:]
+        form = (
+            array.dtype,
+            tuple(array.shape),
+            array.stype,
+            array.data[-NPY_HEADER_BYTES:],
+        )
         others = firsts.setdefault(form, [])
         equal = (other for other in others if record[other].data == array.data)
         if (first := next(equal, None)) is None:
@@ -177,28 +182,29 @@ def tied_in(record: Mapping[str, Array]) -> dict[str, str]:
     return ties
 
 
-def data_of(record: Mapping[str, Array]) -> list[bytes]:
+def unique_array_data(record: Mapping[str, Array]) -> list[bytes]:
     """Return the bytes of all arrays, without duplicates."""
-    tied = tied_in(record)
+    tied = find_tied_arrays(record)
     return [array.data for name, array in record.items() if name not in tied]
 
 
 def pack(record: ArrayRecord, *, tied: bool = False) -> bytes | None:
     """Pack arrays into one byte string; return None if `unpack` would find too many.
 
-    The layout is: names, dtypes, shapes and sizes as JSON; then the first `HEAD` bytes
-    of each array; then the remaining bytes. The first two parts are compressed with
-    zlib. With ``tied``, a duplicate array is stored as the name of the original.
+    The layout is: names, dtypes, shapes and sizes as JSON; then the first
+    `NPY_HEADER_BYTES` bytes of each array; then the remaining bytes. The first two
+    parts are compressed with zlib. With ``tied``, a duplicate array is stored as the
+    name of the original.
     """
     about, heads, numbers = list[list[Any]](), [], []
-    equal = tied_in(record) if tied else {}
+    equal = find_tied_arrays(record) if tied else {}
     for name, array in record.items():
         if name in equal:
             about.append([name, equal[name]])
             continue
         about.append([name, array.dtype, array.shape, array.stype, len(array.data)])
-        heads.append(array.data[:HEAD])
-        numbers.append(memoryview(array.data)[HEAD:])
+        heads.append(array.data[:NPY_HEADER_BYTES])
+        numbers.append(memoryview(array.data)[NPY_HEADER_BYTES:])
     text = _dump_rows(about)
     if text is None:
         return None
@@ -218,7 +224,7 @@ def unpack(data: object) -> ArrayRecord:
         sizes = [size if type(size) is int else -1 for *_, size in own]
         if min(sizes, default=0) < 0:
             raise ValueError("an array without a size")
-        starts = [min(size, HEAD) for size in sizes]
+        starts = [min(size, NPY_HEADER_BYTES) for size in sizes]
         heads = Reader(_decompress_part(reader, sum(starts)))
         arrays = dict[str, Array]()
         for name, *form in about:
@@ -228,7 +234,9 @@ def unpack(data: object) -> ArrayRecord:
                 arrays[name] = arrays[form[0]]
                 continue
             dtype, shape, stype, size = form
-            numbers = heads.take(min(size, HEAD)) + reader.take(max(size - HEAD, 0))
+            numbers = heads.take(min(size, NPY_HEADER_BYTES)) + reader.take(
+                max(size - NPY_HEADER_BYTES, 0)
+            )
             arrays[name] = Array(dtype, tuple(shape), stype, numbers)
         heads.finish()
         reader.finish()
@@ -239,7 +247,7 @@ def unpack(data: object) -> ArrayRecord:
         raise _invalid_message(error) from error
 
 
-def place_of(record: ArrayRecord) -> Place:
+def array_placement(record: ArrayRecord) -> Place:
     """Return where a coalesced message stores the arrays; see the module's table."""
     size = sum(len(array.data) for array in record.values())
     if size > LARGE * max(len(record), 1):
@@ -251,7 +259,7 @@ def place_of(record: ArrayRecord) -> Place:
 
 def _fewest_objects(record: ArrayRecord, *, tied: bool) -> Record | bytes:
     """Pack an ArrayRecord, unless it takes fewer objects unpacked."""
-    place = place_of(record)
+    place = array_placement(record)
     data = None if place == "unpacked" else pack(record, tied=tied)
     if data is None:
         return record
@@ -308,7 +316,7 @@ class SocketBytes(NamedTuple):
     down: int
 
 
-def socket_bytes(
+def estimate_socket_bytes(
     content: RecordDict | None,
     direction: Literal["up", "down"],
     *,
@@ -343,11 +351,11 @@ def _object_sizes(content: RecordDict, *, coalesced: bool) -> Iterator[int]:
     for i, (name, record) in enumerate(content.items()):
         place: Place
         if isinstance(record, ArrayRecord):
-            place = place_of(record) if coalesced else "unpacked"
-            every = data_of(record)
+            place = array_placement(record) if coalesced else "unpacked"
+            every = unique_array_data(record)
             heads = sum(array.stype == NUMPY for array in record.values())
             size = 105 + sum(map(len, every))
-            size -= heads * (HEAD - _PACKED_HEAD)
+            size -= heads * (NPY_HEADER_BYTES - _PACKED_HEAD)
         else:
             place = "own config" if coalesced else "config"
             lists = (x if isinstance(x, list) else [x] for x in record.values())

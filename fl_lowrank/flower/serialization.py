@@ -20,7 +20,7 @@ import torch
 from flwr.app import Array, ArrayRecord, MetricRecord
 
 from ..errors import WireError
-from ..wire.framing import checked, checksum
+from ..wire.framing import checksum, verify_checksum
 
 Plain: TypeAlias = Any
 
@@ -32,7 +32,7 @@ _TYPE = "__type__"
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
 
 
-def is_plain(value: Plain) -> bool:
+def is_serializable(value: Plain) -> bool:
     """Return whether `pack` can serialize a value."""
     if value is None or isinstance(value, bool | int | float | str):
         return True
@@ -43,10 +43,10 @@ def is_plain(value: Plain) -> bool:
     if isinstance(value, torch.Tensor | ArrayRecord | MetricRecord):
         return True
     if isinstance(value, list | tuple):
-        return all(map(is_plain, value))
+        return all(map(is_serializable, value))
     if isinstance(value, dict):
         return _TYPE not in value and all(
-            isinstance(k, str | int) and is_plain(v) for k, v in value.items()
+            isinstance(k, str | int) and is_serializable(v) for k, v in value.items()
         )
     return False
 
@@ -67,7 +67,7 @@ def unpack(data: bytes) -> Plain:
     WireError
         If the bytes are corrupted, or have another format.
     """
-    body = checked(data, "checkpoint")
+    body = verify_checksum(data, "checkpoint")
     if len(body) < _HEADER.size:
         msg = f"checkpoint: expected a header, found only {len(body)} bytes"
         raise WireError(msg)

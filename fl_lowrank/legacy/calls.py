@@ -28,7 +28,7 @@ from flwr.server.client_proxy import ClientProxy
 
 from ..default_device import cpu_by_default
 from ..errors import ProtocolError
-from ..flower.arrays import in_array
+from ..flower.arrays import wrap_bytes_in_record
 from ..flower.internals import NUMPY, ErrorCode, log, make_message
 from ..wire.requests import REQUEST_KEY, STYPE
 from . import wire
@@ -152,7 +152,7 @@ class Calls:
             return ArrayRecord()
         record = to_record(parameters.tensors, parameters.tensor_type)
         if record is None:
-            self.run.exchange.advice.once(_NOT_NUMERIC)
+            self.run.exchange.advice.warn_once(_NOT_NUMERIC)
             return ArrayRecord()
         return self.namer.name(record)
 
@@ -176,7 +176,7 @@ class Calls:
     ) -> list[tuple[Any, Any]]:
         """Return the instructions with compressed models, and calls as proxies."""
         with self._lock:
-            self._settle()  # results that a custom Server has not aggregated
+            self._decompress_arrived()  # left over by a custom Server
             self._round, pairs = round_, list[tuple[Any, Any]](instructions)
             models: dict[tuple[int, ...], ArrayRecord] = {}  # most rounds have one
             calls: dict[int, Call] = {}
@@ -187,7 +187,7 @@ class Calls:
                 if models[key]:
                     proxy = proxy.proxy if isinstance(proxy, Call) else proxy
                     message = self._message(proxy, purpose, models[key], ins.config)
-                    calls[i] = Call(proxy, message, self._settle)
+                    calls[i] = Call(proxy, message, self._decompress_arrived)
             if calls:
                 self._attach_requests(list(calls.values()), purpose, clients)
             packed: dict[int, list[bytes]] = {}
@@ -213,7 +213,9 @@ class Calls:
                     if call.result is None:  # a workflow has sent the instruction
                         call.receive(result)
             errors = [error for error in failures if isinstance(error, BaseException)]
-            self._settle(gives_up=True, error=errors[-1] if errors else None)
+            self._decompress_arrived(
+                gives_up=True, error=errors[-1] if errors else None
+            )
             failures[:] = [_with_real_proxy(failure) for failure in failures]
             usable = []
             for pair in results:
@@ -251,14 +253,17 @@ class Calls:
             register_clients(run, (call.proxy for call in calls), connected)
         wrapped, plain = list[Message](), list[Message]()
         for message in messages:
-            is_wrapped = exchange.registry.knows(message.metadata.dst_node_id)
+            is_wrapped = exchange.registry.is_registered(message.metadata.dst_node_id)
             (wrapped if is_wrapped else plain).append(message)
         if purpose == "train":
-            exchange.evict_silent(self._round - 1)
+            exchange.evict_inactive(self._round - 1)
         if wrapped:
-            model, num_nodes = run.note_model(wrapped), max(len(connected), len(calls))
+            model, num_nodes = (
+                run.record_shared_model(wrapped),
+                max(len(connected), len(calls)),
+            )
             run.compress(wrapped, purpose, self._round, model, num_nodes)
-        exchange.ask(plain, purpose, self._round, compresses=False)
+        exchange.attach_requests(plain, purpose, self._round, compresses=False)
 
     def _instruction(self, call: Call, ins: Any, packed: dict[int, list[bytes]]) -> Any:
         """Return a copy of ``ins`` that carries the call's request, if it has one."""
@@ -269,14 +274,16 @@ class Calls:
         model = content.array_records["arrays"]
         if id(model) not in packed:
             packed[id(model)] = wire.pack_model(model)
-        client = self.run.exchange.registry.key(call.message.metadata.dst_node_id)
+        client = self.run.exchange.registry.client_key(
+            call.message.metadata.dst_node_id
+        )
         tensors = wire.pack_request(client, request, packed[id(model)])
         ins = copy(ins)
         ins.parameters = Parameters(tensors, wire.REQUEST_TYPE)
         return ins
 
     @cpu_by_default()
-    def _settle(
+    def _decompress_arrived(
         self, *, gives_up: bool = False, error: BaseException | None = None
     ) -> None:
         """Decompress the results that have arrived, together.
@@ -319,7 +326,7 @@ def _reply(call: Call, error: BaseException | None) -> Message | None:
     content, parameters = RecordDict(), getattr(result, "parameters", None)
     content["metrics"] = MetricRecord({"num-examples": float(result.num_examples)})
     if isinstance(parameters, _Compressed):
-        content["arrays"] = in_array(parameters.payload)
+        content["arrays"] = wrap_bytes_in_record(parameters.payload)
     elif isinstance(parameters, Parameters):  # for the ledger
         record = to_record(parameters.tensors, parameters.tensor_type)
         content["arrays"] = record or ArrayRecord()

@@ -51,12 +51,14 @@ def register_clients(
     """Register the sampled clients that are new; the others are not disturbed."""
     exchange, registry = run.exchange, run.exchange.registry
     proxies = {node_id_of(proxy): proxy for proxy in sampled}
-    new = [node for node in proxies if not registry.knows(node)]
+    new = [node for node in proxies if not registry.is_registered(node)]
     if not new:
         return
     # A key that a connected client holds is not given to another one.
     others = {node_id_of(proxy): proxy for proxy in connected}
-    proxies |= {node: proxy for node, proxy in others.items() if registry.knows(node)}
+    proxies |= {
+        node: proxy for node, proxy in others.items() if registry.is_registered(node)
+    }
     _set_task_identity()
     grid = cast(Grid, _ProxyGrid(proxies, run.settings.registration))
     with suppress(ProtocolError):  # no client is wrapped, and the log has said so
@@ -66,7 +68,7 @@ def register_clients(
         # would reject the next request, and legacy strategies often fail on an empty
         # round.
         for node in new:
-            exchange.downlink.refused(registry.key(node))
+            exchange.downlink.record_rejection(registry.client_key(node))
 
 
 @dataclass
@@ -83,9 +85,11 @@ class _ProxyGrid:
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> list[Message]:
         with ThreadPoolExecutor() as pool:
-            return list(pool.map(lambda m: self._ask(m, timeout), messages))
+            return list(
+                pool.map(lambda m: self._request_registration(m, timeout), messages)
+            )
 
-    def _ask(self, message: Message, timeout: float | None) -> Message:
+    def _request_registration(self, message: Message, timeout: float | None) -> Message:
         node = message.metadata.dst_node_id
         vars(message.metadata)["_message_id"] = str(node)  # as Flower's grids do
         properties: dict[str, Any]

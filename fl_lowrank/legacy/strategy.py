@@ -72,7 +72,7 @@ class LegacyStrategy(Strategy):
         if run.settings.checkpoint is not None:
             model = aggregated[0] if isinstance(aggregated, tuple) else aggregated
             run.progress.arrays = calls.read_model(model) or run.progress.arrays
-            run.save()
+            run.save_checkpoint()
         log(INFO, "Compressed: %s", run.exchange.ledger.summary())
         return aggregated
 
@@ -107,11 +107,11 @@ class LegacyStrategy(Strategy):
             calls.namer.remember(saved)
             calls.begin(model or saved)
         elif model:
-            run.note_initial(model)
+            run.record_initial_model(model)
         if self._resumed_round:
             text = "Compressed: resuming; rounds 1 to %s are skipped"
             log(INFO, text, self._resumed_round)
-        run.save()  # so that no request ID is ever used twice
+        run.save_checkpoint()  # so that no request ID is ever used twice
         return calls
 
     def _is_done(self, purpose: Purpose, round_: int) -> bool:

@@ -20,7 +20,7 @@ from ..feedback import Feedback, Tensors, named
 from ..model.codec import Layout, ModelCodec
 from ..model.encoding import Encoded
 from ..wire.manifest import Manifest
-from ..wire.older_texts import without_ahead
+from ..wire.older_texts import strip_ahead_setting
 from ..wire.requests import Request, Ticket
 
 #: Stored instead of a method's name if the state is the downlink's reference model.
@@ -29,7 +29,7 @@ _LAYOUT_MAGIC = b"FN"  # marks a pending payload that begins with its layout
 
 
 @dataclass(frozen=True)
-class Memory:
+class ClientState:
     """The state that a client keeps between messages; saved before a reply is sent.
 
     Attributes
@@ -67,7 +67,7 @@ class Memory:
     state: dict[str, Tensor] = field(default_factory=dict)
 
 
-def new_turn() -> int:
+def new_update_id() -> int:
     """Draw an update ID: 64 random bits, never 0."""
     return secrets.randbits(64) or 1
 
@@ -83,7 +83,7 @@ def check_deadline(request: Request) -> None:
         raise ProtocolError(msg)
 
 
-def tell_loss(who: str, error: WireError) -> None:
+def log_state_lost(who: str, error: WireError) -> None:
     """Log that the state was reset because its pending update cannot be read."""
     text = (
         "%s: the error-feedback state was reset, because its last update cannot be "
@@ -92,7 +92,7 @@ def tell_loss(who: str, error: WireError) -> None:
     log(WARNING, text, who, error)
 
 
-def admit(memory: Memory | None, request: Request) -> Memory:
+def accept_request(memory: ClientState | None, request: Request) -> ClientState:
     """Accept a request; start a new state if the run or the method has changed.
 
     Raises
@@ -101,19 +101,21 @@ def admit(memory: Memory | None, request: Request) -> Memory:
         If the request is outdated or repeated.
     """
     if memory is None or memory.fid != request.fid:
-        memory = Memory(request.fid, request.feedback, request.epoch)
+        memory = ClientState(request.fid, request.feedback, request.epoch)
     if request.ticket <= memory.seen:
         msg = (
             f"request {request.ticket} is not newer than {memory.seen}; the "
             "network has delayed or repeated it"
         )
         raise ProtocolError(msg)
-    if without_ahead(memory.feedback) != without_ahead(request.feedback):
-        memory = Memory(request.fid, request.feedback, request.epoch)
+    if strip_ahead_setting(memory.feedback) != strip_ahead_setting(request.feedback):
+        memory = ClientState(request.fid, request.feedback, request.epoch)
     return replace(memory, feedback=request.feedback, seen=request.ticket)
 
 
-def settle(memory: Memory | None, request: Request, layout: Layout) -> Memory:
+def commit_or_roll_back(
+    memory: ClientState | None, request: Request, layout: Layout
+) -> ClientState:
     """Accept a request, and commit or roll back the pending update accordingly.
 
     A lost update is not sent again, because training has continued and makes up for it.
@@ -125,15 +127,15 @@ def settle(memory: Memory | None, request: Request, layout: Layout) -> Memory:
 
     Returns
     -------
-    Memory
+    ClientState
         The state, without a pending update.
 
     Raises
     ------
     ProtocolError
-        See `admit`.
+        See `accept_request`.
     """
-    memory, feedback = admit(memory, request), named(request.feedback)
+    memory, feedback = accept_request(memory, request), named(request.feedback)
     if feedback.has_share and (
         memory.epoch != request.epoch or _has_other_shapes(memory, feedback, layout)
     ):
@@ -143,12 +145,12 @@ def settle(memory: Memory | None, request: Request, layout: Layout) -> Memory:
         (turn, data), tensors = memory.pending, memory.tensors
         try:
             if data:
-                sent, payload = opened(data, layout)
+                sent, payload = unpack_pending(data, layout)
                 alone = not feedback.has_share
                 update = ModelCodec.decode(payload, sent, alone=alone)
                 tensors = _tensors_after_commit(memory, feedback, update)
         except WireError as error:
-            tell_loss("CompressionMod", error)
+            log_state_lost("CompressionMod", error)
             return _restart_from_applied(memory, request, feedback)
         settled = replace(memory, tensors=tensors, base=turn, error_dropped=False)
         return replace(settled, pending=None, before=None)
@@ -159,40 +161,42 @@ def settle(memory: Memory | None, request: Request, layout: Layout) -> Memory:
         try:
             tensors = {**memory.before}
         except WireError as error:
-            tell_loss("CompressionMod", error)
+            log_state_lost("CompressionMod", error)
             return _restart_from_applied(memory, request, feedback)
     return replace(memory, tensors=tensors, pending=None, before=None)
 
 
-def under_way(
-    memory: Memory, feedback: Feedback, turn: int, layout: Layout, sent: Encoded
-) -> Memory:
+def mark_pending(
+    memory: ClientState, feedback: Feedback, turn: int, layout: Layout, sent: Encoded
+) -> ClientState:
     """Record an update as pending.
 
     A residual is stored as if the update were applied. That is the likely outcome, so
     the residual usually need not be computed or written again.
     """
     if feedback.has_share:
-        return replace(memory, pending=(turn, closed(layout, sent[0])))
-    tensors = _tensors_after_commit(memory, feedback, sent.received(layout, alone=True))
+        return replace(memory, pending=(turn, pack_pending(layout, sent[0])))
+    tensors = _tensors_after_commit(
+        memory, feedback, sent.reconstruct(layout, alone=True)
+    )
     return replace(memory, tensors=tensors, pending=(turn, b""))
 
 
 def _tensors_after_commit(
-    memory: Memory, feedback: Feedback, sent: Tensors
+    memory: ClientState, feedback: Feedback, sent: Tensors
 ) -> dict[str, Tensor]:
     """Return the state's tensors after an update has been applied."""
     own = {key: memory.tensors[key] for key in feedback.keys(sent)}
     return memory.tensors | feedback.after(own, sent)
 
 
-def closed(layout: Layout, payload: bytes) -> bytes:
+def pack_pending(layout: Layout, payload: bytes) -> bytes:
     """Pack a pending payload with its layout, since the next request's may differ."""
     inside = Manifest(new=layout).pack()
     return b"".join((_LAYOUT_MAGIC, len(inside).to_bytes(4, "little"), inside, payload))
 
 
-def opened(data: bytes, layout: Layout) -> tuple[Layout, bytes]:
+def unpack_pending(data: bytes, layout: Layout) -> tuple[Layout, bytes]:
     """Split a packed pending payload into its layout and its bytes.
 
     Older releases stored no layout if it equaled that of the request.
@@ -204,14 +208,14 @@ def opened(data: bytes, layout: Layout) -> tuple[Layout, bytes]:
     return Manifest.unpack(data[begin:end]).new, data[end:]
 
 
-def _emptied(memory: Memory) -> Memory:
+def _emptied(memory: ClientState) -> ClientState:
     """Return an empty state with the same run, generation and last request."""
-    return Memory(memory.fid, memory.feedback, memory.epoch, memory.seen)
+    return ClientState(memory.fid, memory.feedback, memory.epoch, memory.seen)
 
 
 def _restart_from_applied(
-    memory: Memory, request: Request, feedback: Feedback
-) -> Memory:
+    memory: ClientState, request: Request, feedback: Feedback
+) -> ClientState:
     """Return an empty state that continues from the server's last applied update.
 
     If the server keeps an aggregated feedback state, a base of 0 signals the loss.
@@ -224,7 +228,7 @@ def _restart_from_applied(
     return replace(_emptied(memory), base=request.applied, error_dropped=error_dropped)
 
 
-def _has_other_shapes(memory: Memory, feedback: Feedback, layout: Layout) -> bool:
+def _has_other_shapes(memory: ClientState, feedback: Feedback, layout: Layout) -> bool:
     """Return whether an array has different shapes in the request and in the state.
 
     Arrays that occur in only one of the two are ignored.

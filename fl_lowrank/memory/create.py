@@ -11,21 +11,21 @@ from typing import Any, Literal, TypeAlias, cast, get_args
 
 from ..errors import SettingError
 from ..feedback import Feedback
-from ..parsing.values import word
-from .per_client import PerClientMemories
-from .server import Memories, new_fid
+from ..parsing.values import parse_choice
+from .per_client import PerClientFeedbackState
+from .server import ServerFeedbackState, new_run_id
 from .vector_files import VectorFiles
 
 MemoryMode: TypeAlias = Literal["sum", "per-node"]
 
 
-def memory_mode(given: str) -> MemoryMode:
+def parse_memory_mode(given: str) -> MemoryMode:
     """Parse the ``memory`` setting; raise `SettingError` for an unknown mode."""
     modes = get_args(MemoryMode)
-    return cast(MemoryMode, word("Compressed", "memory", given, modes))
+    return cast(MemoryMode, parse_choice("Compressed", "memory", given, modes))
 
 
-def memory_folder(
+def choose_state_folder(
     mode: MemoryMode, folder: Path | None, checkpoint: Path | None
 ) -> Path | None:
     """Choose the folder for the per-client state; None in mode ``sum``.
@@ -51,16 +51,20 @@ def memory_folder(
     return folder
 
 
-def memories_of(
+def create_server_state(
     feedback: Feedback, folder: Path | None, plain: Mapping[str, Any] | None
-) -> Memories:
+) -> ServerFeedbackState:
     """Create the state of a new run, or restore it from the state dict ``plain``."""
     if folder is None or not feedback.has_share:
-        return Memories.resumed(feedback, plain) if plain else Memories(feedback)
+        return (
+            ServerFeedbackState.from_state_dict(feedback, plain)
+            if plain
+            else ServerFeedbackState(feedback)
+        )
     if not plain:
-        fid = new_fid()
-        return PerClientMemories(feedback, fid, files=VectorFiles(folder, fid))
+        fid = new_run_id()
+        return PerClientFeedbackState(feedback, fid, files=VectorFiles(folder, fid))
     files = VectorFiles(folder, bytes.fromhex(plain["fid"]))
-    memories = PerClientMemories.resumed(feedback, plain, files=files)
-    memories.check_memories()
+    memories = PerClientFeedbackState.from_state_dict(feedback, plain, files=files)
+    memories.reset_if_files_missing()
     return memories

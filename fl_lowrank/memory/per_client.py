@@ -11,12 +11,18 @@ from torch import Tensor
 
 from ..errors import ProtocolError, log
 from ..wire.requests import Request
-from .server import UNADDRESSED, AppliedTurn, Memories, Staged, slices
+from .server import (
+    REQUEST_TEMPLATE,
+    AppliedUpdate,
+    ServerFeedbackState,
+    StagedUpdate,
+    paired_slices,
+)
 from .vector_files import VectorFiles
 
 
 @dataclass
-class PerClientMemories(Memories):
+class PerClientFeedbackState(ServerFeedbackState):
     """Server state that holds each client's vectors in addition to their sum.
 
     A client that loses its state or is evicted is subtracted from the sum exactly, so
@@ -35,7 +41,7 @@ class PerClientMemories(Memories):
     _change: dict[str, Tensor] = field(default_factory=dict)
     _gone: dict[str, Tensor] = field(default_factory=dict)
 
-    def check_memories(self) -> None:
+    def reset_if_files_missing(self) -> None:
         """Reset all clients if any vectors are missing, as with an old checkpoint."""
         gone = [c for c, m in self._applied().items() if not self.files.has(c, m)]
         if gone:
@@ -46,10 +52,10 @@ class PerClientMemories(Memories):
             log(WARNING, text, len(gone))
             self.reset()
 
-    def open(self, client: str, asked: Request = UNADDRESSED) -> Request:
+    def open_request(self, client: str, asked: Request = REQUEST_TEMPLATE) -> Request:
         """Open a request; only its reply shows whether the client's state is lost."""
         self._lost.discard(client)
-        return super().open(client, asked)
+        return super().open_request(client, asked)
 
     def _handle_state_mismatch(self, client: str, base: int, applied: int) -> None:
         """Let a client with an empty state rejoin; reject any other mismatch."""
@@ -58,7 +64,7 @@ class PerClientMemories(Memories):
         else:
             super()._handle_state_mismatch(client, base, applied)
 
-    def track(
+    def update_client_copy(
         self,
         client: str,
         turn: int,
@@ -91,7 +97,7 @@ class PerClientMemories(Memories):
             If the stored vectors are corrupted; all clients are reset after this round.
         """
         old: dict[str, Tensor] = {}
-        applied = self.clients.get(client, AppliedTurn()).applied
+        applied = self.clients.get(client, AppliedUpdate()).applied
         if applied:
             try:
                 old = self.files.read(client, applied)
@@ -112,18 +118,18 @@ class PerClientMemories(Memories):
             _add(self._gone, old)
         return {k: before[k].to(torch.float64) + v for k, v in sent.items()}
 
-    def learn(self, examples: Mapping[str, float]) -> None:
+    def record_num_examples(self, examples: Mapping[str, float]) -> None:
         """Record the clients' numbers of examples; this mode never needs a reset."""
-        self.examples.learn(examples)
+        self.examples.record(examples)
 
-    def estimate(self, name: str) -> Iterator[Tensor]:
+    def estimate_mean_update(self, name: str) -> Iterator[Tensor]:
         """Yield the mean update of one tensor over the responding clients."""
         if self.feedback.over_members:
-            yield from super().estimate(name)
+            yield from super().estimate_mean_update(name)
             return
         weight = self.divisor
         before, arrived = ({name: t[name]} for t in (self._before, self._arrived))
-        for old, new in slices(before, arrived):
+        for old, new in paired_slices(before, arrived):
             yield self.feedback.estimate(old, new, weight, weight)[name]
 
     def _total_of(self, name: str) -> dict[str, Tensor]:
@@ -136,11 +142,11 @@ class PerClientMemories(Memories):
     def _add_shares(self) -> None:
         _add(self.total, self._change)
 
-    def apply(self, turns: Iterable[Staged], round_: int) -> None:
+    def apply_updates(self, turns: Iterable[StagedUpdate], round_: int) -> None:
         """Apply all tracked updates."""
-        super().apply(turns, round_)
+        super().apply_updates(turns, round_)
         self._clear_tracked()
-        self.settled()
+        self.remove_stale_files()
 
     def _end_round(self) -> None:
         self._clear_tracked()
@@ -162,7 +168,7 @@ class PerClientMemories(Memories):
                     self.reset()
                     return
 
-    def settled(self) -> None:
+    def remove_stale_files(self) -> None:
         """Remove files of vectors that no checkpoint needs any more."""
         self.files.keep_only(self._applied())
 

@@ -22,29 +22,29 @@ from torch import Tensor
 from ..errors import ProtocolError, log
 from ..feedback import Feedback
 from ..wire.requests import TRAIN, Reply, Request, Ticket
-from .usual import UsualExamples
+from .usual import TypicalNumExamples
 
 #: Number of tensor entries that are processed at a time.
 SLICE = 2**16
-#: Template of all requests; `Memories.open` fills in a client's IDs.
-UNADDRESSED = Request(TRAIN, bytes(16), 0, (0, 0), 0, 0, 1.0, math.inf)
+#: Template of all requests; `ServerFeedbackState.open_request` fills in a client's IDs.
+REQUEST_TEMPLATE = Request(TRAIN, bytes(16), 0, (0, 0), 0, 0, 1.0, math.inf)
 #: The aggregated state is reset if the ratio of weight to number of examples differs by
 #: more than this factor between clients.
 _MAX_WEIGHT_IMBALANCE = 4.0
 
 
-def keep(part: Tensor) -> None:
-    """Do nothing; the default for ``give_back``."""
+def keep_buffer(part: Tensor) -> None:
+    """Do nothing; the default for ``release_buffer``."""
     del part
 
 
-def new_fid() -> bytes:
+def new_run_id() -> bytes:
     """Draw the ID of a new run: 128 random bits."""
     return secrets.token_bytes(16)
 
 
 @dataclass
-class AppliedTurn:
+class AppliedUpdate:
     """The server's record of a client's last applied update; its size is constant.
 
     Attributes
@@ -63,7 +63,7 @@ class AppliedTurn:
 
 
 @dataclass(frozen=True)
-class Staged:
+class StagedUpdate:
     """An update that is applied if the round succeeds."""
 
     client: str
@@ -72,7 +72,7 @@ class Staged:
 
 
 @dataclass
-class Memories:
+class ServerFeedbackState:
     """The server's error-feedback state of one run, in mode ``sum``.
 
     Attributes
@@ -92,35 +92,35 @@ class Memories:
         unless `Feedback.has_share`.
     num_resets : int
         Number of times that the state of all clients was reset.
-    examples : UsualExamples
+    examples : TypicalNumExamples
         The clients' typical numbers of examples, which determine their weights.
     weighted : bool
         Whether clients multiply their residuals by their numbers of examples, as in
         runs that started before release 0.6.
     divisor : float
         Total weight by which the sum of this round's updates is divided.
-    staged : list of Staged
+    staged : list of StagedUpdate
         The updates of this round.
     """
 
     feedback: Feedback
-    fid: bytes = field(default_factory=new_fid)
+    fid: bytes = field(default_factory=new_run_id)
     epoch: int = field(default_factory=lambda: secrets.randbits(64))
     start: int = field(default_factory=lambda: time.time_ns())
-    clients: dict[str, AppliedTurn] = field(default_factory=dict)
+    clients: dict[str, AppliedUpdate] = field(default_factory=dict)
     total: dict[str, Tensor] = field(default_factory=dict)
     num_resets: int = 0
-    examples: UsualExamples = field(default_factory=UsualExamples)
+    examples: TypicalNumExamples = field(default_factory=TypicalNumExamples)
     weighted: bool = False
     divisor: float = 0.0
-    staged: list[Staged] = field(default_factory=list)
+    staged: list[StagedUpdate] = field(default_factory=list)
     _seq: int = 0
     _open: dict[str, Ticket] = field(default_factory=dict)
     _arrived: dict[str, Tensor] = field(default_factory=dict)
-    _give_back: Callable[[Tensor], None] = keep
+    _release_buffer: Callable[[Tensor], None] = keep_buffer
     _reset: bool = False
 
-    def plain(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return the state dict for a checkpoint; open requests are not saved."""
         return {
             "fid": self.fid.hex(),
@@ -131,27 +131,29 @@ class Memories:
             },
             "total": self.total,
             "num_resets": self.num_resets,
-            "examples": self.examples.plain(),
+            "examples": self.examples.state_dict(),
             "weighted": self.weighted,
         }
 
     @classmethod
-    def resumed(cls, feedback: Feedback, plain: Mapping[str, Any], **more: Any) -> Self:
+    def from_state_dict(
+        cls, feedback: Feedback, plain: Mapping[str, Any], **more: Any
+    ) -> Self:
         """Restore a state dict; all new request IDs are greater than earlier ones."""
         return cls(
             feedback,
             bytes.fromhex(plain["fid"]),
             plain["epoch"],
             max(plain["start"] + 1, time.time_ns()),
-            {c: AppliedTurn(*fields) for c, fields in plain["members"].items()},
+            {c: AppliedUpdate(*fields) for c, fields in plain["members"].items()},
             plain["total"],
             plain["num_resets"],
-            UsualExamples.resumed(plain.get("examples")),
+            TypicalNumExamples.from_state_dict(plain.get("examples")),
             plain.get("weighted", True),
             **more,
         )
 
-    def weight(self, client: str, *, singly: bool) -> float:
+    def client_weight(self, client: str, *, individually: bool) -> float:
         """Return the weight of a client's next update; 0 means its number of examples.
 
         With classic error feedback the weight is 1, and the server (or a strategy that
@@ -164,12 +166,12 @@ class Memories:
         if not (self.feedback.has_share or self.weighted):
             return 1.0
         member = self.clients.get(client)
-        keeps = singly or self.feedback.has_share
+        keeps = individually or self.feedback.has_share
         if keeps and member is not None and member.applied and member.num_examples:
             return member.num_examples
-        return 1.0 if singly else self.examples.of(client)
+        return 1.0 if individually else self.examples.of(client)
 
-    def open(self, client: str, asked: Request = UNADDRESSED) -> Request:
+    def open_request(self, client: str, asked: Request = REQUEST_TEMPLATE) -> Request:
         """Open a request for a client's next update, and close its previous request."""
         if self._reset:  # still due if no round has ended since
             self.reset()
@@ -180,11 +182,11 @@ class Memories:
             fid=self.fid,
             epoch=self.epoch,
             ticket=ticket,
-            applied=self.clients.get(client, AppliedTurn()).applied,
+            applied=self.clients.get(client, AppliedUpdate()).applied,
             feedback=str(self.feedback),
         )
 
-    def claim(self, client: str, reply: Reply) -> None:
+    def close_request(self, client: str, reply: Reply) -> None:
         """Accept the reply to a client's open request, once, and close the request.
 
         Raises
@@ -200,7 +202,7 @@ class Memories:
             msg = "it belongs to another run, or to the state before a reset"
             raise ProtocolError(msg)
         del self._open[client]
-        applied = self.clients.get(client, AppliedTurn()).applied
+        applied = self.clients.get(client, AppliedUpdate()).applied
         if self.feedback.has_share and reply.base != applied:
             self._handle_state_mismatch(client, reply.base, applied)
 
@@ -218,24 +220,28 @@ class Memories:
         msg = f"its state ends with update {base:x}, but the server applied {applied:x}"
         raise ProtocolError(msg)
 
-    def stage(
+    def stage_updates(
         self,
-        staged: list[Staged],
+        staged: list[StagedUpdate],
         arrived: dict[str, Tensor],
-        give_back: Callable[[Tensor], None] = keep,
+        release_buffer: Callable[[Tensor], None] = keep_buffer,
         *,
         weight: float = 0.0,
     ) -> None:
         """Stage the updates of this round, with their float64 sum ``arrived``.
 
-        ``weight`` is the total weight of the updates. ``give_back`` frees parts of the
-        sum as `estimate` consumes them, unless the sum is needed for the commit.
+        ``weight`` is the total weight of the updates. ``release_buffer`` frees parts of
+        the sum as `estimate_mean_update` consumes them, unless the sum is needed for
+        the
+        commit.
         """
         self.divisor, self.staged = weight, staged
         self._arrived |= arrived  # in addition to what was summed on arrival
-        self._give_back = keep if self.feedback.has_share else give_back
+        self._release_buffer = (
+            keep_buffer if self.feedback.has_share else release_buffer
+        )
 
-    def estimate(self, name: str) -> Iterator[Tensor]:
+    def estimate_mean_update(self, name: str) -> Iterator[Tensor]:
         """Yield the mean update of one tensor, in the units of the sum; call it once.
 
         To save RAM, the tensor is yielded flat, in slices of `SLICE` entries. Parts of
@@ -244,13 +250,13 @@ class Memories:
         if not self.feedback.has_share:
             for part in torch.split(self._arrived.pop(name).reshape(-1), SLICE):
                 yield part / self.divisor
-                self._give_back(part)
+                self._release_buffer(part)
             return
         weights = {c: m.num_examples for c, m in self.clients.items() if m.applied}
         weights |= {s.client: s.weight for s in self.staged}
         members = sum(weights.values())
         arrived = {name: self._arrived[name]}
-        for old, new in slices(self._total_of(name), arrived):
+        for old, new in paired_slices(self._total_of(name), arrived):
             yield self.feedback.estimate(old, new, self.divisor, members)[name]
 
     def _total_of(self, name: str) -> dict[str, Tensor]:
@@ -258,14 +264,16 @@ class Memories:
 
     def commit(self, round_: int) -> None:
         """Apply the staged updates, and end the round."""
-        self.apply(self.staged, round_)
+        self.apply_updates(self.staged, round_)
         self._end_round()
 
-    def apply(self, turns: Iterable[Staged], round_: int) -> None:
+    def apply_updates(self, turns: Iterable[StagedUpdate], round_: int) -> None:
         """Apply updates, while other requests stay open."""
         if self.feedback.has_memory:
             for turn in turns:
-                self.clients[turn.client] = AppliedTurn(turn.turn, turn.weight, round_)
+                self.clients[turn.client] = AppliedUpdate(
+                    turn.turn, turn.weight, round_
+                )
         if self.feedback.has_share:
             self._add_shares()
 
@@ -275,12 +283,12 @@ class Memories:
             known = self.total.get(name)
             self.total[name] = share if known is None else known.add_(share)
 
-    def learn(self, examples: Mapping[str, float]) -> None:
+    def record_num_examples(self, examples: Mapping[str, float]) -> None:
         """Record the clients' numbers of examples in a committed round.
 
         The aggregated state is reset if its weights no longer match these numbers.
         """
-        self.examples.learn(examples)
+        self.examples.record(examples)
         ratios = [
             self.examples.of(client) / member.num_examples
             for client, member in self.clients.items()
@@ -301,7 +309,7 @@ class Memories:
     def _end_round(self) -> None:
         self.staged = []
         self._arrived = {}
-        self._give_back = keep
+        self._release_buffer = keep_buffer
         self._open.clear()
         if self._reset:
             self.reset()
@@ -319,9 +327,9 @@ class Memories:
             # An unknown update ID makes these clients reset their state. With ID 0, a
             # client whose only update was applied would consider it lost, and roll it
             # back.
-            self.clients |= {c: AppliedTurn(secrets.randbits(64) or 1) for c in known}
+            self.clients |= {c: AppliedUpdate(secrets.randbits(64) or 1) for c in known}
 
-    def silent_since(self, round_: int) -> list[str]:
+    def inactive_since(self, round_: int) -> list[str]:
         """List the clients whose last applied update is older than a round."""
         return [c for c, m in self.clients.items() if m.round < round_]
 
@@ -334,7 +342,7 @@ class Memories:
         self._reset = False
 
 
-def slices(
+def paired_slices(
     first: Mapping[str, Tensor], second: Mapping[str, Tensor]
 ) -> Iterator[tuple[dict[str, Tensor], dict[str, Tensor]]]:
     """Yield matching slices of equally sized tensors; ``first`` may be empty."""

@@ -32,7 +32,7 @@ _Reply = TypeVar("_Reply")
 _Update = TypeVar("_Update")
 
 
-def num_examples(
+def read_num_examples(
     metrics: Mapping[str, Mapping[str, Any]], key: str, *, optional: bool = False
 ) -> float:
     """Read a reply's number of examples; 1 if it is missing and ``optional``.
@@ -68,7 +68,7 @@ def num_examples(
 
 
 @dataclass
-class UsualExamples:
+class TypicalNumExamples:
     """Each client's typical number of examples, for an aggregated feedback state.
 
     Attributes
@@ -80,12 +80,12 @@ class UsualExamples:
 
     clients: dict[str, tuple[float, int]] = field(default_factory=dict)
 
-    def plain(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return the state dict for a checkpoint."""
         return {"clients": {client: [*mean] for client, mean in self.clients.items()}}
 
     @classmethod
-    def resumed(cls, plain: Mapping[str, Any] | None) -> UsualExamples:
+    def from_state_dict(cls, plain: Mapping[str, Any] | None) -> TypicalNumExamples:
         """Restore a state dict; older checkpoints have none."""
         means = plain["clients"] if plain else {}
         return cls({client: tuple(mean) for client, mean in means.items()})
@@ -94,7 +94,7 @@ class UsualExamples:
         """Return a client's typical number of examples; 0 before its first reply."""
         return self.clients.get(client, (0.0, 0))[0]
 
-    def learn(self, examples: Mapping[str, float]) -> None:
+    def record(self, examples: Mapping[str, float]) -> None:
         """Update the means with the numbers of examples of one round."""
         for client, number in examples.items():
             usual, count = self.clients.get(client, (number, 0))
@@ -135,7 +135,7 @@ class NormLimit:
     _later: deque[float] = field(default_factory=lambda: deque(maxlen=_HISTORY))
     _largest_accepted: float = 0.0
     #: The updates that arrived last, accepted or not, by client.
-    _newest: dict[str, Norm] = field(default_factory=dict)
+    _newest: dict[str, UpdateNorm] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         if self.factor is not None and not self.factor > 1.0:
@@ -146,14 +146,14 @@ class NormLimit:
             )
             raise SettingError(msg)
 
-    def is_usual(self, norm: float, *, first: bool = False) -> bool:
+    def accept_if_typical(self, norm: float, *, first: bool = False) -> bool:
         """Accept a norm if the recent updates alone justify it; return whether so."""
         if not norm <= self._limit(self._recent_median(first=first)):
             return False
         self._accept(norm, first=first)
         return True
 
-    def compare(self, norms: Iterable[Norm]) -> None:
+    def record_concurrent(self, norms: Iterable[UpdateNorm]) -> None:
         """Record the norms of all updates that arrived together."""
         newest = {
             norm.client: norm for norm in norms if norm.value <= _MAX_PLAUSIBLE_NORM
@@ -167,8 +167,8 @@ class NormLimit:
         newest = {client: n._replace(model_norm=None) for client, n in newest.items()}
         self._newest = newest or self._newest
 
-    def check(self, norm: Norm) -> None:
-        """Accept or reject an update that `is_usual` did not accept.
+    def check(self, norm: UpdateNorm) -> None:
+        """Accept or reject an update that `accept_if_typical` did not accept.
 
         Raises
         ------
@@ -213,7 +213,7 @@ class NormLimit:
         self._largest_accepted = max(self._largest_accepted, norm)
 
 
-class Norm(NamedTuple):
+class UpdateNorm(NamedTuple):
     """The norm of a client's update, with what its limit needs to judge it.
 
     Attributes
@@ -241,10 +241,10 @@ class Norm(NamedTuple):
     model_norm: Callable[[], float] | None = None
 
 
-def within_limits(
+def decode_and_check_norms(
     replies: Sequence[_Reply],
     decode: Callable[[Sequence[_Reply]], Iterable[_Update]],
-    norms_of: Callable[[_Reply, _Update], Sequence[Norm]],
+    norms_of: Callable[[_Reply, _Update], Sequence[UpdateNorm]],
 ) -> Iterator[tuple[_Reply, _Update | ProtocolError]]:
     """Decode replies that arrived together, and check the norms of their updates.
 
@@ -252,19 +252,19 @@ def within_limits(
     Replies are decoded lazily, one at a time. Unusually large updates are judged after
     all other norms are known, and are decoded a second time to save RAM.
     """
-    together = defaultdict[NormLimit, list[Norm]](list)
-    unusual = list[tuple[_Reply, Sequence[Norm]]]()
+    together = defaultdict[NormLimit, list[UpdateNorm]](list)
+    unusual = list[tuple[_Reply, Sequence[UpdateNorm]]]()
     for reply, update in zip(replies, decode(replies), strict=True):
-        norms, is_usual = norms_of(reply, update), True
+        norms, is_typical = norms_of(reply, update), True
         for norm in norms:
             together[norm.limit].append(norm)
-            is_usual &= norm.limit.is_usual(norm.value, first=norm.first)
-        if is_usual:
+            is_typical &= norm.limit.accept_if_typical(norm.value, first=norm.first)
+        if is_typical:
             yield reply, update
         else:
             unusual.append((reply, norms))
     for limit, of_limit in together.items():
-        limit.compare(of_limit)
+        limit.record_concurrent(of_limit)
     again = decode([reply for reply, _ in unusual])
     for (reply, norms), update in zip(unusual, again, strict=True):
         try:

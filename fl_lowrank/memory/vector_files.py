@@ -19,7 +19,7 @@ from pathlib import Path
 from torch import Tensor
 
 from ..errors import ProtocolError, SettingError, WireError, log
-from ..files import is_full, refused, write_atomically
+from ..files import describe_write_error, is_out_of_space, write_atomically
 from ..flower.serialization import pack, unpack
 
 
@@ -46,7 +46,7 @@ class VectorFiles:
         try:
             self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         except OSError as error:
-            if not is_full(error):
+            if not is_out_of_space(error):
                 msg = (
                     "Compressed: expected a writable folder for the clients' state at "
                     f"{folder}, found: {error}; choose another with memory_dir="
@@ -65,7 +65,7 @@ class VectorFiles:
                     "%s; that state is lost, and the run continues. Make room, or "
                     "name another folder with memory_dir="
                 )
-                log(WARNING, text, client, refused(path, parts, error))
+                log(WARNING, text, client, describe_write_error(path, parts, error))
             self._has_warned = True
 
     def read(self, client: str, turn: int) -> dict[str, Tensor]:
@@ -87,7 +87,7 @@ class VectorFiles:
         """Return whether the file of a client's update exists."""
         return self._path(client, turn).exists()
 
-    def note_checkpoint(self, turns: Mapping[str, int]) -> None:
+    def protect_checkpoint_files(self, turns: Mapping[str, int]) -> None:
         """Protect the files of the newest checkpoint until the next one is written."""
         self._in_checkpoint = self._paths(turns)
 

@@ -12,7 +12,7 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from ..sampling import Arrays, Entries, sample
+from ..sampling import Arrays, Entries, sample_entries
 
 #: An array counts as pruned if more than this fraction of its entries has become 0.
 _PRUNED = 0.05
@@ -29,7 +29,7 @@ _SMALL = 0.25
 #: networks, which have no such arrays, reach up to 0.1.
 _MAX_RELATIVE_ERROR = 0.25
 _QUICK_TEST_SIZE = 4096  # entries tested first; they rule out most arrays
-_NEARER = 4.0  # required ratio of squared distances in `nearest`
+_NEARER = 4.0  # required ratio of squared distances in `find_deltas_and_renamed`
 _MIN_ENTRIES = 8  # smaller arrays are not matched with others
 _SAMPLE_SIZE = 32  # entries sampled to recognize moments
 #: Beyond this many arrays of one shape, they are layers rather than alternative models.
@@ -49,14 +49,15 @@ def is_infinite(old: NDArray[Any], new: NDArray[Any]) -> bool:
     return not (np.isnan(new) & ~np.isnan(old)).any()
 
 
-def is_no_update(old: NDArray[Any], new: NDArray[Any]) -> bool:
+def is_mask_or_pruned(old: NDArray[Any], new: NDArray[Any]) -> bool:
     """Return whether an array is a changed binary mask, or has just been pruned.
 
     An approximate update is useless for both: masks jump between 0 and 1, and pruned
     entries must be exactly 0.
     """
     if all(
-        holds(x, lambda part: (part == 0.0) | (part == 1.0)) for x in (new, old)
+        all_entries_satisfy(x, lambda part: (part == 0.0) | (part == 1.0))
+        for x in (new, old)
     ) and not np.array_equal(old, new):
         return True
     # Training rarely produces exact zeros, so the second count is seldom needed.
@@ -66,7 +67,7 @@ def is_no_update(old: NDArray[Any], new: NDArray[Any]) -> bool:
     return bool(np.count_nonzero((new == 0.0) & (old != 0.0)) > least)
 
 
-def nearest(
+def find_deltas_and_renamed(
     names: Iterable[str], sent: Arrays, trained: Arrays
 ) -> dict[str, Literal["zero", "other"]]:
     """Find trained arrays that are much closer to something else than to their input.
@@ -83,8 +84,8 @@ def nearest(
         own = [i for i, name in enumerate(every) if name in chosen]
         if not own:
             continue
-        parts = [sample(sent[name]) for name in every]
-        parts += [sample(trained[every[i]]) for i in own]
+        parts = [sample_entries(sent[name]) for name in every]
+        parts += [sample_entries(trained[every[i]]) for i in own]
         # Infinite entries, as in attention masks, are treated as 0.
         both = np.nan_to_num(np.stack(parts), posinf=0.0, neginf=0.0)
         before, after = both[: len(every)], both[len(every) :]
@@ -106,7 +107,9 @@ def nearest(
     return bases
 
 
-def statistics(names: Collection[str], sent: Arrays, trained: Arrays) -> dict[str, str]:
+def find_covariances_and_moments(
+    names: Collection[str], sent: Arrays, trained: Arrays
+) -> dict[str, str]:
     """Find arrays whose entries must be consistent with each other or another array.
 
     Returns
@@ -123,7 +126,7 @@ def statistics(names: Collection[str], sent: Arrays, trained: Arrays) -> dict[st
     means = _means_of_squares(names, trained)
     for name in names:
         old, new = sent[name], trained[name]
-        part = sample(new, _SAMPLE_SIZE)
+        part = sample_entries(new, _SAMPLE_SIZE)
         if name in means:
             reasons[name] = "squares"
         elif is_symmetric(new):
@@ -152,7 +155,7 @@ def _means_of_squares(names: Collection[str], trained: Arrays) -> set[str]:
         if trained[name].size >= _MIN_ENTRIES:
             alike.setdefault(trained[name].shape, []).append(name)
     for group in alike.values():
-        x = np.stack([sample(trained[name], _SAMPLE_SIZE) for name in group])
+        x = np.stack([sample_entries(trained[name], _SAMPLE_SIZE) for name in group])
         # Compare the variance of each pair's difference with that of its first array.
         first, second = (part - part.mean(1, keepdims=True) for part in (x, x * x))
         varies, others = ((part * part).sum(1) for part in (first, second))
@@ -168,22 +171,24 @@ def _means_of_squares(names: Collection[str], trained: Arrays) -> set[str]:
 
 def is_positive(x: NDArray[Any]) -> bool:
     """Return whether all entries are greater than zero."""
-    return holds(x, lambda part: part > 0.0)
+    return all_entries_satisfy(x, lambda part: part > 0.0)
 
 
-def leaves_range(x: NDArray[Any], arrives: NDArray[Any]) -> bool:
+def violates_non_negativity(x: NDArray[Any], arrives: NDArray[Any]) -> bool:
     """Return whether a non-negative array is decoded with negatives or new zeros."""
-    if not holds(x, lambda part: part >= 0.0):
+    if not all_entries_satisfy(x, lambda part: part >= 0.0):
         return False
     return bool(((arrives < 0.0) | ((arrives <= 0.0) & (x > 0.0))).any())
 
 
 def has_one_sign(x: NDArray[Any]) -> bool:
     """Return whether all entries are non-negative, or all are non-positive."""
-    return holds(x, lambda part: part >= 0.0) or holds(x, lambda part: part <= 0.0)
+    return all_entries_satisfy(x, lambda part: part >= 0.0) or all_entries_satisfy(
+        x, lambda part: part <= 0.0
+    )
 
 
-def leaves_sign(x: NDArray[Any], arrives: NDArray[Any], most: float) -> bool:
+def distorts_one_signed(x: NDArray[Any], arrives: NDArray[Any], most: float) -> bool:
     """Return whether an array of one sign has a relative error above ``most``.
 
     Such arrays may be variances, probabilities or non-negative factors.
@@ -194,7 +199,7 @@ def leaves_sign(x: NDArray[Any], arrives: NDArray[Any], most: float) -> bool:
         return bool((np.abs(arrives - x) > most * np.abs(x)).any())
 
 
-def is_no_weight(x: NDArray[Any]) -> bool:
+def is_symmetric_or_simplex(x: NDArray[Any]) -> bool:
     """Return whether an array holds symmetric matrices, or vectors that sum to one."""
     if x.size < 2 or not np.isfinite(x).all() or not x.any():
         return False
@@ -205,7 +210,7 @@ def is_no_weight(x: NDArray[Any]) -> bool:
     )
 
 
-def is_uneven(x: Entries, lost: Entries) -> bool:
+def loses_small_entries(x: Entries, lost: Entries) -> bool:
     """Return whether most entries are small relative to the RMS, and are being lost.
 
     This is typical of the weights of unscaled features. A shared quantization step is
@@ -230,6 +235,6 @@ def is_symmetric(x: NDArray[Any]) -> bool:
     return bool(difference <= _ROUNDING * np.abs(x).max())
 
 
-def holds(x: NDArray[Any], test: Callable[[NDArray[Any]], Any]) -> bool:
+def all_entries_satisfy(x: NDArray[Any], test: Callable[[NDArray[Any]], Any]) -> bool:
     """Return whether all entries pass a test, trying the first entries first."""
     return bool(test(x.reshape(-1)[:_QUICK_TEST_SIZE]).all() and test(x).all())

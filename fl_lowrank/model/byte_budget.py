@@ -10,13 +10,15 @@ from ..errors import InputError
 from ..types import Compressor
 from ..wire.levels import WATERFILL
 from ..wire.payloads import pack
-from .encoding import Encoded, Group, Writer, check_each
+from .encoding import Encoded, Group, UpdateWriter, raise_for_invalid_tensor
 
 #: The smallest informative encoding: one entry, rounded to a power of two.
 _ONE_ENTRY = Then(TopK(k=1), Natural())
 
 
-def spend(budget: Budget, groups: Sequence[Group], writer: Writer) -> Encoded:
+def encode_within_budget(
+    budget: Budget, groups: Sequence[Group], writer: UpdateWriter
+) -> Encoded:
     """Encode all groups in one message of at most ``budget.bytes`` bytes.
 
     If several groups share the budget, for example one per dtype, each sends at least
@@ -28,7 +30,7 @@ def spend(budget: Budget, groups: Sequence[Group], writer: Writer) -> Encoded:
     InputError
         If the budget does not fit one entry per group, or a tensor is not finite.
     """
-    if writer.reads < WATERFILL:
+    if writer.protocol_version < WATERFILL:
         budget = replace(budget, method="topk")
     shared = [i for i, g in enumerate(groups) if isinstance(g.compressor, Budget)]
 
@@ -42,7 +44,7 @@ def spend(budget: Budget, groups: Sequence[Group], writer: Writer) -> Encoded:
         least = encode_with([_ONE_ENTRY] * len(shared))
     except InputError:
         names = [name for i in shared for name in groups[i].names]
-        check_each(budget.name, writer.update, names)
+        raise_for_invalid_tensor(budget.name, writer.update, names)
         raise
     sizes = [len(pack(least.parts[i][1])) for i in shared]
     numels = [groups[i].layout.numel for i in shared]

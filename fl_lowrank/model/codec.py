@@ -36,23 +36,23 @@ from ..parsing.rules import Rule, parse_rules
 from ..plugins import register_parts
 from ..rng import Rng
 from ..types import Compressor, Exact, Guarantee, Importance, State, weakest
-from ..wire.levels import CLASSED, TIED, limited
+from ..wire.levels import CLASSED, TIED, cap_protocol_version
 from ..wire.payloads import Layout, TensorLayout, layout_of, num_bytes
-from .byte_budget import spend
+from .byte_budget import encode_within_budget
 from .encoding import (
     ALL_ZERO,
     Encoded,
     Group,
-    Writer,
-    joint_layout,
-    of_one_scale,
+    UpdateWriter,
+    concatenated_layout,
+    find_zero_tensors,
     read_payloads,
     read_sizes,
     read_update,
-    set_apart,
-    zeros_among,
+    regroup_special_tensors,
+    split_groups_by_scale,
 )
-from .tied import tied_in
+from .tied import find_tied_tensors
 
 #: The patterns and compressors of the rules. A bare compressor has no patterns.
 Rules: TypeAlias = tuple[tuple[str, ...], tuple[Compressor, ...]]
@@ -150,7 +150,9 @@ class ModelCodec:
         packed: bool = True,
         classed: bool = True,
     ) -> None:
-        self.reads = reads if packed and classed else limited(reads, packed=packed)
+        self.reads = (
+            reads if packed and classed else cap_protocol_version(reads, packed=packed)
+        )
         self.told, self.share, self.apart = told, share, tuple(apart)
         if isinstance(spec, Compressor):
             register_parts(spec, strict=False)
@@ -204,8 +206,8 @@ class ModelCodec:
         """Apply the server's quantization step and size target to the common groups.
 
         A group's size target depends on the tensors in the group. The server counts the
-        same tensors (`sizes_over_asked`), so tensors with a special encoding must be
-        removed from the groups first.
+        same tensors (`sizes_relative_to_target`), so tensors with a special encoding
+        must be removed from the groups first.
         """
         told, common = self.told, self.common
         if told is None or common is None or not common.searches:
@@ -296,12 +298,14 @@ class ModelCodec:
         SpecError
             If no rule matches a tensor's name.
         """
-        special: dict[str, Compressor] = dict.fromkeys(zeros_among(update), ALL_ZERO)
+        special: dict[str, Compressor] = dict.fromkeys(
+            find_zero_tensors(update), ALL_ZERO
+        )
         rules, tied = self.patterns, dict[str, str]()
         if self.reads >= TIED:  # send identical tensors once if they share a rule
             tied = {
                 name: first
-                for name, first in tied_in(update, special).items()
+                for name, first in find_tied_tensors(update, special).items()
                 if not rules or _first_match(name, rules) == _first_match(first, rules)
             }
         lossless = {tied.get(name, name) for name in lossless}
@@ -314,14 +318,14 @@ class ModelCodec:
             special = exact | special
         groups = self._groups_by_rule(layout)
         if special:
-            groups = set_apart(groups, special, layout)
+            groups = regroup_special_tensors(groups, special, layout)
         groups = self._with_shared_step(groups)
         if self.common is not None and self.common.nmse is not None:
-            groups = [*of_one_scale(groups, update)]
-        writer = Writer(update, state, rng, self.reads, tied)
+            groups = [*split_groups_by_scale(groups, update)]
+        writer = UpdateWriter(update, state, rng, self.reads, tied)
         for group in groups:
             if isinstance(group.compressor, Budget):
-                return spend(group.compressor, groups, writer)
+                return encode_within_budget(group.compressor, groups, writer)
         return writer.write(groups)
 
     def _lossless_within_budget(
@@ -438,7 +442,10 @@ def _build_groups(
         assigned.append((names, compressor))
     return tuple(
         Group(
-            tuple(names), compressor, joint_layout(names, layout), compressor == common
+            tuple(names),
+            compressor,
+            concatenated_layout(names, layout),
+            compressor == common,
         )
         for names, compressor in assigned
     )

@@ -22,7 +22,7 @@ from ..wire.manifest import Manifest
 from ..wire.payloads import Layout, num_bytes
 from ..wire.requests import Request
 from .codec import ModelCodec
-from .encoding import read_kinds
+from .encoding import read_group_kinds_and_sizes
 
 #: Exponents of the controller's power-law model. Size falls with a power of the step: 1
 #: to 2 for fine steps, and up to 5 for the coarse steps of small models, which a
@@ -52,7 +52,7 @@ _STORED_AS = {"size": "share", "heard": "found", "largest": "room"}
 
 
 @dataclass
-class CommonStep:
+class StepController:
     """Controller that adjusts the shared step from the sizes and errors of replies.
 
     Attributes
@@ -82,7 +82,7 @@ class CommonStep:
     largest: float = 0.0
     is_earlier: bool = False
 
-    def hear(
+    def record_reply(
         self, request: Request, manifest: Manifest, size: float, largest: float = 0.0
     ) -> None:
         """Record a reply whose size is ``size`` times the requested size."""
@@ -93,7 +93,7 @@ class CommonStep:
             self.heard.append((step, size, manifest.nmse))
             self.largest = 0.0 if self.is_earlier else largest
 
-    def counts_heads_of(self, codec: ModelCodec) -> bool:
+    def counts_headers(self, codec: ModelCodec) -> bool:
         """Return whether message headers count toward the requested size.
 
         ``ratio`` refers to everything that is sent. ``bytes`` refers only to the
@@ -102,7 +102,7 @@ class CommonStep:
         asked = codec.common
         return asked is not None and (asked.bytes is None or self.is_earlier)
 
-    def options(self, codec: ModelCodec) -> dict[str, float]:
+    def next_request_options(self, codec: ModelCodec) -> dict[str, float]:
         """Update the step from the recorded replies; return the request options."""
         heard, self.heard = self.heard, []
         if heard:
@@ -135,19 +135,19 @@ class CommonStep:
                 self.value = step * min(max(min(factors), 1.0 / most), most)
         return {"overall": self.value, "share": self.size}
 
-    def plain(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return the controller's state for a checkpoint."""
         return {_STORED_AS.get(name, name): x for name, x in vars(self).items()}
 
     @classmethod
-    def resumed(cls, plain: Mapping[str, Any]) -> CommonStep:
+    def from_state_dict(cls, plain: Mapping[str, Any]) -> StepController:
         """Restore from a checkpoint; releases before 0.5 wrote no `is_earlier`."""
         names = {key: name for name, key in _STORED_AS.items()}
         fields = {names.get(key, key): x for key, x in plain.items()}
         return cls(**{"is_earlier": True, **fields})
 
 
-def sizes_over_asked(
+def sizes_relative_to_target(
     codec: ModelCodec, data: Buffer, layout: Layout, heads: int = 0
 ) -> tuple[float, float]:
     """Return the size of the `ModelCodec.common` payloads over the requested size.
@@ -166,7 +166,7 @@ def sizes_over_asked(
     # A group may have been split by scale; its size target covers all of its payloads.
     groups = {n: g.names for g in codec.groups(layout) if g.is_common for n in g.names}
     sent_bytes, own = 0.0, dict[tuple[str, ...], Layout]()
-    for names, kind, size in read_kinds(data, tuple(layout)):
+    for names, kind, size in read_group_kinds_and_sizes(data, tuple(layout)):
         if kind in _KINDS and names[0] in groups:
             sent_bytes += size
             sent = {name: layout[name] for name in names}

@@ -18,15 +18,15 @@ import torch
 from torch import Tensor
 
 from .. import decoders
-from ..codecs.indices import announced_bytes, decode_index_sets
+from ..codecs.indices import decode_index_sets, decoded_size_bound
 from ..errors import CompressionError, WireError
-from ..numerics.partial_sums import Addend, Dense, Weighted, add_all, merge
-from ..parallel import in_threads
+from ..numerics.partial_sums import Addend, Dense, Weighted, add_all, merge_addends
+from ..parallel import map_in_threads
 from ..types import Coding, Field, Payload
 from ..wire.framing import Buffer
 from ..wire.payloads import Later, Layout
-from .encoding import joint_layout, name_tensor, read_payloads
-from .releasable_buffer import Pages
+from .encoding import concatenated_layout, prefix_error_with_tensor_name, read_payloads
+from .releasable_buffer import ReleasableBuffer
 
 #: Buffered updates may occupy this fraction of the model's float32 size, or this many
 #: bytes if that is more.
@@ -35,7 +35,7 @@ _MIN_BUFFER_BYTES = 2**20
 
 
 @dataclass(frozen=True)
-class ReadUpdate:
+class ParsedUpdate:
     """An update that has been parsed and validated, but not yet added to the sum.
 
     Attributes
@@ -80,8 +80,8 @@ class UpdateSum:
 
     Attributes
     ----------
-    give_back : callable
-        Releases the memory of a slice of the sum; see `Pages.give_back`.
+    release_buffer : callable
+        Releases the memory of a slice of the sum; see `ReleasableBuffer.release`.
     """
 
     def __init__(
@@ -95,19 +95,19 @@ class UpdateSum:
             name: slice(start, end)
             for name, (start, end) in zip(layout, pairwise(ends), strict=True)
         }
-        pages = Pages(ends[-1])
-        self._flat, self.give_back = pages.vector, pages.give_back
+        pages = ReleasableBuffer(ends[-1])
+        self._flat, self.release_buffer = pages.vector, pages.release
         self._dense_bytes = 4 * ends[-1]
         self._max_buffer_bytes = max(
             _MIN_BUFFER_BYTES, int(_BUFFER_FRACTION * self._dense_bytes)
         )
-        self._buffer: list[tuple[str, ReadUpdate, float]] = []
+        self._buffer: list[tuple[str, ParsedUpdate, float]] = []
         self._buffer_bytes = 0
         self._failed: dict[str, WireError] = {}
         #: Tensors that were tied in all updates so far, and are summed only once.
         self._tied: Mapping[str, str] | None = None
 
-    def read(self, data: Buffer) -> ReadUpdate:
+    def parse_update(self, data: Buffer) -> ParsedUpdate:
         """Parse and validate one update, without adding it to the sum.
 
         Raises
@@ -115,14 +115,14 @@ class UpdateSum:
         WireError
             If the bytes are not exactly one update of the layout.
         """
-        (update,) = self.read_all([(data, self._layout)])
+        (update,) = self.parse_updates([(data, self._layout)])
         if isinstance(update, CompressionError):
             raise update
         return update
 
-    def read_all(
+    def parse_updates(
         self, messages: Iterable[tuple[Buffer, Layout]]
-    ) -> Iterator[ReadUpdate | CompressionError]:
+    ) -> Iterator[ParsedUpdate | CompressionError]:
         """Parse updates in order, decoding the index sets of several in one batch.
 
         Each message comes with its layout, which may omit some of the tensors. Messages
@@ -130,15 +130,15 @@ class UpdateSum:
 
         Yields
         ------
-        ReadUpdate or CompressionError
-            For each message, what `read` would return or raise.
+        ParsedUpdate or CompressionError
+            For each message, what `parse_update` would return or raise.
         """
         ahead: list[_Bodies | CompressionError] = []
         ahead_bytes = 0
-        for bodies in in_threads(_parse_bodies, messages, self._dense_bytes):
+        for bodies in map_in_threads(_parse_bodies, messages, self._dense_bytes):
             ahead.append(bodies)
             for _, payload, later in [] if isinstance(bodies, Exception) else bodies[0]:
-                sets = (announced_bytes(job.data, job.universe) for job in later)
+                sets = (decoded_size_bound(job.data, job.universe) for job in later)
                 ahead_bytes += payload.num_bytes + sum(sets)
             if ahead_bytes > self._max_buffer_bytes:
                 yield from self._finish_batch(ahead)
@@ -147,7 +147,7 @@ class UpdateSum:
 
     def _finish_batch(
         self, ahead: Sequence[_Bodies | CompressionError]
-    ) -> Iterator[ReadUpdate | CompressionError]:
+    ) -> Iterator[ParsedUpdate | CompressionError]:
         """Decode the index sets of all messages in one batch, then finish each."""
         read = [message for message in ahead if not isinstance(message, Exception)]
         jobs = [job for bodies, _ in read for *_, later in bodies for job in later]
@@ -157,11 +157,11 @@ class UpdateSum:
                 job.error = indices
             else:
                 job.fields[job.name] = Field(Coding.INDICES, indices)
-        return in_threads(self._to_addends, ahead, self._dense_bytes)
+        return map_in_threads(self._to_addends, ahead, self._dense_bytes)
 
     def _to_addends(
         self, message: _Bodies | CompressionError
-    ) -> ReadUpdate | CompressionError:
+    ) -> ParsedUpdate | CompressionError:
         """Convert a message's payloads to addends; return the error if that fails."""
         if isinstance(message, CompressionError):
             return message
@@ -173,16 +173,18 @@ class UpdateSum:
                         raise job.error
                 part = decoders.addend(payload)
                 dense = self._exact and not part.exact
-                if dense or (self._norms and not part.tells_norm):
+                if dense or (self._norms and not part.has_known_norm):
                     part = Dense(decoders.decode(payload))
             except CompressionError as error:
-                name_tensor(error, names[0])
+                prefix_error_with_tensor_name(error, names[0])
                 return error
             parts.append((names, part))
         norm = math.sqrt(sum(part.squared_norm() for _, part in parts))
-        return ReadUpdate(tuple(parts), norm, tied)
+        return ParsedUpdate(tuple(parts), norm, tied)
 
-    def put(self, sender: str, message: ReadUpdate, weight: float = 1.0) -> None:
+    def add_update(
+        self, sender: str, message: ParsedUpdate, weight: float = 1.0
+    ) -> None:
         """Add ``weight`` times an update to the sum; the addition may be deferred."""
         if self._tied is None:
             self._tied = message.tied
@@ -195,7 +197,7 @@ class UpdateSum:
         if self._buffer_bytes > self._max_buffer_bytes:
             self._flush()
 
-    def close(self) -> tuple[dict[str, Tensor], Mapping[str, WireError]]:
+    def finalize(self) -> tuple[dict[str, Tensor], Mapping[str, WireError]]:
         """Return the sum, and the errors of the senders whose updates were not added.
 
         Only sketches can fail here, since they are decoded last.
@@ -217,10 +219,10 @@ class UpdateSum:
         merged = []
         for names, parts in by_names.items():
             try:
-                merged.append((names, merge(parts)))
+                merged.append((names, merge_addends(parts)))
             except WireError as error:
                 if len(waiting) == 1:
-                    name_tensor(error, names[0])
+                    prefix_error_with_tensor_name(error, names[0])
                     self._failed[waiting[0][0]] = error
                 else:
                     for one in waiting:
@@ -237,13 +239,15 @@ class UpdateSum:
             self._flat[self._spans[name]].copy_(self._flat[self._spans[first]])
         self._tied = {}
 
-    def _add_tied(self, message: ReadUpdate, weight: float) -> None:
+    def _add_tied(self, message: ParsedUpdate, weight: float) -> None:
         """Add an update's tied tensors to their own sums, using their originals."""
         for names, part in message.parts:
             copies = {n: first for n, first in message.tied.items() if first in names}
             with suppress(WireError):  # raised again when the update itself is added
                 pieces = (
-                    self._sum_densely(names, merge([(part, weight)])) if copies else {}
+                    self._sum_densely(names, merge_addends([(part, weight)]))
+                    if copies
+                    else {}
                 )
                 for name, first in copies.items():
                     self._flat[self._spans[name]].add_(pieces[first])
@@ -262,7 +266,7 @@ class UpdateSum:
         self, names: tuple[str, ...], parts: Sequence[Weighted]
     ) -> dict[str, Tensor]:
         """Sum the addends of one group densely, and split the result by tensor."""
-        layout = joint_layout(names, self._layout)
+        layout = concatenated_layout(names, self._layout)
         joint = torch.zeros(layout.shape, dtype=torch.float64)
         add_all(parts, joint)
         sizes = [self._layout[name].numel for name in names]

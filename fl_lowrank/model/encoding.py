@@ -30,7 +30,7 @@ from ..compressors.allocation.waterfill import STEP, Waterfill
 from ..compressors.sparse.topk import TopK, empty_payload
 from ..default_device import cpu_by_default
 from ..errors import CompressionError, InputError, SettingError, WireError
-from ..parallel import in_threads
+from ..parallel import map_in_threads
 from ..rng import Rng
 from ..types import (
     Compressor,
@@ -46,8 +46,8 @@ from ..wire.payloads import (
     Later,
     Layout,
     TensorLayout,
-    body_parts,
     layout_of,
+    pack_body_parts,
     skip_body,
     unpack_body,
 )
@@ -102,7 +102,7 @@ class Group:
         return importance
 
 
-def joint_layout(names: Sequence[str], layout: Layout) -> TensorLayout:
+def concatenated_layout(names: Sequence[str], layout: Layout) -> TensorLayout:
     """Return the layout of a single tensor, or of the concatenation of several."""
     first = layout[names[0]]
     if len(names) == 1:
@@ -113,7 +113,7 @@ def joint_layout(names: Sequence[str], layout: Layout) -> TensorLayout:
     return TensorLayout((sum(layout[name].numel for name in names),), first.dtype)
 
 
-def set_apart(
+def regroup_special_tensors(
     groups: Sequence[Group], special: Mapping[str, Compressor], layout: Layout
 ) -> list[Group]:
     """Move the tensors in ``special`` to new groups, one per compressor and dtype."""
@@ -122,7 +122,7 @@ def set_apart(
     for group in groups:
         staying = tuple(name for name in group.names if name not in special)
         if staying:
-            joint = joint_layout(staying, layout)
+            joint = concatenated_layout(staying, layout)
             result.append(replace(group, names=staying, layout=joint))
         for name in group.names:
             if name in special:
@@ -130,11 +130,13 @@ def set_apart(
     order = {name: i for i, name in enumerate(layout)}
     for (compressor, _), names in moved.items():
         names.sort(key=order.__getitem__)
-        result.append(Group(tuple(names), compressor, joint_layout(names, layout)))
+        result.append(
+            Group(tuple(names), compressor, concatenated_layout(names, layout))
+        )
     return result
 
 
-def of_one_scale(
+def split_groups_by_scale(
     groups: Iterable[Group], update: Mapping[str, Tensor]
 ) -> Iterator[Group]:
     """Split groups with a shared step where the scales of their tensors have a gap.
@@ -163,7 +165,9 @@ def of_one_scale(
         for part in parts:
             own = tuple(name for name in group.names if name in part)
             layout = layout_of({name: update[name] for name in own})
-            divided.append(replace(group, names=own, layout=joint_layout(own, layout)))
+            divided.append(
+                replace(group, names=own, layout=concatenated_layout(own, layout))
+            )
         largest = max(divided, key=lambda part: part.layout.numel)
         for one in divided:
             used = one.compressor
@@ -176,7 +180,7 @@ def of_one_scale(
             yield one
 
 
-def zeros_among(update: Mapping[str, Tensor]) -> list[str]:
+def find_zero_tensors(update: Mapping[str, Tensor]) -> list[str]:
     """Return the names of the floating-point tensors that are entirely zero."""
     names = [n for n, x in update.items() if x.is_floating_point() and x.numel() > 0]
     for most in (
@@ -191,7 +195,7 @@ def zeros_among(update: Mapping[str, Tensor]) -> list[str]:
 
 
 @dataclass(frozen=True)
-class Loss:
+class Distortion:
     """The compression error and step of an update; unrelated to the training loss.
 
     Each value is a mean over the groups with a shared step, weighted by their sizes.
@@ -233,7 +237,7 @@ class Encoded(tuple[bytes, State]):
         parts: Sequence[tuple[Group, Payload]],
         tied: Mapping[str, str],
     ) -> Encoded:
-        """Create the result from the output of `Writer`."""
+        """Create the result from the output of `UpdateWriter`."""
         encoded = super().__new__(cls, (data, state))
         encoded.parts, encoded.tied = parts, tied
         return encoded
@@ -243,7 +247,7 @@ class Encoded(tuple[bytes, State]):
         data, state = self
         return tuple, ((data, state),)
 
-    def received(self, layout: Layout, *, alone: bool = False) -> dict[str, Tensor]:
+    def reconstruct(self, layout: Layout, *, alone: bool = False) -> dict[str, Tensor]:
         """Reconstruct the update as the receiver would, without parsing the bytes.
 
         See `read_update` for ``alone``. Do not modify the result in place: lossless
@@ -252,13 +256,13 @@ class Encoded(tuple[bytes, State]):
         parts = ((group.names, payload) for group, payload in self.parts)
         return _decode_groups(parts, layout, self.tied, alone)
 
-    def loss(self, update: Mapping[str, Tensor]) -> Loss:
+    def measure_distortion(self, update: Mapping[str, Tensor]) -> Distortion:
         """Measure the compression error and the step of the groups with a shared step.
 
         The reconstruction is nearly an orthogonal projection, so the squared error is
         computed as the difference of the squared norms.
         """
-        losses, (_, state) = list[tuple[int, Loss]](), self
+        losses, (_, state) = list[tuple[int, Distortion]](), self
         for group, payload in self.parts:
             if not group.is_common:
                 continue
@@ -271,12 +275,12 @@ class Encoded(tuple[bytes, State]):
                 used = group.compressor
                 is_found = isinstance(used, Waterfill) and used.searches
                 nmse = min(max(1.0 - sent / whole, 0.0), 1.0)
-                loss = Loss(nmse, overall, step if is_found else 0.0)
+                loss = Distortion(nmse, overall, step if is_found else 0.0)
                 losses.append((payload.numel, loss))
         total = sum(numel for numel, _ in losses) or 1
         # Groups that used the server's step unchanged do not report a step.
         stepped = sum(numel for numel, own in losses if own.overall) or 1
-        return Loss(
+        return Distortion(
             sum(numel / total * own.nmse for numel, own in losses),
             sum(numel / stepped * own.overall for numel, own in losses),
             sum(numel / stepped * own.step for numel, own in losses),
@@ -284,7 +288,7 @@ class Encoded(tuple[bytes, State]):
 
 
 @dataclass
-class Writer:
+class UpdateWriter:
     """Encodes one update, caching each group so that retries can reuse it.
 
     Attributes
@@ -295,7 +299,7 @@ class Writer:
         State of the compressors.
     rng : Rng
         Random stream; each group uses a separate child stream.
-    reads : int
+    protocol_version : int
         Protocol version of the receiver; see `ModelCodec`.
     tied : Mapping
         Maps each tied tensor to the identical tensor that is sent in its place.
@@ -304,7 +308,7 @@ class Writer:
     update: Mapping[str, Tensor]
     state: State
     rng: Rng
-    reads: int
+    protocol_version: int
     tied: Mapping[str, str] = field(default_factory=dict)
     _table_bytes: int = 0
     _cache: dict[Group, tuple[list[bytes], State, Payload]] = field(
@@ -316,9 +320,12 @@ class Writer:
         order = {name: i for i, name in enumerate(self.update)}
         groups = sorted(groups, key=lambda group: order[group.names[0]])
         largest = max((g.layout.numel for g in groups), default=0) * 8
-        written, after = [write_table(groups, list(self.update), self.tied)], State()
+        written, after = (
+            [write_group_table(groups, list(self.update), self.tied)],
+            State(),
+        )
         self._table_bytes = len(written[0])
-        parts, encoded = [], in_threads(self._encode, groups, largest)
+        parts, encoded = [], map_in_threads(self._encode, groups, largest)
         for group, (body, state, payload) in zip(groups, encoded, strict=True):
             written += body
             after |= state
@@ -357,16 +364,20 @@ class Writer:
                 payload, state = used.encode_all(tensors, before, rng)
             except CompressionError as error:
                 if isinstance(error, InputError):
-                    check_each(group.compressor.name, self.update, group.names)
-                name_tensor(error, first)
+                    raise_for_invalid_tensor(
+                        group.compressor.name, self.update, group.names
+                    )
+                prefix_error_with_tensor_name(error, first)
                 raise
             after = {f"{first}/{key}": x for key, x in state.items()}
-        parts = body_parts(payload, self.reads)
+        parts = pack_body_parts(payload, self.protocol_version)
         self._cache[group] = parts, after, payload
         return self._cache[group]
 
 
-def check_each(who: str, update: Mapping[str, Tensor], names: Sequence[str]) -> None:
+def raise_for_invalid_tensor(
+    who: str, update: Mapping[str, Tensor], names: Sequence[str]
+) -> None:
     """Raise an `InputError` that names the first invalid tensor, if there is one.
 
     Called only after a group has failed, since each check synchronizes a GPU.
@@ -375,7 +386,7 @@ def check_each(who: str, update: Mapping[str, Tensor], names: Sequence[str]) -> 
         try:
             check_input(who, update[name])
         except InputError as error:
-            name_tensor(error, name)
+            prefix_error_with_tensor_name(error, name)
             raise
 
 
@@ -391,7 +402,7 @@ def read_payloads(
     ``tied`` is a dict, it is filled with the tied tensors, which have no payload.
     """
     reader = open_sealed(data)
-    table, equal = read_table(reader, tuple(layout))
+    table, equal = read_group_table(reader, tuple(layout))
     for name, first in equal.items():
         if layout[name] != layout[first]:
             msg = (
@@ -402,11 +413,11 @@ def read_payloads(
     if tied is not None:
         tied.update(equal)
     for members in table:
-        expect = joint_layout(members, layout)
+        expect = concatenated_layout(members, layout)
         try:
             payload = unpack_body(reader, decoders.KINDS, expect, later=later)
         except WireError as error:
-            name_tensor(error, members[0])
+            prefix_error_with_tensor_name(error, members[0])
             raise
         yield members, payload
     reader.finish()
@@ -435,17 +446,19 @@ def read_sizes(data: Buffer, names: Sequence[str]) -> dict[tuple[str, ...], int]
     WireError
         If the bytes are not an update with this number of tensors.
     """
-    _, equal = read_table(open_sealed(data), tuple(names))
-    sizes = {members: size for members, _, size in read_kinds(data, names)}
+    _, equal = read_group_table(open_sealed(data), tuple(names))
+    sizes = {
+        members: size for members, _, size in read_group_kinds_and_sizes(data, names)
+    }
     return sizes | {(first, name): 0 for name, first in equal.items()}
 
 
-def read_kinds(
+def read_group_kinds_and_sizes(
     data: Buffer, names: Sequence[str]
 ) -> Iterator[tuple[tuple[str, ...], Kind, int]]:
     """Yield the tensor names, payload kind and size in bytes of each group."""
     reader = open_sealed(data)
-    table, _ = read_table(reader, tuple(names))
+    table, _ = read_group_table(reader, tuple(names))
     for members in table:
         before = reader.left
         kind = skip_body(reader, decoders.KINDS)
@@ -491,7 +504,7 @@ def _decode_groups(
         try:
             parts = decode(payload).reshape(-1)
         except CompressionError as error:
-            name_tensor(error, names[0])
+            prefix_error_with_tensor_name(error, names[0])
             raise
         sizes = [layout[name].numel for name in names]
         for name, part in zip(names, torch.split(parts, sizes), strict=True):
@@ -499,7 +512,7 @@ def _decode_groups(
     return out | {name: out[first].clone() for name, first in tied.items()}
 
 
-def write_table(
+def write_group_table(
     groups: Sequence[Group],
     names: Sequence[str],
     tied: Mapping[str, str] = MappingProxyType({}),
@@ -518,7 +531,7 @@ def write_table(
     return head + pack_mask(np.array(flags, dtype=np.bool_))
 
 
-def read_table(
+def read_group_table(
     reader: Reader, names: tuple[str, ...]
 ) -> tuple[Sequence[tuple[str, ...]], dict[str, str]]:
     """Read the tensor names of each group, ordered by the groups' first tensors.
@@ -575,7 +588,7 @@ def _parse_group_flags(
     return tuple(map(tuple, order))
 
 
-def name_tensor(error: CompressionError, name: str) -> None:
+def prefix_error_with_tensor_name(error: CompressionError, name: str) -> None:
     """Prefix the message of an error with the name of a tensor.
 
     The error is modified in place, to preserve any other attributes that it has.

@@ -36,7 +36,7 @@ def is_statistic(name: str, dtype: str) -> bool:
     )
 
 
-def split_layout(
+def split_lossy_and_exact(
     model: Mapping[str, TensorLayout],
     patterns: Iterable[str] = (),
     ruled: Collection[str] = (),
@@ -78,7 +78,7 @@ def _split(
     return lossy, exact
 
 
-def named_by(patterns: Iterable[str], names: Iterable[str]) -> frozenset[str]:
+def explicitly_matched(patterns: Iterable[str], names: Iterable[str]) -> frozenset[str]:
     """Return the arrays whose first matching pattern is more specific than ``*``."""
     patterns = tuple(patterns)
     first = ((n, next((p for p in patterns if fnmatchcase(n, p)), "*")) for n in names)

@@ -10,7 +10,7 @@ from ..wire.payloads import Layout
 from .codec import ModelCodec
 
 
-def fitted(
+def configure_feedback(
     feedback: Feedback, codecs: Sequence[ModelCodec], layout: Layout
 ) -> Feedback:
     """Check a method against a model's compressors, and fill in its defaults.

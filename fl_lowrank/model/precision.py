@@ -14,8 +14,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from ..sampling import Arrays, sample
-from .array_kinds import holds
+from ..sampling import Arrays, sample_entries
+from .array_kinds import all_entries_satisfy
 
 #: The dtypes that clients train in, narrowest first, with their significand bits.
 _SIGNIFICAND_BITS = {torch.bfloat16: 8, torch.float16: 11, torch.float32: 24}
@@ -65,11 +65,11 @@ def _round(x: NDArray[Any], dtype: torch.dtype) -> NDArray[Any]:
 
 def _fits(x: NDArray[Any], dtype: torch.dtype) -> bool:
     """Return whether a dtype holds all values of an array exactly."""
-    return holds(x, lambda part: _round(part, dtype) == part)
+    return all_entries_satisfy(x, lambda part: _round(part, dtype) == part)
 
 
 def _needs_bits(x: NDArray[Any], bits: int) -> bool:
     """Return whether some sampled value of an array needs so many significand bits."""
-    values = sample(x)
+    values = sample_entries(x)
     significands, _ = np.frexp(values[np.isfinite(values)])
     return bool((np.ldexp(significands, bits - 1) % 1.0).any())

@@ -17,12 +17,12 @@ from numpy.typing import NDArray
 #: Lower and upper bound; infinite where there is none.
 Range: TypeAlias = tuple[float, float]
 
-ANY: Range = (-math.inf, math.inf)
+UNBOUNDED: Range = (-math.inf, math.inf)
 _SAMPLED = 4096  # values that are enough to rule out a bound in most arrays
 
 
-def range_of(x: NDArray[Any], before: NDArray[Any] | None = None) -> Range:
-    """Return the range to which an array was clamped, or `ANY`.
+def detect_clamp_range(x: NDArray[Any], before: NDArray[Any] | None = None) -> Range:
+    """Return the range to which an array was clamped, or `UNBOUNDED`.
 
     Unclamped trained values hardly ever equal 0 or repeat their minimum or maximum.
     The values of a quantized model do repeat them. So if ``before``, the array before
@@ -30,7 +30,7 @@ def range_of(x: NDArray[Any], before: NDArray[Any] | None = None) -> Range:
     onto that bound.
     """
     if not x.size:
-        return ANY
+        return UNBOUNDED
     return -_find_bound(x, before, np.min, 1.0), _find_bound(x, before, np.max, -1.0)
 
 
@@ -55,7 +55,7 @@ def _find_bound(
     return -side * float(bound)
 
 
-def around(ranges: Iterable[Range]) -> Range:
+def enclosing_range(ranges: Iterable[Range]) -> Range:
     """Return the smallest range that contains all given ranges."""
     lows, highs = zip(*ranges, strict=True)
     return min(lows), max(highs)

@@ -10,7 +10,7 @@ from torch import Tensor
 from ..system import allocate_pages, release_pages
 
 
-class Pages:
+class ReleasableBuffer:
     """A zero-initialized float64 vector whose memory can be freed part by part.
 
     The float64 sum of a round's updates takes twice the memory of a float32 model, and
@@ -33,7 +33,7 @@ class Pages:
         self._map = allocate_pages(8 * max(numel, 1))
         self.vector = torch.frombuffer(self._map, dtype=torch.float64)[:numel]
 
-    def give_back(self, part: Tensor) -> None:
+    def release(self, part: Tensor) -> None:
         """Free the memory pages that lie entirely within a flat slice of the vector.
 
         The slice must not be read again, because its contents may be zeroed.

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from ..sampling import Arrays, Entries, sample
+from ..sampling import Arrays, Entries, sample_entries
 from ..types import State
 
 _MIN_MOVED = 4  # minimum number of moved entries for an estimate
@@ -29,7 +29,7 @@ _KEYS = "lossless/before", "lossless/after", "lossless/own"
 _NOTHING = np.empty(0)
 
 
-def replaced(
+def find_recomputed_arrays(
     names: Sequence[str], begun: Arrays, trained: Arrays, state: State
 ) -> tuple[set[str], State]:
     """Return the recomputed arrays, and the state for the next call.
@@ -48,7 +48,9 @@ def replaced(
     names = [name for name in names if begun[name].size]
     if not names:
         return set(), {}
-    x, y = ([sample(arrays[name]) for name in names] for arrays in (begun, trained))
+    x, y = (
+        [sample_entries(arrays[name]) for name in names] for arrays in (begun, trained)
+    )
     sizes, now = np.array([*map(len, x)]), [np.concatenate(x), np.concatenate(y)]
     *before, known = (state[key].numpy() if key in state else _NOTHING for key in _KEYS)
     flags = known if known.shape == sizes.shape else np.zeros(len(names))

@@ -22,7 +22,9 @@ _MIN_ENTRIES = 256
 _SAMPLED = 32  # entries compared first; they rule out most pairs
 
 
-def tied_in(update: Mapping[str, Tensor], excluded: Collection[str]) -> dict[str, str]:
+def find_tied_tensors(
+    update: Mapping[str, Tensor], excluded: Collection[str]
+) -> dict[str, str]:
     """Map each tensor that equals an earlier one to that tensor's name."""
     alike: dict[TensorLayout, list[str]] = {}
     for name, t in layout_of(update).items():

@@ -1,11 +1,13 @@
 """The encoding policy: decides which arrays are compressed, and which are lossless.
 
 Most arrays are compressed lossily. Before encoding, a list of rules selects the arrays
-that must be lossless: `ways_up` for updates, and `lossless_down` with the clients'
-reports for the global model. docs/lossless-arrays.md lists the rules in the same order.
-After encoding, the sender checks its own decoded payload (`checked_up`,
-`checked_down`), and encodes again any array that compression has harmed. Such an array
-keeps its new encoding in later rounds.
+that must be lossless: `select_uplink_encodings` for updates, and
+`select_lossless_downlink_arrays` with the clients' reports for the global model.
+docs/lossless-arrays.md lists the rules in the same order. After encoding, the sender
+checks its own decoded payload (`validate_uplink_reconstruction`,
+`validate_downlink_reconstruction`), and encodes again any array that compression has
+harmed. Such an array keeps its new encoding in
+later rounds.
 """
 
 from __future__ import annotations
@@ -20,16 +22,16 @@ import torch
 from numpy.typing import NDArray
 
 from ..feedback import named
-from ..sampling import Arrays, Entries, sample
+from ..sampling import Arrays, Entries, sample_entries
 from ..types import State
 from ..wire import levels
 from ..wire.payloads import Layout
 from ..wire.requests import Request
-from ..wire.ways import CODED, Travel, Way
+from ..wire.ways import CODED, ArrayEncoding, EncodingMode
 from . import array_kinds as kinds
 from .codec import ModelCodec
-from .exact_arrays import is_exact, named_by, split_layout
-from .replaced import replaced
+from .exact_arrays import explicitly_matched, is_exact, split_lossy_and_exact
+from .replaced import find_recomputed_arrays
 
 #: Reasons that a client stores, because its later updates need them before encoding.
 _STORED_REASONS = "changes", "positive", "uneven"
@@ -66,9 +68,9 @@ class TrainedArrays:
     beside: Collection[str]
 
 
-def ways_up(
+def select_uplink_encodings(
     arrays: TrainedArrays, request: Request, state: State
-) -> tuple[Layout, dict[str, Way], State]:
+) -> tuple[Layout, dict[str, ArrayEncoding], State]:
     """Select the uplink encoding of each array; the first matching rule decides.
 
     ``state`` holds the findings of earlier updates. Returns the layouts of the
@@ -76,19 +78,23 @@ def ways_up(
     be exact, and the findings to store for the next update.
     """
     codec, chooses = ModelCodec(request.codec), request.reads >= levels.OWN_WAYS
-    ruled = named_by(codec.patterns, arrays.layout)
-    lossy, _ = split_layout(
+    ruled = explicitly_matched(codec.patterns, arrays.layout)
+    lossy, _ = split_lossy_and_exact(
         arrays.layout, request.exact, ruled if request.rules else ()
     )
     names = [name for name in lossy if name in arrays.sent]
-    own, notes = replaced(names, arrays.before, arrays.after, state)
-    bases = kinds.nearest(names, arrays.sent, arrays.after) if chooses else {}
+    own, notes = find_recomputed_arrays(names, arrays.before, arrays.after, state)
+    bases = (
+        kinds.find_deltas_and_renamed(names, arrays.sent, arrays.after)
+        if chooses
+        else {}
+    )
     # Nothing can be removed from an aggregated feedback state. Only a strategy that
     # weights replies itself can add deltas to its model; others get the mean model.
     moves_out = chooses and not named(request.feedback).has_share
     adds = moves_out and request.unweighed and not request.zero_step
 
-    ways = dict[str, Way]()
+    ways = dict[str, ArrayEncoding]()
     for name, t in lossy.items():
         old, new = arrays.before[name], arrays.after[name]
         is_change = adds and bases.get(name) == "zero"
@@ -98,67 +104,71 @@ def ways_up(
             name in arrays.received or name not in ruled
         )
         if chooses and (is_new or kinds.is_infinite(old, new)):
-            way = Way("exact")
+            way = ArrayEncoding("exact")
         elif name in ruled:
-            travel: Travel = "ruled" if is_exact(name, t.dtype) else "coded"
-            way = Way(travel, why or ("ruled" if name in own else ""), is_change)
+            travel: EncodingMode = "ruled" if is_exact(name, t.dtype) else "coded"
+            way = ArrayEncoding(
+                travel, why or ("ruled" if name in own else ""), is_change
+            )
         elif is_change:  # zeros in a delta do not mean pruning
-            way = Way("coded", why, is_change)
+            way = ArrayEncoding("coded", why, is_change)
         elif bases.get(name) == "other":
-            way = Way("exact", "other")
-        elif chooses and kinds.is_no_update(old, new):
-            way = Way("exact")
+            way = ArrayEncoding("exact", "other")
+        elif chooses and kinds.is_mask_or_pruned(old, new):
+            way = ArrayEncoding("exact")
         elif name in own:
-            way = Way("exact" if moves_out else "lossless", "own")
+            way = ArrayEncoding("exact" if moves_out else "lossless", "own")
         elif f"positive/{name}" in state and kinds.is_positive(old):
-            way = Way("lossless", "positive")
+            way = ArrayEncoding("lossless", "positive")
         # Control variates start at zero, so it is not yet known how clients use them.
         elif name in arrays.beside and not old.any():
-            way = Way("lossless")
+            way = ArrayEncoding("lossless")
         else:
             way = CODED
         ways[name] = way
-    lossy = {name: t for name, t in lossy.items() if ways[name].travel != "exact"}
+    lossy = {name: t for name, t in lossy.items() if ways[name].mode != "exact"}
     rest = [name for name in lossy if not ways[name].why]
-    for name, why in kinds.statistics(rest, arrays.before, arrays.after).items():
+    for name, why in kinds.find_covariances_and_moments(
+        rest, arrays.before, arrays.after
+    ).items():
         if name not in ruled:
-            ways[name] = Way("lossless", why)
+            ways[name] = ArrayEncoding("lossless", why)
     for name in _using_shared_step(ways, codec):
         if f"uneven/{name}" in state:
             ways[name] = _relative_encoding(ways[name], arrays.before[name])
     return lossy, ways, notes
 
 
-def lossless_down(model: Arrays, *, is_first: bool) -> Iterator[str]:
+def select_lossless_downlink_arrays(model: Arrays, *, is_first: bool) -> Iterator[str]:
     """Yield the arrays of the global model whose values require lossless encoding.
 
     Before the first reply has arrived, this includes all arrays of one sign.
     """
     for name, x in model.items():
-        if (is_first and kinds.has_one_sign(x)) or kinds.is_no_weight(x):
+        if (is_first and kinds.has_one_sign(x)) or kinds.is_symmetric_or_simplex(x):
             yield name
 
 
 @dataclass
-class Reports:
+class LosslessReports:
     """Collects the clients' reports of lossless arrays, for the downlink."""
 
     _counts: Counter[str] = field(default_factory=Counter)
     _replaced: set[str] = field(default_factory=set)
     _num_replies: int = 0
 
-    def add(self, ways: Mapping[str, Way], known: Collection[str]) -> None:
+    def add(self, ways: Mapping[str, ArrayEncoding], known: Collection[str]) -> None:
         """Record a reply's encodings; ``known`` are the arrays of the global model."""
         for name, way in ways.items():
             if way.why == "own" and name in known:
                 # Detecting this takes several updates, so one report is enough.
                 self._replaced.add(name)
             is_best = way.why == "other"  # the client picked one of several models
-            if way.why in _DOWNLINK_REASONS or (way.travel == "exact" and not is_best):
+            if way.why in _DOWNLINK_REASONS or (way.mode == "exact" and not is_best):
                 self._counts[name] += 1
         self._num_replies += 1
 
-    def agreed(self) -> set[str]:
+    def pop_majority(self) -> set[str]:
         """Return the arrays that a majority has reported since the last call."""
         most = {name for name, n in self._counts.items() if 2 * n > self._num_replies}
         self._counts.clear()
@@ -166,13 +176,13 @@ class Reports:
         return most | self._replaced
 
 
-def checked_up(
+def validate_uplink_reconstruction(
     arrays: TrainedArrays,
-    ways: Mapping[str, Way],
+    ways: Mapping[str, ArrayEncoding],
     codec: ModelCodec,
     reconstruct: Callable[[str], NDArray[Any]],
     sample_residual: Callable[[str], Entries | None],
-) -> tuple[dict[str, Way], State]:
+) -> tuple[dict[str, ArrayEncoding], State]:
     """Check a client's decoded payload, and change the encoding of harmed arrays.
 
     Returns all encodings, and the findings to store for the next update. Signs are
@@ -187,27 +197,32 @@ def checked_up(
     reconstruct : callable
         Returns an array as the server would decode it.
     sample_residual : callable
-        Returns a `sample` of an array's residual, or None if the client keeps none.
+        Returns a `sample_entries` of an array's residual, or None if the client keeps
+        none.
     """
-    ruled, harmed = named_by(codec.patterns, ways), dict[str, Way]()
+    ruled, harmed = explicitly_matched(codec.patterns, ways), dict[str, ArrayEncoding]()
     stepped = _using_shared_step(ways, codec)
     for name, way in ways.items():
         old, new = arrays.before[name], arrays.after[name]
         if name in ruled:
             may_fall = kinds.is_positive(old) or kinds.is_positive(new)
-            is_open = way.travel != "exact" and not way.why
-            if is_open and may_fall and kinds.leaves_range(new, reconstruct(name)):
+            is_open = way.mode != "exact" and not way.why
+            if (
+                is_open
+                and may_fall
+                and kinds.violates_non_negativity(new, reconstruct(name))
+            ):
                 harmed[name] = replace(way, why="ruled")
         elif (
             way == CODED
             and kinds.is_positive(old)
-            and kinds.leaves_sign(new, reconstruct(name), _MAX_ERROR_UP)
+            and kinds.distorts_one_signed(new, reconstruct(name), _MAX_ERROR_UP)
         ):
-            harmed[name] = Way("lossless", "positive")
+            harmed[name] = ArrayEncoding("lossless", "positive")
         elif (
             name in stepped
             and (residual := sample_residual(name)) is not None
-            and kinds.is_uneven(sample(new), residual)
+            and kinds.loses_small_entries(sample_entries(new), residual)
         ):
             harmed[name] = _relative_encoding(way, old)
     ways = {**ways, **harmed}
@@ -217,31 +232,35 @@ def checked_up(
     return ways, dict.fromkeys(noted, torch.zeros(1))
 
 
-def checked_down(model: Arrays, arrives: Arrays) -> dict[str, Way]:
+def validate_downlink_reconstruction(
+    model: Arrays, reconstruction: Arrays
+) -> dict[str, ArrayEncoding]:
     """Check a decoded global model; return new encodings for the harmed arrays."""
-    harmed = dict[str, Way]()
+    harmed = dict[str, ArrayEncoding]()
     for name, x in model.items():
         with np.errstate(invalid="ignore"):  # for infinite entries
-            lacking = sample(x) - sample(arrives[name])
-        if kinds.leaves_sign(x, arrives[name], _MAX_ERROR_DOWN):
-            harmed[name] = Way("lossless", "positive")
-        elif kinds.is_uneven(sample(x), lacking):
-            harmed[name] = Way("relative", "uneven")
+            error = sample_entries(x) - sample_entries(reconstruction[name])
+        if kinds.distorts_one_signed(x, reconstruction[name], _MAX_ERROR_DOWN):
+            harmed[name] = ArrayEncoding("lossless", "positive")
+        elif kinds.loses_small_entries(sample_entries(x), error):
+            harmed[name] = ArrayEncoding("relative", "uneven")
     return harmed
 
 
-def _using_shared_step(ways: Mapping[str, Way], codec: ModelCodec) -> set[str]:
+def _using_shared_step(
+    ways: Mapping[str, ArrayEncoding], codec: ModelCodec
+) -> set[str]:
     """Return the arrays that may leave the shared step; none under a size limit."""
     if codec.common is None or codec.common.nmse is None:
         return set()
-    ruled = named_by(codec.patterns, ways)
-    return {n for n, way in ways.items() if way.travel == "coded"} - ruled
+    ruled = explicitly_matched(codec.patterns, ways)
+    return {n for n, way in ways.items() if way.mode == "coded"} - ruled
 
 
-def _relative_encoding(way: Way, before: NDArray[Any]) -> Way:
+def _relative_encoding(way: ArrayEncoding, before: NDArray[Any]) -> ArrayEncoding:
     """Return an encoding that quantizes each entry relative to its magnitude.
 
     An array that was received as zeros may be requested only once, as feature
     statistics are, so it is returned losslessly.
     """
-    return replace(way, travel="relative" if before.any() else "lossless", why="uneven")
+    return replace(way, mode="relative" if before.any() else "lossless", why="uneven")

@@ -131,7 +131,7 @@ class MomentsMessage:
     def pack(self) -> bytes:
         """Serialize the message; each part has its own checksum."""
         size = len(self.request).to_bytes(4, "little")
-        described = Manifest(new=self.layout).framed()
+        described = Manifest(new=self.layout).pack_framed()
         return b"".join((size, self.request, described, self.payload))
 
     @staticmethod
@@ -144,7 +144,7 @@ class MomentsMessage:
                 "corrupted"
             )
             raise WireError(msg)
-        manifest, payload = Manifest.split(memoryview(data)[end:])
+        manifest, payload = Manifest.unpack_framed(memoryview(data)[end:])
         return MomentsMessage(data[4:end], manifest.new, payload)
 
     def tensors(self) -> dict[str, Tensor]:

@@ -65,7 +65,7 @@ class Moments:
             for one in parse_scheduled(text).texts:
                 moments.check_second(ModelCodec(one))
         for name in ("first_period", "second_period"):
-            value = values.whole("Moments", name, getattr(self, name), least=0)
+            value = values.parse_int("Moments", name, getattr(self, name), least=0)
             object.__setattr__(self, name, value)  # converts "3" to 3
 
     def for_old_clients(self) -> Moments:

@@ -17,7 +17,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from ..sampling import spread
+from ..sampling import spread_indices
 
 _BLOCK = 1 << 17  # entries per chunk, sized for the CPU cache
 _CHUNK = 1 << 16  # entries scanned at a time during top-k selection
@@ -38,24 +38,26 @@ def working_dtype(dtype: torch.dtype) -> torch.dtype:
     return torch.float64 if dtype == torch.float64 else torch.float32
 
 
-def integers_up_to(most: int) -> torch.dtype:
+def narrowest_int_dtype(most: int) -> torch.dtype:
     """Return the narrowest integer dtype that holds ``-most`` to ``most``."""
     dtypes = (torch.int8, torch.int16, torch.int32, torch.int64)
     return next(dtype for dtype in dtypes if most <= torch.iinfo(dtype).max)
 
 
-def blocks(count: int, device: torch.device) -> Iterator[slice]:
+def cache_sized_slices(count: int, device: torch.device) -> Iterator[slice]:
     """Yield cache-sized slices over ``count`` entries; a single slice off the CPU."""
     size = _BLOCK if device.type == "cpu" else max(count, 1)
     for begin in range(0, count, size):
         yield slice(begin, min(begin + size, count))
 
 
-def sampled(values: Tensor, most: int) -> Tensor:
+def sample_vector(values: Tensor, most: int) -> Tensor:
     """Return a representative sample of at most ``most`` entries of a vector."""
     if values.numel() <= most:
         return values
-    return values[torch.from_numpy(spread(values.numel(), most)).to(values.device)]
+    return values[
+        torch.from_numpy(spread_indices(values.numel(), most)).to(values.device)
+    ]
 
 
 def bit_pattern(x: Tensor) -> Tensor:
@@ -96,7 +98,7 @@ def powers_of_two(numbers: Tensor, parts: int) -> Tensor:
     return root * _POWERS.to(numbers.device)[whole.clamp(_LOWEST, _HIGHEST) - _LOWEST]
 
 
-def places_of(mask: Tensor) -> Tensor:
+def true_indices(mask: Tensor) -> Tensor:
     """Return the sorted indices at which a boolean vector is true."""
     if mask.device.type != "cpu":
         return mask.nonzero().reshape(-1)
@@ -132,28 +134,28 @@ def largest(values: Tensor, k: int) -> Tensor:
     Ties go to the smaller index, so the result is the same on every device. NaN counts
     as the largest magnitude.
     """
-    return largest_entries(values, k)[0]
+    return topk_entries(values, k)[0]
 
 
-def largest_entries(values: Tensor, k: int) -> tuple[Tensor, Tensor]:
+def topk_entries(values: Tensor, k: int) -> tuple[Tensor, Tensor]:
     """Return the indices that `largest` selects, and the values at those indices."""
     if k >= values.numel():
         found = values.nonzero().reshape(-1)
         return found, values[found]
-    among, entries = candidates(values, k)
+    among, entries = topk_candidates(values, k)
     magnitude = entries.abs()
     threshold = kth_largest(magnitude, k)
     if threshold > 0:
         chosen = ~(magnitude <= threshold)
         missing = k - int(chosen.count_nonzero())
-        chosen[places_of(magnitude == threshold)[:missing]] = True
+        chosen[true_indices(magnitude == threshold)[:missing]] = True
     else:
         chosen = magnitude != 0
-    places = places_of(chosen)
+    places = true_indices(chosen)
     return among.index_select(0, places), entries.index_select(0, places)
 
 
-def candidates(values: Tensor, k: int) -> tuple[Tensor, Tensor]:
+def topk_candidates(values: Tensor, k: int) -> tuple[Tensor, Tensor]:
     """Return a superset of the ``k`` entries of largest magnitude, with indices.
 
     Parameters
@@ -172,14 +174,14 @@ def candidates(values: Tensor, k: int) -> tuple[Tensor, Tensor]:
     """
     d = values.numel()
     if d > 2 * _SAMPLE_SIZE:
-        sample = sampled(values, _SAMPLE_SIZE).abs()
+        sample = sample_vector(values, _SAMPLE_SIZE).abs()
         # Expected rank within the sample; a margin of five standard deviations rarely
         # fails.
         expected = k * _SAMPLE_SIZE / d
         rank = math.ceil(expected + 5.0 * math.sqrt(expected) + 5.0)
         if rank < sample.numel() // 2:
             floor = kth_largest(sample, rank)
-            found = reaching(values, floor)
+            found = select_by_magnitude(values, floor)
             if len(found[0]) >= k:
                 return found
     return torch.arange(d, device=values.device), values
@@ -195,7 +197,7 @@ def kth_largest(magnitudes: Tensor, k: int) -> Tensor:
     return torch.from_numpy(bits[place : place + 1]).view(magnitudes.dtype)[0]
 
 
-def reaching(values: Tensor, floor: Tensor) -> tuple[Tensor, Tensor]:
+def select_by_magnitude(values: Tensor, floor: Tensor) -> tuple[Tensor, Tensor]:
     """Return the indices and values of the entries with magnitude >= ``floor``.
 
     NaN counts as the largest magnitude. ``floor`` is a scalar of the entries' dtype.

@@ -33,7 +33,7 @@ class Addend(ABC):
     #: True if the values added are bit-identical to the payload's decoded tensor.
     exact: ClassVar[bool] = True
     #: True if `squared_norm` is available before summation.
-    tells_norm: ClassVar[bool] = True
+    has_known_norm: ClassVar[bool] = True
 
     @property
     def num_bytes(self) -> int:
@@ -194,7 +194,7 @@ class Factors(Addend):
 
 
 @dataclass(frozen=True)
-class Patched(Addend):
+class LowRankPlusSparse(Addend):
     """A low-rank plus sparse addend for a vector that concatenates several tensors.
 
     Attributes
@@ -211,10 +211,10 @@ class Patched(Addend):
     entries: Sparse
 
     @staticmethod
-    def joined(parts: Sequence[Patched]) -> Patched:
+    def joined(parts: Sequence[LowRankPlusSparse]) -> LowRankPlusSparse:
         """Return the sum of several addends for the same vector."""
         entries = [part.entries for part in parts]
-        return Patched(
+        return LowRankPlusSparse(
             tuple(matrix for part in parts for matrix in part.matrices),
             Sparse(
                 torch.cat([part.values for part in entries]),
@@ -232,10 +232,10 @@ class Patched(Addend):
         factors = sum(factors.squared_norm() for _, factors in self.matrices)
         return self.entries.squared_norm() + factors
 
-    def scaled(self, factor: float) -> Patched:
+    def scaled(self, factor: float) -> LowRankPlusSparse:
         """See `Addend`."""
         matrices = tuple((begin, f.scaled(factor)) for begin, f in self.matrices)
-        return Patched(matrices, self.entries.scaled(factor))
+        return LowRankPlusSparse(matrices, self.entries.scaled(factor))
 
     @classmethod
     def add_many(cls, parts: Sequence[tuple[Self, float]], out: Tensor) -> None:
@@ -251,7 +251,7 @@ class Patched(Addend):
             Factors.add_many(same, flat[begin : begin + m * n].view(m, n))
 
 
-def merge(parts: Sequence[Weighted]) -> list[Weighted]:
+def merge_addends(parts: Sequence[Weighted]) -> list[Weighted]:
     """Merge the addends for one tensor, grouping them by type.
 
     Raises

@@ -1,4 +1,4 @@
-"""Rate control of the shared quantization step, as it was before `CommonStep`.
+"""Rate control of the shared quantization step, as it was before `StepController`.
 
 The step is in the units of an update of weight 1, and only payload sizes count, without
 headers. A run that was started with that release keeps this controller when it is
@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from ..model.codec import ModelCodec
-from ..model.common_step import CommonStep
+from ..model.common_step import StepController
 from ..wire.manifest import Manifest
 from ..wire.requests import Request
 
@@ -27,13 +27,13 @@ _MIN_SIZE = 0.2  # lower limit of the target, as a fraction of the requested siz
 
 @dataclass
 class AbsoluteStep:
-    """Adjust the quantization step to the observed sizes; see `CommonStep`."""
+    """Adjust the quantization step to the observed sizes; see `StepController`."""
 
     value: float = 0.0
     due: float = 0.0
     _heard: list[tuple[float, float]] = field(default_factory=list)
 
-    def hear(
+    def record_reply(
         self, request: Request, manifest: Manifest, size: float, largest: float = 0.0
     ) -> None:
         """Record a message that was ``size`` times as large as requested."""
@@ -42,12 +42,12 @@ class AbsoluteStep:
         if step > 0.0 and size > 0.0:
             self._heard.append((step, size))
 
-    def counts_heads_of(self, codec: ModelCodec) -> bool:
+    def counts_headers(self, codec: ModelCodec) -> bool:
         """Return False: only payloads count towards the size, not headers."""
         del codec
         return False
 
-    def options(self, codec: ModelCodec) -> dict[str, float]:
+    def next_request_options(self, codec: ModelCodec) -> dict[str, float]:
         """Return the request options that carry the step for the next round."""
         del codec
         if self._heard:
@@ -62,16 +62,18 @@ class AbsoluteStep:
             self.value = found
         return {"step": self.value}
 
-    def plain(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
-        self.value = self.options(ModelCodec("identity()"))["step"]
+        self.value = self.next_request_options(ModelCodec("identity()"))["step"]
         return {"value": self.value, "due": self.due}
 
 
-def resumed_step(plain: Mapping[str, Any] | None) -> CommonStep | AbsoluteStep:
+def load_step_controller(
+    plain: Mapping[str, Any] | None,
+) -> StepController | AbsoluteStep:
     """Restore the step controller from a checkpoint; the oldest ones have none."""
     if plain is None:
-        return CommonStep()
+        return StepController()
     if "found" not in plain:
         return AbsoluteStep(**plain)
-    return CommonStep.resumed(plain)
+    return StepController.from_state_dict(plain)

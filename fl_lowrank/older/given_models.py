@@ -13,20 +13,20 @@ from copy import copy
 
 import torch
 
-from ..downlink.change import moved
+from ..downlink.change import apply_delta
 from ..downlink.leader import Downlink
-from ..flower.arrays import SentModel, array_of
+from ..flower.arrays import SentModel, build_array
 from ..model.codec import layout_of
-from ..model.exact_arrays import split_layout
+from ..model.exact_arrays import split_lossy_and_exact
 
 
-def towards_given(downlink: Downlink, sent: SentModel) -> SentModel:
+def interpolate_to_client_model(downlink: Downlink, sent: SentModel) -> SentModel:
     """Interpolate the server's model towards the copy that clients decoded."""
     assert downlink.chain is not None  # a model has been sent
     given = downlink.chain.tensors
-    layout, _ = split_layout(layout_of(given), downlink.exact)
+    layout, _ = split_lossy_and_exact(layout_of(given), downlink.exact)
     if downlink.rest:
-        given = moved(given, downlink.rest, layout)
+        given = apply_delta(given, downlink.rest, layout)
     found = copy(sent)
     found.arrays = {**sent.arrays}
     found.__dict__.pop("views", None)  # cached views of the old arrays
@@ -34,5 +34,7 @@ def towards_given(downlink: Downlink, sent: SentModel) -> SentModel:
         if slope < 1.0 and name in layout and name in sent.arrays:
             own, array = torch.from_numpy(sent.views[name].copy("C")), sent.arrays[name]
             own = torch.lerp(own, given[name].to(own.dtype), 1.0 - slope)
-            found.arrays[name] = array_of([own.reshape(-1)], array.dtype, array.shape)
+            found.arrays[name] = build_array(
+                [own.reshape(-1)], array.dtype, array.shape
+            )
     return found

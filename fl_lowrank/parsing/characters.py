@@ -16,7 +16,7 @@ _LOOK_ALIKES = {
 _WIDE = range(0xFF01, 0xFF5F)
 
 
-def plain(text: str) -> str:
+def normalize_characters(text: str) -> str:
     """Replace Unicode look-alikes with their ASCII equivalents.
 
     This covers spaces, dashes, quotes, digits and full-width forms. Zero-width

@@ -17,7 +17,7 @@ _FLAG = re.compile(
 )
 
 
-def flags(arguments: Sequence[str] | None = None) -> list[str]:
+def normalize_flags(arguments: Sequence[str] | None = None) -> list[str]:
     """Normalize the flags in ``arguments``, which defaults to ``sys.argv[1:]``.
 
     A normalized flag is lower case, starts with ``--`` and joins words with ``-``.
@@ -33,14 +33,14 @@ def flags(arguments: Sequence[str] | None = None) -> list[str]:
     return found
 
 
-def real(text: str) -> float:
+def parse_float(text: str) -> float:
     """Parse a number; for use as an `argparse` type."""
-    return _read(numbers.real, text)
+    return _read(numbers.parse_float, text)
 
 
-def whole(text: str) -> int:
+def parse_int(text: str) -> int:
     """Parse an integer; for use as an `argparse` type."""
-    return _read(numbers.whole, text)
+    return _read(numbers.parse_int, text)
 
 
 def bits_per_second(text: str) -> float:

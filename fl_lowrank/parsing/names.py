@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Sequence
 from difflib import get_close_matches
 from functools import lru_cache
 
-from .characters import plain, unquoted
+from .characters import normalize_characters, unquoted
 
 #: Groups of synonyms, which are tried if no name has the given spelling.
 _SYNONYMS = (
@@ -27,26 +27,30 @@ _LONGEST = 80  # characters of a name that are used to suggest a similar one
 _PART = re.compile(r"\s*(\"[^\"]*\"|'[^']*'|(?:\[[^\]]{0,99}\]|[^,;\n])+)")
 
 
-def listed(given: str | Iterable[object] | None) -> tuple[str, ...]:
+def split_names(given: str | Iterable[object] | None) -> tuple[str, ...]:
     """Return the names in a list or in a delimited string.
 
     The separators are commas, semicolons and newlines or, if there are none, spaces.
     """
     texts = [given] if isinstance(given, str) else map(str, given or ())
-    parts = [part for text in texts for part in _PART.findall(unquoted(plain(text)))]
+    parts = [
+        part
+        for text in texts
+        for part in _PART.findall(unquoted(normalize_characters(text)))
+    ]
     if isinstance(given, str) and len(parts) == 1:
         parts = parts[0].split()
     return tuple(filter(None, map(unquoted, parts)))
 
 
-def shown(names: Sequence[object], most: int = 20) -> str:
+def format_names(names: Sequence[object], most: int = 20) -> str:
     """Format the first ``most`` names for a message, followed by "and N more"."""
     more = f" and {len(names) - most} more" if len(names) > most else ""
     return ", ".join(map(str, names[:most])) + more
 
 
 @lru_cache(maxsize=4096)
-def folded(name: str) -> str:
+def normalize_name(name: str) -> str:
     """Return only the letters and digits of a name, case-folded."""
     return "".join(filter(str.isalnum, name.casefold()))
 
@@ -55,28 +59,28 @@ def find(name: str, names: Collection[str]) -> str | None:
     """Return the entry of ``names`` that matches; None if none or several do."""
     if name in names:
         return name
-    wanted = folded(name)
+    wanted = normalize_name(name)
     same = {wanted}.union(*(group for group in _SYNONYMS if wanted in group))
     for accepted in ({wanted}, same):
-        found = [known for known in names if folded(known) in accepted]
+        found = [known for known in names if normalize_name(known) in accepted]
         if len(found) == 1 and wanted:
             return found[0]
     return None
 
 
-def find_start(name: str, names: Collection[str]) -> str | None:
+def find_by_prefix(name: str, names: Collection[str]) -> str | None:
     """Like `find`, but also accept a unique prefix of a name."""
     found = find(name, names)
-    if found is None and len(wanted := folded(name)) > 1:
-        longer = [known for known in names if folded(known).startswith(wanted)]
+    if found is None and len(wanted := normalize_name(name)) > 1:
+        longer = [known for known in names if normalize_name(known).startswith(wanted)]
         return longer[0] if len(longer) == 1 else None
     return found
 
 
-def choices(name: str, names: Iterable[str]) -> str:
+def format_choices(name: str, names: Iterable[str]) -> str:
     """Format the valid names for an error message, suggesting the closest one."""
     names = list(names)
-    by_form = {folded(known): known for known in names}
-    near = get_close_matches(folded(name[:_LONGEST]), by_form, n=1)
+    by_form = {normalize_name(known): known for known in names}
+    near = get_close_matches(normalize_name(name[:_LONGEST]), by_form, n=1)
     meant = f"did you mean {by_form[near[0]]}? " if near else ""
     return f"{meant}available: {', '.join(names) or 'none'}"

@@ -13,8 +13,8 @@ import re
 from collections.abc import Callable
 from typing import TypeVar
 
-from .characters import plain, unquoted
-from .names import listed
+from .characters import normalize_characters, unquoted
+from .names import split_names
 
 Number = TypeVar("Number", int, float)
 
@@ -36,7 +36,7 @@ _TIMES = re.compile(r"(?<=\d)\s*[x\u00d7*]\s*(?=\d)", re.IGNORECASE)
 _NON_FINITE = re.compile(r"[-+]?(?:nan|inf|infinity)", re.IGNORECASE)
 
 
-def real(text: str, *, of_bytes: bool = False) -> float:
+def parse_float(text: str, *, of_bytes: bool = False) -> float:
     """Parse a number.
 
     Parameters
@@ -52,12 +52,12 @@ def real(text: str, *, of_bytes: bool = False) -> float:
     ValueError
         If the string is not a number or is ambiguous; the message suggests a fix.
     """
-    return _float(as_written(text, of_bytes=of_bytes))
+    return _float(parse_int_or_float(text, of_bytes=of_bytes))
 
 
-def whole(text: str, *, of_bytes: bool = False) -> int:
-    """Parse an integer; see `real`."""
-    text = unquoted(plain(text))
+def parse_int(text: str, *, of_bytes: bool = False) -> int:
+    """Parse an integer; see `parse_float`."""
+    text = unquoted(normalize_characters(text))
     if _THOUSANDS.match(text):
         msg = "the point is ambiguous (decimal point or thousands separator): omit it"
         raise ValueError(msg)
@@ -70,9 +70,9 @@ def whole(text: str, *, of_bytes: bool = False) -> int:
     return int(number)
 
 
-def as_written(text: str, *, of_bytes: bool = False) -> int | float:
-    """Parse a number like `real`, but return an int if it has only digits."""
-    text = unquoted(plain(text))
+def parse_int_or_float(text: str, *, of_bytes: bool = False) -> int | float:
+    """Parse a number like `parse_float`, but return an int if it has only digits."""
+    text = unquoted(normalize_characters(text))
     if re.match(r"[-+]?0\d", text, re.ASCII):
         msg = "a decimal point may be missing: write 0.1, 0.01 or 1"
         raise ValueError(msg)
@@ -87,23 +87,26 @@ def bits_per_second(text: str) -> float:
     ValueError
         If the string is not a positive bandwidth; the message suggests a fix.
     """
-    found = _SPEED.fullmatch(unquoted(plain(text)))
+    found = _SPEED.fullmatch(unquoted(normalize_characters(text)))
     if found is None:
         msg = "write a bandwidth, such as 20Mbit or 2.5MB/s"
         raise ValueError(msg)
     number, prefix, unit = found.groups()
-    speed = real(number) * 10.0 ** _UNIT_EXPONENTS.get(prefix.lower(), 0)
+    speed = parse_float(number) * 10.0 ** _UNIT_EXPONENTS.get(prefix.lower(), 0)
     if not 0.0 < speed < math.inf:
         msg = "the bandwidth must be positive and finite, such as 20Mbit"
         raise ValueError(msg)
     return 8.0 * speed if unit == "B" else speed
 
 
-def several(text: str, read: Callable[[str], Number]) -> list[Number]:
-    """Parse numbers separated by commas, semicolons, spaces or ``x``; see `real`."""
+def parse_number_list(text: str, read: Callable[[str], Number]) -> list[Number]:
+    """Parse numbers separated by commas, semicolons, spaces or ``x``.
+
+    See `parse_float`.
+    """
     if ";" in text and re.search(r"\d,\d", text, re.ASCII):
         raise ValueError(COMMA)
-    return [read(part) for part in listed(_TIMES.sub(",", text))]
+    return [read(part) for part in split_names(_TIMES.sub(",", text))]
 
 
 def _read(text: str, of_bytes: bool) -> int | float:

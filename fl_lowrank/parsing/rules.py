@@ -23,7 +23,7 @@ from ..compressors import COMPRESSORS, Then
 from ..errors import SpecError
 from ..schedules import Schedule
 from ..types import Compressor
-from .names import listed
+from .names import split_names
 from .syntax import Call, Chain, Parser
 from .values import settings_of
 
@@ -144,7 +144,8 @@ def _read_patterns(parser: Parser, what: str) -> list[str]:
     if end is None:
         return []
     patterns = [
-        _SPECIAL.sub(_escape_special, p) for p in listed([parser.text[parser.at : end]])
+        _SPECIAL.sub(_escape_special, p)
+        for p in split_names([parser.text[parser.at : end]])
     ]
     if not patterns:
         parser.fail(f"expected 'pattern: {what}'")
@@ -216,5 +217,5 @@ def _evaluate(tree: object, round_: int | None) -> object:
     for key, given in tree.settings:
         value = _evaluate(given, round_)
         scheduled = isinstance(given, Schedule)
-        values[key] = known[key].fitted(value) if scheduled else value
+        values[key] = known[key].cast_number(value) if scheduled else value
     return cls(**values)

@@ -34,7 +34,7 @@ from ..schedules import SCHEDULES, Schedule
 from ..types import format_setting
 from ..wire.payloads import MAX_DEPTH
 from . import names, numbers
-from .characters import plain, unquoted
+from .characters import normalize_characters, unquoted
 from .values import Setting, settings_of
 
 MAX_LENGTH = 4096
@@ -131,7 +131,8 @@ class Parser:
         check_length(text, example)
         # Replace comments with spaces, so that error positions remain correct.
         bare = _COMMENT.sub(
-            lambda found: found[1] or " " * len(found[0]), unquoted(plain(text))
+            lambda found: found[1] or " " * len(found[0]),
+            unquoted(normalize_characters(text)),
         )
         self.text = unquoted(bare)
         if self.text.startswith("{") and self.text.endswith("}"):  # as in JSON
@@ -211,7 +212,7 @@ class Parser:
         known = schedule or names.find(name, self._classes)
         if known is None:
             self.at = begin
-            there = names.choices(name, sorted(self._classes))
+            there = names.format_choices(name, sorted(self._classes))
             self.fail(f"unknown {self._what} {name[:80]!r}; {there}")
         cls = SCHEDULES[known] if schedule else self._classes[known]
         settings = settings_of(known, cls)
@@ -243,7 +244,7 @@ class Parser:
                     break
             begin, key = self.at, self.accept("name")
             if key and self.accept("equals"):
-                known = names.find_start(key, settings)
+                known = names.find_by_prefix(key, settings)
                 unnamed = False
                 if known is None:
                     self.at = begin
@@ -280,12 +281,12 @@ class Parser:
                 self._fail_unnamed(f"{name} takes no more settings")
             return settings[count].name
         try:
-            number = numbers.as_written(token)
+            number = numbers.parse_int_or_float(token)
         except ValueError as error:
             self.fail(f"{name} does not accept {token}; {error}")
         whole = isinstance(number, int) or (number > 1 and number.is_integer())
-        alike = [s for s in choice if s.counts == whole]
-        if number == 1 and whole and not choice[0].counts:
+        alike = [s for s in choice if s.is_integer == whole]
+        if number == 1 and whole and not choice[0].is_integer:
             alike = choice  # 1 could mean all entries or one entry
         elif whole:
             alike = alike[:1]  # the rank or number of entries is listed first

@@ -36,18 +36,22 @@ def is_none(value: object, *, empty: bool = True) -> bool:
     An empty string also counts as None, unless ``empty`` is false.
     """
     if isinstance(value, str):
-        return names.folded(value) in ("none", "null") or (empty and not value.strip())
+        return names.normalize_name(value) in ("none", "null") or (
+            empty and not value.strip()
+        )
     return value is None
 
 
-def optional(
+def parse_optional(
     read: Callable[..., Value], who: str, setting: str, value: object, **more: float
 ) -> Value | None:
     """Parse an optional setting with ``read``, one of the functions below."""
     return None if is_none(value) else read(who, setting, value, **more)
 
 
-def real(who: str, setting: str, value: object, *, least: float = -math.inf) -> float:
+def parse_float(
+    who: str, setting: str, value: object, *, least: float = -math.inf
+) -> float:
     """Parse a setting that is a number.
 
     Parameters
@@ -66,7 +70,7 @@ def real(who: str, setting: str, value: object, *, least: float = -math.inf) -> 
     """
     if isinstance(value, str):
         try:
-            value = numbers.real(value)
+            value = numbers.parse_float(value)
         except ValueError as error:
             raise _setting_error(who, setting, "a number", value, error) from None
     if isinstance(value, bool) or not isinstance(value, Real):
@@ -76,11 +80,13 @@ def real(who: str, setting: str, value: object, *, least: float = -math.inf) -> 
     return float(value)
 
 
-def whole(who: str, setting: str, value: object, *, least: float = -math.inf) -> int:
-    """Parse a setting that is an integer; see `real`."""
+def parse_int(
+    who: str, setting: str, value: object, *, least: float = -math.inf
+) -> int:
+    """Parse a setting that is an integer; see `parse_float`."""
     if isinstance(value, str):
         try:
-            value = numbers.whole(value)
+            value = numbers.parse_int(value)
         except ValueError as error:
             raise _setting_error(who, setting, "an integer", value, error) from None
     if isinstance(value, float) and value.is_integer():
@@ -92,8 +98,8 @@ def whole(who: str, setting: str, value: object, *, least: float = -math.inf) ->
     return number
 
 
-def truth(who: str, setting: str, value: object) -> bool:
-    """Parse a setting that is a boolean; see `real`."""
+def parse_bool(who: str, setting: str, value: object) -> bool:
+    """Parse a setting that is a boolean; see `parse_float`."""
     if isinstance(value, str):
         try:
             return _parse_bool_string(value)
@@ -104,15 +110,17 @@ def truth(who: str, setting: str, value: object) -> bool:
     raise _setting_error(who, setting, "true or false", value)
 
 
-def word(who: str, setting: str, value: object, choices: Collection[str]) -> str:
-    """Parse a setting that is one of ``choices``; see `real`."""
+def parse_choice(
+    who: str, setting: str, value: object, choices: Collection[str]
+) -> str:
+    """Parse a setting that is one of ``choices``; see `parse_float`."""
     found = names.find(value, choices) if isinstance(value, str) else None
     if found is None:
         raise _setting_error(who, setting, " or ".join(map(repr, choices)), value)
     return found
 
 
-def path(value: str | os.PathLike[str] | None) -> Path | None:
+def parse_path(value: str | os.PathLike[str] | None) -> Path | None:
     """Parse a path, expanding ``~``; return None for an empty string."""
     text = unquoted(os.fspath(value)) if value is not None else ""
     return Path(text).expanduser() if text else None
@@ -171,7 +179,7 @@ class Setting:
         return " or ".join(self.choices or [_KINDS.get(k, k) for k in sorted(kinds)])
 
     @property
-    def counts(self) -> bool:
+    def is_integer(self) -> bool:
         """Whether the field accepts only integers."""
         return "int" in self.takes and "float" not in self.takes
 
@@ -183,21 +191,21 @@ class Setting:
         ValueError
             If the string is not valid for this setting; the message suggests a fix.
         """
-        if "None" in self.takes and names.folded(text) in ("none", "null"):
+        if "None" in self.takes and names.normalize_name(text) in ("none", "null"):
             return None
         if "str" in self.takes:
             return names.find(text, self.choices) or text
         if "bool" in self.takes:
             return _parse_bool_string(text)
-        if self.counts:
-            return numbers.whole(text, of_bytes=self.of_bytes)
+        if self.is_integer:
+            return numbers.parse_int(text, of_bytes=self.of_bytes)
         if "int" in self.takes:
-            return numbers.as_written(text, of_bytes=self.of_bytes)
-        return numbers.real(text, of_bytes=self.of_bytes)
+            return numbers.parse_int_or_float(text, of_bytes=self.of_bytes)
+        return numbers.parse_float(text, of_bytes=self.of_bytes)
 
-    def fitted(self, value: object) -> object:
+    def cast_number(self, value: object) -> object:
         """Convert a number from a schedule to the numeric type of the setting."""
-        if isinstance(value, float) and self.counts:
+        if isinstance(value, float) and self.is_integer:
             return math.floor(value + 0.5)
         if type(value) is int and "int" not in self.takes:
             return float(value)

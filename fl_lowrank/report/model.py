@@ -14,7 +14,7 @@ from .. import decoders
 from ..errors import InputError
 from ..model.codec import ModelCodec, layout_of
 from ..model.encoding import ALL_ZERO
-from ..model.exact_arrays import OTHER_STATISTICS, split_layout
+from ..model.exact_arrays import OTHER_STATISTICS, split_lossy_and_exact
 from ..model.exact_coding import as_payload
 from ..rng import Rng, stream
 from ..types import Compressor
@@ -130,7 +130,9 @@ def split_update(
     The arguments are those of `model_report`.
     """
     tensors = {name: _tensor(name, value, seed) for name, value in model.items()}
-    lossy, plain = split_layout(layout_of(tensors), (*OTHER_STATISTICS, *exact))
+    lossy, plain = split_lossy_and_exact(
+        layout_of(tensors), (*OTHER_STATISTICS, *exact)
+    )
     dense = sum(x.nbytes for x in tensors.values())
     for name in [name for name in lossy if is_mask(tensors[name])]:
         plain[name] = lossy.pop(name)

@@ -25,7 +25,7 @@ class Packet:
     damaged: bool = False
 
 
-def expired(request: Metadata, now: float) -> bool:
+def is_expired(request: Metadata, now: float) -> bool:
     """Return whether a request has expired; Flower then drops its reply too."""
     return request.created_at + request.ttl <= now
 
@@ -58,6 +58,6 @@ class Channel:
                 note(self._delayed)
             self._in_flight[exchange + delay].append(packet)
 
-    def arrivals(self, exchange: int) -> list[Packet]:
+    def pop_arrivals(self, exchange: int) -> list[Packet]:
         """Remove and return the packets that arrive in an exchange."""
         return self._in_flight.pop(exchange, [])

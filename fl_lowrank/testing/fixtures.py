@@ -11,7 +11,7 @@ from flwr.clientapp import ClientApp
 from .grid import Federation, LoopbackGrid
 from .process import seed_all
 from .timed import TimedGrid
-from .transport import become_nobody
+from .transport import clear_identity
 
 
 @pytest.fixture
@@ -33,4 +33,4 @@ def federation() -> Iterator[Federation]:
         return kind(client_app, num_nodes, seed=seed, **options)
 
     yield make
-    become_nobody()
+    clear_identity()

@@ -13,13 +13,19 @@ from functools import partial
 from flwr.app import Context, Message, Metadata, RecordDict
 from flwr.clientapp import ClientApp
 
-from ..flower.coalescing import data_of, metrics_in
+from ..flower.coalescing import read_metrics, unique_array_data
 from ..flower.internals import SUPERLINK_NODE_ID, ErrorCode
-from .channel import Channel, Packet, expired
+from .channel import Channel, Packet, is_expired
 from .faults import Faults
 from .node import call_client
 from .records import Direction, Event, EventKind, MessageRecord, TrafficLog
-from .transport import damaged, from_bytes, set_metadata, superlink_error, to_bytes
+from .transport import (
+    corrupt_message,
+    from_bytes,
+    set_metadata,
+    superlink_error,
+    to_bytes,
+)
 
 
 class Network(TrafficLog):
@@ -72,12 +78,12 @@ class Network(TrafficLog):
         self.exchange += 1
         attempts: Counter[int] = Counter()
         message_ids = [self._send(request, attempts) for request in requests]
-        arrivals = self._down.arrivals(self.exchange)
+        arrivals = self._down.pop_arrivals(self.exchange)
         self.faults.shuffle(self.exchange, "down", arrivals)
         attempts.clear()
         for packet in arrivals:
             self._deliver(packet, attempts)
-        self._mailbox += self._up.arrivals(self.exchange)
+        self._mailbox += self._up.pop_arrivals(self.exchange)
         return message_ids
 
     def collect(
@@ -94,13 +100,13 @@ class Network(TrafficLog):
         for packet in mailbox:
             if not wanted(packet.request):
                 self._mailbox.append(packet)
-            elif expired(packet.request, now):
-                self._note(packet, EventKind.REPLY_EXPIRED)
+            elif is_expired(packet.request, now):
+                self._log_event(packet, EventKind.REPLY_EXPIRED)
             elif packet.request.dst_node_id in self.offline | self.gone:
-                self._note(packet, EventKind.UNREACHABLE)
+                self._log_event(packet, EventKind.UNREACHABLE)
                 self._unreachable.add(packet.request.message_id)
             else:
-                self._note(packet, EventKind.REPLY_DELIVERED)
+                self._log_event(packet, EventKind.REPLY_DELIVERED)
                 self._unanswered.pop(packet.request.message_id, None)
                 replies.append(from_bytes(packet.data))
         for request in [
@@ -108,7 +114,7 @@ class Network(TrafficLog):
             for m in dict.fromkeys(message_ids)
             if m in self._unanswered
         ]:
-            if expired(request, now) or not request.message_id:
+            if is_expired(request, now) or not request.message_id:
                 code = ErrorCode.MESSAGE_UNAVAILABLE
             elif request.message_id in self._unreachable:
                 code = ErrorCode.NODE_UNAVAILABLE
@@ -131,7 +137,7 @@ class Network(TrafficLog):
                 "LoopbackGrid: expected a request with a positive ttl to one of its "
                 f"nodes, {list(self.contexts)}; found {metadata}"
             )
-        if expired(metadata, self._clock()):
+        if is_expired(metadata, self._clock()):
             raise ValueError(
                 f"LoopbackGrid: expected an unexpired request, found {metadata}; "
                 "in a deployment Flower answers it with HTTP 500, which ends the run"
@@ -151,12 +157,12 @@ class Network(TrafficLog):
         fault = self.faults.at(self.exchange, node, attempts[node])
         attempts[node] += 1
         if fault.offline or metadata.dst_node_id in self.offline:
-            self._note(packet, EventKind.UNREACHABLE)
+            self._log_event(packet, EventKind.UNREACHABLE)
             self._unreachable.add(message_id)
         else:
-            note = partial(self._note, packet)
+            note = partial(self._log_event, packet)
             if fault.damage_request:
-                packet = self._damage(packet, note, EventKind.REQUEST_DAMAGED)
+                packet = self._corrupt(packet, note, EventKind.REQUEST_DAMAGED)
             self._down.send(self.exchange, packet, fault.request, note)
         return message_id
 
@@ -164,9 +170,9 @@ class Network(TrafficLog):
         """Let a node handle a request that has arrived, and send its reply."""
         fault = self.faults.at(self.exchange, packet.node, attempts[packet.node])
         attempts[packet.node] += 1
-        note = partial(self._note, packet)
+        note = partial(self._log_event, packet)
         node_id = packet.request.dst_node_id
-        if expired(packet.request, self._clock()):
+        if is_expired(packet.request, self._clock()):
             note(EventKind.REQUEST_EXPIRED)
             return
         if fault.offline or node_id in self.offline | self.gone:
@@ -189,15 +195,15 @@ class Network(TrafficLog):
         data = self._record("up", node_id, reply)
         answer = Packet(packet.request, packet.node, data)
         if fault.damage_reply:
-            answer = self._damage(answer, note, EventKind.REPLY_DAMAGED)
+            answer = self._corrupt(answer, note, EventKind.REPLY_DAMAGED)
         self._up.send(self.exchange, answer, fault.reply, note)
 
-    def _damage(
+    def _corrupt(
         self, packet: Packet, note: Callable[[EventKind], None], kind: EventKind
     ) -> Packet:
         """Corrupt one byte of a message's arrays, if it has any."""
         rng = random.Random(f"{packet.request.message_id}/{kind}")
-        data = damaged(packet.data, rng)
+        data = corrupt_message(packet.data, rng)
         if data == packet.data:
             return packet
         note(kind)
@@ -215,11 +221,11 @@ class Network(TrafficLog):
                 node_id,
                 message.metadata.message_id,
                 message.metadata.message_type,
-                sum(len(x) for r in records.values() for x in data_of(r)),
+                sum(len(x) for r in records.values() for x in unique_array_data(r)),
                 len(data),
                 {
                     name: value
-                    for record in metrics_in(content)
+                    for record in read_metrics(content)
                     for name, value in record.items()
                     if not isinstance(value, list)
                 },
@@ -227,7 +233,7 @@ class Network(TrafficLog):
         )
         return data
 
-    def _note(self, packet: Packet, kind: EventKind) -> None:
+    def _log_event(self, packet: Packet, kind: EventKind) -> None:
         """Log an event."""
         self.events.append(
             Event(self.exchange, packet.node, kind, packet.request.message_id)

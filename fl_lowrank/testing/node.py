@@ -13,7 +13,7 @@ from flwr.clientapp import ClientApp
 
 from ..flower.internals import ErrorCode
 from .faults import Fault
-from .process import in_new_process, portable
+from .process import in_new_process, make_picklable
 from .records import EventKind
 from .transport import acting_as_client
 
@@ -80,7 +80,7 @@ def call_client(
         contexts[node_id].state = RecordDict()
     context = copy.deepcopy(contexts[node_id])
     if new_process:
-        call = partial(_call_app, app, request, context, portable)
+        call = partial(_call_app, app, request, context, make_picklable)
         found = in_new_process(call, UUID(message_id).int % 2**32)
     else:
         found = _call_app(app, request, context)

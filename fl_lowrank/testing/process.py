@@ -45,7 +45,7 @@ def in_new_process(call: Callable[[], ResultT], seed: int) -> ResultT | None:
                 return None
 
 
-def portable(error: Exception) -> Exception:
+def make_picklable(error: Exception) -> Exception:
     """Return a picklable form of an exception, with its traceback as a note.
 
     An exception that does not survive pickling is replaced by a `RuntimeError`.

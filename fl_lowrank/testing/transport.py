@@ -37,7 +37,7 @@ def become_server(run_id: int) -> None:
     TaskIdentity.node_id = SUPERLINK_NODE_ID
 
 
-def become_nobody() -> None:
+def clear_identity() -> None:
     """Clear the identity that `become_server` has set."""
     for name in ("task_id", "run_id", "node_id"):
         setattr(TaskIdentity, name, None)
@@ -64,7 +64,7 @@ def from_bytes(data: bytes) -> Message:
     return message_from_proto(ProtoMessage.FromString(data))
 
 
-def damaged(data: bytes, rng: random.Random) -> bytes:
+def corrupt_message(data: bytes, rng: random.Random) -> bytes:
     """Corrupt one byte in the arrays of a serialized message.
 
     Bytes values of ConfigRecords count as arrays, because they may hold packed arrays.

@@ -56,7 +56,7 @@ def checksum(*parts: bytes | memoryview) -> bytes:
     return crc.to_bytes(CHECKSUM_SIZE, "little")
 
 
-def checked(data: bytes | bytearray | memoryview, what: str) -> memoryview:
+def verify_checksum(data: bytes | bytearray | memoryview, what: str) -> memoryview:
     """Verify and strip the trailing checksum; raise `WireError` on a mismatch."""
     body, found = memoryview(data)[:-CHECKSUM_SIZE], data[-CHECKSUM_SIZE:]
     if checksum(body) != bytes(found):
@@ -89,7 +89,7 @@ def open_sealed(
             "install the same major version of fl-lowrank on both ends"
         )
         raise VersionError(msg)
-    return Reader(data, start, len(checked(data, what)))
+    return Reader(data, start, len(verify_checksum(data, what)))
 
 
 class Reader:
@@ -126,7 +126,7 @@ class Reader:
         self.left -= count
         return bytes(self._data[start : start + count])
 
-    def passes(self, expected: bytes) -> bool:
+    def consume_if_next(self, expected: bytes) -> bool:
         """Consume ``expected`` if it comes next, and return whether it did."""
         start, size = self._end - self.left, len(expected)
         if size > self.left or self._data[start : start + size] != expected:

@@ -21,6 +21,6 @@ TIED = SEVERAL_RECORDS = 6
 NEWEST = 6
 
 
-def limited(reads: int, *, packed: bool) -> int:
+def cap_protocol_version(reads: int, *, packed: bool) -> int:
     """Convert the ``packed`` flag of release 0.4 to a cap on the protocol version."""
     return min(reads, PACKED) if packed else FIRST

@@ -23,16 +23,16 @@ from operator import itemgetter
 from typing import Any
 
 from ..errors import InputError, WireError
-from .framing import CHECKSUM_SIZE, DTYPES, Buffer, checked, checksum
+from .framing import CHECKSUM_SIZE, DTYPES, Buffer, checksum, verify_checksum
 from .payloads import MAX_DIMENSIONS, MAX_ENTRIES, TensorLayout
-from .ways import CODED, Travel, Way
+from .ways import CODED, ArrayEncoding, EncodingMode
 
 #: Maximum size of the uncompressed JSON; a layer name takes about 40 bytes.
 MAX_BYTES = 1 << 22
 _MAX_NAMES = 1 << 16
 
 #: Encoding mode implied by a reason; all other reasons imply lossless encoding.
-_MODE_BY_REASON: dict[str, Travel] = {
+_MODE_BY_REASON: dict[str, EncodingMode] = {
     "": "coded",
     "ruled": "coded",
     "uneven": "relative",
@@ -97,7 +97,7 @@ class Manifest:
     records: tuple[Record, ...] = ()
     new: Mapping[str, TensorLayout] = field(default_factory=dict)
     unchanged: frozenset[str] = frozenset()
-    ways: Mapping[str, Way] = field(default_factory=dict)
+    ways: Mapping[str, ArrayEncoding] = field(default_factory=dict)
     bits: frozenset[str] = frozenset()
     zero_step: bool = False
     complex: frozenset[str] = frozenset()
@@ -121,8 +121,8 @@ class Manifest:
             return b""
         lists, lossless = defaultdict[str, list[str]](list), dict[str, list[str]]()
         for name, way in sorted(self.ways.items(), key=itemgetter(0)):
-            lists[way.travel].append(name)
-            if way.is_change:
+            lists[way.mode].append(name)
+            if way.is_delta:
                 lists["changes"].append(name)
             if way.why:
                 lossless.setdefault(way.why, []).append(name)
@@ -157,19 +157,19 @@ class Manifest:
             raise InputError(msg)
         return zlib.compress(text.encode(), 9)
 
-    def way(self, name: str) -> Way:
+    def encoding_of(self, name: str) -> ArrayEncoding:
         """Return the encoding of an array that the request does not list as exact."""
         return self.ways.get(name, CODED)
 
-    def framed(self) -> bytes:
+    def pack_framed(self) -> bytes:
         """Return the manifest with its length and checksum, to precede a payload."""
         packed = self.pack()
         body = len(packed).to_bytes(4, "little") + packed
         return body + checksum(body)
 
     @staticmethod
-    def split(data: Buffer) -> tuple[Manifest, Buffer]:
-        """Parse the output of `framed`; return the manifest and the remaining bytes.
+    def unpack_framed(data: Buffer) -> tuple[Manifest, Buffer]:
+        """Invert `pack_framed`; return the manifest and the remaining bytes.
 
         Raises
         ------
@@ -178,7 +178,7 @@ class Manifest:
         """
         end = 4 + int.from_bytes(data[:4], "little")
         after = end + CHECKSUM_SIZE
-        body = checked(data[:after], "manifest")
+        body = verify_checksum(data[:after], "manifest")
         return Manifest.unpack(bytes(body[4:])), data[after:]
 
     @staticmethod
@@ -252,12 +252,12 @@ def _parse(plain: Mapping[str, Any]) -> Manifest:
     unchanged, bits, exact, changes, complex_, ruled = (
         frozenset(_validate_names(plain.get(key, ()))) for key in keys
     )
-    ways = dict[str, Way]()
+    ways = dict[str, ArrayEncoding]()
     for name in (*reasons, *sorted(exact | changes | ruled)):
         why, is_change = reasons.get(name, ""), name in changes
         usual = _MODE_BY_REASON.get(why, "coded" if is_change else "lossless")
         travel = "exact" if name in exact else "ruled" if name in ruled else usual
-        ways[name] = Way(travel, why, is_change)
+        ways[name] = ArrayEncoding(travel, why, is_change)
     zero_step = plain.get("alone", False) is True
     numbers = [plain.get(key, 0.0) for key in ("step", "overall", "nmse")]
     if not all(type(n) is float and 0.0 <= n < math.inf for n in numbers):

@@ -25,7 +25,7 @@ _AFTER_NMSE = re.compile(r", most=\d+")
 _AHEAD = re.compile(r"\(ahead=[^,)]*\)|, ahead=[^,)]*")
 
 
-def for_all_releases(codec: str, feedback: str) -> tuple[str, str, list[str]]:
+def backward_compatible_specs(codec: str, feedback: str) -> tuple[str, str, list[str]]:
     """Return spec strings that all releases support, and options that override them."""
     options = []
     if ("nmse" in codec and "waterfill" in codec) or codec.count("waterfill") > 1:
@@ -36,7 +36,7 @@ def for_all_releases(codec: str, feedback: str) -> tuple[str, str, list[str]]:
     elif "waterfill" in codec:
         options.append(f"codec={codec}")
     codec = BEFORE_WATERFILL if options else codec
-    earlier = without_ahead(feedback)
+    earlier = strip_ahead_setting(feedback)
     if ": " in earlier:  # rules; the first releases only get the last one
         options.append(f"feedback={earlier}")
     if earlier != feedback:
@@ -44,7 +44,7 @@ def for_all_releases(codec: str, feedback: str) -> tuple[str, str, list[str]]:
     return codec, earlier.rpartition(": ")[2], options
 
 
-def without_ahead(feedback: str) -> str:
+def strip_ahead_setting(feedback: str) -> str:
     """Remove the ``ahead`` setting, unknown before release 0.6, from a spec string.
 
     The client's state has the same format with and without it.

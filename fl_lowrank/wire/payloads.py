@@ -60,14 +60,14 @@ from .framing import (
     open_sealed,
     seal,
 )
-from .levels import CLASSED, PACKED, limited
+from .levels import CLASSED, PACKED, cap_protocol_version
 
 #: Maximum number of entries of a tensor that is read without an expected layout.
 MAX_ENTRIES = 1 << 31
 MAX_DIMENSIONS = 16
 MAX_DEPTH = 8
 #: Maximum number of cached payload headers.
-MAX_HEADS = 4096
+MAX_CACHED_HEADERS = 4096
 #: Number of values by which a field may exceed the number of entries of its payload.
 _SPARE_ENTRIES = 64
 #: For kinds marked ``hasty``, payloads with fewer entries and fields with fewer symbols
@@ -139,8 +139,10 @@ def pack(payload: Payload, *, packed: bool = True, classed: bool = True) -> byte
     read (disable with ``packed=False``), or coded by magnitude class, which needs
     protocol version 5 (disable with ``classed=False``).
     """
-    reads = CLASSED if packed and classed else limited(CLASSED, packed=packed)
-    return seal(*body_parts(payload, reads))
+    reads = (
+        CLASSED if packed and classed else cap_protocol_version(CLASSED, packed=packed)
+    )
+    return seal(*pack_body_parts(payload, reads))
 
 
 def unpack(
@@ -169,17 +171,19 @@ def data_size(payload: Payload) -> int:
     return sum(
         data_size(field.value)
         if isinstance(field.value, Payload)
-        else sum(map(len, _field_parts(field, payload.numel)))
+        else sum(map(len, _pack_field_parts(field, payload.numel)))
         for field in payload.fields.values()
     )
 
 
 def pack_body(payload: Payload) -> bytes:
     """Serialize a payload without magic and checksum, to embed it in a message."""
-    return b"".join(body_parts(payload))
+    return b"".join(pack_body_parts(payload))
 
 
-def body_parts(payload: Payload, reads: int = CLASSED, haste: int = 0) -> list[bytes]:
+def pack_body_parts(
+    payload: Payload, reads: int = CLASSED, haste: int = 0
+) -> list[bytes]:
     """Like `pack_body`, but return the parts unjoined, which avoids a copy.
 
     Parameters
@@ -215,7 +219,7 @@ def body_parts(payload: Payload, reads: int = CLASSED, haste: int = 0) -> list[b
         write_varint(kind.code),
     ]
     for field in payload.fields.values():
-        data = _field_parts(field, numel, reads, haste)
+        data = _pack_field_parts(field, numel, reads, haste)
         parts += [bytes([field.coding]), write_varint(sum(map(len, data))), *data]
     payload.written[forms] = parts
     return parts
@@ -282,7 +286,7 @@ def skip_body(reader: Reader, kinds: Mapping[int, Kind]) -> Kind:
     return kind
 
 
-@lru_cache(maxsize=MAX_HEADS)
+@lru_cache(maxsize=MAX_CACHED_HEADERS)
 def _pack_header(layout: TensorLayout) -> bytes:
     """Serialize dtype and shape; cached, because replies repeat the same layouts."""
     dims = (write_varint(n) for n in (len(layout.shape), *layout.shape))
@@ -300,7 +304,7 @@ def _read_header(
         expect is not None
         and len(expect.shape) <= MAX_DIMENSIONS
         and expect.numel <= max_entries
-        and reader.passes(_pack_header(expect))
+        and reader.consume_if_next(_pack_header(expect))
     ):
         shape, dtype = expect.shape, expect.dtype
     else:
@@ -332,11 +336,11 @@ def _read_header(
         raise WireError(msg) from None
 
 
-def _field_parts(
+def _pack_field_parts(
     field: Field, numel: int, reads: int = CLASSED, haste: int = 0
 ) -> list[bytes]:
     if isinstance(field.value, Payload):
-        return body_parts(field.value, reads, haste)
+        return pack_body_parts(field.value, reads, haste)
     values = field.tensor if field.coding == Coding.SYMBOLS else field.value
     assert isinstance(values, Tensor)
     patience = LITTLE_PATIENCE if haste else PATIENCE

@@ -5,16 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
-Travel: TypeAlias = Literal["exact", "lossless", "relative", "coded", "ruled"]
+EncodingMode: TypeAlias = Literal["exact", "lossless", "relative", "coded", "ruled"]
 
 
 @dataclass(frozen=True)
-class Way:
+class ArrayEncoding:
     """How an array is encoded, and why.
 
     Attributes
     ----------
-    travel : str
+    mode : str
         The encoding mode. ``"exact"`` sends the array's values, without error feedback.
         All other modes send its update: ``"lossless"`` without loss, ``"relative"``
         with each entry rounded relative to its own magnitude, and ``"coded"`` with the
@@ -23,14 +23,14 @@ class Way:
     why : str
         Reason for a non-default mode, if any; `fl_lowrank.strategies.advice` has the
         log message for each reason.
-    is_change : bool
+    is_delta : bool
         The array holds a model delta, so its update is taken relative to zero instead
         of the array that the server sent.
     """
 
-    travel: Travel = "coded"
+    mode: EncodingMode = "coded"
     why: str = ""
-    is_change: bool = False
+    is_delta: bool = False
 
 
-CODED = Way()
+CODED = ArrayEncoding()

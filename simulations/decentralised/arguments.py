@@ -11,11 +11,11 @@ from pathlib import Path
 
 from fl_lowrank.errors import CompressionError
 from fl_lowrank.parsing import command
-from fl_lowrank.parsing.characters import plain
-from fl_lowrank.parsing.names import listed
+from fl_lowrank.parsing.characters import normalize_characters
+from fl_lowrank.parsing.names import split_names
 from fl_lowrank.parsing.rules import parse_rules
 
-from ..command import add_folder_flags, check_overrides, folder_of
+from ..command import add_folder_flags, check_overrides, output_folder
 from ..errors import SimulationError, match_name
 from ..options import add_flags
 from .experiments import EXPERIMENTS
@@ -44,7 +44,7 @@ class DecentralisedArguments:
 
 def read_arguments(argv: Sequence[str] | None = None) -> DecentralisedArguments:
     """Parse the command line, and validate all runs."""
-    found = _parser().parse_args(command.flags(argv))
+    found = _parser().parse_args(command.normalize_flags(argv))
     overrides = DecentralisedSettings.fields_in(found)
     experiment = found.experiment
     if experiment is None:
@@ -52,9 +52,9 @@ def read_arguments(argv: Sequence[str] | None = None) -> DecentralisedArguments:
     table = {**EXPERIMENTS, OWN: {OWN: {}}}
     experiment = match_name(table, experiment, "experiment")
     settings = table[experiment]
-    asked = listed(found.only) if found.only else list(settings)
+    asked = split_names(found.only) if found.only else list(settings)
     names = [match_name(settings, name, "setting") for name in asked]
-    root = folder_of(found, f"decentralised-{experiment}")
+    root = output_folder(found, f"decentralised-{experiment}")
     tables = {name: settings[name] for name in names}
     complete = {
         name: vars(DecentralisedSettings(**changes)) for name, changes in tables.items()
@@ -78,7 +78,9 @@ def read_arguments(argv: Sequence[str] | None = None) -> DecentralisedArguments:
 def parse_run_arguments(text: str, out: str) -> DecentralisedSettings:
     """Parse the run config's `decentralised` arguments, which must give one run."""
     try:
-        runs = list(read_arguments(shlex.split(plain(text))).runs.values())
+        runs = list(
+            read_arguments(shlex.split(normalize_characters(text))).runs.values()
+        )
     except (SystemExit, ValueError) as error:
         # argparse has already printed the reason, and would exit the process.
         why = "see above" if isinstance(error, SystemExit) else str(error)

@@ -82,7 +82,7 @@ class ClientModels:
 
     def mix_all(self, flows: Flows, edges: Tensor) -> None:
         """Mix the parameters and the buffers along `edges`, in the given order."""
-        rounding_residual.gain(
+        rounding_residual.add_corrections(
             self.parameters,
             self._parameters_rest,
             lambda part: flows.of(x := self.parameters[:, part], x.shape[1], edges),
@@ -92,7 +92,7 @@ class ClientModels:
 
     def mix_statistics(self, flows: Flows, edges: Tensor) -> None:
         """Mix only the buffers; the arguments are those of `mix_all`."""
-        rounding_residual.gain(
+        rounding_residual.add_corrections(
             self.statistics,
             self._statistics_rest,
             lambda part: flows.of(self.statistics[:, part], 0, edges),

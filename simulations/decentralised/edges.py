@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from fl_lowrank.errors import SettingError
-from fl_lowrank.parsing.characters import plain
+from fl_lowrank.parsing.characters import normalize_characters
 
 from ..data.reading import read_lines
 
@@ -38,7 +38,7 @@ def read_edges(text: str) -> list[Edge]:
     rows = [
         (number, row)
         for number, line in enumerate(lines, 1)
-        if (row := plain(line).partition("#")[0].strip(" \t,;"))
+        if (row := normalize_characters(line).partition("#")[0].strip(" \t,;"))
     ]
     if is_file and rows and not _NUMBER.search(rows[0][1]):
         header = lines[rows.pop(0)[0] - 1].lstrip("\"' ")

@@ -12,8 +12,8 @@ import networkx as nx
 from fl_lowrank import topology
 from fl_lowrank.errors import SettingError
 from fl_lowrank.parsing import names
-from fl_lowrank.parsing.characters import plain, unquoted
-from fl_lowrank.parsing.numbers import as_written, several
+from fl_lowrank.parsing.characters import normalize_characters, unquoted
+from fl_lowrank.parsing.numbers import parse_int_or_float, parse_number_list
 from fl_lowrank.topology import Topology
 
 from ..errors import SimulationError, choose
@@ -60,17 +60,17 @@ def read_graph(text: str) -> Topology:
     The string is a name in `GRAPHS` followed by numbers, ``edges:`` followed by an edge
     list, or the path of a file with an edge list.
     """
-    given = unquoted(plain(text))
+    given = unquoted(normalize_characters(text))
     name, *rest = re.split(r"[:=(]|\s(?=\d)", given, maxsplit=1)
     numbers = "".join(rest)
     if numbers.count(")") > numbers.count("("):
         numbers = numbers.rstrip(") ")
     try:
         is_file = os.path.isfile(given)
-        if names.folded(name) == "edges" or is_file:
+        if names.normalize_name(name) == "edges" or is_file:
             return topology.from_edges(read_edges(given if is_file else numbers))
         make = choose(GRAPHS, name, "topology")
-        return make(*several(numbers, _number))
+        return make(*parse_number_list(numbers, _number))
     except (ValueError, TypeError, nx.NetworkXException) as error:
         reason = (
             str(error)
@@ -83,5 +83,5 @@ def read_graph(text: str) -> Topology:
 
 
 def _number(text: str) -> float:
-    number = as_written(text)
+    number = parse_int_or_float(text)
     return int(number) if float(number).is_integer() else number

@@ -171,7 +171,7 @@ class DecentralisedSettings(TaskSettings):
 
     def milestone_shares(self) -> list[float]:
         """Return the fractions of the run at which the learning rate drops."""
-        return _numbers("milestones", self.milestones, numbers.real)
+        return _numbers("milestones", self.milestones, numbers.parse_float)
 
 
 def flag(name: str) -> str:
@@ -180,7 +180,7 @@ def flag(name: str) -> str:
 
 
 def _periods(name: str, text: str, num_clients: int) -> list[int]:
-    found = _numbers(name, text, numbers.whole)
+    found = _numbers(name, text, numbers.parse_int)
     if min(found, default=0) < 1 or len(found) > num_clients:
         raise SimulationError(
             f"{flag(name)} must be at most {num_clients} numbers of at least 1, one "
@@ -191,7 +191,7 @@ def _periods(name: str, text: str, num_clients: int) -> list[int]:
 
 def _numbers(name: str, text: str, read: Callable[[str], Any]) -> list[Any]:
     try:
-        return numbers.several(text, read)
+        return numbers.parse_number_list(text, read)
     except ValueError as error:
         raise SimulationError(
             f"{flag(name)} must be comma-separated numbers, found {text!r}; {error}."

@@ -31,7 +31,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(argv: Sequence[str] | None, console: Console) -> None:
-    found = _parser().parse_args(typed.flags(argv))
+    found = _parser().parse_args(typed.normalize_flags(argv))
     if found.write is not None:
         path = Path(found.write)
         if not path.is_file():

@@ -13,7 +13,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from fl_lowrank.defaults import USUAL
+from fl_lowrank.defaults import AUTO
 from fl_lowrank.parsing import command
 
 from ..command import run_command
@@ -28,7 +28,7 @@ from .tables import new_table
 
 _LEVEL = 0.9
 #: Downlink settings that row labels omit: uncompressed, and the default.
-_UNNAMED = "identity()", USUAL
+_UNNAMED = "identity()", AUTO
 
 
 def write_report(
@@ -148,7 +148,7 @@ def _communication_table(summaries: Sequence[Summary]) -> Table:
 
 def _label(summary: Summary) -> str:
     """Return the setting's name, with the downlink spec if it is a custom one."""
-    downlink = summary.config.get("run_config", {}).get("downlink", USUAL)
+    downlink = summary.config.get("run_config", {}).get("downlink", AUTO)
     is_implied = downlink in _UNNAMED or downlink in summary.name
     return summary.name if is_implied else f"{summary.name}\ndownlink {downlink}"
 
@@ -186,7 +186,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     )
     parser.add_argument(
         "--level",
-        type=command.real,
+        type=command.parse_float,
         default=_LEVEL,
         help="target accuracy, from 0 to 1: the table shows the first round that "
         "reaches it (default: %(default)s)",
@@ -204,7 +204,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     )
 
     def report() -> None:
-        found = parser.parse_args(command.flags(argv))
+        found = parser.parse_args(command.normalize_flags(argv))
         write_report(found.root, Console(), found.level, arrays=found.arrays)
         if found.picture is not None:
             write_picture(found.picture, read_summaries(found.root))

@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 from fl_lowrank import plugins
-from fl_lowrank.defaults import DEFAULT_UPLINK, USUAL
+from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK
 from fl_lowrank.errors import CompressionError, quiet
 from fl_lowrank.parsing import command
 from fl_lowrank.parsing.names import find
 
-from ..command import FREE, add_folder_flags, folder_of
+from ..command import FREE, add_folder_flags, output_folder
 from ..config import Settings, find_key
 from ..errors import SimulationError, match_name
 from ..experiments import EXPERIMENTS, Experiment, Run
@@ -49,7 +49,7 @@ class Arguments:
 
 def read_arguments(argv: Sequence[str] | None = None) -> Arguments:
     """Read the command line."""
-    found = _parser().parse_args(command.flags(argv))
+    found = _parser().parse_args(command.normalize_flags(argv))
     for module in getattr(found, "import"):
         _import(module)
     given: dict[str, list[Any]] = {}
@@ -67,7 +67,7 @@ def read_arguments(argv: Sequence[str] | None = None) -> Arguments:
         )
     name = match_name(EXPERIMENTS, found.experiment, "experiment")
     experiment = EXPERIMENTS[name]
-    root = folder_of(found, name)
+    root = output_folder(found, name)
     if found.resume:
         experiment = _with_original_defaults(experiment, root)
     options = {
@@ -121,7 +121,7 @@ _DEFAULTS = {
         "waterfill(ratio=0.01, nmse=exponential(0.0003, 0.2, rounds=14))",
         DEFAULT_UPLINK,
     ),
-    "downlink": ("identity()", USUAL),
+    "downlink": ("identity()", AUTO),
 }
 
 
@@ -172,12 +172,12 @@ def _parser() -> argparse.ArgumentParser:
     add_folder_flags(parser, os.cpu_count() or 1, jobs)
     parser.add_argument(
         "--num-clients",
-        type=command.whole,
+        type=command.parse_int,
         help="number of clients (default: set by the experiment)",
     )
     parser.add_argument(
         "--seeds",
-        type=command.whole,
+        type=command.parse_int,
         help="number of seeds per setting, counting up from --seed",
     )
     parser.add_argument(
@@ -205,7 +205,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--num-gpus-per-client",
-        type=command.real,
+        type=command.parse_float,
         default=0.0,
         help="fraction of a GPU that Ray reserves per client, e.g. 0.2 for five "
         "clients per GPU (default: %(default)s, all clients share the GPUs)",

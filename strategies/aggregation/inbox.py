@@ -21,25 +21,33 @@ from fl_lowrank.errors import CompressionError, WireError
 from fl_lowrank.feedback import named
 from fl_lowrank.flower.arrays import Model
 from fl_lowrank.flower.internals import ErrorCode, log
-from fl_lowrank.memory.per_client import PerClientMemories
-from fl_lowrank.memory.usual import Norm, within_limits
+from fl_lowrank.memory.per_client import PerClientFeedbackState
+from fl_lowrank.memory.usual import UpdateNorm, decode_and_check_norms
 from fl_lowrank.model.codec import ModelCodec
-from fl_lowrank.model.compressed_sum import ReadUpdate, UpdateSum
+from fl_lowrank.model.compressed_sum import ParsedUpdate, UpdateSum
 from fl_lowrank.older.clients import check_zero_step
-from fl_lowrank.parallel import in_threads
+from fl_lowrank.parallel import map_in_threads
 from fl_lowrank.wire.framing import Buffer
 from fl_lowrank.wire.payloads import Layout, num_bytes
 from fl_lowrank.wire.requests import GRADIENTS_KEY
 
 from ..ledger import Purpose
 from ..links.downlink import lossy_names
-from ..links.exchange import Exchange
-from ..matching import NO_REQUEST, Asked, Heard, failed, is_compressed, is_ours, matched
-from ..replies import Answer, evaluated
+from ..links.exchange import RunState
+from ..matching import (
+    NO_REQUEST,
+    MatchedReply,
+    PendingRequest,
+    error_reply,
+    is_compressed,
+    is_from_mod,
+    match_by_request_id,
+)
+from ..replies import ParsedReply, restore_evaluation_reply
 
 Update: TypeAlias = Mapping[str, Tensor]
 #: A decoded reply: a term of the running sum, an individual update, or an error.
-Decoded: TypeAlias = ReadUpdate | Update | CompressionError
+Decoded: TypeAlias = ParsedUpdate | Update | CompressionError
 
 _DROPPED = "%s: %s discarded its residual, which it could not deliver"
 
@@ -48,7 +56,8 @@ _DROPPED = "%s: %s discarded its residual, which it could not deliver"
 class Inbox:
     """Processes the replies that arrived together.
 
-    `whole` runs all steps for a custom loop, and `Round` runs them for a strategy.
+    `decompress_replies` runs all steps for a custom loop, and `Round` runs them for a
+    strategy.
 
     An unusable reply is rejected: the log names the client and the reason, and the
     ledger counts it if the client has trained. The update is not acknowledged, so the
@@ -58,21 +67,21 @@ class Inbox:
     ----------
     exchange : Exchange
         The run's open requests and error-feedback state.
-    refused : list of Message
+    rejected : list of Message
         Errors that replace the rejected replies. Custom loops receive them like any
         other error. Strategies do not, because some would skip the round.
     """
 
-    exchange: Exchange
-    refused: list[Message] = field(default_factory=list, init=False)
+    exchange: RunState
+    rejected: list[Message] = field(default_factory=list, init=False)
 
-    def hear(
+    def match_replies(
         self,
         replies: Iterable[Message],
         given_up: Collection[str] | None = None,
         round_: int | None = None,
         purpose: Purpose | None = None,
-    ) -> tuple[list[Heard], list[Message]]:
+    ) -> tuple[list[MatchedReply], list[Message]]:
         """Match replies with their requests; return the valid pairs and the errors.
 
         Each request is answered at most once. The pairs are ordered by client, so that
@@ -93,47 +102,47 @@ class Inbox:
         exchange = self.exchange
         asked = {
             m.message_id: about
-            for m, about in exchange.under_way
+            for m, about in exchange.in_flight
             if purpose in (None, about.purpose)
         }
         if round_ is not None:
             asked = {i: replace(about, round=round_) for i, about in asked.items()}
-        valid, errors = matched(exchange.advice.who, asked, replies)
+        valid, errors = match_by_request_id(exchange.advice.who, asked, replies)
         over = asked if given_up is None else {*valid, *errors, *given_up}
-        exchange.under_way = [
-            pair for pair in exchange.under_way if pair[0].message_id not in over
+        exchange.in_flight = [
+            pair for pair in exchange.in_flight if pair[0].message_id not in over
         ]
         heard = [(asked[request], reply) for request, reply in valid.items()]
-        heard.sort(key=lambda pair: exchange.registry.order(pair[0].client))
+        heard.sort(key=lambda pair: exchange.registry.sort_key(pair[0].client))
         for about, reply in heard:
             whole: Model = about.sent
             if about.request is NO_REQUEST:  # uncompressed in both directions
                 whole = Model(dict(reply.content.array_records.items()))
             elif exchange.downlink is not None:
-                exchange.downlink.heard(about.client)
+                exchange.downlink.record_reply(about.client)
             exchange.evaluates |= about.purpose == "evaluate"
             exchange.ledger.note(reply, "up", about, whole.num_bytes)
             if exchange.means is not None:
-                exchange.means.take(about, reply, exchange.ledger)
+                exchange.means.extract_moments(about, reply, exchange.ledger)
         if exchange.downlink is not None:
             refused = [
                 asked[request].client
                 for request, reply in errors.items()
                 if reply.error.code == ErrorCode.MOD_FAILED_PRECONDITION
             ]
-            exchange.num_behind = sum(map(exchange.downlink.refused, refused))
+            exchange.num_behind = sum(map(exchange.downlink.record_rejection, refused))
             if refused and purpose == "train":  # it may have overtaken an evaluation
-                exchange.in_turn = False
+                exchange.pipeline_evaluation = False
         return heard, list(errors.values())
 
-    def read(self, heard: Iterable[Heard]) -> list[Answer]:
+    def parse_replies(self, heard: Iterable[MatchedReply]) -> list[ParsedReply]:
         """Parse the headers and manifests of training replies, without decoding."""
         answers = []
         for asked, message in heard:
             try:
-                answer = Answer.read(asked, message)
+                answer = ParsedReply.parse(asked, message)
             except CompressionError as error:
-                self.leave_out(asked, message, error)
+                self.reject(asked, message, error)
                 continue
             if answer.reply.manifest.records:  # its arrays differ from the request's
                 dense_bytes = num_bytes(answer.parts.layout)
@@ -141,24 +150,26 @@ class Inbox:
             answers.append(answer)
         return answers
 
-    def accept(
-        self, answers: Sequence[Answer], sums: UpdateSum | None = None
-    ) -> Iterator[Answer]:
+    def decode_and_validate(
+        self, answers: Sequence[ParsedReply], sums: UpdateSum | None = None
+    ) -> Iterator[ParsedReply]:
         """Decode and validate replies one at a time, and yield the usable ones.
 
         Each reply keeps its update, or adds it to ``sums`` if only the sum is needed. A
         yielded reply counts as delivered, whatever the caller does with it.
         """
         decode = partial(self._decode_lazily, sums=sums)
-        for answer, update in within_limits(answers, decode, self._norms):
+        for answer, update in decode_and_check_norms(
+            answers, decode, self._update_norms
+        ):
             try:
                 if isinstance(update, CompressionError):
                     raise update
                 self._close_request(answer, update, answers)
             except CompressionError as error:
-                self.leave_out(answer.asked, answer.message, error)
+                self.reject(answer.asked, answer.message, error)
                 continue
-            if isinstance(update, ReadUpdate):
+            if isinstance(update, ParsedUpdate):
                 assert sums is not None
                 # Updates for an aggregated feedback state are already weighted. Others
                 # are weighted by their examples here, and converted to model units,
@@ -166,11 +177,14 @@ class Inbox:
                 factor, request = 1.0, answer.asked.request
                 if request.zero_step or not named(request.feedback).has_share:
                     factor = answer.num_examples * request.unit / answer.weight
-                sums.put(answer.asked.client, update, factor)
+                sums.add_update(answer.asked.client, update, factor)
             yield answer
 
     def _close_request(
-        self, answer: Answer, update: ReadUpdate | Update, others: Sequence[Answer]
+        self,
+        answer: ParsedReply,
+        update: ParsedUpdate | Update,
+        others: Sequence[ParsedReply],
     ) -> None:
         """Close a reply's request, and keep its update if it is needed individually.
 
@@ -179,23 +193,28 @@ class Inbox:
         CompressionError
             If the reply has invalid values, or is late or repeated.
         """
-        memories, singly = self.exchange.memories, answer.asked.singly
+        memories, individually = (
+            self.exchange.memories,
+            answer.asked.needs_individual_update,
+        )
         zero_step = answer.asked.request.zero_step
-        _check_exact(answer, others, singly=singly)
+        _check_exact_arrays(answer, others, individually=individually)
         if zero_step:
             check_zero_step(answer.reply)
-        memories.claim(answer.asked.client, answer.reply)
-        if isinstance(update, ReadUpdate):
+        memories.close_request(answer.asked.client, answer.reply)
+        if isinstance(update, ParsedUpdate):
             return
-        if isinstance(memories, PerClientMemories) and not zero_step:
-            examples = 1.0 if singly else answer.num_examples / answer.weight
+        if isinstance(memories, PerClientFeedbackState) and not zero_step:
+            examples = 1.0 if individually else answer.num_examples / answer.weight
             turn = answer.reply.turn
-            update = memories.track(answer.asked.client, turn, update, examples)
-            if not singly:
+            update = memories.update_client_copy(
+                answer.asked.client, turn, update, examples
+            )
+            if not individually:
                 return
         answer.update = update
 
-    def deliver(self, answer: Answer) -> None:
+    def record_accepted(self, answer: ParsedReply) -> None:
         """Record the statistics of an accepted reply, and log its warnings."""
         exchange = self.exchange
         round_, reply = answer.asked.round, answer.reply
@@ -206,59 +225,60 @@ class Inbox:
                 exchange.ledger.add_gradients(round_, gradients)
         if reply.error_dropped:
             log(WARNING, _DROPPED, exchange.advice.who, answer.asked.client)
-        exchange.advice.of_lossless_arrays(answer)
+        exchange.advice.warn_of_lossless_arrays(answer)
         exchange.advice.warn_of_error_floor(answer)
         if isinstance(exchange.downlink, Downlink):
-            exchange.downlink.learn(reply.manifest)
-        if exchange.uplink is not None and exchange.uplink.has_step:
-            exchange.steering.hear(answer)
+            exchange.downlink.record_encodings(reply.manifest)
+        if exchange.uplink is not None and exchange.uplink.has_shared_step:
+            exchange.steering.record_reply(answer)
             if reply.manifest.nmse:
                 exchange.ledger.add_error(round_, reply.manifest.nmse)
         if exchange.means is not None:
-            exchange.means.deliver(answer, exchange.ledger)
+            exchange.means.accept_moments(answer, exchange.ledger)
 
-    def whole(
+    def decompress_replies(
         self, replies: Iterable[Message], given_up: Collection[str], round_: int
     ) -> list[Message]:
         """Decompress replies to full models, for a custom loop over the Grid.
 
         Rejected replies are replaced with errors, and all others count as delivered.
-        Replies to messages without a model pass through. See `hear` for the arguments.
+        Replies to messages without a model pass through. See `match_replies` for the
+        arguments.
         """
         exchange, ours, restored = self.exchange, list[Message](), list[Message]()
-        known = {m.message_id: asked for m, asked in exchange.under_way}
+        known = {m.message_id: asked for m, asked in exchange.in_flight}
         for reply in replies:
             is_known = reply.metadata.reply_to_message_id in known
-            (ours if is_known or is_ours(reply) else restored).append(reply)
-        heard, errors = self.hear(ours, given_up, round_)
+            (ours if is_known or is_from_mod(reply) else restored).append(reply)
+        heard, errors = self.match_replies(ours, given_up, round_)
         if given_up and errors and not heard:  # the loop has waited for all replies
             asked = known[errors[0].metadata.reply_to_message_id]
             if asked.purpose == "train":
                 self.fall_back(errors, ArrayRecord(asked.sent.arrays))
-        restored, trained = restored + errors, list[Heard]()
+        restored, trained = restored + errors, list[MatchedReply]()
         for asked, message in heard:
             if asked.purpose != "train":
-                restored += self.evaluated([(asked, message)])
+                restored += self.restore_evaluation_replies([(asked, message)])
             elif is_compressed(message):
                 trained.append((asked, message))
             else:
                 restored.append(message)
         begin, turns, last = time.perf_counter(), [], None
-        for answer in self.accept(self.read(trained)):
+        for answer in self.decode_and_validate(self.parse_replies(trained)):
             if not answer.asked.request.zero_step:
-                turns.append(answer.turn)
-            self.deliver(answer)
-            restored.append(answer.whole())
+                turns.append(answer.staged_update)
+            self.record_accepted(answer)
+            restored.append(answer.reconstruct_message())
             answer.update = {}  # or the server would hold every model twice
             last = answer
         if last is not None:
             exchange.recovery.record_success(None, last.lossy_names)
         if turns:  # in one call, because each call lists all clients' files
-            exchange.memories.apply(turns, round_)
+            exchange.memories.apply_updates(turns, round_)
         if trained:
             seconds = time.perf_counter() - begin
             exchange.ledger.add_seconds(round_, "decode", seconds)
-        return restored + self.refused
+        return restored + self.rejected
 
     def fall_back(
         self, errors: Sequence[Message], model: ArrayRecord
@@ -272,17 +292,19 @@ class Inbox:
             exchange.memories.feedback,
         )
 
-    def evaluated(self, heard: Iterable[Heard]) -> list[Message]:
+    def restore_evaluation_replies(
+        self, heard: Iterable[MatchedReply]
+    ) -> list[Message]:
         """Restore the arrays of evaluation replies."""
         whole = []
         for asked, message in heard:
             try:
-                whole.append(evaluated(message, asked.sent))
+                whole.append(restore_evaluation_reply(message, asked.sent))
             except CompressionError as error:
-                self.leave_out(asked, message, error)
+                self.reject(asked, message, error)
         return whole
 
-    def leave_out(self, asked: Asked, message: Message, error: Exception) -> None:
+    def reject(self, asked: PendingRequest, message: Message, error: Exception) -> None:
         """Log and count an unusable reply, and replace it with an error."""
         what = "evaluation"
         if asked.purpose == "train":
@@ -290,14 +312,14 @@ class Inbox:
             self.exchange.ledger.add_dropped(asked.round)
         text = "%s: rejected the %s of %s: %s"
         log(WARNING, text, self.exchange.advice.who, what, asked.client, error)
-        self.refused.append(failed(message, str(error)))
+        self.rejected.append(error_reply(message, str(error)))
 
-    def _norms(self, answer: Answer, update: Decoded) -> list[Norm]:
+    def _update_norms(self, answer: ParsedReply, update: Decoded) -> list[UpdateNorm]:
         """Return the norm of an unweighted update, not counting its sketches."""
         # At learning rate 0, updates have other units.
         if isinstance(update, CompressionError) or answer.asked.request.zero_step:
             return []
-        if isinstance(update, ReadUpdate):
+        if isinstance(update, ParsedUpdate):
             norm = update.norm
         else:
             parts = (
@@ -307,7 +329,7 @@ class Inbox:
             norm = math.hypot(*map(float, parts))
         asked = answer.asked
         return [
-            Norm(
+            UpdateNorm(
                 self.exchange.limit,
                 asked.client,
                 norm / answer.weight,
@@ -318,41 +340,43 @@ class Inbox:
         ]
 
     def _decode_lazily(
-        self, answers: Sequence[Answer], sums: UpdateSum | None
+        self, answers: Sequence[ParsedReply], sums: UpdateSum | None
     ) -> Iterable[Decoded]:
         """Decode replies lazily, one at a time."""
         messages = ((a.reply.lossy, a.parts.lossy) for a in answers)
         if sums is not None:
-            return sums.read_all(messages)
+            return sums.parse_updates(messages)
         # Only an aggregated feedback state needs bit-identical decoding at both ends.
         alone = not self.exchange.memories.feedback.has_share
-        return in_threads(
+        return map_in_threads(
             partial(_decode_or_error, alone=alone),
             messages,
             _largest_update_bytes(answers),
         )
 
 
-def _largest_update_bytes(answers: Sequence[Answer]) -> int:
+def _largest_update_bytes(answers: Sequence[ParsedReply]) -> int:
     """Return the size of the largest decoded update, in bytes."""
     return max((num_bytes(a.parts.lossy) for a in answers), default=0)
 
 
-def _check_exact(answer: Answer, answers: Sequence[Answer], *, singly: bool) -> None:
+def _check_exact_arrays(
+    answer: ParsedReply, answers: Sequence[ParsedReply], *, individually: bool
+) -> None:
     """Reject a reply with NaN, infinite or huge values, unless most replies agree.
 
     For a strategy that needs individual updates, arrays that the server did not send
     are not checked: the strategy can judge them itself.
     """
-    degenerate = answer.degenerate
-    if singly:
+    degenerate = answer.find_degenerate_arrays
+    if individually:
         degenerate &= answer.asked.sent.arrays.keys()
     if not degenerate:
         return
     counts = Counter[str]()
     for other in answers:
         with suppress(CompressionError):
-            counts.update(other.degenerate)
+            counts.update(other.find_degenerate_arrays)
     most = max(len(answers) / 2, 1)
     if strange := [name for name in sorted(degenerate) if counts[name] <= most]:
         msg = (

@@ -9,8 +9,8 @@ from logging import LogRecord, getLogger
 from flwr.app import Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import Strategy
 
-from ..inner.traits import PRIVATE, layers
-from ..matching import form_of_metrics, most_common
+from ..inner.traits import PRIVATE, unwrap_strategies
+from ..matching import agrees_with_majority, metrics_structure
 
 MetricsFn = Callable[[list[RecordDict], str], MetricRecord]
 
@@ -22,7 +22,7 @@ _RECEIVED = "%s: Received %s results and %s failures"
 
 
 @contextmanager
-def standing_for(
+def expose_original_replies(
     strategy: Strategy, messages: Sequence[Message], whole: Iterable[RecordDict]
 ) -> Iterator[None]:
     """Let a strategy that gets only the mean reply count and measure all replies.
@@ -47,11 +47,15 @@ def standing_for(
             record.args = (record.args[0], len(messages), *record.args[2:])
         return True
 
-    owner = next((s for s in layers(strategy) if hasattr(s, _METRICS_FUNCTION)), None)
+    owner = next(
+        (s for s in unwrap_strategies(strategy) if hasattr(s, _METRICS_FUNCTION)), None
+    )
     if owner is not None:
         function: MetricsFn = getattr(owner, _METRICS_FUNCTION)
         is_flowers = function.__module__.startswith("flwr.")
-        usual = most_common([form_of_metrics(m, lengths=is_flowers) for m in messages])
+        usual = agrees_with_majority(
+            [metrics_structure(m, lengths=is_flowers) for m in messages]
+        )
         contents = [m.content for m in messages] if is_flowers else list(whole)
         chosen = [content for content, ok in zip(contents, usual, strict=True) if ok]
         vars(owner)[_METRICS_FUNCTION] = lambda _, key: function(chosen, key)
@@ -65,7 +69,7 @@ def standing_for(
 
 
 @contextmanager
-def noise_for(strategy: Strategy, count: int) -> Iterator[None]:
+def calibrate_dp_noise(strategy: Strategy, count: int) -> Iterator[None]:
     """Make differential privacy wrappers calibrate their noise to ``count`` replies.
 
     The wrappers scale their noise to the configured number of sampled clients. If some
@@ -74,7 +78,7 @@ def noise_for(strategy: Strategy, count: int) -> Iterator[None]:
     """
     changed = [
         (layer, layer.num_sampled_clients)
-        for layer in layers(strategy)
+        for layer in unwrap_strategies(strategy)
         if isinstance(layer, PRIVATE)
         and getattr(layer, "accountant", None) is None
         and layer.num_sampled_clients > count > 0

@@ -9,7 +9,7 @@ from typing import Any
 from flwr.app import ArrayRecord
 
 
-class RestoredOnRead(ArrayRecord):
+class LazyArrayRecord(ArrayRecord):
     """An ArrayRecord that decodes its arrays when they are first read.
 
     Metrics aggregation functions receive all replies of a round, but rarely read their
@@ -43,7 +43,7 @@ def _after_filling(name: str) -> Callable[..., Any]:
     inherited = getattr(ArrayRecord, name)
 
     @wraps(inherited)
-    def method(self: RestoredOnRead, *args: Any) -> Any:
+    def method(self: LazyArrayRecord, *args: Any) -> Any:
         self._fill()
         return inherited(self, *args)
 
@@ -55,4 +55,4 @@ for _name in (
     *("__getitem__", "__setitem__", "__delitem__", "__contains__", "__iter__"),
     *("__len__", "__eq__", "__repr__", "keys", "values", "items", "copy"),
 ):
-    setattr(RestoredOnRead, _name, _after_filling(_name))
+    setattr(LazyArrayRecord, _name, _after_filling(_name))

@@ -13,7 +13,7 @@ from fl_lowrank.errors import SettingError
 
 from ..ledger import Ledger
 from ..loop import TrainingProgress
-from .reading import progress_in, read_checkpoint, write_checkpoint
+from .reading import read_checkpoint, read_progress, write_checkpoint
 
 
 def save_relay(
@@ -42,7 +42,7 @@ def save_relay(
         "form": _compatibility_key(relay),
         "room": relay.plain(),
         "ledger": ledger.plain(),
-        "progress": progress.plain(),
+        "progress": progress.state_dict(),
         "clock": dict(clock),
     }
     write_checkpoint(who, path, relay.fid, state)
@@ -66,7 +66,7 @@ def resume_relay(
         If the checkpoint belongs to a different model, graph or strategy.
     """
     state = read_checkpoint(who, path, "room")
-    progress = progress_in(who, path, state, initial)
+    progress = read_progress(who, path, state, initial)
     if state["strategy"] != who:
         msg = (
             f"{who}: {path} was written by {state['strategy']}; resume with that "

@@ -10,7 +10,7 @@ from typing import Any
 from flwr.app import ArrayRecord
 
 from fl_lowrank.errors import ProtocolError, SettingError, WireError
-from fl_lowrank.files import is_full, refused, write_atomically
+from fl_lowrank.files import describe_write_error, is_out_of_space, write_atomically
 from fl_lowrank.flower.internals import log
 from fl_lowrank.flower.serialization import pack, unpack
 
@@ -63,8 +63,8 @@ def write_checkpoint(
         path.parent.mkdir(parents=True, exist_ok=True)
         write_atomically(path, parts)
     except OSError as error:
-        refusal = refused(path, parts, error)
-        if place not in _last_write_succeeded and not is_full(error):
+        refusal = describe_write_error(path, parts, error)
+        if place not in _last_write_succeeded and not is_out_of_space(error):
             msg = f"{who}: cannot write the checkpoint {refusal}; {_ADVICE}"
             raise SettingError(msg) from error
         if _last_write_succeeded.get(place, True):
@@ -112,13 +112,15 @@ def read_checkpoint(who: str, path: Path, part: str) -> dict[str, Any]:
     return state
 
 
-def progress_in(
+def read_progress(
     who: str, path: Path, state: dict[str, Any], initial: ArrayRecord
 ) -> TrainingProgress:
     """Return a checkpoint's progress; raise `SettingError` if its model differs."""
-    progress = TrainingProgress.resumed(state["progress"])
-    form = progress.first or form_of(progress.arrays)
-    if form and form != form_of(initial):  # loops with several models store none
+    progress = TrainingProgress.from_state_dict(state["progress"])
+    form = progress.first or describe_layout(progress.arrays)
+    if form and form != describe_layout(
+        initial
+    ):  # loops with several models store none
         msg = (
             f"{who}: the model in {path} ({len(progress.arrays)} arrays) has other "
             f"names, shapes or dtypes than the initial model ({len(initial)} arrays); "
@@ -128,6 +130,6 @@ def progress_in(
     return progress
 
 
-def form_of(arrays: ArrayRecord) -> list[str]:
+def describe_layout(arrays: ArrayRecord) -> list[str]:
     """Return the name, dtype and shape of each array as a string."""
     return [f"{name} {a.dtype} {tuple(a.shape)}" for name, a in arrays.items()]

@@ -31,11 +31,11 @@ from fl_lowrank.errors import (
     SettingError,
     require_kind,
 )
-from fl_lowrank.flower.arrays import check_initial, record_of, tensors_of
+from fl_lowrank.flower.arrays import check_initial, record_to_tensors, tensors_to_record
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.parsing import values
-from fl_lowrank.parsing.names import listed
+from fl_lowrank.parsing.names import split_names
 from fl_lowrank.parsing.patterns import check_names
 from fl_lowrank.rng import Rng, stream
 from fl_lowrank.topology import Topology
@@ -44,12 +44,12 @@ from fl_lowrank.wire.requests import EVALUATE, TRAIN
 
 from ..checkpoint.decentralised import resume_relay, save_relay
 from ..ledger import Ledger
-from ..loop import EvaluateFn, Patience, Plan, ShouldStop, TrainingProgress
-from ..nodes.coalescing import coalescing
-from .client_metrics import means, numbers_in
+from ..loop import EvaluateFn, Patience, RunArguments, ShouldStop, TrainingProgress
+from ..nodes.coalescing import with_coalescing
+from .client_metrics import average_metrics, scalar_metrics
 from .evaluation import Evaluation
 from .exchange import RelayExchange
-from .loop import Clocked, run_clock
+from .loop import Clocked, run_decentralised_rounds
 
 #: Number of attempts to collect a node's model after the last round.
 _LAST_ATTEMPTS = 3
@@ -122,12 +122,12 @@ class Decentralised(Clocked):
         self.topology = topology
         self.train_periods = periods_of(self.name, topology, train_periods)
         self.evaluate_every = self.whole("evaluate_every", evaluate_every, least=0)
-        self.exact = listed(exact)
-        self.seed = values.whole(self.name, "seed", seed)
-        self.node_timeout = values.real(
+        self.exact = split_names(exact)
+        self.seed = values.parse_int(self.name, "seed", seed)
+        self.node_timeout = values.parse_float(
             self.name, "node_timeout", node_timeout, least=0
         )
-        self.checkpoint = values.path(checkpoint)
+        self.checkpoint = values.parse_path(checkpoint)
         self._last_round = 0
         self._parts: tuple[Relay, RelayExchange] | None = None
         self._patience = self._new_patience()
@@ -246,7 +246,7 @@ class Decentralised(Clocked):
             If the settings do not match the model or the checkpoint.
         """
         check_initial(self.name, initial_arrays)
-        tensors = tensors_of(initial_arrays)
+        tensors = record_to_tensors(initial_arrays)
         check_names(tensors, exact=self.exact)
         _check_mixable(self.name, initial_arrays, tensors)
         rows = Rows(layout_of(tensors), self.exact)
@@ -265,7 +265,7 @@ class Decentralised(Clocked):
         self.evaluation = Evaluation()
         self._patience = self._new_patience()
         progress = TrainingProgress(initial_arrays)
-        path = values.path(resume)
+        path = values.parse_path(resume)
         if path is not None:
             exchange.ledger, progress, clock = resume_relay(
                 self.name, path, relay, initial_arrays
@@ -287,8 +287,8 @@ class Decentralised(Clocked):
         save()  # so that no request ID is reused after a restart
         if path is None:  # a resumed run continues with whichever nodes are connected
             exchange.wait_for_all(grid)
-        plan = Plan(
-            coalescing(grid, exchange.registry),
+        plan = RunArguments(
+            with_coalescing(grid, exchange.registry),
             num_rounds,
             timeout,
             train_config or ConfigRecord(),
@@ -296,7 +296,7 @@ class Decentralised(Clocked):
             evaluate_fn,
             should_stop,
         )
-        result = run_clock(self, plan, progress, save)
+        result = run_decentralised_rounds(self, plan, progress, save)
         log(INFO, "%s: %s", self.name, exchange.ledger.summary())
         if not result.arrays:
             text = (
@@ -305,7 +305,7 @@ class Decentralised(Clocked):
             )
             log(WARNING, text, self.name)
             copies = [relay.copy_of(vertex) for vertex in range(len(relay.clients))]
-            result.arrays = record_of(average(copies), initial_arrays)
+            result.arrays = tensors_to_record(average(copies), initial_arrays)
         return result
 
     def clock(self) -> dict[str, Any]:
@@ -357,9 +357,9 @@ class Decentralised(Clocked):
             # Each such round has waited the full node timeout, so allow only three of
             # them.
             third = -(-self._patience.most // 3)
-            self._patience.count(usable=False, number=third)
+            self._patience.record_outcome(usable=False, number=third)
         self._num_asked = len(requests)
-        return exchange.sent(server_round, requests, TRAIN)
+        return exchange.attach_requests(server_round, requests, TRAIN)
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
@@ -377,12 +377,12 @@ class Decentralised(Clocked):
                 if reply is not None and reply.lossy:
                     relay.enter(vertex, reply)
             except CompressionError as error:
-                exchange.leave_out(server_round, vertex, error)
+                exchange.reject(server_round, vertex, error)
                 continue
             if reply is not None:
-                found.append(numbers_in(message))
+                found.append(scalar_metrics(message))
         mixed = relay.mix(self._edges)
-        self._patience.count(
+        self._patience.record_outcome(
             usable=bool(found),
             answered=bool(valid),
             errors=errors,
@@ -390,7 +390,7 @@ class Decentralised(Clocked):
         )
         # Skip nodes that only mixed.
         trained = [numbers for numbers in found if numbers]
-        metrics = MetricRecord({**means(trained), **relay.edges.totals()})
+        metrics = MetricRecord({**average_metrics(trained), **relay.edges.totals()})
         metrics["num_replies"], metrics["num_mixed"] = len(found), len(mixed)
         return None, metrics
 
@@ -412,7 +412,7 @@ class Decentralised(Clocked):
             for vertex, node in exchange.vertices(grid).items()
             if vertex not in self.evaluation.models
         }
-        return exchange.sent(server_round, requests, EVALUATE)
+        return exchange.attach_requests(server_round, requests, EVALUATE)
 
     def aggregate_evaluate(
         self, server_round: int, replies: Iterable[Message]
@@ -426,7 +426,7 @@ class Decentralised(Clocked):
                 if reply is not None:
                     self.evaluation.add(relay, vertex, reply, message)
             except CompressionError as error:
-                exchange.leave_out(server_round, vertex, error)
+                exchange.reject(server_round, vertex, error)
         if not self.evaluation.models:
             return None
         return self.evaluation.metrics(relay)

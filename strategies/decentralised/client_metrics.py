@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from flwr.app import Message, MetricRecord
 
 
-def numbers_in(message: Message) -> dict[str, float]:
+def scalar_metrics(message: Message) -> dict[str, float]:
     """Return the scalar metrics of a reply."""
     return {
         key: float(value)
@@ -19,12 +19,12 @@ def numbers_in(message: Message) -> dict[str, float]:
     }
 
 
-def means(found: Iterable[Mapping[str, float]]) -> dict[str, float]:
+def average_metrics(found: Iterable[Mapping[str, float]]) -> dict[str, float]:
     """Average each metric that a majority reports, over the nodes that report it."""
     return {key: _mean(_without_none(v)) for key, v in _columns(found).items()}
 
 
-def spreads(found: Iterable[Mapping[str, float]]) -> MetricRecord:
+def summarize_metrics(found: Iterable[Mapping[str, float]]) -> MetricRecord:
     """Return mean, standard deviation and per-node values of each common metric.
 
     Only metrics that a majority of nodes reports are included. The list has NaN for

@@ -11,7 +11,7 @@ from fl_lowrank.consensus import Relay
 from fl_lowrank.consensus.metrics import average, consensus_distance
 from fl_lowrank.wire.requests import Reply
 
-from .client_metrics import numbers_in, spreads
+from .client_metrics import scalar_metrics, summarize_metrics
 
 
 @dataclass
@@ -33,7 +33,7 @@ class Evaluation:
     def add(self, relay: Relay, vertex: int, reply: Reply, message: Message) -> None:
         """Add the reply of a vertex; raise `WireError` if it contains no model."""
         self.models[vertex] = relay.model(reply)
-        self._numbers[vertex] = numbers_in(message)
+        self._numbers[vertex] = scalar_metrics(message)
 
     def mean(self) -> dict[str, Tensor]:
         """Average the models."""
@@ -47,7 +47,7 @@ class Evaluation:
         (the list of values by vertex).
         """
         vertices = sorted(self.models)
-        record = spreads(self._numbers[vertex] for vertex in vertices)
+        record = summarize_metrics(self._numbers[vertex] for vertex in vertices)
         models = [self.models[vertex] for vertex in vertices]
         record["num_nodes"] = len(vertices)
         distance = consensus_distance(relay.rows, models, self.mean())

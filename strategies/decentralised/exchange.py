@@ -20,13 +20,13 @@ from flwr.serverapp import Grid
 
 from fl_lowrank.consensus import CONSENSUS_KEY, Relay
 from fl_lowrank.errors import CompressionError, ProtocolError, WireError
-from fl_lowrank.flower.arrays import in_array
+from fl_lowrank.flower.arrays import wrap_bytes_in_record
 from fl_lowrank.flower.internals import log
 from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.requests import STYPE, TRAIN, Reply, Request
 
-from ..ledger import Addressee, Direction, Ledger
-from ..matching import matched
+from ..ledger import Direction, Ledger, MessageContext
+from ..matching import match_by_request_id
 from ..nodes.registry import ClientRegistry
 
 _POLL_SECONDS = 1.0
@@ -105,7 +105,7 @@ class RelayExchange:
         # Use a fraction of the timeout, so that one hanging node cannot exhaust it.
         wait = self._node_timeout / 4
         for node in self.registry.refresh(grid, self._relay.fid, wait):
-            key = self.registry.key(node)
+            key = self.registry.client_key(node)
             match = _PARTITION.fullmatch(key)
             if match and int(match[1]) < len(self._relay.clients):
                 found[int(match[1])] = node
@@ -129,21 +129,21 @@ class RelayExchange:
     ) -> Message:
         """Create a message to a vertex; the arguments are those of `Relay.write`.
 
-        The request itself is attached later, by `sent`.
+        The request itself is attached later, by `attach_requests`.
         """
         self._requests[vertex], relay_message = self._relay.write(
             vertex, purpose, deadline=0.0, codec=codec, draws=draws
         )
         content = RecordDict(
             {
-                "arrays": in_array(relay_message.pack(), CONSENSUS_KEY),
+                "arrays": wrap_bytes_in_record(relay_message.pack(), CONSENSUS_KEY),
                 "config": ConfigRecord(dict(config)),
             }
         )
         kind = MessageType.TRAIN if purpose == TRAIN else MessageType.EVALUATE
         return Message(content, node, kind)
 
-    def sent(
+    def attach_requests(
         self, round_: int, requests: Mapping[int, Message], purpose: int
     ) -> list[Message]:
         """Attach the requests to outgoing messages, and record their sizes.
@@ -164,7 +164,7 @@ class RelayExchange:
     ) -> tuple[dict[int, Message], list[Message]]:
         """Return the valid replies, sorted by vertex, and the error replies."""
         asked = {m.metadata.message_id: v for v, m in self._sent.items()}
-        found, errors = matched(self._who, asked, replies)
+        found, errors = match_by_request_id(self._who, asked, replies)
         for request, message in errors.items():
             client = f"partition-{asked[request]}"
             log(WARNING, "%s: %s: %s", self._who, client, message.error.reason)
@@ -179,7 +179,7 @@ class RelayExchange:
         try:
             reply = self._relay.claim(vertex, _reply_bytes(message))
         except CompressionError as error:
-            self.leave_out(round_, vertex, error)
+            self.reject(round_, vertex, error)
             return None
         if reply is None:
             text = (
@@ -188,7 +188,7 @@ class RelayExchange:
             log(WARNING, text, self._who, vertex)
         return reply
 
-    def leave_out(self, round_: int, vertex: int, error: CompressionError) -> None:
+    def reject(self, round_: int, vertex: int, error: CompressionError) -> None:
         """Log and count a rejected reply."""
         log(
             WARNING,
@@ -207,11 +207,11 @@ class RelayExchange:
         self, round_: int, vertex: int, message: Message, way: Direction, purpose: int
     ) -> None:
         node = self._sent[vertex].metadata.dst_node_id
-        client = Addressee(
+        client = MessageContext(
             f"partition-{vertex}",
             round_,
             "train" if purpose == TRAIN else "evaluate",
-            reads=self.registry.reads(node),
+            reads=self.registry.capabilities(node),
         )
         self.ledger.note(message, way, client, self._dense)
 

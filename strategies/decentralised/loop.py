@@ -10,10 +10,10 @@ from logging import INFO
 from flwr.app import ConfigRecord, Message, MetricRecord
 from flwr.serverapp.strategy import Result, Strategy
 
-from fl_lowrank.flower.arrays import record_of
+from fl_lowrank.flower.arrays import tensors_to_record
 from fl_lowrank.flower.internals import log
 
-from ..loop import Plan, TrainingProgress
+from ..loop import RunArguments, TrainingProgress
 from ..nodes.waiting import send_and_receive
 from .evaluation import Evaluation
 
@@ -34,8 +34,11 @@ class Clocked(Strategy):
         """Return the number of evaluation attempts after a round; 0 for none."""
 
 
-def run_clock(
-    strategy: Clocked, plan: Plan, progress: TrainingProgress, save: Callable[[], None]
+def run_decentralised_rounds(
+    strategy: Clocked,
+    plan: RunArguments,
+    progress: TrainingProgress,
+    save: Callable[[], None],
 ) -> Result:
     """Run the training and evaluation rounds of a decentralized strategy.
 
@@ -46,7 +49,7 @@ def run_clock(
     ----------
     strategy : Clocked
         Creates the requests and aggregates the replies.
-    plan : Plan
+    plan : RunArguments
         Settings of the run, which ends after round ``num_rounds``.
     progress : TrainingProgress
         Updated after every round. Its arrays are the initial model at first, and then
@@ -79,7 +82,7 @@ def run_clock(
                 found = strategy.aggregate_evaluate(number, replies)
                 _record_metrics(result.evaluate_metrics_clientapp, number, found)
         if attempts and strategy.evaluation.models:
-            mean = record_of(strategy.evaluation.mean(), initial)
+            mean = tensors_to_record(strategy.evaluation.mean(), initial)
             progress.arrays = result.arrays = mean
             log(INFO, "Evaluated after round %s of %s", number, plan.num_rounds)
             plan.evaluate(progress)
@@ -97,7 +100,7 @@ def run_clock(
             _record_metrics(result.train_metrics_clientapp, number, metrics)
             save()
         evaluate_nodes(strategy.attempts_after(number))
-        if plan.stops_after(number, result):
+        if plan.should_stop_after(number, result):
             if number not in result.evaluate_metrics_clientapp:
                 evaluate_nodes(strategy.attempts_after(plan.num_rounds))
             break

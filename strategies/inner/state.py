@@ -15,9 +15,9 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.internals import log
-from fl_lowrank.flower.serialization import is_plain
+from fl_lowrank.flower.serialization import is_serializable
 
-from .traits import layers
+from .traits import unwrap_strategies
 
 #: Objects that are saved through their ``state_dict``.
 _STATEFUL = (torch.nn.Module, torch.optim.Optimizer, LRScheduler)
@@ -49,7 +49,7 @@ class InnerState:
     """
 
     def __init__(self, strategy: Strategy | None) -> None:
-        self._layers = list(layers(strategy))
+        self._layers = list(unwrap_strategies(strategy))
         for layer in self._layers:
             if getattr(layer, "accountant", None) is not None:
                 msg = (
@@ -62,20 +62,20 @@ class InnerState:
             {
                 name: deepcopy(value)
                 for name, value in vars(layer).items()
-                if is_plain(value) and not _holds_arrays(value)
+                if is_serializable(value) and not _holds_arrays(value)
             }
             for layer in self._layers
         ]
 
-    def plain(self) -> list[list[Any]]:
+    def state_dict(self) -> list[list[Any]]:
         """Return the class name and the saved attributes of each strategy."""
         return [
             [type(layer).__name__, _saved_attributes(layer, first)]
             for layer, first in zip(self._layers, self._first, strict=True)
         ]
 
-    def resume(self, plain: list[list[Any]]) -> None:
-        """Restore the attributes that `plain` returned.
+    def load_state_dict(self, plain: list[list[Any]]) -> None:
+        """Restore the attributes that `state_dict` returned.
 
         Raises
         ------
@@ -103,9 +103,9 @@ def _saved_attributes(strategy: object, initial: dict[str, Any]) -> dict[str, An
     saved = dict[str, Any]()
     for name, value in vars(strategy).items():
         if isinstance(value, _STATEFUL):
-            if is_plain(state := _state_dict(value)):
+            if is_serializable(state := _state_dict(value)):
                 saved[name] = {_STATE_DICT: state}
-        elif is_plain(value) and (
+        elif is_serializable(value) and (
             _holds_arrays(value) or name not in initial or value != initial[name]
         ):
             saved[name] = value

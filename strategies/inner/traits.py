@@ -82,7 +82,7 @@ def is_linear(strategy: Strategy) -> bool:
     )
 
 
-def is_users(strategy: Strategy) -> bool:
+def has_custom_aggregation(strategy: Strategy) -> bool:
     """Return whether the strategy's aggregation is custom code, not Flower's."""
     return not type(strategy).aggregate_train.__module__.startswith("flwr.")
 
@@ -93,16 +93,18 @@ def has_server_momentum(strategy: object) -> bool:
     FedAvgM of both APIs and `DiLoCo` do. FedAdam and its relatives average their
     updates rather than accumulate them, so their momentum amplifies no error.
     """
-    found = (getattr(layer, "server_momentum", 0) for layer in layers(strategy))
+    found = (
+        getattr(layer, "server_momentum", 0) for layer in unwrap_strategies(strategy)
+    )
     return any(isinstance(value, int | float) and value > 0 for value in found)
 
 
-def has_own_loop(strategy: Strategy) -> bool:
+def overrides_start(strategy: Strategy) -> bool:
     """Return whether the strategy overrides ``start``."""
     return not is_legacy(strategy) and type(strategy).start is not Strategy.start
 
 
-def check_kind(strategy: object) -> None:
+def check_is_strategy(strategy: object) -> None:
     """Raise `SettingError` unless the object is a strategy of either Flower API."""
     name = type(strategy).__name__
     if isinstance(strategy, type):
@@ -114,7 +116,7 @@ def check_kind(strategy: object) -> None:
     raise SettingError(f"Compressed: expected a strategy, found {found}")
 
 
-def check(
+def check_compatible(
     strategy: Strategy, feedback: Feedback, *, linear: bool, per_node: bool
 ) -> None:
     """Check that the settings can work with the strategy.
@@ -127,23 +129,23 @@ def check(
         clipping.
     """
     name = type(strategy).__name__
-    if has_layer(strategy, TREES):
+    if is_or_wraps(strategy, TREES):
         msg = (
             f"Compressed: {name} aggregates decision trees, and compression of XGBoost "
             "models is not supported; use the strategy without Compressed"
         )
         raise SettingError(msg)
-    if linear and has_layer(strategy, CLIPPING):
+    if linear and is_or_wraps(strategy, CLIPPING):
         msg = (
             f"Compressed: {name} clips individual updates for differential privacy, "
             "but linear=True would pass it only their mean; omit linear="
         )
         raise SettingError(msg)
     if not linear and not per_node:
-        check_singly(name, feedback)
+        check_individual_updates(name, feedback)
 
 
-def check_singly(name: str, feedback: Feedback) -> None:
+def check_individual_updates(name: str, feedback: Feedback) -> None:
     """Check that the error-feedback method can provide individual updates.
 
     Raises
@@ -169,7 +171,7 @@ def check_clipping(strategy: Strategy, feedback: Feedback, codec: ModelCodec) ->
         If a decoded update could have a larger norm than the clipped one: error
         feedback adds the residual, and some compressors increase the norm.
     """
-    if not has_layer(strategy, CLIPPED_BY_CLIENTS):
+    if not is_or_wraps(strategy, CLIPPED_BY_CLIENTS):
         return
     used = codec.compressors
     if isinstance(codec.rules, Compressor) and not isinstance(codec.rules, Identity):
@@ -199,9 +201,9 @@ def check_moments(strategy: Strategy, *, linear: bool) -> None:
     name, reason = type(strategy).__name__, ""
     if is_legacy(strategy):
         reason = f"{name} uses the legacy API, whose clients cannot load moments"
-    elif has_layer(strategy, PRIVATE):
+    elif is_or_wraps(strategy, PRIVATE):
         reason = f"{name} would neither clip them nor add noise"
-    elif not linear and not is_users(strategy):
+    elif not linear and not has_custom_aggregation(strategy):
         reason = f"{name} does not average the updates, but the moments would be"
     if reason:
         msg = f"Compressed: moments cannot be exchanged: {reason}; omit moments="
@@ -210,17 +212,17 @@ def check_moments(strategy: Strategy, *, linear: bool) -> None:
 
 def weight_key(strategy: Strategy) -> str:
     """Return the metrics key of a client's weight, also through wrappers."""
-    for layer in layers(strategy):
+    for layer in unwrap_strategies(strategy):
         if hasattr(layer, "weighted_by_key"):
             return str(layer.weighted_by_key)
     return "num-examples"
 
 
-def evaluates_by_metrics(strategy: Strategy) -> bool:
+def ignores_evaluation_arrays(strategy: Strategy) -> bool:
     """Return whether the strategy ignores arrays in evaluation replies."""
     return all(
         type(layer).aggregate_evaluate.__module__.startswith("flwr.")
-        for layer in layers(strategy)
+        for layer in unwrap_strategies(strategy)
         if isinstance(layer, Strategy)
     )
 
@@ -235,17 +237,19 @@ def check_loss(strategy: Strategy, reply: Message) -> None:
             raise WireError(msg)
 
 
-def keeps_evaluations(strategy: Strategy) -> bool:
+def can_defer_evaluation(strategy: Strategy) -> bool:
     """Return whether no custom code reads the clients' evaluation results.
 
     If so, the next round cannot depend on them, and may start before they arrive.
     """
-    return _is_unmodified_builtin(strategy) and averages_by_flower(strategy)
+    return _is_unmodified_builtin(strategy) and uses_default_metric_aggregation(
+        strategy
+    )
 
 
 def _is_unmodified_builtin(strategy: Strategy) -> bool:
     """Return whether a strategy and all that it wraps are unmodified built-ins."""
-    for layer in layers(strategy):
+    for layer in unwrap_strategies(strategy):
         cls = type(layer)
         is_known = cls.__module__.startswith("flwr.") or cls is DiLoCo
         if not is_known or any(callable(getattr(cls, name, 0)) for name in vars(layer)):
@@ -253,26 +257,27 @@ def _is_unmodified_builtin(strategy: Strategy) -> bool:
     return True
 
 
-def averages_by_flower(strategy: Strategy) -> bool:
+def uses_default_metric_aggregation(strategy: Strategy) -> bool:
     """Return whether Flower's own function aggregates the evaluation metrics."""
     functions = [
-        getattr(layer, _EVALUATION_AGGREGATOR, None) for layer in layers(strategy)
+        getattr(layer, _EVALUATION_AGGREGATOR, None)
+        for layer in unwrap_strategies(strategy)
     ]
     function = next((f for f in functions if f is not None), None)
     return getattr(function, "__module__", "").startswith("flwr.")
 
 
-def has_layer(strategy: Strategy, kinds: tuple[type, ...]) -> bool:
+def is_or_wraps(strategy: Strategy, kinds: tuple[type, ...]) -> bool:
     """Return whether a strategy, or one that it wraps, has one of Flower's classes."""
     names = {kind.__name__ for kind in kinds}  # the same in both of Flower's APIs
     return any(
         cls.__name__ in names and cls.__module__.startswith("flwr.")
-        for layer in layers(strategy)
+        for layer in unwrap_strategies(strategy)
         for cls in type(layer).__mro__
     )
 
 
-def layers(strategy: object) -> Iterator[object]:
+def unwrap_strategies(strategy: object) -> Iterator[object]:
     """Yield a strategy and the strategies that it wraps, outermost first."""
     while strategy is not None:
         yield strategy

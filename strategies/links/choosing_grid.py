@@ -15,10 +15,10 @@ from flwr.serverapp import Grid
 from ..aggregation.inbox import Inbox
 from ..matching import purpose_of
 from ..nodes.waiting import ForwardingGrid
-from .exchange import Exchange
+from .exchange import RunState
 
 
-class ChoosingGrid(ForwardingGrid):
+class ClientSelectionGrid(ForwardingGrid):
     """Compresses models as for an evaluation, and returns decompressed replies.
 
     Parameters
@@ -38,7 +38,7 @@ class ChoosingGrid(ForwardingGrid):
     def __init__(
         self,
         grid: Grid,
-        exchange: Exchange,
+        exchange: RunState,
         round_: int,
         arrays: ArrayRecord,
         number: int,
@@ -59,7 +59,7 @@ class ChoosingGrid(ForwardingGrid):
         if not ours:
             return super().send_and_receive(messages, timeout=timeout)
         num_nodes = len(list(self.get_node_ids()))
-        exchange.ask(
+        exchange.attach_requests(
             ours,
             "evaluate",
             self._round,
@@ -70,4 +70,4 @@ class ChoosingGrid(ForwardingGrid):
         )
         replies = super().send_and_receive(asked, timeout=timeout)
         ids = {m.metadata.message_id for m in ours}
-        return Inbox(exchange).whole(replies, ids, self._round)
+        return Inbox(exchange).decompress_replies(replies, ids, self._round)

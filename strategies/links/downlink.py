@@ -10,20 +10,20 @@ from typing import Any
 from flwr.app import Array, ArrayRecord, Message, RecordDict
 
 from fl_lowrank import feedback as feedbacks
-from fl_lowrank.defaults import USUAL, downlink_of
+from fl_lowrank.defaults import AUTO, resolve_downlink_setting
 from fl_lowrank.downlink.leader import Downlink
-from fl_lowrank.downlink.shared_model import LEAST_BYTES
+from fl_lowrank.downlink.shared_model import MIN_MODEL_BYTES
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.arrays import (
     Model,
-    copies_of,
-    in_array,
+    copy_to_tensors,
     layout_of_views,
-    record_of,
+    tensors_to_record,
     views_of,
+    wrap_bytes_in_record,
 )
 from fl_lowrank.model.codec import ModelCodec
-from fl_lowrank.model.exact_arrays import named_by, split_layout
+from fl_lowrank.model.exact_arrays import explicitly_matched, split_lossy_and_exact
 from fl_lowrank.parsing.patterns import check_names
 from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
 from fl_lowrank.types import Compressor
@@ -31,17 +31,17 @@ from fl_lowrank.wire import levels
 from fl_lowrank.wire.payloads import Layout, num_bytes
 
 from ..advice import Advice
-from ..matching import Asked
-from .kept_models import KeptModels
+from ..matching import PendingRequest
+from .kept_models import ClientModelCache
 from .uplink import Uplink
 
 
-def is_usual(setting: object) -> bool:
+def is_auto(setting: object) -> bool:
     """Whether the setting is ``"auto"``."""
-    return isinstance(setting, str) and setting.strip().lower() == USUAL
+    return isinstance(setting, str) and setting.strip().lower() == AUTO
 
 
-def read(
+def parse_setting(
     text: str | Compressor | bool | None, uplink: Uplink | None, default: str
 ) -> Scheduled | None:
     """Parse the downlink's compressor; return None if models are sent uncompressed.
@@ -54,9 +54,9 @@ def read(
         If there is no uplink. Clients then receive no requests, which the downlink
         needs.
     """
-    if is_usual(text):
+    if is_auto(text):
         text = None if uplink is None or uplink.is_lossless else default
-    text = downlink_of(text)
+    text = resolve_downlink_setting(text)
     codec = None if text is None else parse_scheduled(text)
     if codec is None or all(ModelCodec(text).is_lossless for text in codec.texts):
         return None
@@ -69,32 +69,32 @@ def read(
     return codec
 
 
-def begin(
+def create_downlink(
     codec: Scheduled | None,
     arrays: ArrayRecord,
     exact: Sequence[str],
     seed: int,
     state: Mapping[str, Any],
     *,
-    is_usual: bool,
+    auto: bool,
 ) -> Downlink | None:
     """Create the downlink for a run; return None if models are sent uncompressed.
 
     With ``"auto"``, small models stay uncompressed, and so does a resumed run that was
-    uncompressed before. Raises `SettingError` like `check`.
+    uncompressed before. Raises `SettingError` like `check_codec`.
     """
     if codec is None:
         return None
     layout = layout_of_views(views_of(arrays))
-    if is_usual:
+    if auto:
         was_uncompressed = bool(state) and state.get("downlink") is None
-        if was_uncompressed or num_bytes(layout) < LEAST_BYTES:
+        if was_uncompressed or num_bytes(layout) < MIN_MODEL_BYTES:
             return None
-    check(codec, layout, exact)
+    check_codec(codec, layout, exact)
     return Downlink(codec, tuple(exact), seed)
 
 
-def check(codec: Scheduled, layout: Layout, exact: Sequence[str]) -> None:
+def check_codec(codec: Scheduled, layout: Layout, exact: Sequence[str]) -> None:
     """Reject compressors with which the reference could not track the global model.
 
     Raises
@@ -104,7 +104,7 @@ def check(codec: Scheduled, layout: Layout, exact: Sequence[str]) -> None:
         weights, which only clients can compute.
     """
     check_names(layout, rules={"downlink": codec})
-    lossy, _ = split_layout(layout, exact)
+    lossy, _ = split_lossy_and_exact(layout, exact)
     for text in codec.texts:
         model_codec = ModelCodec(text)
         for group in model_codec.groups(lossy):
@@ -122,10 +122,10 @@ def check(codec: Scheduled, layout: Layout, exact: Sequence[str]) -> None:
             raise SettingError(msg)
 
 
-def send(
+def compress_messages(
     downlink: Downlink,
     messages: Mapping[str, Message],
-    asked: Mapping[str, Asked],
+    asked: Mapping[str, PendingRequest],
     number: int,
     num_nodes: int,
     advice: Advice,
@@ -153,29 +153,33 @@ def send(
     """
     model = _majority_model([asked[client].sent for client in messages])
     if model is None:
-        advice.of_whole_models("own", asked.values())
+        advice.warn_of_uncompressed_models("own", asked.values())
         return
-    lossy, _ = split_layout(model.layout, downlink.exact)
+    lossy, _ = split_lossy_and_exact(model.layout, downlink.exact)
     if not lossy:  # nothing would be saved
         return
-    read = cache(lambda: copies_of(model.views))
-    if why := downlink.begin(_hash_of(model), read):
-        advice.of_whole_models(why, asked.values())
+    read = cache(lambda: copy_to_tensors(model.views))
+    if why := downlink.inspect_model(_hash_of(model), read):
+        advice.warn_of_uncompressed_models(why, asked.values())
         return
     following = {c: m for c, m in messages.items() if _is_same(model, asked[c].sent)}
     if len(following) < len(messages):
         others = [about for c, about in asked.items() if c not in following]
-        advice.of_whole_models("own", others)
+        advice.warn_of_uncompressed_models("own", others)
     if len(model.records) > 1:
-        able = {c for c in following if asked[c].reads.level >= levels.SEVERAL_RECORDS}
+        able = {
+            c
+            for c in following
+            if asked[c].reads.protocol_version >= levels.SEVERAL_RECORDS
+        }
         following = {c: m for c, m in following.items() if c in able}
-    downlink.whole = whole
+    downlink.force_lossless = whole
     complex_ = (n for n, a in model.arrays.items() if a.dtype.startswith("complex"))
     downlink.pairs = frozenset(complex_)
     downlink.records = model.records if len(model.records) > 1 else ()
     reads = {client: asked[client].reads for client in following}
     sent = downlink.send(
-        {client: own.level for client, own in reads.items()},
+        {client: own.protocol_version for client, own in reads.items()},
         number,
         read,
         num_nodes,
@@ -185,22 +189,32 @@ def send(
     first, *more = (record.key for record in model.records)
     for message, content in zip(following.values(), sent, strict=True):
         if id(content) not in records:
-            chosen = {n: a for n, a in model.arrays.items() if n in content.beside}
-            plain = record_of(content.beside, ArrayRecord(chosen))
-            records[id(content)] = ArrayRecord({**plain, **in_array(content.data)})
+            chosen = {
+                n: a
+                for n, a in model.arrays.items()
+                if n in content.uncompressed_arrays
+            }
+            plain = tensors_to_record(content.uncompressed_arrays, ArrayRecord(chosen))
+            records[id(content)] = ArrayRecord(
+                {**plain, **wrap_bytes_in_record(content.data)}
+            )
         contents = {k: r for k, r in message.content.items() if k not in more}
         message.content = RecordDict(contents | {first: records[id(content)]})
 
 
 def lossy_names(
-    downlink: Downlink | KeptModels | None, arrays: ArrayRecord
+    downlink: Downlink | ClientModelCache | None, arrays: ArrayRecord
 ) -> list[str]:
     """Return the names of the arrays that were lossy in the last broadcast."""
-    if not isinstance(downlink, Downlink) or downlink.whole or downlink.why_whole:
+    if (
+        not isinstance(downlink, Downlink)
+        or downlink.force_lossless
+        or downlink.why_uncompressed
+    ):
         return []
     codec = ModelCodec(downlink.codec.at(downlink.number + 1))
-    lossy, _ = split_layout(layout_of_views(views_of(arrays)), downlink.exact)
-    lossless = downlink.lossless - named_by(codec.patterns, lossy)
+    lossy, _ = split_lossy_and_exact(layout_of_views(views_of(arrays)), downlink.exact)
+    lossless = downlink.lossless - explicitly_matched(codec.patterns, lossy)
     return [name for name in codec.lossy_names(lossy) if name not in lossless]
 
 
@@ -233,7 +247,7 @@ def _hash_of(model: Model) -> int:
     return int.from_bytes(digest.digest(), "little") or 1
 
 
-def model_in(messages: Sequence[Message]) -> ArrayRecord | None:
+def shared_array_record(messages: Sequence[Message]) -> ArrayRecord | None:
     """Return the ArrayRecord if every message has just one, and all are equal."""
     records = [list(message.content.array_records.values()) for message in messages]
     first, *_ = records[0]

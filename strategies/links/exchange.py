@@ -16,15 +16,15 @@ from fl_lowrank.downlink.leader import Downlink
 from fl_lowrank.feedback import Feedback
 from fl_lowrank.flower.arrays import SentModel, record_of_views
 from fl_lowrank.flower.internals import log
-from fl_lowrank.memory.server import UNADDRESSED, Memories
+from fl_lowrank.memory.server import REQUEST_TEMPLATE, ServerFeedbackState
 from fl_lowrank.memory.usual import NormLimit
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.moments.settings import Moments
-from fl_lowrank.older.absolute_step import resumed_step
-from fl_lowrank.older.given_models import towards_given
+from fl_lowrank.older.absolute_step import load_step_controller
+from fl_lowrank.older.given_models import interpolate_to_client_model
 from fl_lowrank.rng import stream
 from fl_lowrank.wire import levels
-from fl_lowrank.wire.older_texts import without_ahead
+from fl_lowrank.wire.older_texts import strip_ahead_setting
 from fl_lowrank.wire.requests import (
     EVALUATE,
     REQUEST_KEY,
@@ -34,30 +34,31 @@ from fl_lowrank.wire.requests import (
 
 from ..advice import Advice
 from ..ledger import Ledger, Purpose
-from ..matching import NO_REQUEST, Asked
+from ..matching import NO_REQUEST, PendingRequest
 from ..moments import MomentAverage
-from ..nodes.client_names import named_clients
+from ..nodes.client_names import resolve_client_names
 from ..nodes.registry import ClientRegistry
 from ..recovery import Recovery
 from . import downlink
-from .kept_models import KeptModels
-from .steering import Steering
+from .kept_models import ClientModelCache
+from .steering import RateController
 from .uplink import Uplink
 
 #: The upper bound on the timeout of a request, in seconds.
-LONGEST = 86_400.0
+MAX_TIMEOUT_SECONDS = 86_400.0
 #: The compressor of lossless updates.
 _LOSSLESS = "identity()"
-_NEWEST_REQUEST = UNADDRESSED.reading(levels.NEWEST)
+_NEWEST_REQUEST = REQUEST_TEMPLATE.reading(levels.NEWEST)
 _NO_MODEL = SentModel({})
 _REMOVED = "%s: removed %s from the feedback state"
 
 
 @dataclass
-class Exchange:
+class RunState:
     """The server's protocol state in one run.
 
-    `ask` attaches requests to outgoing messages, and `Inbox` processes the replies.
+    `attach_requests` attaches requests to outgoing messages, and `Inbox` processes the
+    replies.
 
     Attributes
     ----------
@@ -77,19 +78,19 @@ class Exchange:
         Logs warnings about the settings.
     registry : ClientRegistry
         The client keys of the nodes.
-    memories : Memories
+    memories : ServerFeedbackState
         The server side of error feedback; set when the initial model is known.
     ledger : Ledger
         Counts the bytes of all messages.
-    downlink : Downlink or KeptModels, optional
+    downlink : Downlink or ClientModelCache, optional
         Compresses or omits the models that are sent. None sends them unchanged.
     moments : Moments, optional
         The settings for exchanging the clients' optimizer moments.
     means : MomentAverage, optional
         Averages these moments.
-    steering : Steering
+    steering : RateController
         Adjusts the `Waterfill` quantization step that the clients share.
-    unit : float
+    last_nonzero_lr : float
         The last nonzero learning rate, by which updates are divided.
     linear : bool
         Whether the strategy needs only the weighted mean of the replies, provided that
@@ -104,13 +105,13 @@ class Exchange:
         Decides when updates and models must be sent losslessly.
     evict_after : int, optional
         Rounds without an accepted update after which a client is evicted.
-    in_turn : bool
+    pipeline_evaluation : bool
         Whether each client processes its messages in order, as a SuperNode does. It can
         then be sent a train message while it is still evaluating.
     evaluates : bool
         Whether a client has answered an evaluation, which shows that the app supports
         it.
-    under_way : list of (metadata, request)
+    in_flight : list of (metadata, request)
         The messages that await a reply; the metadata get their IDs when they are sent.
         A loop may never pull some replies, so the model that was sent is kept only for
         messages with a request.
@@ -124,47 +125,47 @@ class Exchange:
     scale_key: str
     advice: Advice = field(default_factory=Advice)
     registry: ClientRegistry = field(default_factory=ClientRegistry)
-    memories: Memories = field(init=False, repr=False)
+    memories: ServerFeedbackState = field(init=False, repr=False)
     ledger: Ledger = field(default_factory=Ledger)
-    downlink: Downlink | KeptModels | None = None
+    downlink: Downlink | ClientModelCache | None = None
     moments: Moments | None = None
     means: MomentAverage | None = field(init=False, default=None)
-    steering: Steering = field(default_factory=Steering)
-    unit: float = 1.0
+    steering: RateController = field(default_factory=RateController)
+    last_nonzero_lr: float = 1.0
     linear: bool = False
     averages: bool = True
     num_behind: int = 0
     recovery: Recovery = field(default_factory=Recovery)
     evict_after: int | None = None
-    in_turn: bool = False
+    pipeline_evaluation: bool = False
     evaluates: bool = False
-    under_way: list[tuple[Metadata, Asked]] = field(default_factory=list)
+    in_flight: list[tuple[Metadata, PendingRequest]] = field(default_factory=list)
 
-    def can_overlap(self) -> bool:
+    def can_overlap_evaluation(self) -> bool:
         """Return whether the next round may be sent before the evaluation has finished.
 
         A client without an evaluate function does not store the evaluated model, which
         the next train message builds on.
         """
-        return self.in_turn and self.evaluates
+        return self.pipeline_evaluation and self.evaluates
 
-    def plain(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
         leader = self.downlink if isinstance(self.downlink, Downlink) else None
         self._average_moments()
         return {
             "feedback": str(self.memories.feedback),
-            "book": self.memories.plain(),
+            "book": self.memories.state_dict(),
             "ledger": self.ledger.plain(),
             "averages": self.averages,
-            "downlink": None if leader is None else leader.plain(),
-            "moments": None if self.means is None else self.means.plain(),
-            "step": self.steering.step.plain(),
-            "nodes": self.registry.plain(),
+            "downlink": None if leader is None else leader.state_dict(),
+            "moments": None if self.means is None else self.means.state_dict(),
+            "step": self.steering.step.state_dict(),
+            "nodes": self.registry.state_json(),
         }
 
     def _average_moments(self) -> None:
-        if self.means is not None and not self.under_way:
+        if self.means is not None and not self.in_flight:
             self.means.average(self.ledger)  # the round has ended
 
     def mean_moments(self) -> ArrayRecord:
@@ -188,15 +189,15 @@ class Exchange:
         if not plain:
             return
         self.ledger = Ledger.resumed(plain["ledger"])
-        self.registry.resume(plain.get("nodes", "[]"))
+        self.registry.load_state_json(plain.get("nodes", "[]"))
         self.averages = plain.get("averages", False)
-        self.steering.step = resumed_step(plain.get("step"))
+        self.steering.step = load_step_controller(plain.get("step"))
         if isinstance(self.downlink, Downlink) and plain.get("downlink") is not None:
-            self.downlink.resume(plain["downlink"])
+            self.downlink.load_state_dict(plain["downlink"])
         if self.means is not None and plain.get("moments") is not None:
-            self.means.resume(plain["moments"])
+            self.means.load_state_dict(plain["moments"])
 
-    def ask(
+    def attach_requests(
         self,
         messages: Sequence[Message],
         purpose: Purpose,
@@ -207,7 +208,7 @@ class Exchange:
         *,
         reads_replies: bool = False,
         compresses: bool = True,
-    ) -> list[Asked]:
+    ) -> list[PendingRequest]:
         """Attach a request to each message, and record which replies are awaited.
 
         A client's error-feedback state belongs to one model and changes one update at a
@@ -242,34 +243,34 @@ class Exchange:
                 messages, asked, trains=trains
             )
             differ = trains and (has_several or len({id(a.sent) for a in asked}) > 1)
-            singly = differ or not self.linear
+            individually = differ or not self.linear
             by_client = {about.client: about for about in asked}
             given = self._send_models(single, by_client, arrays, num_nodes, number)
             common = replace(
                 _NEWEST_REQUEST,
                 weight_key=self.uplink.weight_key,
                 personal=self.uplink.personal,
-                unweighed=singly,
+                unweighed=individually,
             )
             if self.means is not None and trains:
                 due = replace(common, deadline=time.time() + self.timeout)
-                self.means.ask(single, by_client, due, self.ledger)
+                self.means.attach_requests(single, by_client, due, self.ledger)
             # Requests come last: deadlines start here, and compression can be slow.
             metrics_only = self.uplink.metrics_only and not reads_replies
             requests = self._build_requests(
                 single,
-                [learning_rate_in(m, self.scale_key) for m in messages if trains],
+                [read_learning_rate(m, self.scale_key) for m in messages if trains],
                 round_,
                 replace(common, metrics_only=metrics_only),
             )
             for client, request in requests.items():
-                _attach(single[client], request)
+                _attach_request(single[client], request)
             asked = [
                 replace(
                     about,
                     sent=given or about.sent,
                     request=requests.get(about.client, NO_REQUEST),
-                    singly=singly,
+                    needs_individual_update=individually,
                 )
                 for about in asked
             ]
@@ -277,13 +278,13 @@ class Exchange:
             self.ledger.note(message, "down", about, about.sent.num_bytes)
             if about.request is NO_REQUEST:
                 about = replace(about, sent=_NO_MODEL)
-            self.under_way.append((message.metadata, about))
+            self.in_flight.append((message.metadata, about))
         return asked
 
     def _send_models(
         self,
         messages: Mapping[str, Message],
-        asked: Mapping[str, Asked],
+        asked: Mapping[str, PendingRequest],
         arrays: ArrayRecord | None,
         num_nodes: int,
         number: int,
@@ -294,50 +295,54 @@ class Exchange:
         the messages; see `fl_lowrank.older.given_models`.
         """
         link, first = self.downlink, next(iter(asked.values()))
-        if isinstance(link, KeptModels) and arrays is not None:
+        if isinstance(link, ClientModelCache) and arrays is not None:
             link.send(messages, arrays, num_nodes)
         elif isinstance(link, Downlink):
             about = number, num_nodes, self.advice
             whole = bool(self.recovery.fallback)
-            downlink.send(link, messages, asked, *about, whole=whole)
+            downlink.compress_messages(link, messages, asked, *about, whole=whole)
             if link.slopes and first.purpose == "train":
-                return towards_given(link, first.sent)
+                return interpolate_to_client_model(link, first.sent)
         return None
 
     def _select_compressible(
-        self, messages: Iterable[Message], asked: Sequence[Asked], *, trains: bool
+        self,
+        messages: Iterable[Message],
+        asked: Sequence[PendingRequest],
+        *,
+        trains: bool,
     ) -> tuple[dict[str, Message], bool]:
         """Return the messages that can be compressed, by client key.
 
         The second value is whether any client is sent several messages at once.
         """
         now, clients = time.time(), {about.client for about in asked}
-        self.under_way = [  # drop the expired requests of these clients
+        self.in_flight = [  # drop the expired requests of these clients
             pair
-            for pair in self.under_way
+            for pair in self.in_flight
             if pair[1].client not in clients
             or pair[1].request is NO_REQUEST
             or pair[1].request.deadline > now
         ]
-        waiting = [a.client for _, a in self.under_way if a.request.deadline > now]
-        if self.in_turn and trains:
+        waiting = [a.client for _, a in self.in_flight if a.request.deadline > now]
+        if self.pipeline_evaluation and trains:
             if self.downlink is not None:  # they will have the evaluated model
                 for client in clients.intersection(waiting):
-                    self.downlink.heard(client)
+                    self.downlink.record_reply(client)
             waiting = []
         counts = Counter(waiting + [about.client for about in asked])
-        single, silent = dict[str, Message](), self.registry.silent()
+        single, silent = dict[str, Message](), self.registry.pending_nodes()
         for message, about in zip(messages, asked, strict=True):
             if counts[about.client] == 1 and message.metadata.dst_node_id not in silent:
                 single[about.client] = message
         several = next((a.client for a in asked if counts[a.client] > 1), None)
         if several is not None:
-            self.advice.of_several_models(several)
+            self.advice.warn_of_several_models(several)
         return single, several is not None
 
     def _describe_messages(
         self, messages: Iterable[Message], purpose: Purpose, round_: int
-    ) -> list[Asked]:
+    ) -> list[PendingRequest]:
         """Record the recipient and the model of each message."""
         patterns, personal = tuple[str, ...](), tuple[str, ...]()
         if self.uplink is not None:
@@ -351,8 +356,13 @@ class Exchange:
             if same not in models:
                 models[same] = SentModel(records, patterns, personal)
             node = message.metadata.dst_node_id
-            client, reads = self.registry.key(node), self.registry.reads(node)
-            asked.append(Asked(client, round_, purpose, models[same], reads=reads))
+            client, reads = (
+                self.registry.client_key(node),
+                self.registry.capabilities(node),
+            )
+            asked.append(
+                PendingRequest(client, round_, purpose, models[same], reads=reads)
+            )
         return asked
 
     def _build_requests(
@@ -378,19 +388,23 @@ class Exchange:
         """
         uplink, memories, trains = self.uplink, self.memories, bool(rates)
         assert uplink is not None
-        self.unit = next(filter(None, rates), self.unit)
+        self.last_nonzero_lr = next(filter(None, rates), self.last_nonzero_lr)
         zero_step = trains and not any(rates)
-        codec = _LOSSLESS if trains and self.recovery.whole else uplink.codec.at(round_)
+        codec = (
+            _LOSSLESS
+            if trains and self.recovery.uncompressed
+            else uplink.codec.at(round_)
+        )
         step_options = dict[str, Any]()
-        if trains and uplink.has_step and not zero_step:
-            step_options = self.steering.options(round_, ModelCodec(codec))
+        if trains and uplink.has_shared_step and not zero_step:
+            step_options = self.steering.request_options(round_, ModelCodec(codec))
             error = self.ledger.error(max(self.ledger.errors, default=0))
-            self.advice.of_loss(ModelCodec(codec), error)
+            self.advice.warn_of_small_budget(ModelCodec(codec), error)
         round_request = replace(
             common,
             purpose=TRAIN if trains else EVALUATE,
             zero_step=zero_step,
-            scale=self.unit,
+            scale=self.last_nonzero_lr,
             codec=codec,
             plugins=plugins.needs(codec),
             exact=uplink.exact,
@@ -399,15 +413,17 @@ class Exchange:
         )
         requests = dict[str, Request]()
         for client, message in messages.items():
-            request = memories.open(client, round_request)
+            request = memories.open_request(client, round_request)
             if self.recovery.exact_model:
-                request = replace(request, feedback=without_ahead(request.feedback))
+                request = replace(
+                    request, feedback=strip_ahead_setting(request.feedback)
+                )
             if trains:
-                weight = memories.weight(client, singly=common.unweighed)
+                weight = memories.client_weight(client, individually=common.unweighed)
                 request = replace(request, weight=weight)
             if trains and not memories.feedback.has_share:  # a sum needs one scale
-                rate = learning_rate_in(message, self.scale_key)
-                request = replace(request, scale=rate or self.unit)
+                rate = read_learning_rate(message, self.scale_key)
+                request = replace(request, scale=rate or self.last_nonzero_lr)
             requests[client] = replace(
                 request,
                 draws=stream(self.seed, client, round_, request.ticket[1]).key,
@@ -424,20 +440,20 @@ class Exchange:
             If a client has never participated in the run.
         """
         known = self.memories.clients.keys() | self.ledger.clients
-        clients = named_clients(asked, known)
+        clients = resolve_client_names(asked, known)
         for client in clients:
             log(WARNING, _REMOVED, self.advice.who, client)
         self.memories.evict(clients)
         if self.means is not None:
             self.means.memories.evict(clients)
 
-    def evict_silent(self, round_: int) -> None:
+    def evict_inactive(self, round_: int) -> None:
         """Evict the clients without an accepted update in ``evict_after`` rounds."""
         if self.evict_after is not None and self.memories.feedback.has_share:
-            self.evict(self.memories.silent_since(round_ - self.evict_after))
+            self.evict(self.memories.inactive_since(round_ - self.evict_after))
 
 
-def _attach(message: Message, request: Request) -> None:
+def _attach_request(message: Message, request: Request) -> None:
     """Add a request to a message, which then expires at the request's deadline.
 
     Flower shares one content among the messages of a round, so the message gets a copy.
@@ -452,7 +468,7 @@ def _attach(message: Message, request: Request) -> None:
     message.metadata.ttl = request.deadline - message.metadata.created_at
 
 
-def learning_rate_in(message: Message, key: str) -> float:
+def read_learning_rate(message: Message, key: str) -> float:
     """Return the learning rate in a message's config, or 1 if there is none."""
     for record in message.content.config_records.values():
         value = record.get(key)

@@ -15,20 +15,20 @@ from flwr.app import ArrayRecord, Message, MessageType, RecordDict
 
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.downlink.shared_model import fingerprint
-from fl_lowrank.flower.arrays import in_array, tensors_of
+from fl_lowrank.flower.arrays import record_to_tensors, wrap_bytes_in_record
 from fl_lowrank.model.codec import layout_of
-from fl_lowrank.model.exact_arrays import split_layout
+from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.model.exact_coding import encode_exact
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.payloads import num_bytes
 
 #: Writing a model to disk takes at most 10% of the time of downloading it. Caching thus
 #: pays off if 10% of the evaluating clients train next, that is, at 10% participation.
-LEAST_FRACTION = 0.1
+MIN_PARTICIPATION = 0.1
 
 
 @dataclass
-class KeptModels:
+class ClientModelCache:
     """Tracks which model each client has cached, and avoids sending it again.
 
     Attributes
@@ -70,7 +70,7 @@ class KeptModels:
         """
         self._unanswered = {}
         types = {m.metadata.message_type.partition(".")[0] for m in messages.values()}
-        keeps = types == {MessageType.EVALUATE} and self.fraction >= LEAST_FRACTION
+        keeps = types == {MessageType.EVALUATE} and self.fraction >= MIN_PARTICIPATION
         if MessageType.TRAIN in types:
             self.fraction = len(messages) / max(num_nodes, 1)
         if not keeps and not any(client in self.held for client in messages):
@@ -88,12 +88,12 @@ class KeptModels:
                 message.content = RecordDict(records)
                 self._unanswered[client] = self._fingerprint
 
-    def heard(self, client: str) -> None:
+    def record_reply(self, client: str) -> None:
         """Record that a client has replied, and so has cached the model it was sent."""
         if client in self._unanswered:
             self.held[client] = self._unanswered.pop(client)
 
-    def refused(self, client: str) -> bool:
+    def record_rejection(self, client: str) -> bool:
         """Record that a client rejected its message; return whether it had a cache.
 
         The client's next message contains the full model.
@@ -103,14 +103,16 @@ class KeptModels:
 
     def _prepare_messages(self, arrays: ArrayRecord) -> None:
         """Prepare the full message and the short message for a new global model."""
-        model = tensors_of(arrays)
-        lossy, exact = split_layout(layout_of(model), self.exact)
+        model = record_to_tensors(arrays)
+        lossy, exact = split_lossy_and_exact(layout_of(model), self.exact)
         self._model = arrays
         self._fingerprint = fingerprint({name: model[name] for name in lossy})
         data, bits = encode_exact({name: model[name] for name in exact})
         sent = Broadcast(self._fingerprint, num_bytes(layout_of(model)))
-        whole, rest = replace(sent, is_whole=True), replace(sent, exact=data)
+        whole, rest = replace(sent, is_uncompressed=True), replace(sent, exact=data)
         if bits:
             rest = replace(rest, manifest=Manifest(bits=bits))
-        self._full_record = ArrayRecord({**arrays, **in_array(whole.pack())})
-        self._short_record = in_array(rest.pack())
+        self._full_record = ArrayRecord(
+            {**arrays, **wrap_bytes_in_record(whole.pack())}
+        )
+        self._short_record = wrap_bytes_in_record(rest.pack())

@@ -5,34 +5,34 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from fl_lowrank.model.codec import ModelCodec
-from fl_lowrank.model.common_step import CommonStep, sizes_over_asked
+from fl_lowrank.model.common_step import StepController, sizes_relative_to_target
 from fl_lowrank.older.absolute_step import AbsoluteStep
 
 from ..matching import reply_bytes
-from ..replies import Answer
+from ..replies import ParsedReply
 
 #: The step is reset if the number of compressed values grows by more than this factor.
 _RESET_FACTOR = 10
 
 
 @dataclass
-class Steering:
+class RateController:
     """Adjusts the quantization step that all clients use for `Waterfill`.
 
     While there is no step, each client searches for its own.
 
     Attributes
     ----------
-    step : CommonStep or AbsoluteStep
+    step : StepController or AbsoluteStep
         The step after the most recent replies.
     """
 
-    step: CommonStep | AbsoluteStep = field(default_factory=CommonStep)
+    step: StepController | AbsoluteStep = field(default_factory=StepController)
     _max_numel: int = 0  # largest number of values that a client has compressed
     _reset_round: int = 0  # round of the last reset, whose replies used the old step
     _options: tuple[int, dict[str, float]] = 0, {}
 
-    def options(self, round_: int, codec: ModelCodec) -> dict[str, float]:
+    def request_options(self, round_: int, codec: ModelCodec) -> dict[str, float]:
         """Return the request options, which stay fixed within a round.
 
         A push-and-pull loop sends many messages per round. Adjusting the step after
@@ -40,10 +40,10 @@ class Steering:
         """
         last_round, options = self._options
         if round_ != last_round or not any(options.values()):
-            self._options = round_, self.step.options(codec)
+            self._options = round_, self.step.next_request_options(codec)
         return self._options[1]
 
-    def hear(self, answer: Answer) -> None:
+    def record_reply(self, answer: ParsedReply) -> None:
         """Record the size and the compression error of an update.
 
         The step is reset if it was found for a few values while all others were sent
@@ -52,7 +52,7 @@ class Steering:
         asked, reply, layout = answer.asked, answer.reply, answer.parts.lossy
         numel = sum(t.numel for t in layout.values())
         if 0 < _RESET_FACTOR * self._max_numel < numel:
-            self.step, self._reset_round = CommonStep(), asked.round
+            self.step, self._reset_round = StepController(), asked.round
             self._options = 0, {}
         self._max_numel = max(numel, self._max_numel)
         is_informative = (
@@ -62,8 +62,8 @@ class Steering:
         if not is_informative or asked.request.zero_step:
             return
         codec, header_bytes = ModelCodec(asked.request.codec), 0
-        if self.step.counts_heads_of(codec):
+        if self.step.counts_headers(codec):
             parts = len(reply.lossy) + len(reply.exact)
             header_bytes = len(reply_bytes(answer.message)) - parts
-        sizes = sizes_over_asked(codec, reply.lossy, layout, header_bytes)
-        self.step.hear(asked.request, reply.manifest, *sizes)
+        sizes = sizes_relative_to_target(codec, reply.lossy, layout, header_bytes)
+        self.step.record_reply(asked.request, reply.manifest, *sizes)

@@ -8,17 +8,17 @@ from functools import cached_property, lru_cache
 
 from flwr.app import ArrayRecord
 
-from fl_lowrank.compressors.combinators.then import parts
+from fl_lowrank.compressors.combinators.then import walk_compressors
 from fl_lowrank.feedback import ByName, Feedback
 from fl_lowrank.flower.arrays import layout_of_views, views_of
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.exact_arrays import (
     OTHER_STATISTICS,
+    explicitly_matched,
     is_exact,
-    named_by,
-    split_layout,
+    split_lossy_and_exact,
 )
-from fl_lowrank.model.pairing import fitted
+from fl_lowrank.model.pairing import configure_feedback
 from fl_lowrank.parsing.patterns import check_names
 from fl_lowrank.parsing.scheduled import Scheduled
 from fl_lowrank.types import Additive
@@ -60,27 +60,27 @@ class Uplink:
         return all(codec.is_lossless for codec in self.codecs)
 
     @cached_property
-    def has_step(self) -> bool:
+    def has_shared_step(self) -> bool:
         """Whether the server sets a `Waterfill` quantization step for all clients."""
         return any(codec.searches for codec in self.codecs)
 
     @property
-    def bounds_error(self) -> bool:
+    def has_error_target(self) -> bool:
         """Whether the compressor has an error target, and not only a size target."""
         common = self.codecs[0].common
         return common is not None and common.nmse is not None
 
     @cached_property
-    def sums_undecoded(self) -> bool:
+    def sums_before_decoding(self) -> bool:
         """Whether clients may send sketches, which are summed before decoding."""
         return any(
             isinstance(part, Additive)
             for codec in self.codecs
             for compressor in codec.compressors
-            for part in parts(compressor)
+            for part in walk_compressors(compressor)
         )
 
-    def fitted(
+    def configure_for_model(
         self, feedback: Feedback, arrays: ArrayRecord
     ) -> tuple[Uplink, Feedback]:
         """Fit the uplink and the error-feedback method to a model, and check both.
@@ -95,7 +95,7 @@ class Uplink:
             matches no array.
         """
         exact, layout = list(self.exact), layout_of_views(views_of(arrays))
-        ruled = named_by(self.codecs[0].patterns, arrays)
+        ruled = explicitly_matched(self.codecs[0].patterns, arrays)
         for pattern in OTHER_STATISTICS:
             statistics = {n for n in arrays if fnmatchcase(n, pattern)}
             if pattern not in exact and statistics - ruled:
@@ -109,8 +109,8 @@ class Uplink:
             feedback=[pattern for pattern, _ in by_name],
             rules=rules,
         )
-        lossy, _ = split_layout(layout, exact, ruled)
-        feedback = fitted(feedback, self.codecs, lossy)
+        lossy, _ = split_lossy_and_exact(layout, exact, ruled)
+        feedback = configure_feedback(feedback, self.codecs, lossy)
         uplink = replace(
             self,
             exact=tuple(exact),

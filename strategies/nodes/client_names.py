@@ -10,7 +10,7 @@ from fl_lowrank.parsing import names
 from .registry import ClientRegistry
 
 
-def named_clients(
+def resolve_client_names(
     asked: str | Iterable[object] | None, known: Collection[str]
 ) -> list[str]:
     """Return the client keys for the names that a user has passed.
@@ -29,7 +29,7 @@ def named_clients(
         If the run has never seen a client of this name.
     """
     texts = [asked] if isinstance(asked, str) else map(str, asked or ())
-    wanted = [p for t in texts for p in ([t] if t in known else names.listed(t))]
+    wanted = [p for t in texts for p in ([t] if t in known else names.split_names(t))]
     return list(dict.fromkeys(_resolve_name(text, known) for text in wanted))
 
 
@@ -37,8 +37,8 @@ def _resolve_name(text: str, known: Collection[str]) -> str:
     numbered = [key for key in known if key.rpartition("-")[2] == text]
     client = names.find(text, known) or (numbered[0] if len(numbered) == 1 else None)
     if client is None:
-        keys = sorted(known, key=ClientRegistry.order)
-        hint = f"its clients are {names.shown(keys)}"
+        keys = sorted(known, key=ClientRegistry.sort_key)
+        hint = f"its clients are {names.format_names(keys)}"
         if not keys:
             hint = "it has no clients yet, so resume from a checkpoint"
         msg = (

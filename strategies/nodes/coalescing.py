@@ -14,12 +14,12 @@ from fl_lowrank.flower.coalescing import Shared, coalesce, is_coalesced, separat
 from fl_lowrank.flower.internals import is_deployed
 from fl_lowrank.wire.levels import TIED
 
-from ..matching import failed
+from ..matching import error_reply
 from .registry import ClientRegistry
 from .waiting import ForwardingGrid
 
 
-def coalescing(grid: Grid, registry: ClientRegistry) -> Grid:
+def with_coalescing(grid: Grid, registry: ClientRegistry) -> Grid:
     """Wrap a deployment's grid in a `CoalescingGrid`; return other grids unchanged.
 
     In a simulation, the number of objects in a message has no cost.
@@ -67,10 +67,10 @@ class CoalescingGrid(ForwardingGrid):
         shared: dict[bool, Shared] = {False: {}, True: {}}
         coalesced = []
         for message in messages:
-            reads = self._registry.reads(message.metadata.dst_node_id)
+            reads = self._registry.capabilities(message.metadata.dst_node_id)
             if reads.coalesced:
                 message, content = copy(message), message.content
-                tied = reads.level >= TIED
+                tied = reads.protocol_version >= TIED
                 message.content = coalesce(content, shared[tied], tied=tied)
             coalesced.append(message)
         return coalesced
@@ -82,5 +82,5 @@ def _restore_records(reply: Message) -> Message:
         try:
             reply.content = separate(reply.content)
         except WireError as error:
-            return failed(reply, str(error))
+            return error_reply(reply, str(error))
     return reply

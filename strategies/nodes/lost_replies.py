@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.serverapp import Grid
 
-from fl_lowrank.memory.server import UNADDRESSED
+from fl_lowrank.memory.server import REQUEST_TEMPLATE
 from fl_lowrank.wire.requests import HELLO, REQUEST_KEY
 
 from ..matching import is_unanswered
@@ -52,7 +52,7 @@ class _Sent:
         return self.message.metadata.dst_node_id
 
 
-class LostReplies:
+class LostReplyDetector:
     """Finds the messages that a node has finished without a reply arriving.
 
     Parameters
@@ -73,7 +73,7 @@ class LostReplies:
         self._longest: dict[int, float] = {}  # response time of each node, in seconds
         self._num_polls = 0
 
-    def among(self, waiting: Mapping[str, Message], now: float) -> set[str]:
+    def find_lost(self, waiting: Mapping[str, Message], now: float) -> set[str]:
         """Return the IDs of messages whose replies were lost since the last call.
 
         Messages that are no longer in ``waiting`` count as answered.
@@ -138,6 +138,6 @@ def _probes_after(message: Message, known_keys: Set[str]) -> Iterator[Message]:
     }
     metadata, ttl = message.metadata, _PROBE_SECONDS
     for key in keys or known_keys:
-        request = replace(UNADDRESSED, purpose=HELLO, deadline=time.time() + ttl)
+        request = replace(REQUEST_TEMPLATE, purpose=HELLO, deadline=time.time() + ttl)
         content = RecordDict({key: ConfigRecord({key: request.pack()})})
         yield Message(content, metadata.dst_node_id, metadata.message_type, ttl=ttl)

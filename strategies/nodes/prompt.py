@@ -9,7 +9,7 @@ from typing import Any
 from flwr.app import Message
 from flwr.serverapp import Grid
 
-from fl_lowrank.flower.arriving import ArrivingReply, find_replies
+from fl_lowrank.flower.arriving import UploadingReply, find_replies
 from fl_lowrank.flower.internals import is_http_grid_method
 
 from .waiting import ForwardingGrid
@@ -20,22 +20,22 @@ _SMALL_REPLY_SECONDS = 1.0
 _POLL_SECONDS = 0.1
 
 
-def prompt(grid: Grid) -> Grid:
+def with_nonblocking_pull(grid: Grid) -> Grid:
     """Wrap a grid whose ``pull_messages`` blocks until uploads are complete.
 
     These are Flower's ``HttpGrid`` and `TimedGrid`, which imitates it. Other grids are
     returned unchanged.
     """
     blocks = is_http_grid_method(grid, "pull_messages") or hasattr(grid, "pull_whole")
-    return PromptGrid(grid) if blocks else grid
+    return NonBlockingGrid(grid) if blocks else grid
 
 
-class PromptGrid(ForwardingGrid):
+class NonBlockingGrid(ForwardingGrid):
     """Returns each reply as soon as it is complete, regardless of other uploads."""
 
     def __init__(self, grid: Grid) -> None:
         super().__init__(grid)
-        self._arriving: dict[str, ArrivingReply] = {}  # by request ID
+        self._arriving: dict[str, UploadingReply] = {}  # by request ID
 
     def pull_messages(
         self, message_ids: Iterable[str] | None = None, **others: Any

@@ -8,12 +8,12 @@ from fl_lowrank.wire import levels
 
 
 @dataclass(frozen=True)
-class Reads:
+class ClientCapabilities:
     """The message formats that one client supports, and the arrays that it already has.
 
     Attributes
     ----------
-    level : int
+    protocol_version : int
         Protocol version, see `fl_lowrank.wire.levels`.
     coalesced : bool
         Whether the client accepts coalesced messages. It does not if a third-party mod
@@ -22,6 +22,6 @@ class Reads:
         Fingerprints of the initial arrays that the client has locally.
     """
 
-    level: int = levels.FIRST
+    protocol_version: int = levels.FIRST
     coalesced: bool = False
     initial: frozenset[int] = frozenset()

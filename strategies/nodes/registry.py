@@ -29,16 +29,16 @@ from flwr.serverapp import Grid
 import fl_lowrank
 from fl_lowrank.errors import ProtocolError
 from fl_lowrank.flower.internals import activation_times, log
-from fl_lowrank.memory.server import UNADDRESSED
+from fl_lowrank.memory.server import REQUEST_TEMPLATE
 from fl_lowrank.older.clients import release_of
-from fl_lowrank.parsing.names import shown
+from fl_lowrank.parsing.names import format_names
 from fl_lowrank.wire import levels
 from fl_lowrank.wire.requests import HELLO, INITIAL_KEY, REQUEST_KEY
 
-from ..matching import is_unanswered, matched
-from .reads import Reads
+from ..matching import is_unanswered, match_by_request_id
+from .reads import ClientCapabilities
 from .simulated import nodes_by_partition, select_representatives
-from .waiting import send_and_receive, tells_of_nobody
+from .waiting import needs_liveness_polling, send_and_receive
 
 #: Seconds before an unanswered registration request is repeated; doubles each time.
 RETRY_SECONDS = 30.0
@@ -57,7 +57,7 @@ _MAX_CLIENTS = 1 << 16  # size of the cache of sort keys
 _MIN_TTL_SECONDS = 3600.0
 
 #: Client key, version of fl-lowrank, and capabilities.
-Registration: TypeAlias = tuple[str, str, Reads]
+Registration: TypeAlias = tuple[str, str, ClientCapabilities]
 
 
 class ClientRegistry:
@@ -67,7 +67,7 @@ class ClientRegistry:
     ----------
     who, mod : str
         Names of the strategy and of the mod that it requires, for logs and errors.
-    key : str
+    client_key : str
         Key of the mod's requests in a message's config.
     asks : bool
         Whether deployed nodes must register. If False, all are assumed to run this
@@ -95,7 +95,7 @@ class ClientRegistry:
         self.asks_initial = False
         self._message_type = MessageType.TRAIN
         self._keys: dict[int, str] = {}
-        self._reads: dict[int, Reads] = {}
+        self._reads: dict[int, ClientCapabilities] = {}
         self._asked_at: dict[int, float] = {}  # time of the last request
         self._tries: Counter[int] = Counter()
         self._pending: dict[str, int] = {}  # node of each pending request
@@ -103,44 +103,56 @@ class ClientRegistry:
         self._without_mod: dict[int, str] = {}  # error of each node without the mod
         self._has_warned = False
         self._started_at: dict[int, str] = {}  # start time of each deployed node
-        self._checkpointed: dict[int, tuple[str, str, Reads]] = {}  # from a checkpoint
+        self._checkpointed: dict[
+            int, tuple[str, str, ClientCapabilities]
+        ] = {}  # from a checkpoint
 
-    def plain(self) -> str:
+    def state_json(self) -> str:
         """Return the deployed nodes' registrations as JSON, for a checkpoint.
 
         A resumed run then skips their registration. Nodes with local initial arrays are
         omitted and register again, because their fingerprints would take much space.
         """
         nodes = [
-            n for n in self._started_at if self.knows(n) and not self.reads(n).initial
+            n
+            for n in self._started_at
+            if self.is_registered(n) and not self.capabilities(n).initial
         ]
-        about = ((n, self._started_at[n], self._keys[n], self.reads(n)) for n in nodes)
-        return json.dumps([[*who, r.level, r.coalesced] for *who, r in about])
+        about = (
+            (n, self._started_at[n], self._keys[n], self.capabilities(n)) for n in nodes
+        )
+        return json.dumps(
+            [[*who, r.protocol_version, r.coalesced] for *who, r in about]
+        )
 
-    def resume(self, plain: str) -> None:
-        """Restore the registrations from `plain`; restarted nodes register again."""
+    def load_state_json(self, plain: str) -> None:
+        """Restore the output of `state_json`; restarted nodes register again."""
         for node, started, key, level, coalesced in json.loads(plain):
-            self._checkpointed[node] = started, key, Reads(level, coalesced)
+            self._checkpointed[node] = (
+                started,
+                key,
+                ClientCapabilities(level, coalesced),
+            )
 
-    def key(self, node_id: int) -> str:
+    def client_key(self, node_id: int) -> str:
         """Return a node's client key, derived from its ID if it has not registered."""
         return self._keys.get(node_id, f"node-{node_id}")
 
-    def knows(self, node_id: int) -> bool:
+    def is_registered(self, node_id: int) -> bool:
         """Return whether a node has registered."""
         return node_id in self._keys
 
-    def silent(self) -> set[int]:
+    def pending_nodes(self) -> set[int]:
         """Return the nodes whose registration is still pending."""
         return {*self._pending.values(), *self._claims} - self._keys.keys()
 
-    def reads(self, node_id: int) -> Reads:
+    def capabilities(self, node_id: int) -> ClientCapabilities:
         """Return a client's capabilities, which depend on its release."""
-        return self._reads.get(node_id, Reads())
+        return self._reads.get(node_id, ClientCapabilities())
 
     @staticmethod
     @lru_cache(maxsize=_MAX_CLIENTS)  # called several times per client and round
-    def order(key: str) -> tuple[tuple[int, str], ...]:
+    def sort_key(key: str) -> tuple[tuple[int, str], ...]:
         """Return a natural sort key, so that partition-2 precedes partition-10."""
         parts = re.findall(r"\d+|\D+", key)
         return tuple((int(p), "") if p.isdecimal() else (-1, p) for p in parts)
@@ -178,7 +190,7 @@ class ClientRegistry:
             self._asked_at.clear()
             self._tries.clear()
             self._without_mod.clear()
-        if tells_of_nobody(grid):
+        if needs_liveness_polling(grid):
             return self._refresh_deployed(grid, fid, timeout)
         self._collect_late_replies(grid, connected)
         new = self._nodes_to_ask(grid, connected)
@@ -216,12 +228,12 @@ class ClientRegistry:
         old_holders = [n for n in connected if self._keys.get(n) in claimed]
         if old_holders:
             self._drop_dead_holders(grid, old_holders, fid, timeout)
-        self._learn(registered, set(connected))
+        self._store_registrations(registered, set(connected))
         return errors
 
     def _sorted_registered(self, connected: Sequence[int]) -> list[int]:
         known = [n for n in connected if n in self._keys]
-        return sorted(known, key=lambda n: self.order(self._keys[n]))
+        return sorted(known, key=lambda n: self.sort_key(self._keys[n]))
 
     def _warn_no_registration(self, connected: Sequence[int], seconds: float) -> None:
         """Warn once that no node has registered, although clients had time to start."""
@@ -232,17 +244,18 @@ class ClientRegistry:
             "%s: none of %s nodes registered (no answer within %.0f s); their "
             "ClientApps may still be starting. %s"
         )
-        advice = self.advice_on_silence(connected)
+        advice = self.describe_silent_nodes(connected)
         log(WARNING, text, self._who, len(connected), seconds, advice)
 
-    def advice_on_silence(self, connected: Iterable[int]) -> str:
+    def describe_silent_nodes(self, connected: Iterable[int]) -> str:
         """Return a hint naming the connected but silent nodes, or an empty string."""
-        silent = self.silent()
+        silent = self.pending_nodes()
         nodes = [node for node in connected if node in silent]
         if not nodes:
             return ""
         return (
-            f"Nodes that are connected but have not replied: {shown(nodes)}. Check the "
+            f"Nodes that are connected but have not replied: {format_names(nodes)}. "
+            "Check the "
             "logs of these SuperNodes to see why their ClientApps do not start"
         )
 
@@ -260,7 +273,11 @@ class ClientRegistry:
             now = time.monotonic()
             if self._keys:
                 deadline = min(deadline, now + (now - begin))
-            if not waits or now >= deadline or self.silent().isdisjoint(connected):
+            if (
+                not waits
+                or now >= deadline
+                or self.pending_nodes().isdisjoint(connected)
+            ):
                 break
             time.sleep(_POLL_SECONDS)
         if not self._keys and connected:
@@ -277,15 +294,16 @@ class ClientRegistry:
             f"check that {self._mod}() is the first of the ClientApp's mods"
         )
 
-    def greet(self, grid: Grid, fid: bytes, timeout: float) -> None:
+    def register_idle_nodes(self, grid: Grid, fid: bytes, timeout: float) -> None:
         """Register the idle nodes before an asynchronous loop starts.
 
-        `listed` later registers busy nodes, and nodes that handle other message types.
+        `available_nodes` later registers busy nodes, and nodes that handle other
+        message types.
         """
         with suppress(ProtocolError):
             self.refresh(grid, fid, min(timeout, _IDLE_WAIT_SECONDS))
 
-    def meet_first(
+    def await_first_registration(
         self, grid: Grid, fid: bytes, timeout: float, message_type: str
     ) -> None:
         """Wait until one node has registered, which shows that clients run the mod.
@@ -303,7 +321,7 @@ class ClientRegistry:
                 wait = min(timeout, _IDLE_WAIT_SECONDS)
                 self.refresh(grid, fid, wait, message_type)
             connected = list(grid.get_node_ids())
-            if self._keys or self.silent().isdisjoint(connected):
+            if self._keys or self.pending_nodes().isdisjoint(connected):
                 break
             if time.monotonic() > deadline:
                 break
@@ -312,7 +330,7 @@ class ClientRegistry:
             node, reason = min(self._without_mod.items())
             raise self._missing_mod_error(len(connected), f"node {node}: {reason}")
 
-    def listed(self, grid: Grid, fid: bytes, timeout: float) -> list[int]:
+    def available_nodes(self, grid: Grid, fid: bytes, timeout: float) -> list[int]:
         """Return the nodes that are available now, and register new ones meanwhile.
 
         The call does not block, because a new node may be busy, starting or dead. The
@@ -335,7 +353,7 @@ class ClientRegistry:
 
         With ``again``, nodes whose request has long been pending get another one.
         """
-        if tells_of_nobody(grid):
+        if needs_liveness_polling(grid):
             previous, self._started_at = self._started_at, activation_times(grid)
             # From Flower 1.43 on no error reply reports requests that were lost in a
             # restart or have expired.
@@ -367,8 +385,8 @@ class ClientRegistry:
     def _assume_registered(self, nodes: Set[int]) -> None:
         """Accept nodes without registration, and log what their apps require."""
         for node in nodes:
-            self._keys[node] = self.key(node)
-            self._reads[node] = Reads(levels.NEWEST, coalesced=True)
+            self._keys[node] = self.client_key(node)
+            self._reads[node] = ClientCapabilities(levels.NEWEST, coalesced=True)
         if nodes:
             text = (
                 "%s: %s nodes participate without registration; each needs %s() of "
@@ -396,7 +414,7 @@ class ClientRegistry:
             for node in due:
                 del self._claims[node]
             if due:
-                self._learn(due, set(connected))
+                self._store_registrations(due, set(connected))
 
     def _nodes_to_ask(self, grid: Grid, connected: Sequence[int]) -> list[int]:
         """Return the unregistered nodes that are due for a registration request.
@@ -453,7 +471,9 @@ class ClientRegistry:
         for node in set(old_holders) - alive.keys():
             del self._keys[node]
 
-    def _learn(self, registered: Mapping[int, Registration], present: Set[int]) -> None:
+    def _store_registrations(
+        self, registered: Mapping[int, Registration], present: Set[int]
+    ) -> None:
         """Store the keys and capabilities that nodes have reported."""
         holders = {key: n for n, key in self._keys.items()}
         taken = {key: n for key, n in holders.items() if n in present}
@@ -495,7 +515,7 @@ class ClientRegistry:
     ) -> list[Message]:
         """Return a registration request for each node."""
         request = replace(
-            UNADDRESSED,
+            REQUEST_TEMPLATE,
             purpose=HELLO,
             fid=fid,
             deadline=time.time() + timeout,
@@ -512,7 +532,7 @@ class ClientRegistry:
         self, asked: Mapping[str, int], replies: Iterable[Message]
     ) -> tuple[dict[int, Registration], list[str]]:
         """Return registrations and errors; ``asked`` maps request IDs to nodes."""
-        valid, failures = matched(self._who, asked, replies)
+        valid, failures = match_by_request_id(self._who, asked, replies)
         answers = {asked[request]: m for request, m in (valid | failures).items()}
         registered: dict[int, Registration] = {}
         errors, by_reason = [], dict[str, list[int]]()
@@ -546,12 +566,16 @@ def _parse_registration(reply: Message) -> Registration | None:
     # A client whose mod is not the first reports a lower version in "format".
     level = record.get("own-format", record.get("format"))
     level = level if type(level) is int else levels.FIRST
-    reads = Reads(
+    reads = ClientCapabilities(
         level,
         level >= levels.COALESCED and "own-format" not in record,
         _parse_fingerprints(record.get(INITIAL_KEY)),
     )
-    return key, release_of(text if text.isprintable() else "?", reads.level), reads
+    return (
+        key,
+        release_of(text if text.isprintable() else "?", reads.protocol_version),
+        reads,
+    )
 
 
 def _parse_fingerprints(value: object) -> frozenset[int]:

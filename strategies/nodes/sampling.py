@@ -18,7 +18,7 @@ from .waiting import ForwardingGrid
 
 
 @contextmanager
-def drawing(draws: Rng) -> Iterator[None]:
+def seed_global_random(draws: Rng) -> Iterator[None]:
     """Temporarily seed the global ``random``, which strategies use for sampling."""
     before = random.getstate()
     random.seed(draws.key)
@@ -89,7 +89,9 @@ class OrderedGrid(ForwardingGrid):
                 f"Compressed: waited {self._wait:.0f} s for enough nodes to connect, "
                 f"found {len(nodes)}; start more nodes or lower min_available_nodes"
             )
-            if silent := self._registry.advice_on_silence(self._grid.get_node_ids()):
+            if silent := self._registry.describe_silent_nodes(
+                self._grid.get_node_ids()
+            ):
                 msg = (
                     f"Compressed: waited {self._wait:.0f} s for enough clients, "
                     f"{len(nodes)} have answered. {silent}"
@@ -98,7 +100,7 @@ class OrderedGrid(ForwardingGrid):
         self.num_nodes = len(nodes)
         return nodes
 
-    def messages_of(
+    def configure_messages(
         self, configure: Callable[[Grid], Iterable[Message]], draws: Rng
     ) -> list[Message]:
         """Return the messages that a strategy configures for the registered clients.
@@ -119,7 +121,7 @@ class OrderedGrid(ForwardingGrid):
         ProtocolError
             If nodes are connected but none registers.
         """
-        with drawing(draws):
+        with seed_global_random(draws):
             messages = list(configure(self))
             types = {message.metadata.message_type for message in messages}
             if self._registration_error is not None and types - {self._message_type}:

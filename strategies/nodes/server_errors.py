@@ -25,7 +25,7 @@ _WARNING = (
 )
 
 
-def outlast_server_errors(grid: Grid, timeout: float | None) -> None:
+def retry_on_server_errors(grid: Grid, timeout: float | None) -> None:
     """Make a deployed grid retry requests that fail with HTTP 500.
 
     Each HTTP request is retried separately. Pulling replies takes several requests, and

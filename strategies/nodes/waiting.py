@@ -25,7 +25,7 @@ from fl_lowrank.flower.internals import (
     log,
 )
 
-from .lost_replies import LostReplies
+from .lost_replies import LostReplyDetector
 
 if TYPE_CHECKING:
     from fl_lowrank.flower.internals import NodeInfo, Run
@@ -60,12 +60,12 @@ def send_and_receive(
     iterable of Message
         The replies, with error replies for those that will not arrive.
     """
-    under_way = UnderWay(grid)
-    under_way.send(messages)
-    return under_way.receive(timeout)
+    in_flight = InFlightMessages(grid)
+    in_flight.send(messages)
+    return in_flight.receive(timeout)
 
 
-def tells_of_nobody(grid: Grid) -> bool:
+def needs_liveness_polling(grid: Grid) -> bool:
     """Return whether the grid is ``HttpGrid``, which may not report dead nodes."""
     while isinstance(grid, ForwardingGrid):
         grid = grid._grid
@@ -80,7 +80,7 @@ def await_delivery(grid: Grid, messages: Iterable[Message]) -> None:
     reply queued. In all later runs it then sends each reply only when its next message
     arrives.
     """
-    if not tells_of_nobody(grid):
+    if not needs_liveness_polling(grid):
         return
     nodes = {m.metadata.message_id: m.metadata.dst_node_id for m in messages}
     if nodes:
@@ -96,7 +96,7 @@ def await_delivery(grid: Grid, messages: Iterable[Message]) -> None:
         time.sleep(_POLL_SECONDS)
 
 
-class UnderWay:
+class InFlightMessages:
     """Sent messages that await their replies.
 
     Only the waiting loop of ``HttpGrid`` is replaced. Other grids keep their own loop,
@@ -110,7 +110,9 @@ class UnderWay:
 
     def __init__(self, grid: Grid) -> None:
         self._grid = grid
-        self._attendance = Attendance(grid) if tells_of_nobody(grid) else None
+        self._attendance = (
+            LivenessMonitor(grid) if needs_liveness_polling(grid) else None
+        )
         self._unsent: Iterable[Message] = ()
         self._waiting: dict[str, Message] = {}
         self._rejected: list[Message] = []
@@ -128,7 +130,7 @@ class UnderWay:
             if id_:
                 self._waiting[id_] = message
             else:  # Flower rejects messages to disconnected nodes
-                self._rejected.append(gone(message))
+                self._rejected.append(unavailable_reply(message))
 
     def receive(self, timeout: float | None = None) -> Iterable[Message]:
         """Wait for the replies to all sent messages, and forget the unanswered ones.
@@ -150,7 +152,7 @@ class UnderWay:
 
 
 def poll_replies(
-    grid: Grid, waiting: dict[str, Message], attendance: Attendance | None
+    grid: Grid, waiting: dict[str, Message], attendance: LivenessMonitor | None
 ) -> list[Message]:
     """Pull replies once, and remove their requests from ``waiting``.
 
@@ -159,13 +161,13 @@ def poll_replies(
     expired requests without an error reply.
     """
     # Checked before the pull, which then still finds replies that arrived in time.
-    absent = [] if attendance is None else attendance.absent(waiting)
+    absent = [] if attendance is None else attendance.find_unanswerable(waiting)
     now = getattr(grid, "unix_time", time.time)()  # test grids have their own clock
     replies = list(grid.pull_messages(list(waiting)))
     for reply in replies:
         waiting.pop(reply.metadata.reply_to_message_id, None)
     errors = {i: _timed_out(m) for i, m in waiting.items() if _expiry(m) <= now}
-    errors |= {id_: gone(waiting[id_]) for id_ in absent if id_ in waiting}
+    errors |= {id_: unavailable_reply(waiting[id_]) for id_ in absent if id_ in waiting}
     for id_ in errors:
         del waiting[id_]
     if errors and isinstance(grid, ForwardingGrid):
@@ -184,20 +186,20 @@ def _timed_out(request: Message) -> Message:
     return Message(Error(ErrorCode.MESSAGE_UNAVAILABLE, reason), reply_to=request)
 
 
-class Attendance:
+class LivenessMonitor:
     """Detects nodes that have disconnected, restarted or lost a pending reply."""
 
     def __init__(self, grid: Grid) -> None:
         self._grid = grid
-        self._lost = LostReplies(grid, partial(_has_mod, grid))
+        self._lost = LostReplyDetector(grid, partial(_has_mod, grid))
         self._started: dict[str, str | None] = {}  # node start time, by message
         self._missing: dict[str, float] = {}  # start of the grace period, by message
 
-    def absent(self, waiting: Mapping[str, Message]) -> list[str]:
+    def find_unanswerable(self, waiting: Mapping[str, Message]) -> list[str]:
         """Return the IDs of the messages that their nodes will no longer answer."""
         now = time.monotonic()
         listed = activation_times(self._grid)
-        for id_ in self._lost.among(waiting, now):
+        for id_ in self._lost.find_lost(waiting, now):
             self._missing.setdefault(id_, now)
         for id_, message in waiting.items():
             started = listed.get(message.metadata.dst_node_id)
@@ -214,7 +216,7 @@ def _has_mod(grid: Grid, node_id: int) -> bool:
     return isinstance(grid, ForwardingGrid) and grid.has_mod(node_id)
 
 
-def gone(request: Message) -> Message:
+def unavailable_reply(request: Message) -> Message:
     """Return the error reply for a request that its node will not answer."""
     reason = "The node has disconnected or restarted, or its reply was lost."
     return Message(Error(ErrorCode.NODE_UNAVAILABLE, reason), reply_to=request)

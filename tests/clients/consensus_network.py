@@ -17,7 +17,7 @@ from fl_lowrank.consensus import (
     Rows,
     client_memory,
 )
-from fl_lowrank.memory.client import Memory
+from fl_lowrank.memory.client import ClientState
 from fl_lowrank.rng import Rng
 from fl_lowrank.wire.requests import TRAIN, Reply, Request
 
@@ -44,7 +44,7 @@ class ConsensusNetwork:
         self.relay = Relay(flows, initial)
         self.codec = codec
         self.loss = loss
-        self.memories: list[Memory | None] = [None] * flows.topology.num_nodes
+        self.memories: list[ClientState | None] = [None] * flows.topology.num_nodes
         self.total = len(self.memories) * self.relay.rows.join(initial).double()
         self.away: set[int] = set()
         self.num_mixed = 0
@@ -84,7 +84,7 @@ class ConsensusNetwork:
                 found += client.flow
         return found - self.total
 
-    def model(self, memory: Memory) -> Tensor:
+    def model(self, memory: ClientState) -> Tensor:
         """The model in a memory, float64."""
         parts = []
         for name in self.relay.rows.mixed:
@@ -115,7 +115,9 @@ class ConsensusNetwork:
             RelayMessage.unpack(relay_message.pack()),
         )
         rows = Rows(relay_message.layout, request.exact)
-        memory = client_memory.receive(self.memories[i], request, relay_message, rows)
+        memory = client_memory.apply_request(
+            self.memories[i], request, relay_message, rows
+        )
         answer = Reply(
             request.fid, 0, request.ticket, 0, 1, 0.0, False, lossy=b"", exact=b""
         )
@@ -126,9 +128,11 @@ class ConsensusNetwork:
         moved = [after[n].double() - before[n].double() for n in rows.mixed]
         self.total += torch.cat([x.reshape(-1) for x in moved])
         memory = replace(
-            memory, tensors=client_memory.train(memory.tensors, before, after)
+            memory, tensors=client_memory.record_training(memory.tensors, before, after)
         )
-        memory, turn, lossy, exact = client_memory.speak(memory, request, rows)
+        memory, turn, lossy, exact = client_memory.encode_outgoing_message(
+            memory, request, rows
+        )
         self.memories[i] = memory
         return replace(
             answer,

@@ -8,7 +8,7 @@ import torch
 from flwr.app import Context, RecordDict
 
 from clients.storage import ContextHome, memory_format
-from fl_lowrank.memory.client import Memory
+from fl_lowrank.memory.client import ClientState
 from fl_lowrank.wire.requests import Reply
 
 FID = bytes(range(16))
@@ -20,7 +20,7 @@ def numbers(*shape: int, seed: int = 0) -> torch.Tensor:
     return torch.randn(*shape, generator=torch.Generator().manual_seed(seed))
 
 
-FULL = Memory(
+FULL = ClientState(
     fid=FID,
     feedback="ef",
     epoch=2**64 - 1,
@@ -42,19 +42,19 @@ FULL = Memory(
 )
 
 
-def to_bytes(memory: Memory | None) -> bytes:
+def to_bytes(memory: ClientState | None) -> bytes:
     """Give a memory as it stands in a file."""
     assert memory is not None
-    return b"".join(memory_format.to_parts(memory))
+    return b"".join(memory_format.serialize_state(memory))
 
 
-def from_bytes(data: bytes) -> Memory:
+def from_bytes(data: bytes) -> ClientState:
     """Read a memory as if from a file."""
     file = BytesIO(data)
-    return memory_format.read_body(memory_format.read_head(file), file)
+    return memory_format.read_body(memory_format.read_header(file), file)
 
 
-def save(where: Context, memory: Memory) -> None:
+def save(where: Context, memory: ClientState) -> None:
     with ContextHome().open(where, memory.fid) as slot:
         slot.save(memory)
 
@@ -64,7 +64,7 @@ def context(partition: object = None) -> Context:
     return Context(1, NODE, config, RecordDict(), {})
 
 
-def assert_same(a: Memory | None, b: Memory | None) -> None:
+def assert_same(a: ClientState | None, b: ClientState | None) -> None:
     assert a is not None
     assert b is not None
     assert (a.before is None) == (b.before is None)
@@ -81,7 +81,7 @@ def assert_same(a: Memory | None, b: Memory | None) -> None:
     assert a.pending == b.pending
 
 
-def assert_same_state(a: Memory | None, b: Memory | None) -> None:
+def assert_same_state(a: ClientState | None, b: ClientState | None) -> None:
     assert a is not None
     assert b is not None
     for field in (
@@ -96,6 +96,6 @@ def assert_same_state(a: Memory | None, b: Memory | None) -> None:
     assert (a.pending or (0,))[0] == (b.pending or (0,))[0]
 
 
-def is_pending(memory: Memory, reply: Reply) -> bool:
+def is_pending(memory: ClientState, reply: Reply) -> bool:
     """Whether a memory holds the turn of a reply as its last one."""
     return memory.pending is not None and memory.pending[0] == reply.turn

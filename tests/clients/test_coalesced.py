@@ -14,7 +14,7 @@ from fl_lowrank.flower.internals import Mod
 from fl_lowrank.testing import LoopbackGrid
 from fl_lowrank.wire.levels import NEWEST
 from fl_lowrank.wire.requests import REFUSAL_KEY, REQUEST_KEY
-from strategies.nodes.reads import Reads
+from strategies.nodes.reads import ClientCapabilities
 from strategies.nodes.registry import ClientRegistry
 
 
@@ -32,10 +32,10 @@ def app_with(*mods: Mod) -> ClientApp:
     return app
 
 
-def reads_of(app: ClientApp, key: str = REQUEST_KEY) -> Reads:
+def reads_of(app: ClientApp, key: str = REQUEST_KEY) -> ClientCapabilities:
     registry = ClientRegistry("test", key=key)
     (node,) = registry.refresh(LoopbackGrid(app, 1), bytes(16), 1.0)
-    return registry.reads(node)
+    return registry.capabilities(node)
 
 
 def reads_coalesced(app: ClientApp, key: str = REQUEST_KEY) -> bool:
@@ -52,7 +52,7 @@ def test_clients_whose_first_mod_is_ours_read_them() -> None:
 
 def test_a_mod_before_ours_makes_no_older_client() -> None:
     reads = reads_of(app_with(message_size_mod, CompressionMod()))
-    assert reads.level == NEWEST
+    assert reads.protocol_version == NEWEST
 
 
 def test_a_mod_of_one_function_does_not_speak_for_the_others() -> None:

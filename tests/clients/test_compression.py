@@ -25,7 +25,7 @@ from clients import CompressionMod, request_mod
 from clients.storage import client_key, default
 from fl_lowrank import ModelCodec
 from fl_lowrank.flower.internals import ErrorCode
-from fl_lowrank.memory.client import closed
+from fl_lowrank.memory.client import pack_pending
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.rng import Rng
 from fl_lowrank.testing.transport import acting_as_client, become_server, set_metadata
@@ -215,13 +215,13 @@ def test_requests_that_cannot_be_served_change_nothing(
 ) -> None:
     client = Client()
     client.serve(ticket=(1, 5))
-    before = to_bytes(default.load(client.context))
+    before = to_bytes(default.load_from_context(client.context))
     answer = client.serve(**changes)
     assert answer.has_error()
     assert answer.error.code == ErrorCode.MOD_FAILED_PRECONDITION
     assert re.search(reason, answer.error.reason)
     assert answer.error.reason.startswith("CompressionMod: ")
-    assert to_bytes(default.load(client.context)) == before
+    assert to_bytes(default.load_from_context(client.context)) == before
     assert len(client.saw) == 1  # an hour of training is not begun in vain
 
 
@@ -242,7 +242,7 @@ def test_a_request_of_another_kind_of_value_is_an_error() -> None:
 def test_memory_is_saved_before_the_reply_leaves() -> None:
     client = Client()
     reply = reply_in(client.serve(codec="*: topk(k=4)"))
-    memory = default.load(client.context)
+    memory = default.load_from_context(client.context)
     assert memory is not None
     assert is_pending(memory, reply)
     left = 10 * STEP / 0.5
@@ -254,14 +254,14 @@ def test_an_update_that_an_earlier_release_had_under_way_leaves_its_error() -> N
     """It stored the whole update, beside the payload that the server may have added."""
     client = Client()
     turn = reply_in(client.serve(codec="*: topk(k=4)")).turn
-    memory = default.load(client.context)
+    memory = default.load_from_context(client.context)
     assert memory is not None
     whole, layout = {"w": torch.from_numpy(10 * STEP / 0.5)}, layout_of(memory.tensors)
     payload, _ = ModelCodec("topk(k=4)").encode(whole, {}, Rng(0))
-    pending = turn, closed(layout, payload)
+    pending = turn, pack_pending(layout, payload)
     save(client.context, replace(memory, tensors=whole, pending=pending))
     client.serve(purpose=EVALUATE, ticket=(1, 2), applied=turn)
-    found = default.load(client.context)
+    found = default.load_from_context(client.context)
     assert found is not None
     torch.testing.assert_close(found.tensors, memory.tensors)
 
@@ -270,16 +270,18 @@ def test_what_was_applied_leaves_an_error_which_outlives_a_lost_update() -> None
     client, codec = Client(), "*: topk(k=4)"
     client.serve(codec=codec)
     client.serve(purpose=EVALUATE, ticket=(1, 2), applied=0)
-    assert default.load(client.context).tensors == {}  # as before the lost one
+    assert (
+        default.load_from_context(client.context).tensors == {}
+    )  # as before the lost one
     turn = reply_in(client.serve(codec=codec, ticket=(1, 3))).turn
     client.serve(purpose=EVALUATE, ticket=(1, 4), applied=turn)
-    rest = default.load(client.context).tensors["w"]
+    rest = default.load_from_context(client.context).tensors["w"]
     update = torch.from_numpy(10 * STEP / 0.5)
     assert torch.count_nonzero(rest) == 60
     torch.testing.assert_close(rest[:60], update[:60])
     client.serve(codec=codec, ticket=(1, 5), applied=turn)
     client.serve(purpose=EVALUATE, ticket=(1, 6), applied=turn)
-    assert torch.equal(default.load(client.context).tensors["w"], rest)
+    assert torch.equal(default.load_from_context(client.context).tensors["w"], rest)
 
 
 def test_evaluation_is_not_compressed() -> None:

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from clients import CompressionMod
-from clients.device_codec import DeviceCodec, check_gpu, is_quicker_on_gpu
+from clients.device_codec import DeviceCodec, check_gpu, is_faster_on_gpu
 from fl_lowrank import Marginals, ModelCodec, received
 from fl_lowrank.errors import SettingError
 from fl_lowrank.model.codec import layout_of
@@ -28,11 +28,11 @@ def layers(count: int, numel: int) -> dict[str, torch.Tensor]:
 
 def test_large_updates_are_quicker_on_a_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch, "get_num_threads", lambda: 1)
-    assert is_quicker_on_gpu(layers(62, 180_000))  # as ResNet-18
-    assert not is_quicker_on_gpu(layers(10, 6_000))  # as LeNet
-    assert not is_quicker_on_gpu(layers(300, 100))
+    assert is_faster_on_gpu(layers(62, 180_000))  # as ResNet-18
+    assert not is_faster_on_gpu(layers(10, 6_000))  # as LeNet
+    assert not is_faster_on_gpu(layers(300, 100))
     monkeypatch.setattr(torch, "get_num_threads", lambda: 64)
-    assert not is_quicker_on_gpu(layers(62, 180_000))
+    assert not is_faster_on_gpu(layers(62, 180_000))
 
 
 def test_devices_are_checked() -> None:
@@ -102,9 +102,9 @@ def test_payloads_encoded_on_a_gpu_are_on_the_cpu(
     found = DeviceCodec(codec, "auto").encode(update, {}, Rng(1))
     expected = DeviceCodec(codec, "cpu").encode(update, {}, Rng(1))
     assert found == expected
-    assert found.loss(update) == expected.loss(update)
-    for name, x in expected.received(layout_of(update)).items():
-        assert torch.equal(found.received(layout_of(update))[name], x)
+    assert found.measure_distortion(update) == expected.measure_distortion(update)
+    for name, x in expected.reconstruct(layout_of(update)).items():
+        assert torch.equal(found.reconstruct(layout_of(update))[name], x)
 
 
 @pytest.mark.sampled

@@ -14,7 +14,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
 from clients import FileHome
 from clients.storage import default
 from fl_lowrank.downlink.message import MAX_LINKS, Broadcast, Link
-from fl_lowrank.downlink.shared_model import fingerprint, moved
+from fl_lowrank.downlink.shared_model import apply_delta, fingerprint
 from fl_lowrank.envelope import sealed
 from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.rng import Rng
@@ -43,7 +43,7 @@ def payload(seed: int, numel: int = 64) -> bytes:
 
 
 MOVE, STEP = payload(1), payload(2)
-SECOND = moved(FIRST, MOVE, LAYOUT)
+SECOND = apply_delta(FIRST, MOVE, LAYOUT)
 LINK = Link(fingerprint(FIRST), MOVE)
 CHAIN = Broadcast(fingerprint(SECOND), 256, links=(LINK,), rest=STEP, exact=NO_EXACT)
 
@@ -80,14 +80,14 @@ class Following(Client):
         return self.answer(made)
 
     def start(self, **changes: object) -> Message:
-        whole = Broadcast(fingerprint(FIRST), 256, is_whole=True)
+        whole = Broadcast(fingerprint(FIRST), 256, is_uncompressed=True)
         return self.send(whole.pack(), {"w": Array(BEFORE)}, **changes)
 
     def kept(self) -> bytes:
         return b"".join(
             to_bytes(memory)
             for key in (default.STATE_KEY, default.REFERENCE_KEY)
-            if (memory := default.load(self.context, key)) is not None
+            if (memory := default.load_from_context(self.context, key)) is not None
         )
 
 
@@ -95,14 +95,14 @@ def test_the_update_is_relative_to_the_reconstructed_model() -> None:
     client = Following()
     assert not client.start().has_error()
     reply = reply_in(client.send(CHAIN.pack()))
-    given = moved(SECOND, STEP, LAYOUT)["w"].numpy()
+    given = apply_delta(SECOND, STEP, LAYOUT)["w"].numpy()
     assert client.given[0].tobytes() == BEFORE.tobytes()
     assert client.given[1].tobytes() == given.tobytes()
     # The app answers with BEFORE + STEP, wherever it was sent.
     update = ModelCodec.decode(reply.lossy, LAYOUT)["w"].numpy()
     ended = client.given[1] + update / 20
     np.testing.assert_allclose(ended, BEFORE + STEP_OF_USER, atol=1e-4)
-    memory = default.load(client.context, default.REFERENCE_KEY)
+    memory = default.load_from_context(client.context, default.REFERENCE_KEY)
     assert memory is not None
     assert torch.equal(memory.tensors["w"], SECOND["w"])
     assert client.saw == [["arrays.w"]] * 2
@@ -113,7 +113,8 @@ def test_evaluation_follows_too() -> None:
     client.start(purpose=EVALUATE)
     client.send(CHAIN.pack(), purpose=EVALUATE)
     assert (
-        client.given[1].tobytes() == moved(SECOND, STEP, LAYOUT)["w"].numpy().tobytes()
+        client.given[1].tobytes()
+        == apply_delta(SECOND, STEP, LAYOUT)["w"].numpy().tobytes()
     )
 
 
@@ -169,7 +170,7 @@ def test_mutations_cost_an_error_reply() -> None:
     client, rng, data = Following(), random.Random(3), CHAIN.pack()
     client.start()
     num_refused = 0
-    before, wanted = client.kept(), moved(SECOND, STEP, LAYOUT)["w"].numpy()
+    before, wanted = client.kept(), apply_delta(SECOND, STEP, LAYOUT)["w"].numpy()
     for _ in range(500):
         changed = bytearray(data)
         for _ in range(rng.randrange(1, 4)):

@@ -30,12 +30,12 @@ from clients.storage import default
 from fl_lowrank import ModelCodec
 from fl_lowrank.errors import ProtocolError
 from fl_lowrank.flower.internals import ClientAppCallable
-from fl_lowrank.memory.client import Memory
+from fl_lowrank.memory.client import ClientState
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.testing import LoopbackGrid
 from fl_lowrank.testing.transport import acting_as_client, become_server, set_metadata
 from fl_lowrank.wire.requests import EVALUATE, REQUEST_KEY, TRAIN, Reply, Request
-from fl_lowrank.wire.ways import Way
+from fl_lowrank.wire.ways import ArrayEncoding
 from strategies import Compressed
 from tests.clients.memories import to_bytes
 from tests.strategies.federation import logged, partition_of, quadratic_app, train
@@ -127,8 +127,8 @@ class Client:
             return CompressionMod(gradient=function)(message, self.context, self.app)
 
     @property
-    def memory(self) -> Memory:
-        found = default.load(self.context)
+    def memory(self) -> ClientState:
+        found = default.load_from_context(self.context)
         assert found is not None
         return found
 
@@ -154,7 +154,7 @@ def test_an_array_that_travels_exactly_needs_no_weights() -> None:
     client = Pruning()
     uplink = "md_weighted_greedy(k=3, steps=9)"
     answer = client.serve(uplink, manifest=True, chooses=True)
-    assert reply_in(answer).manifest.ways == {"w": Way("exact")}
+    assert reply_in(answer).manifest.ways == {"w": ArrayEncoding("exact")}
     assert "w/weights" not in client.memory.state
 
 
@@ -243,7 +243,7 @@ def test_without_a_gradient_the_reply_says_what_to_add() -> None:
     assert "'w' is compressed with importance weights" in answer.error.reason
     assert "CompressionMod(gradient=fn)" in answer.error.reason
     assert client.trained == 0
-    assert default.load(client.context) is None
+    assert default.load_from_context(client.context) is None
     assert not client.serve("topk(k=3)").has_error()
     assert not client.serve(purpose=EVALUATE).has_error()
 

@@ -26,7 +26,7 @@ import simulations
 import strategies
 from tests.conversations.entered import ROUND, entered
 from tests.conversations.golden import COMMAND, write
-from tests.conversations.listening import listen, summary
+from tests.conversations.listening import record_transcript, summary
 from tests.conversations.trainings import TRAININGS
 
 HERE = Path(__file__).resolve().parent
@@ -90,7 +90,7 @@ def main() -> int:
         print(json.dumps({name: transcript_or_error(name) for name in names}))
     else:
         for name in names:
-            print(f"{name:22}{summary(listen(TRAININGS[name]))}", flush=True)
+            print(f"{name:22}{summary(record_transcript(TRAININGS[name]))}", flush=True)
     return 0
 
 
@@ -106,7 +106,7 @@ def show_functions(name: str) -> None:
 def transcript_or_error(name: str) -> list[str]:
     """Return the transcript of a run, or its error message."""
     try:
-        return listen(TRAININGS[name])
+        return record_transcript(TRAININGS[name])
     except Exception as error:
         return [f"{type(error).__name__}: {error}"]
 

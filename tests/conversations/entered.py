@@ -11,7 +11,7 @@ from types import FrameType
 from unittest.mock import patch
 
 from strategies import Compressed
-from tests.conversations.listening import listen
+from tests.conversations.listening import record_transcript
 from tests.conversations.trainings import Training
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -46,7 +46,7 @@ def entered(training: Training) -> dict[str, list[str]]:
         threading.setprofile(profile)
         sys.setprofile(profile)
         try:
-            listen(training)
+            record_transcript(training)
         finally:
             sys.setprofile(None)
             threading.setprofile(None)

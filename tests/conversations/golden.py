@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from tests.conversations.listening import listen, summary
+from tests.conversations.listening import record_transcript, summary
 from tests.conversations.trainings import ROUNDED, TRAININGS
 
 PATH = Path(__file__).with_name("golden.json")
@@ -19,5 +19,5 @@ def read() -> dict[str, str]:
 
 
 def write() -> None:
-    found = {name: summary(listen(TRAININGS[name])) for name in NAMES}
+    found = {name: summary(record_transcript(TRAININGS[name])) for name in NAMES}
     PATH.write_text(json.dumps(found, indent=1) + "\n", "utf-8", newline="\n")

@@ -76,7 +76,7 @@ class World:
             yield
 
 
-def listen(training: Training) -> list[str]:
+def record_transcript(training: Training) -> list[str]:
     """Return one line for each delivered message, and one for the result."""
     lines = []
     world = World()

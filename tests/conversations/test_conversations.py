@@ -6,14 +6,14 @@ import pytest
 
 from tests.conversations.__main__ import first_difference
 from tests.conversations.golden import COMMAND, NAMES, read
-from tests.conversations.listening import listen, summary
+from tests.conversations.listening import record_transcript, summary
 from tests.conversations.trainings import TRAININGS
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", NAMES)
 def test_messages_match_the_golden_hashes(name: str) -> None:
-    assert summary(listen(TRAININGS[name])) == read().get(name), (
+    assert summary(record_transcript(TRAININGS[name])) == read().get(name), (
         f"the messages of the run {name!r} have changed. "
         f"`{COMMAND} --against COMMIT {name}` shows the first difference. If it is "
         f"intended, `{COMMAND} --write` updates the hashes"

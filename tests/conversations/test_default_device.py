@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from tests.conversations.golden import read
-from tests.conversations.listening import listen, summary
+from tests.conversations.listening import record_transcript, summary
 from tests.conversations.trainings import TRAININGS
 
 
@@ -26,4 +26,4 @@ def _chosen() -> Iterator[None]:
 @pytest.mark.usefixtures("_chosen")
 @pytest.mark.parametrize("name", read())
 def test_no_message_depends_on_defaults(name: str) -> None:
-    assert summary(listen(TRAININGS[name])) == read()[name]
+    assert summary(record_transcript(TRAININGS[name])) == read()[name]

@@ -36,17 +36,17 @@ class WatchedMod(CompressionMod):
         _wait_at("trained")
         return reply
 
-    def _answer(
+    def _handle_request(
         self, message: Message, context: Context, call_next: ClientAppCallable
     ) -> Message:
         if message.metadata.message_type == MessageType.QUERY:
-            return super()._answer(message, context, call_next)
+            return super()._handle_request(message, context, call_next)
         config = next(iter(message.content.config_records.values()))
         data = config[REQUEST_KEY]
         assert isinstance(data, bytes)
         request = Request.unpack(data)
         round_ = config.get("server-round", 0)
-        reply = super()._answer(message, context, call_next)
+        reply = super()._handle_request(message, context, call_next)
         if request.purpose == TRAIN and not reply.has_error():
             (array,) = reply.content.array_records["arrays"].values()
             ticket = "-".join(f"{number:020}" for number in request.ticket)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from fl_lowrank.parallel import in_threads
+from fl_lowrank.parallel import map_in_threads
 
 
 def test_results_come_in_order_and_cores_are_shared() -> None:
@@ -15,13 +15,13 @@ def test_results_come_in_order_and_cores_are_shared() -> None:
     before = torch.get_num_threads()
     torch.set_num_threads(4)
     try:
-        found = list(in_threads(work, range(50), 8))
+        found = list(map_in_threads(work, range(50), 8))
         assert found == [(i, 1) for i in range(50)]
         large = 2**27  # of which two may wait
-        found = list(in_threads(work, range(5), large))
+        found = list(map_in_threads(work, range(5), large))
         assert found == [(i, 2) for i in range(5)]
         with pytest.raises(ZeroDivisionError):
-            list(in_threads(lambda i: 1 // i, [1, 0, 2], 8))
+            list(map_in_threads(lambda i: 1 // i, [1, 0, 2], 8))
         assert torch.get_num_threads() == 4
     finally:
         torch.set_num_threads(before)

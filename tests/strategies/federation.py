@@ -25,7 +25,7 @@ from clients import CompressionMod
 from fl_lowrank.flower.internals import ClientAppCallable, Mod
 from fl_lowrank.testing import LoopbackGrid
 from strategies import Compressed
-from strategies.links.exchange import Exchange
+from strategies.links.exchange import RunState
 
 NUM_NODES = 4
 DIM = 30
@@ -204,7 +204,7 @@ def train(
     )
 
 
-def exchange_of(strategy: Compressed) -> Exchange:
+def exchange_of(strategy: Compressed) -> RunState:
     """What the server knows of its clients, which no app has to look at."""
     assert strategy._current_run is not None
     return strategy._current_run.exchange

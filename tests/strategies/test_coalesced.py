@@ -14,7 +14,7 @@ from fl_lowrank.flower.coalescing import KEY, coalesce
 from fl_lowrank.testing import LoopbackGrid
 from strategies import Compressed
 from tests.conversations.golden import read
-from tests.conversations.listening import listen, summary
+from tests.conversations.listening import record_transcript, summary
 from tests.conversations.trainings import TRAININGS
 from tests.strategies.decentralised import federation as decentralised
 from tests.strategies.federation import (
@@ -45,7 +45,7 @@ def coalescing(monkeypatch: pytest.MonkeyPatch) -> Mock:
 )
 def test_what_is_said_is_the_same(name: str, coalescing: Mock) -> None:
     """Every record of every message, and the model in the end."""
-    assert summary(listen(TRAININGS[name])) == read()[name]
+    assert summary(record_transcript(TRAININGS[name])) == read()[name]
     assert coalescing.called == (name != "none")
 
 

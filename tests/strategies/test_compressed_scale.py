@@ -15,7 +15,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 from torch import Tensor
 
-from fl_lowrank.memory.server import Memories
+from fl_lowrank.memory.server import ServerFeedbackState
 from fl_lowrank.testing import LoopbackGrid
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
 from strategies import Compressed
@@ -228,16 +228,16 @@ def test_ef21_with_sampled_clients_is_stable(monkeypatch: pytest.MonkeyPatch) ->
     assert max(distances) < 1.3
     assert max(distances[-10:]) < 0.03
 
-    with_factor = Memories.estimate
+    with_factor = ServerFeedbackState.estimate_mean_update
 
-    def without_factor(memories: Memories, name: str) -> Iterator[Tensor]:
+    def without_factor(memories: ServerFeedbackState, name: str) -> Iterator[Tensor]:
         changed = {s.client: s.weight for s in memories.staged}
         known = {c: m.num_examples for c, m in memories.clients.items() if m.applied}
         participation = sum(changed.values()) / sum((known | changed).values())
         for part in with_factor(memories, name):
             yield part / participation
 
-    monkeypatch.setattr(Memories, "estimate", without_factor)
+    monkeypatch.setattr(ServerFeedbackState, "estimate_mean_update", without_factor)
     swinging = sampled_distances()
     assert max(swinging) > max(distances)
     assert np.mean(swinging[-10:]) > 2.0 * np.mean(distances[-10:])

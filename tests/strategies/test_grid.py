@@ -214,8 +214,8 @@ def test_constants_do_not_hide_which_replies_were_used(
     np.testing.assert_allclose(found["w"].numpy(), expected, rtol=1e-4, atol=1e-6)
 
 
-def memories(grid: LoopbackGrid) -> list[memory_format.Memory]:
-    return [default.load(grid.contexts[node]) for node in grid.node_ids]
+def memories(grid: LoopbackGrid) -> list[memory_format.ClientState]:
+    return [default.load_from_context(grid.contexts[node]) for node in grid.node_ids]
 
 
 def test_client_vector_files_are_scanned_once_per_round(

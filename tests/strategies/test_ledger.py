@@ -21,7 +21,7 @@ from fl_lowrank.flower.internals import (
 from fl_lowrank.flower.serialization import pack, unpack
 from fl_lowrank.testing import Fault, LoopbackGrid, RandomFaults, ScriptedFaults
 from strategies import Compressed, Ledger
-from strategies.ledger import Addressee, Entry, for_log
+from strategies.ledger import Entry, MessageContext, select_logged_metrics
 from tests.strategies.federation import (
     DIM,
     NUM_NODES,
@@ -173,7 +173,7 @@ def test_sums_by_round_direction_and_purpose() -> None:
 def test_the_round_log_shows_only_the_main_metrics() -> None:
     ledger = Ledger(moments={1: {"up": 1, "up_dense": 2, "down": 3, "down_dense": 4}})
     metrics = MetricRecord({"loss": 0.5} | ledger.round(1))
-    assert set(for_log(metrics)) == {"loss", "bytes_up", "bytes_up_dense"}
+    assert set(select_logged_metrics(metrics)) == {"loss", "bytes_up", "bytes_up_dense"}
 
 
 def test_arrays_that_a_client_adds_count_uncompressed_too() -> None:
@@ -250,6 +250,6 @@ def test_many_replies_are_corrected_in_little_time() -> None:
     ledger = Ledger([Entry(1, client, "up", "train", 40, 4000) for client in clients])
     begin = time.process_time()
     for client in clients:
-        ledger.correct(Addressee(client, 1, "train"), 5000)
+        ledger.correct(MessageContext(client, 1, "train"), 5000)
     assert time.process_time() - begin < 1.0
     assert ledger.round(1)["bytes_up_dense"] == 5000 * len(clients)

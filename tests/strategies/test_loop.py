@@ -10,7 +10,7 @@ from flwr.serverapp.strategy import FedAvg, Result
 
 from fl_lowrank.flower.serialization import pack, unpack
 from fl_lowrank.testing import LoopbackGrid
-from strategies.loop import Plan, ShouldStop, TrainingProgress, run_rounds
+from strategies.loop import RunArguments, ShouldStop, TrainingProgress, run_rounds
 from tests.strategies.federation import NUM_NODES, initial_arrays, quadratic_app
 
 
@@ -24,7 +24,7 @@ def run(num_rounds: int, should_stop: ShouldStop | None = None) -> tuple[Result,
 
     random.seed(0)  # which FedAvg puts the nodes in order by
     grid = LoopbackGrid(quadratic_app([]), NUM_NODES)
-    plan = Plan(
+    plan = RunArguments(
         grid, num_rounds, 60.0, ConfigRecord(), ConfigRecord(), None, should_stop
     )
     return run_rounds(FedAvg(), plan, TrainingProgress(initial_arrays()), save), saved
@@ -64,9 +64,11 @@ def test_metrics_of_all_rounds_survive_a_restart() -> None:
         record = MetricRecord({"loss": 0.1 * number, "counts": [1, number]})
         result.train_metrics_clientapp[number] = record
     progress = TrainingProgress(ArrayRecord(), 1, result)
-    progress.plain()
+    progress.state_dict()
     result.evaluate_metrics_serverapp[2] = MetricRecord({"loss": float("inf")})
-    again = TrainingProgress.resumed(unpack(b"".join(pack(progress.plain()))))
+    again = TrainingProgress.from_state_dict(
+        unpack(b"".join(pack(progress.state_dict())))
+    )
     for table in ("train_metrics_clientapp", "evaluate_metrics_serverapp"):
         assert getattr(again.result, table) == getattr(result, table)
 
@@ -74,5 +76,5 @@ def test_metrics_of_all_rounds_survive_a_restart() -> None:
 def test_metrics_in_checkpoints_of_earlier_releases_are_read() -> None:
     rows = [[3, MetricRecord({"loss": 0.5})]]
     plain = {"arrays": ArrayRecord(), "round": 3, "aggregated": False}
-    progress = TrainingProgress.resumed(plain | {"metrics": [rows, [], []]})
+    progress = TrainingProgress.from_state_dict(plain | {"metrics": [rows, [], []]})
     assert progress.result.train_metrics_clientapp == dict(rows)

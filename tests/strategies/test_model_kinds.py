@@ -56,7 +56,9 @@ def test_a_step_of_zero_moves_nothing_and_loses_nothing() -> None:
     remembered = []
 
     def note(server_round: int, arrays: ArrayRecord) -> None:
-        found = [default.load(grid.contexts[node]) for node in grid.node_ids]
+        found = [
+            default.load_from_context(grid.contexts[node]) for node in grid.node_ids
+        ]
         remembered.append([m.tensors["w"].numpy() for m in found if m is not None])
 
     strategy = Compressed(Annealed(), "*: topk(fraction=0.1)")
@@ -252,7 +254,7 @@ def test_a_bias_that_happens_to_be_positive_loses_no_error() -> None:
     inner = FedAvg(fraction_evaluate=0.0, min_available_nodes=1, min_train_nodes=1)
     strategy = Compressed(inner, "*: topk(k=1)")
     result = train(strategy, grid=grid, arrays=arrays, num_rounds=7)
-    memory = default.load(grid.contexts[grid.node_ids[0]])
+    memory = default.load_from_context(grid.contexts[grid.node_ids[0]])
     assert memory is not None
     left = memory.tensors["bias"].numpy() * LR  # in units of the step
     found = result.arrays["bias"].numpy() - 1.0 + left

@@ -255,11 +255,11 @@ def test_what_is_lost_of_moments_arrives_later(tmp_path: Path) -> None:
 def test_trainings_that_began_with_error_feedback_go_on_with_it() -> None:
     """Releases up to 0.3 named no feedback in their checkpoints."""
     means = MomentAverage("Compressed", COMPACT, None, 0)
-    state = means.plain()
-    means.resume(state)
+    state = means.state_dict()
+    means.load_state_dict(state)
     assert means.memories.feedback == Plain()
     del state["feedback"]
-    means.resume(state)
+    means.load_state_dict(state)
     assert means.memories.feedback == EF()
 
 

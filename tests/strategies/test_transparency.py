@@ -25,7 +25,7 @@ from clients import CompressionMod
 from fl_lowrank.flower.internals import ClientAppCallable, Mod
 from fl_lowrank.testing import LoopbackGrid
 from strategies import Compressed, CompressedGrid
-from strategies.aggregation.restored import RestoredOnRead
+from strategies.aggregation.restored import LazyArrayRecord
 from tests.strategies.federation import (
     DIM,
     NUM_NODES,
@@ -360,7 +360,7 @@ LOOKS = {
 @pytest.mark.parametrize("name", LOOKS)
 def test_a_record_that_is_made_when_it_is_read_is_as_any_other(name: str) -> None:
     whole = record_of(w=np.arange(DIM, dtype=np.float32), b=np.ones(3, np.float32))
-    found = LOOKS[name](RestoredOnRead(lambda: whole))
+    found = LOOKS[name](LazyArrayRecord(lambda: whole))
     assert found == whole
     assert list(found) == ["w", "b"]
     found["w"] = whole["b"]

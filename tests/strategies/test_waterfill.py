@@ -19,7 +19,7 @@ from flwr.serverapp.strategy import FedAvg
 import fl_lowrank as fll
 from clients import CompressionMod
 from fl_lowrank.flower.internals import Mod
-from fl_lowrank.model.common_step import CommonStep
+from fl_lowrank.model.common_step import StepController
 from fl_lowrank.older.absolute_step import AbsoluteStep
 from fl_lowrank.testing import LoopbackGrid
 from strategies import Compressed, CompressedGrid
@@ -224,12 +224,14 @@ def test_a_checkpoint_holds_the_step(tmp_path: Path) -> None:
     assert distance(resumed, whole) == 0.0
 
 
-@pytest.mark.parametrize(("kind", "heads"), [(AbsoluteStep, 1), (CommonStep, 0)])
+@pytest.mark.parametrize(("kind", "heads"), [(AbsoluteStep, 1), (StepController, 0)])
 def test_a_step_of_the_release_before_does_not_count_envelopes(
     kind: type[AbsoluteStep], heads: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shares = []
-    monkeypatch.setattr(kind, "hear", lambda self, *heard: shares.append(heard[2]))
+    monkeypatch.setattr(
+        kind, "record_reply", lambda self, *heard: shares.append(heard[2])
+    )
     strategy = Compressed(inner(), "waterfill(ratio=0.025)")
 
     def begin(round_: int, _: ArrayRecord) -> None:

@@ -15,10 +15,15 @@ import torch
 from torch import Tensor
 
 from ...numerics.entries import largest_magnitude, powers_of_two, working_dtype
-from ...numerics.partial_sums import Addend, Dense, Factors, Patched, Sparse
+from ...numerics.partial_sums import Addend, Dense, Factors, LowRankPlusSparse, Sparse
 from ...numerics.products import exact_product
 from ...types import Coding, Kind, Payload
-from ..common import fault, finish, need, settled
+from ..common import (
+    cast_and_clip,
+    cast_and_reshape,
+    invalid_payload_error,
+    require_valid,
+)
 from ..quantization.sparse_dithering import LEVELS
 
 JOINT = Kind(
@@ -49,7 +54,7 @@ def decode(payload: Payload) -> Tensor:
     for begin, factors in found.matrices:
         matrix = exact_product(factors.left, factors.right.T, work)
         flat[begin : begin + matrix.numel()] = matrix.view(-1)
-    return finish(payload, flat)
+    return cast_and_reshape(payload, flat)
 
 
 def is_empty(payload: Payload) -> bool:
@@ -73,17 +78,17 @@ def addend(payload: Payload) -> Addend:
     return found
 
 
-def _read_parts(payload: Payload) -> tuple[Patched, float]:
+def _read_parts(payload: Payload) -> tuple[LowRankPlusSparse, float]:
     """Parse the payload; also return a bound on the magnitudes in its matrices."""
     units, factors = _read_units(payload), payload.fields["factors"].value
     if not isinstance(factors, Payload) or factors.kind != LEVELS:
-        raise fault(payload, "the factors are not quantized levels")
+        raise invalid_payload_error(payload, "the factors are not quantized levels")
     scales = [*factors.tensor("scale").tolist(), *payload.tensor("scale").tolist()]
-    need(len(scales) == 2, payload, f"{len(scales)} scales")
+    require_valid(len(scales) == 2, payload, f"{len(scales)} scales")
     levels = factors.tensor("levels").to(torch.float64)
     matrices, most = _read_matrices(payload, levels, scales[0], units)
     indices, count = payload.tensor("indices").cpu(), payload.count("levels")
-    need(indices.numel() == count, payload, f"{count} levels of entries")
+    require_valid(indices.numel() == count, payload, f"{count} levels of entries")
     work = working_dtype(payload.dtype)
     values = payload.mapped("levels", lambda k: k.to(work).mul_(scales[1]))
     if matrices:
@@ -93,15 +98,15 @@ def _read_parts(payload: Payload) -> tuple[Patched, float]:
         begins = torch.tensor([begin for begin, _ in matrices]) - ends + sizes
         ends = torch.cat([torch.zeros_like(ends[:1]), ends])
         indices = indices + ends[torch.searchsorted(begins, indices, right=True)]
-    need(
+    require_valid(
         not count or int(indices[-1]) < payload.numel,
         payload,
         "entry indices out of range",
     )
     if units is not None:
         values *= units.at(indices).to(values)
-    entries = Sparse(settled(payload, values), indices.to(values.device))
-    return Patched(tuple(matrices), entries), most
+    entries = Sparse(cast_and_clip(payload, values), indices.to(values.device))
+    return LowRankPlusSparse(tuple(matrices), entries), most
 
 
 def _read_matrices(
@@ -109,7 +114,7 @@ def _read_matrices(
 ) -> tuple[list[tuple[int, Factors]], float]:
     """Return the offset and factors of each matrix, and a bound on their entries."""
     numbers = payload.tensor("matrices")
-    need(
+    require_valid(
         numbers.numel() % _MATRIX_HEADER_LENGTH == 0,
         payload,
         f"{numbers.numel()} header values",
@@ -119,11 +124,15 @@ def _read_matrices(
         begins.append(end + gap)
         end += gap + m * n
         fits = min(gap, m - 1, n - 1, rank - 1) >= 0 and rank * (m + n) < m * n
-        need(fits and end <= payload.numel, payload, f"rank {rank} of {m} x {n}")
+        require_valid(
+            fits and end <= payload.numel, payload, f"rank {rank} of {m} x {n}"
+        )
         sides.append((m, n, rank))
     sizes = [rank * max(m, n) for m, n, rank in sides]
     sizes += [rank * min(m, n) for m, n, rank in sides]
-    need(sum(sizes) == levels.numel(), payload, f"{levels.numel()} levels of factors")
+    require_valid(
+        sum(sizes) == levels.numel(), payload, f"{levels.numel()} levels of factors"
+    )
     if not sides:
         return [], 0.0
     own = [scale] * len(sides)
@@ -158,10 +167,12 @@ def _read_units(payload: Payload) -> _Units | None:
     numbers = payload.tensor("units")
     if not numbers.numel():
         return None
-    need(numbers.numel() % 2 == 0, payload, f"{numbers.numel()} values for units")
+    require_valid(
+        numbers.numel() % 2 == 0, payload, f"{numbers.numel()} values for units"
+    )
     sizes, units = numbers.view(-1, 2).T
     whole = int(sizes.min()) >= 0 and sum(sizes.tolist()) == payload.numel
-    need(
+    require_valid(
         whole and int(units.abs().max()) <= MAX_UNIT_EXPONENT,
         payload,
         "invalid segment units",

@@ -22,11 +22,11 @@ import torch
 from torch import Tensor
 
 from ...numerics.entries import (
-    integers_up_to,
     kth_largest,
     largest_magnitude,
-    places_of,
-    reaching,
+    narrowest_int_dtype,
+    select_by_magnitude,
+    true_indices,
     working_dtype,
 )
 from ...numerics.partial_sums import add_all
@@ -37,15 +37,15 @@ from ..common import addend
 from ..quantization.sparse_dithering import LEVELS
 from .joint_payload import JOINT
 from .matrix_components import (
-    ALONE,
-    REST_NEAR,
+    MAX_BATCHED_ENTRIES,
+    RESIDUAL_THRESHOLD,
     Floats,
+    MatrixFactors,
     Piece,
-    Sent,
     WideMatrix,
-    costs_of_entries,
-    matrices_of,
-    most_components,
+    batch_matrices,
+    estimate_entrywise_cost,
+    max_useful_rank,
     sample_of,
 )
 
@@ -114,12 +114,12 @@ class JointQuantizer:
         self._pieces = [Piece(*piece) for piece in zip(begins, parts, strict=False)]
         # Skip the factorization if singular values could overflow the dtype.
         most = torch.finfo(top.dtype).max / (4.0 * math.sqrt(self._count or 1))
-        self._matrices = matrices_of(
+        self._matrices = batch_matrices(
             [x for x in self._pieces if x.entries.dim() > 1 and 0.0 < self.peak < most]
         )
 
     @property
-    def steps(self) -> tuple[float, float]:
+    def step_range(self) -> tuple[float, float]:
         """The finest useful step, and the coarsest at which anything can be sent.
 
         The factors of a matrix may be larger than its entries, but are no more precise.
@@ -131,8 +131,8 @@ class JointQuantizer:
         return max(finest, smallest), min(coarsest, sys.float_info.max)
 
     def _internal_step(self, step: float) -> float:
-        """Clamp a step to `steps`, and convert it to the scale of the pieces."""
-        finest, coarsest = self.steps
+        """Clamp a step to `step_range`, and convert it to the scale of the pieces."""
+        finest, coarsest = self.step_range
         return min(max(step, finest), coarsest) / self._unit if self.peak > 0.0 else 1.0
 
     @cached_property
@@ -142,7 +142,7 @@ class JointQuantizer:
         norm = float(torch.linalg.vector_norm(torch.stack(norms)))
         return norm / math.sqrt(self._count or 1) * self._unit
 
-    def error(self, payload: Payload) -> float:
+    def nmse_of(self, payload: Payload) -> float:
         """Return the normalized squared error (NMSE) of a payload for these tensors."""
         factor = 1.0 / self._unit
         if math.isinf(factor):  # the tensors are subnormal
@@ -167,8 +167,8 @@ class JointQuantizer:
             For each segment of the vector, its size and the exponent of its unit.
         room : float, optional
             Target message size in bytes, to be filled with residual entries if a matrix
-            has a residual. By default, residual entries of at least `REST_NEAR` steps
-            are sent.
+            has a residual. By default, residual entries of at least
+            `RESIDUAL_THRESHOLD` steps are sent.
         """
         step = self._internal_step(step)
         sent = [x for matrices in self._matrices for x in matrices.factors(step)]
@@ -178,9 +178,9 @@ class JointQuantizer:
         scale = _least_squares_gain(exact, rounded) * step
         rows = torch.cat([*(x.long.reshape(-1) for x in sent), rounded])
         levels = _level_fields(rows, scale * self._unit)
-        near = REST_NEAR if room is None else _MIN_RESIDUAL_THRESHOLD
+        near = RESIDUAL_THRESHOLD if room is None else _MIN_RESIDUAL_THRESHOLD
         places, entries = self._select_entries(sent, scale, step, near)
-        if not any(x.source.leaves_rest for x in sent):
+        if not any(x.source.sends_residual for x in sent):
             return self._build_payload(units, step, sent, levels, places, entries)
         first = self._build_payload(units, step, sent, levels, places[:0], self._empty)
         residual_payload = partial(
@@ -202,7 +202,7 @@ class JointQuantizer:
         self,
         units: Sequence[int],
         step: float,
-        sent: Sequence[Sent],
+        sent: Sequence[MatrixFactors],
         factors: dict[str, Field],
         places: Tensor,
         entries: Tensor,
@@ -227,7 +227,11 @@ class JointQuantizer:
         return Payload(JOINT, self._shape, self._dtype, fields)
 
     def _select_entries(
-        self, sent: Sequence[Sent], scale: float, step: float, residual_threshold: float
+        self,
+        sent: Sequence[MatrixFactors],
+        scale: float,
+        step: float,
+        residual_threshold: float,
     ) -> tuple[Tensor, Tensor]:
         """Select the entries to send outside the matrices, and from their residuals.
 
@@ -238,13 +242,13 @@ class JointQuantizer:
         for begin, piece, near in self._sparse_segments(
             sent, scale, residual_threshold
         ):
-            places, found = reaching(piece, piece.new_tensor(near * step))
+            places, found = select_by_magnitude(piece, piece.new_tensor(near * step))
             all_places.append(places + begin)
             all_found.append(found)
         return torch.cat(all_places), torch.cat(all_found).div_(step)
 
     def _sparse_segments(
-        self, sent: Sequence[Sent], scale: float, residual_threshold: float
+        self, sent: Sequence[MatrixFactors], scale: float, residual_threshold: float
     ) -> Iterator[tuple[int, Tensor, float]]:
         """Yield the segments not sent as factors, and the residuals of wide matrices.
 
@@ -252,12 +256,15 @@ class JointQuantizer:
         offsets skip the factorized matrices, unless one of them has a residual.
         """
         sent_of, pieces = {x.piece.begin: x for x in sent}, self._pieces
-        if not any(x.source.leaves_rest for x in sent):
+        if not any(x.source.sends_residual for x in sent):
             pieces = [x for x in pieces if x.begin not in sent_of]
 
         def run(piece: Piece) -> int:
             """Group adjacent small pieces, since each search synchronizes a GPU."""
-            is_small = piece.begin not in sent_of and piece.entries.numel() <= ALONE
+            is_small = (
+                piece.begin not in sent_of
+                and piece.entries.numel() <= MAX_BATCHED_ENTRIES
+            )
             return -1 if is_small else piece.begin
 
         begin = 0
@@ -268,7 +275,7 @@ class JointQuantizer:
                 yield begin, _concatenate([x.entries for x in parts]), _ENTRY_THRESHOLD
             elif isinstance(found.source, WideMatrix):
                 at = begin
-                for part in found.source.rest(
+                for part in found.source.residual_chunks(
                     found.long, found.short.round().mul_(scale)
                 ):
                     yield at, part, residual_threshold
@@ -285,16 +292,20 @@ class JointQuantizer:
         """Estimate the bytes of the low-rank part and of the entrywise part."""
         step, by_factors, by_entries = self._internal_step(step), 0.0, 0.0
         for same in self._matrices:
-            more = same.bits(step) if low_rank else (0.0, same.bits_of_entries(step))
+            more = (
+                same.estimate_bits(step)
+                if low_rank
+                else (0.0, same.estimate_entrywise_bits(step))
+            )
             by_factors, by_entries = by_factors + more[0], by_entries + more[1]
         count, sample = self._vector_entries
-        (each,), _ = costs_of_entries(sample[None] / step)
+        (each,), _ = estimate_entrywise_cost(sample[None] / step)
         return by_factors / 8.0, (by_entries + count * float(each)) / 8.0
 
-    def find(self, step: float) -> bool:
+    def ensure_components(self, step: float) -> bool:
         """Compute more singular components if this step needs them; True if so."""
         step = self._internal_step(step)
-        found = [matrices.find(step) for matrices in self._matrices]
+        found = [matrices.ensure_components(step) for matrices in self._matrices]
         return any(found)
 
     @cached_property
@@ -310,7 +321,7 @@ def _split_into_pieces(tensors: Sequence[Tensor]) -> Iterator[Tensor]:
     """Yield each factorizable matrix, and the tensors between them as one vector."""
     between = list[Tensor]()
     for x in map(Tensor.detach, tensors):
-        if x.dim() > 1 and most_components(len(x), x.numel() // max(len(x), 1)) > 0:
+        if x.dim() > 1 and max_useful_rank(len(x), x.numel() // max(len(x), 1)) > 0:
             if between:
                 yield _concatenate(between)
             yield x.reshape(len(x), -1)
@@ -349,7 +360,7 @@ def relative_payload(tensors: Sequence[Tensor], step: float) -> Payload:
 def _level_fields(levels: Tensor, scale: float) -> dict[str, Field]:
     """Build the payload fields for integer levels and their scale."""
     most = int(largest_magnitude(levels))
-    integers = levels.to(integers_up_to(most))  # narrow dtypes are encoded faster
+    integers = levels.to(narrowest_int_dtype(most))  # narrow dtypes are encoded faster
     return {
         "scale": Field(Coding.RAW, torch.tensor([scale], dtype=torch.float64)),
         "levels": Field(Coding.SYMBOLS, integers),
@@ -371,7 +382,7 @@ def _select_to_fill(
             return places, entries
         if not count:
             return places[:0], entries[:0]
-        those = places_of(magnitudes >= kth_largest(magnitudes, count))
+        those = true_indices(magnitudes >= kth_largest(magnitudes, count))
         chosen = places[those], entries[those]
     return chosen
 

@@ -20,11 +20,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from ...numerics.entries import sampled
+from ...numerics.entries import sample_vector
 from ...numerics.linalg import orthonormal
 from ...numerics.products import product_dtype
 from ...rng import Rng
-from ...sampling import spread
+from ...sampling import spread_indices
 
 Floats = NDArray[np.float64]
 
@@ -48,14 +48,14 @@ _RIDGE = 1e-4
 _SAMPLE = 1 << 11  # entries sampled to estimate the cost of all entries
 #: Minimum magnitude, in steps, of a residual entry that is sent. Such entries are
 #: sparse, so the indices of smaller ones would cost more than they save.
-REST_NEAR = 0.9
+RESIDUAL_THRESHOLD = 0.9
 #: Fraction of the factors' rounding error that remains after the least-squares refit.
 _ERROR_AFTER_REFIT = 0.5
 _WIDE = 1 << 10  # a matrix is wide if its shorter side exceeds this
 #: A wide matrix sends at most one in this many of its components.
 _WIDE_RANK_DIVISOR = 10
 _RESIDUAL_CHUNK = 1 << 20  # entries of the residual computed at a time
-ALONE = 1 << 18  # tensors larger than this are not copied into a batch
+MAX_BATCHED_ENTRIES = 1 << 18  # tensors larger than this are not copied into a batch
 #: Grid of log2 root mean squares, in steps, on which the residual's cost is estimated.
 _LOG_RMS_GRID = np.arange(-6.0, 12.5, 0.5)
 
@@ -90,14 +90,14 @@ class RankChoice(NamedTuple):
     is_known: bool
 
 
-class Matrices:
+class MatrixBatch:
     """A batch of matrices of one shape, and the components computed so far.
 
     Attributes
     ----------
     pieces : sequence of Piece
         The matrices, with their offsets in the concatenated vector.
-    leaves_rest : bool
+    sends_residual : bool
         Whether the residual of the components is also sent, entrywise.
 
     Parameters
@@ -107,7 +107,7 @@ class Matrices:
         factorization must have fewer values than the matrix.
     """
 
-    leaves_rest: ClassVar[bool] = False
+    sends_residual: ClassVar[bool] = False
     _surplus: ClassVar[float] = 1.5
     _krylov_iterations: ClassVar[int] = _KRYLOV_ITERATIONS
 
@@ -119,10 +119,12 @@ class Matrices:
         found = torch.stack(lying) if len(lying) > 1 else lying[0][None]
         self._wide = found.to(product_dtype(found))
         _, self._short, self._long = found.shape
-        self._max_rank = most_components(self._short, self._long)
+        self._max_rank = max_useful_rank(self._short, self._long)
         norms = torch.linalg.vector_norm(found, dim=(1, 2))
         self._energies = norms.to("cpu", torch.float64).square().numpy()
-        sampled = np.divmod(spread(self._short * self._long, _SAMPLE), self._long)
+        sampled = np.divmod(
+            spread_indices(self._short * self._long, _SAMPLE), self._long
+        )
         i, j = self._sampled = [torch.from_numpy(x) for x in sampled]
         self._samples = found[:, i, j].to("cpu", torch.float64).numpy()
         self._costs = dict[float, tuple[Floats, Floats]]()
@@ -184,7 +186,7 @@ class Matrices:
             guessed = [np.interp(ranks, *x) for x in zip(middles, logs, strict=True)]
             self._estimated_squares = np.exp(guessed)
 
-    def find(self, step: float) -> bool:
+    def ensure_components(self, step: float) -> bool:
         """Compute more components if this step needs them; return True if so."""
         choice = self._cached_choice(step)
         if choice.is_known:
@@ -202,7 +204,7 @@ class Matrices:
         """Extend the basis by ``count`` columns."""
         self._krylov_step(_sketch_rows(self._wide, count))
 
-    def bits(self, step: float) -> tuple[float, float]:
+    def estimate_bits(self, step: float) -> tuple[float, float]:
         """Estimate the bits of the factorized matrices, and of the entrywise ones.
 
         Components that have not been computed yet are extrapolated.
@@ -224,7 +226,7 @@ class Matrices:
             return float(self._component_bits(squares).sum()) + _HEADER_BITS
         # All values of the factors share one entropy code.
         numbers = np.sqrt(squares)[:, None] * self._normal
-        bits = bits_of_levels(np.rint(numbers, out=numbers).reshape(1, -1))
+        bits = estimate_level_entropy(np.rint(numbers, out=numbers).reshape(1, -1))
         return len(squares) * (self._short + self._long) * float(bits[0])
 
     def _cached_choice(self, step: float) -> RankChoice:
@@ -269,19 +271,19 @@ class Matrices:
         total: Floats = bits.sum(axis=0)
         return total
 
-    def bits_of_entries(self, step: float) -> float:
+    def estimate_entrywise_bits(self, step: float) -> float:
         """Estimate the bits needed to send all matrices entrywise."""
         return self._short * self._long * float(self._costs_of_entries(step)[0].sum())
 
     def _costs_of_entries(self, step: float) -> tuple[Floats, Floats]:
         """Estimate the bits and squared error per entry; cached for each step."""
         if step not in self._costs:
-            self._costs[step] = costs_of_entries(self._samples / step)
+            self._costs[step] = estimate_entrywise_cost(self._samples / step)
         return self._costs[step]
 
-    def factors(self, step: float) -> Iterator[Sent]:
+    def factors(self, step: float) -> Iterator[MatrixFactors]:
         """Yield the quantized factors of the matrices that are not sent entrywise."""
-        while self.find(step):
+        while self.ensure_components(step):
             pass
         counts = self._cached_choice(step).counts
         most = int(counts.max())
@@ -304,10 +306,10 @@ class Matrices:
         for piece, count, *own in zip(self.pieces, counts, rows, other, strict=True):
             if count:
                 long, short = (x[:count] for x in own)
-                yield Sent(piece, long, short, self)
+                yield MatrixFactors(piece, long, short, self)
 
 
-class Sent(NamedTuple):
+class MatrixFactors(NamedTuple):
     """The low-rank factors selected for one matrix.
 
     Attributes
@@ -318,20 +320,20 @@ class Sent(NamedTuple):
         The rounded factor rows for the longer side.
     short : Tensor
         The least-squares factor rows for the shorter side, not yet rounded.
-    source : Matrices
+    source : MatrixBatch
         The batch that contains the matrix.
     """
 
     piece: Piece
     long: Tensor
     short: Tensor
-    source: Matrices
+    source: MatrixBatch
 
 
-class WideMatrix(Matrices):
+class WideMatrix(MatrixBatch):
     """A large matrix, sent as a few components plus a sparse residual."""
 
-    leaves_rest: ClassVar[bool] = True
+    sends_residual: ClassVar[bool] = True
     _surplus: ClassVar[float] = 1.7
     _krylov_iterations: ClassVar[int] = 3
 
@@ -356,7 +358,9 @@ class WideMatrix(Matrices):
             others *= max(left, 0.0) / others.sum()
         rest = rest / math.sqrt(energy) if energy else np.ones_like(rest)
         sizes = np.exp2(_LOG_RMS_GRID)[:, None]
-        self._residual_bits, errors = costs_of_entries(sizes * rest, REST_NEAR)
+        self._residual_bits, errors = estimate_entrywise_cost(
+            sizes * rest, RESIDUAL_THRESHOLD
+        )
         self._residual_errors = errors / np.exp2(2.0 * _LOG_RMS_GRID)
 
     def _select_ranks(self, squares: Floats, step: float) -> NDArray[np.int64]:
@@ -393,7 +397,7 @@ class WideMatrix(Matrices):
         self._krylov_step(_sketch_rows(self._wide, count - half))
         self._krylov_step(self._projected[:, self._projected.shape[1] - half :])
 
-    def rest(self, long: Tensor, short: Tensor) -> Iterator[Tensor]:
+    def residual_chunks(self, long: Tensor, short: Tensor) -> Iterator[Tensor]:
         """Yield the residual of the quantized factors as flat chunks.
 
         The chunks share one buffer, so each is valid only until the next is requested.
@@ -414,15 +418,15 @@ class WideMatrix(Matrices):
             yield torch.sub(part, rest, out=rest).view(-1).to(part.dtype)
 
 
-def matrices_of(pieces: Sequence[Piece]) -> list[Matrices]:
+def batch_matrices(pieces: Sequence[Piece]) -> list[MatrixBatch]:
     """Compute the initial components of all matrices, batching small ones by shape."""
     alike = dict[tuple[int, ...], list[Piece]]()
     for piece in pieces:
         short, long = sorted(piece.entries.shape)
-        key = short, long, piece.begin if short * long > ALONE else -1
+        key = short, long, piece.begin if short * long > MAX_BATCHED_ENTRIES else -1
         alike.setdefault(key, []).append(piece)
     return [
-        (WideMatrix if short > _WIDE else Matrices)(same)
+        (WideMatrix if short > _WIDE else MatrixBatch)(same)
         for (short, *_), same in alike.items()
     ]
 
@@ -463,12 +467,14 @@ def _sketch_rows(x: Tensor, count: int) -> Tensor:
     return sums
 
 
-def most_components(m: int, n: int) -> int:
+def max_useful_rank(m: int, n: int) -> int:
     """Return the largest rank whose factors are smaller than an m x n matrix."""
     return min(m, n, (m * n - 1) // (m + n)) if m * n else 0
 
 
-def costs_of_entries(samples: Floats, near: float = 0.5) -> tuple[Floats, Floats]:
+def estimate_entrywise_cost(
+    samples: Floats, near: float = 0.5
+) -> tuple[Floats, Floats]:
     """Estimate the bits and squared error per entry of quantizing each array.
 
     Parameters
@@ -486,10 +492,10 @@ def costs_of_entries(samples: Floats, near: float = 0.5) -> tuple[Floats, Floats
         levels[np.abs(samples) < near] = 0.0
     # Avoid a dot product, for which NumPy may start threads.
     errors = np.square(samples - levels).mean(axis=1)
-    return bits_of_levels(levels), errors
+    return estimate_level_entropy(levels), errors
 
 
-def bits_of_levels(sampled_levels: Floats) -> Floats:
+def estimate_level_entropy(sampled_levels: Floats) -> Floats:
     """Estimate the entropy per entry of each array from a row of sampled levels."""
     number, size = sampled_levels.shape
     levels = sampled_levels.astype(np.int64)  # float32 cannot count beyond 2^24
@@ -520,5 +526,5 @@ def _n_log_n_table(digits: int) -> Floats:
 
 def sample_of(flat: Tensor) -> Floats:
     """Return a representative sample of a vector as a NumPy array."""
-    found: Floats = sampled(flat, _SAMPLE).cpu().numpy()
+    found: Floats = sample_vector(flat, _SAMPLE).cpu().numpy()
     return found

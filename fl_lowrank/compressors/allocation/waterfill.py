@@ -35,7 +35,7 @@ from ...types import (
 )
 from ...wire import payloads
 from ..common import check_bytes
-from ..quantization.sparse_dithering import LEAST_ERROR
+from ..quantization.sparse_dithering import MIN_ERROR
 from . import joint_payload
 from .joint_payload import JOINT
 from .joint_quantizer import JointQuantizer, relative_payload
@@ -45,9 +45,9 @@ STEP = "step"
 #: Minimum size that ``ratio`` can request. Flower transfers a message in ten requests,
 #: each with about this much header data, so smaller messages save nothing; a small
 #: model would also hardly train.
-LEAST_BYTES = 1000
+MIN_MESSAGE_BYTES = 1000
 #: If the NMSE would exceed this, a message may grow even beyond `Waterfill.most`.
-MODERATE = 0.5
+MAX_TOLERABLE_NMSE = 0.5
 #: Coarsest step in peaks; at 2 the largest entry would round to zero.
 _MAX_STEP_IN_PEAKS = 1.99
 #: Accepted and targeted fraction of the requested size.
@@ -172,9 +172,9 @@ class Waterfill(Compressor):
                     f"{found}; write waterfill(ratio=0.01, nmse=0.1, most=7000)"
                 )
             raise SettingError(msg)
-        if self.nmse is not None and not LEAST_ERROR <= self.nmse < 1.0:
+        if self.nmse is not None and not MIN_ERROR <= self.nmse < 1.0:
             msg = (
-                f"{self.name}: expected nmse in [{LEAST_ERROR}, 1), found {self.nmse}; "
+                f"{self.name}: expected nmse in [{MIN_ERROR}, 1), found {self.nmse}; "
                 "write nmse=0.1"
             )
             raise SettingError(msg)
@@ -208,13 +208,13 @@ class Waterfill(Compressor):
             Uncompressed size of the tensors.
         """
         if self.ratio is not None:
-            return max(self.ratio * num_bytes, LEAST_BYTES)
+            return max(self.ratio * num_bytes, MIN_MESSAGE_BYTES)
         return float(self.bytes or 0)
 
     @property
     def bearable(self) -> float:
         """The maximum tolerable NMSE, which a message meets even beyond ``most``."""
-        return max(self.nmse or 0.0, MODERATE)
+        return max(self.nmse or 0.0, MAX_TOLERABLE_NMSE)
 
     def guarantee(self, shape: Shape) -> Guarantee:
         """Return the error bound that ``nmse`` sets, or no guarantee without it."""
@@ -269,7 +269,7 @@ class Waterfill(Compressor):
             return quantizer.payload(1.0), _step_state(last)
         if self.nmse is not None and self.most is not None:
             largest = self._encode_to_size(quantizer, max(limit, self.most), last)
-            if quantizer.error(largest[1]) > self.nmse:
+            if quantizer.nmse_of(largest[1]) > self.nmse:
                 step, found = _encode_to_error(quantizer, self.bearable, *largest)
                 return found, _step_state(step)
         step, payload = last, None
@@ -288,7 +288,7 @@ class Waterfill(Compressor):
         If that message would be empty, the largest entries are sent regardless of size.
         """
         size, step, payload = 0, 0.0, None
-        finest, coarsest = _finest_step(quantizer), quantizer.steps[1]
+        finest, coarsest = _finest_step(quantizer), quantizer.step_range[1]
         if last:
             size, step, payload = _search_size(quantizer, limit, max(last, finest))
         # Size is not monotonic in the step: a matrix that switches from entrywise to
@@ -307,7 +307,7 @@ class Waterfill(Compressor):
             if (
                 payload is not None
                 and size < _SIZE_SUFFICIENT * limit
-                and quantizer.error(payload) > LEAST_ERROR
+                and quantizer.nmse_of(payload) > MIN_ERROR
             ):
                 aim = _SIZE_SUFFICIENT * limit
                 start = _solve_for_step(entries, aim, quantizer.peak, finest, coarsest)
@@ -330,7 +330,7 @@ def _step_state(step: float) -> State:
 
 def _finest_step(quantizer: JointQuantizer) -> float:
     """Return the finest step for filling a size; finer ones send rounding noise."""
-    return max(quantizer.steps[0], _MIN_STEP_IN_RMS * quantizer.rms)
+    return max(quantizer.step_range[0], _MIN_STEP_IN_RMS * quantizer.rms)
 
 
 def _encode_near_size(
@@ -359,7 +359,7 @@ def _encode_near_size(
                 room = asked * _BAND_TARGET if size > asked else asked / _BAND_TARGET
                 step = _solve_for_step(expected, room, step, fine, coarse)
             # More components improve the estimate.
-            trust_estimate = quantizer.find(step)
+            trust_estimate = quantizer.ensure_components(step)
         payload = quantizer.payload(step, room=room)
         found, size = (step, payload), len(payloads.pack(payload))
         if largest < size <= asked * _BAND:
@@ -383,13 +383,13 @@ def _search_size(
     the estimates with the sizes of actual messages.
     """
     finest = fine = _finest_step(quantizer)
-    coarse = quantizer.steps[1]
+    coarse = quantizer.step_range[1]
     best: tuple[int, float, Payload | None] = 0, 0.0, None
     aim = _SIZE_TARGET * limit
     for _ in range(_TRIALS):
-        while quantizer.find(step):
+        while quantizer.ensure_components(step):
             # With the new components, more may be worth sending, even at coarser steps.
-            coarse = quantizer.steps[1]
+            coarse = quantizer.step_range[1]
             step = _solve_for_step(quantizer.estimated_bytes, aim, step, fine, coarse)
         payload = quantizer.payload(step, room=_SIZE_TARGET * limit)
         size = len(payloads.pack(payload))
@@ -418,15 +418,15 @@ def _encode_to_error(
     If ``payload`` is given, it is the message for ``step``, and is returned unchanged
     if it already meets the target.
     """
-    if payload is not None and quantizer.error(payload) <= nmse:
+    if payload is not None and quantizer.nmse_of(payload) <= nmse:
         return step, payload
-    fine, coarse = quantizer.steps
+    fine, coarse = quantizer.step_range
     best: tuple[float, Payload] | None = None
     # Start from the step at which quantized noise would have the target error.
     step = step or min(math.sqrt(12.0 * nmse), 2.0) * quantizer.rms
     for _ in range(_TRIALS):
         payload = quantizer.payload(step)
-        error = quantizer.error(payload)
+        error = quantizer.nmse_of(payload)
         if error > nmse:
             coarse = step
         else:
@@ -437,7 +437,7 @@ def _encode_to_error(
         ):
             break
         # The error is quadratic in a fine step, and grows more slowly for a coarse one.
-        step *= math.sqrt(_ERROR_TARGET * nmse / max(error, LEAST_ERROR))
+        step *= math.sqrt(_ERROR_TARGET * nmse / max(error, MIN_ERROR))
         if not fine < step < coarse:
             step = _geometric_mean(fine, coarse)
     return best or (fine, quantizer.payload(fine))

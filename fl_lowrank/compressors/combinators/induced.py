@@ -10,7 +10,7 @@ from torch import Tensor
 
 from ...errors import SettingError
 from ...numerics.entries import working_dtype
-from ...numerics.partial_sums import Addend, Patched
+from ...numerics.partial_sums import Addend, LowRankPlusSparse
 from ...rng import Rng
 from ...types import (
     Coding,
@@ -26,8 +26,8 @@ from ...types import (
     Unbiased,
 )
 from .. import common
-from ..common import finish, need
-from .then import parts, relative_error, sub_state
+from ..common import cast_and_reshape, require_valid
+from .then import relative_error, sub_state, walk_compressors
 
 INDUCED = Kind(
     22, "induced", ("first", "second"), (Coding.NESTED, Coding.NESTED), copies=2
@@ -79,7 +79,8 @@ class Induced(Compressor):
 
     def __post_init__(self) -> None:
         if any(
-            isinstance(c, Induced) for c in (*parts(self.biased), *parts(self.unbiased))
+            isinstance(c, Induced)
+            for c in (*walk_compressors(self.biased), *walk_compressors(self.unbiased))
         ):
             msg = (
                 "induced: expected arguments that contain no other induced, found "
@@ -141,27 +142,27 @@ class Induced(Compressor):
     @staticmethod
     def decode(payload: Payload) -> Tensor:
         """Add the decoded parts."""
-        payload = common.resolved(payload)
+        payload = common.decode_nested_fields(payload)
         first, second = payload.tensor("first"), payload.tensor("second")
-        need(
+        require_valid(
             first.numel() == second.numel() == payload.numel,
             payload,
             f"parts of {first.numel()} and {second.numel()} entries",
         )
         work = working_dtype(payload.dtype)
-        return finish(payload, first.to(work) + second.to(first.device, work))
+        return cast_and_reshape(payload, first.to(work) + second.to(first.device, work))
 
     @classmethod
     def addend(cls, payload: Payload) -> Addend:
         """Combine low-rank and sparse parts into one term, without densifying them."""
-        found = list[Patched]()
+        found = list[LowRankPlusSparse]()
         for part in (field.value for field in payload.fields.values()):
             if isinstance(part, Payload) and (
                 (part.numel, part.dtype) == (payload.numel, payload.dtype)
             ):
                 addend = common.addend(part)
-                if isinstance(addend, Patched):
+                if isinstance(addend, LowRankPlusSparse):
                     found.append(addend)
                     continue
             return super().addend(payload)
-        return Patched.joined(found)
+        return LowRankPlusSparse.joined(found)

@@ -32,7 +32,7 @@ from ...types import (
     State,
     check_input,
 )
-from ..common import finish, need
+from ..common import cast_and_reshape, require_valid
 from ..dense import F16, Identity
 from ..lowrank.powersgd import PowerSgd
 from ..lowrank.rsvd import Rsvd
@@ -166,7 +166,7 @@ class Root(Compressor):
     def decode(payload: Payload) -> Tensor:
         """Clamp the roots to the floor and square them."""
         root, floor = payload.tensor("inner"), payload.tensor("floor")
-        need(
+        require_valid(
             root.numel() == payload.numel
             and root.is_floating_point()
             and floor.numel() == 1
@@ -178,7 +178,7 @@ class Root(Compressor):
         if float(floor) > 0.0 and root.numel():
             root = root.clamp(min=0.0)
             root = root.clamp(min=float(floor) * float(root.mean(dtype=torch.float64)))
-        return finish(payload, root * root.abs())
+        return cast_and_reshape(payload, root * root.abs())
 
 
 def _find_zeroing_component(compressor: Compressor) -> Compressor | None:

@@ -40,7 +40,7 @@ from ...types import (
     State,
     check_input,
 )
-from ..common import draw_seed, finish, need, read_seed
+from ..common import cast_and_reshape, draw_seed, read_seed, require_valid
 
 ROTATED = Kind(13, "rotated", ("seed", "inner"), (Coding.VARINTS, Coding.NESTED))
 
@@ -114,10 +114,10 @@ class Rotated(Compressor):
     def decode(payload: Payload) -> Tensor:
         """Apply the inverse rotation to the decoded vector."""
         seed, vector = read_seed(payload), payload.tensor("inner")
-        need(
+        require_valid(
             vector.numel() == payload.numel and vector.is_floating_point(),
             payload,
             f"{vector.numel()} values of {vector.dtype}",
         )
         work, peak = normalised(vector)
-        return finish(payload, rotate_back(work, Rng(seed)) * peak)
+        return cast_and_reshape(payload, rotate_back(work, Rng(seed)) * peak)

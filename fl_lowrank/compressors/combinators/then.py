@@ -29,7 +29,7 @@ from ...types import (
     Unbiased,
 )
 from .. import common
-from ..common import finish, need
+from ..common import cast_and_reshape, require_valid
 from ..sparse.topk import Threshold
 
 SHRUNK = Kind(7, "shrunk", ("factor", "inner"), (Coding.RAW, Coding.NESTED))
@@ -143,12 +143,12 @@ class Then(Compressor):
         return Payload(payload.kind, payload.shape, payload.dtype, fields), result
 
 
-def parts(compressor: Compressor) -> Iterator[Compressor]:
+def walk_compressors(compressor: Compressor) -> Iterator[Compressor]:
     """Yield a compressor and, recursively, all compressors nested in it."""
     yield compressor
     for value in vars(compressor).values():
         if isinstance(value, Compressor):
-            yield from parts(value)
+            yield from walk_compressors(value)
 
 
 def sub_state(state: State, prefix: str) -> State:
@@ -250,8 +250,10 @@ class Shrunk(Compressor):
             if isinstance(inner, Payload)
             else payload.tensor("inner")
         )
-        need(values.numel() == payload.numel, payload, f"{values.numel()} values")
-        return finish(payload, values * _read_factor(payload))
+        require_valid(
+            values.numel() == payload.numel, payload, f"{values.numel()} values"
+        )
+        return cast_and_reshape(payload, values * _read_factor(payload))
 
     @classmethod
     def addend(cls, payload: Payload) -> Addend:
@@ -266,5 +268,5 @@ def _read_factor(payload: Payload) -> float:
     """Read and validate the factor of a SHRUNK payload, which is in (0, 1]."""
     factor = payload.tensor("factor")
     ok = factor.numel() == 1 and 0.0 < float(factor) <= 1.0
-    need(ok, payload, "no factor in (0, 1]")
+    require_valid(ok, payload, "no factor in (0, 1]")
     return float(factor)

@@ -35,7 +35,7 @@ from ...types import (
     State,
     check_input,
 )
-from ..common import finish, need
+from ..common import cast_and_reshape, require_valid
 from .matrix_shape import matrix_shape
 
 MARGINALS = Kind(
@@ -140,7 +140,9 @@ class Marginals(Compressor):
     def decode(payload: Payload) -> Tensor:
         """Form the outer product of the squared row and column values."""
         sides, levels = payload.tensor("sides"), payload.tensor("levels")
-        need(sides.numel() % _HEADER_LENGTH == 0, payload, f"{sides.numel()} sides")
+        require_valid(
+            sides.numel() % _HEADER_LENGTH == 0, payload, f"{sides.numel()} sides"
+        )
         pieces = sides.view(-1, _HEADER_LENGTH).tolist()
         counts = [m + n for m, n, _ in pieces]
         fits = all(
@@ -148,10 +150,14 @@ class Marginals(Compressor):
             for m, n, mean in pieces
         )
         fits = fits and sum(max(m, 1) * n for m, n, _ in pieces) == payload.numel
-        need(fits and sum(counts) == levels.numel(), payload, f"sides {pieces[:3]}")
+        require_valid(
+            fits and sum(counts) == levels.numel(), payload, f"sides {pieces[:3]}"
+        )
         work = working_dtype(payload.dtype)
         most = int(levels.max()) if levels.numel() else 0
-        need(most <= _MAX_OCTAVES * _LEVELS_PER_OCTAVE, payload, f"a level of {most}")
+        require_valid(
+            most <= _MAX_OCTAVES * _LEVELS_PER_OCTAVE, payload, f"a level of {most}"
+        )
         # Square the values, and restore exact zeros.
         largest = torch.finfo(work).max
         squares = powers_of_two(levels, _LEVELS_PER_OCTAVE // 2)
@@ -174,4 +180,4 @@ class Marginals(Compressor):
                 rows if len(rows) else one, columns, out=out.view(-1, len(columns))
             )
             begin += len(out)
-        return finish(payload, flat)
+        return cast_and_reshape(payload, flat)

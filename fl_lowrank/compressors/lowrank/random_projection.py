@@ -48,7 +48,13 @@ from ...types import (
     Unbiased,
     check_input,
 )
-from ..common import draw_seed, finish, narrowed, need, read_seed
+from ..common import (
+    cast_and_reshape,
+    cast_if_finite,
+    draw_seed,
+    read_seed,
+    require_valid,
+)
 from ..dense import dense_payload
 from .matrix_shape import as_matrix, matrix_shape
 from .ranks import Ranked
@@ -144,7 +150,9 @@ class LowRankUnbiased(Ranked):
         self._check_overflow(x, sketch, peak)
         fields = {
             "seed": Field(Coding.VARINTS, torch.tensor([seed])),
-            "sketch": Field(Coding.RAW, narrowed(sketch * peak, x.dtype).reshape(-1)),
+            "sketch": Field(
+                Coding.RAW, cast_if_finite(sketch * peak, x.dtype).reshape(-1)
+            ),
         }
         return Payload(PROJECTED, shape, x.dtype, fields), state
 
@@ -170,11 +178,11 @@ class LowRankUnbiased(Ranked):
         m, n = sorted(matrix_shape(payload.shape))
         rank = values.numel() // m if m else 0
         ok = values.numel() == rank * m and 0 < rank < n and values.is_floating_point()
-        need(ok, payload, f"a sketch of {values.numel()} values")
+        require_valid(ok, payload, f"a sketch of {values.numel()} values")
         sketch, peak = normalised(values.reshape(m, rank))
         signs, positions = _draw_projection(seed, rank, n, sketch)
         turned = sketch.new_zeros(m, n)
         turned[:, positions] = sketch
         wide = reproducible_hartley(turned) * signs * math.sqrt(n / rank) * peak
         rows = matrix_shape(payload.shape)[0]
-        return finish(payload, wide if rows == m else wide.T)
+        return cast_and_reshape(payload, wide if rows == m else wide.T)

@@ -42,7 +42,12 @@ from ...types import (
     State,
     check_input,
 )
-from ..common import check_range, finish, narrowed, need
+from ..common import (
+    cast_and_reshape,
+    cast_if_finite,
+    check_scaling_overflow,
+    require_valid,
+)
 from ..dense import dense_payload
 from .matrix_shape import as_matrix, matrix_shape
 from .ranks import Ranked
@@ -56,7 +61,7 @@ def _read_factors(payload: Payload) -> tuple[Tensor, Tensor]:
     left, right = payload.tensor("left"), payload.tensor("right")
     m, n = matrix_shape(payload.shape)
     rank = left.numel() // m if m else 0
-    need(
+    require_valid(
         left.numel() == rank * m
         and right.numel() == rank * n
         and rank * (m + n) < m * n,
@@ -102,7 +107,7 @@ class LowRank(Ranked):
         # The product of the factors' norms is at most the sum of the singular values,
         # and a chained compressor may double each factor.
         room = 4.0 * math.sqrt(x.numel() * min(matrix_shape(shape)))
-        check_range(self.name, x.to(working_dtype(x.dtype)), room)
+        check_scaling_overflow(self.name, x.to(working_dtype(x.dtype)), room)
         matrix, peak = normalised(as_matrix(x.detach()))
         left, right, state = self.factorise(matrix, rank, state, rng)
         if not self.pays(shape, left.shape[1]):
@@ -110,7 +115,7 @@ class LowRank(Ranked):
         # Split the scale between the factors, so that neither overflows its dtype.
         root = peak**0.5
         fields = {
-            name: Field(Coding.RAW, narrowed(factor * root, x.dtype).reshape(-1))
+            name: Field(Coding.RAW, cast_if_finite(factor * root, x.dtype).reshape(-1))
             for name, factor in (("left", left), ("right", right))
         }
         return Payload(LOWRANK, shape, x.dtype, fields), state
@@ -125,7 +130,7 @@ class LowRank(Ranked):
     def decode(payload: Payload) -> Tensor:
         """Multiply the factors."""
         left, right = _read_factors(payload)
-        return finish(payload, exact_product(left, right.T, left.dtype))
+        return cast_and_reshape(payload, exact_product(left, right.T, left.dtype))
 
     @classmethod
     def addend(cls, payload: Payload) -> Addend:

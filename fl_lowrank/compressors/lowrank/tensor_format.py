@@ -40,12 +40,12 @@ from ...types import (
     State,
     check_input,
 )
-from ..common import check_range, narrowed, need
+from ..common import cast_if_finite, check_scaling_overflow, require_valid
 from ..dense import dense_payload
 from .matrix_shape import tensor_shape
 
 #: Smaller errors would be lost in the rounding of the Gram matrices.
-LEAST_ACCURACY = 1e-6
+MIN_ACCURACY = 1e-6
 
 
 def unit_columns(a: Tensor, dtype: torch.dtype) -> Tensor:
@@ -64,7 +64,7 @@ def read_layout(payload: Payload, bonds: int) -> tuple[list[int], list[int]]:
     numbers = [int(v) for v in payload.tensor("layout").tolist()]
     order = (len(numbers) + bonds) // 2
     dims, ranks = numbers[:order], numbers[order:]
-    need(
+    require_valid(
         len(ranks) == order - bonds
         and order >= 2
         and min(numbers) >= 1
@@ -111,9 +111,9 @@ class TensorFormat(Compressor):
         if self.rank is not None and self.rank < 1:
             msg = f"{self.name}: expected a rank of at least 1, found {self.rank}"
             raise SettingError(msg)
-        if self.accuracy is not None and not LEAST_ACCURACY <= self.accuracy < 1.0:
+        if self.accuracy is not None and not MIN_ACCURACY <= self.accuracy < 1.0:
             msg = (
-                f"{self.name}: expected an accuracy in [{LEAST_ACCURACY}, 1), found "
+                f"{self.name}: expected an accuracy in [{MIN_ACCURACY}, 1), found "
                 f"{self.accuracy}"
             )
             raise SettingError(msg)
@@ -187,7 +187,7 @@ class TensorFormat(Compressor):
         dims, _ = plan
         work = working_dtype(x.dtype)
         # No component exceeds the tensor's norm; a chained compressor may double it.
-        check_range(self.name, x.to(work), 4.0 * math.sqrt(x.numel()))
+        check_scaling_overflow(self.name, x.to(work), 4.0 * math.sqrt(x.numel()))
         scaled, peak = normalised(x.detach().to(torch.float64))
         allowed = (self.accuracy or 0.0) ** 2 * squared_norm(scaled)
         most = x.numel() if self.rank is None else self.rank
@@ -197,6 +197,6 @@ class TensorFormat(Compressor):
         layout = torch.tensor([*dims, *ranks])
         fields = {"layout": Field(Coding.VARINTS, layout)}
         for name, part in zip(self.kind.inner, parts, strict=True):
-            values = narrowed((part * peak).to(work), x.dtype)
+            values = cast_if_finite((part * peak).to(work), x.dtype)
             fields[name] = Field(Coding.RAW, values)
         return Payload(self.kind, shape, x.dtype, fields), state

@@ -31,7 +31,7 @@ from ...numerics.entries import working_dtype
 from ...numerics.linalg import dominant_basis, squared_norm
 from ...numerics.products import exact_product
 from ...types import Coding, Kind, Payload, Shape
-from ..common import finish, need
+from ..common import cast_and_reshape, require_valid
 from .tensor_format import TensorFormat, read_layout, unit_columns
 
 TRAIN = Kind(
@@ -114,8 +114,8 @@ class TensorTrain(TensorFormat):
         for n, r in zip(dims, ranks, strict=False):
             before *= n
             fits = r <= min(before, payload.numel // before)
-            need(fits, payload, f"ranks {ranks} for dimensions {dims}")
-        need(
+            require_valid(fits, payload, f"ranks {ranks} for dimensions {dims}")
+        require_valid(
             cores.numel() == size < payload.numel,
             payload,
             f"{cores.numel()} values for dimensions {dims} and ranks {ranks}",
@@ -137,4 +137,4 @@ class TensorTrain(TensorFormat):
                 core = middle.pop()
                 right = exact_product(core.flatten(0, 1), right, work)
                 right = right.reshape(len(core), -1)
-        return finish(payload, exact_product(left, right, work))
+        return cast_and_reshape(payload, exact_product(left, right, work))

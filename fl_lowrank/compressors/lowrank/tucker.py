@@ -29,7 +29,7 @@ from ...numerics.entries import working_dtype
 from ...numerics.linalg import dominant_basis, squared_norm
 from ...numerics.products import exact_product
 from ...types import Coding, Kind, Payload, Shape
-from ..common import finish, need
+from ..common import cast_and_reshape, require_valid
 from .tensor_format import TensorFormat, read_layout, unit_columns
 
 TUCKER = Kind(
@@ -112,7 +112,7 @@ class Tucker(TensorFormat):
         dims, ranks = read_layout(payload, bonds=0)
         sizes = Tucker.sizes(dims, ranks)
         core, bases = payload.tensor("core"), payload.tensor("bases")
-        need(
+        require_valid(
             all(r <= n for n, r in zip(dims, ranks, strict=True))
             and (core.numel(), bases.numel()) == sizes
             and sum(sizes) < payload.numel,
@@ -129,4 +129,4 @@ class Tucker(TensorFormat):
                 rows = exact_product(basis, rows, work)
                 at += n * r
             out = rows.T.reshape(-1)
-        return finish(payload, out)
+        return cast_and_reshape(payload, out)

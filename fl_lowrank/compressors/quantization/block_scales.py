@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from ...errors import SettingError
-from ...numerics.entries import blocks, largest_magnitude, working_dtype
+from ...numerics.entries import cache_sized_slices, largest_magnitude, working_dtype
 from ...types import (
     Coding,
     Field,
@@ -32,7 +32,12 @@ from ...types import (
     check_dtype,
     check_input,
 )
-from ..common import check_peak, finish, need, shift
+from ..common import (
+    cast_and_reshape,
+    check_peak_overflow,
+    require_valid,
+    scale_by_power_of_two,
+)
 
 BLOCKS = Kind(
     8,
@@ -54,7 +59,9 @@ class Scales(NamedTuple):
 
     def expanded(self, dtype: torch.dtype) -> Tensor:
         """Return ``values * 2^exponent`` in ``dtype``."""
-        return shift(self.values.to(torch.float64), self.exponent).to(dtype)
+        return scale_by_power_of_two(self.values.to(torch.float64), self.exponent).to(
+            dtype
+        )
 
 
 def check_block(who: str, block: int | None) -> None:
@@ -95,7 +102,7 @@ class Piece(NamedTuple):
 def pieces(flat: Tensor, block: int) -> Iterator[Piece]:
     """Split a vector of blocks into cache-sized chunks."""
     numel, begin = flat.numel(), 0
-    room = next(blocks(numel, flat.device), slice(0, 0)).stop
+    room = next(cache_sized_slices(numel, flat.device), slice(0, 0)).stop
     whole = numel // block * block
     while begin < numel:
         first = begin // block
@@ -123,7 +130,7 @@ def with_scales(
         begin += len(part)
 
 
-def binary_unit(x: Tensor) -> tuple[Tensor, int]:
+def normalize_by_power_of_two(x: Tensor) -> tuple[Tensor, int]:
     """Return a flat copy of ``x 2^-e`` in working precision, and the exponent e.
 
     The largest magnitude is then in [1/2, 1), so squares neither overflow nor
@@ -131,7 +138,7 @@ def binary_unit(x: Tensor) -> tuple[Tensor, int]:
     """
     work = x.reshape(-1).to(working_dtype(x.dtype))
     exponent = math.frexp(float(largest_magnitude(work)))[1]
-    return shift(work, -exponent), exponent
+    return scale_by_power_of_two(work, -exponent), exponent
 
 
 def choose_scales(sizes: Tensor, *, up: bool) -> Scales:
@@ -148,7 +155,7 @@ def choose_scales(sizes: Tensor, *, up: bool) -> Scales:
 
 
 @dataclass(frozen=True)
-class Blocked:
+class BlockedVector:
     """A vector split into blocks and normalized by a power of two.
 
     The largest normalized magnitude is in [1/2, 1), so in working precision squares
@@ -172,7 +179,7 @@ class Blocked:
     tops: Tensor
 
     @staticmethod
-    def of(who: str, x: Tensor, block: int | None) -> Blocked:
+    def of(who: str, x: Tensor, block: int | None) -> BlockedVector:
         """Compute the block maxima; raise `InputError` if ``x`` is not finite."""
         flat = check_dtype(who, x).reshape(-1)
         length = block_length(block, flat.numel())
@@ -184,21 +191,23 @@ class Blocked:
         if not math.isfinite(peak):
             check_input(who, x)  # raises a descriptive error
         exponent = math.frexp(peak)[1]
-        return Blocked(flat, length, exponent, shift(tops, -exponent))
+        return BlockedVector(
+            flat, length, exponent, scale_by_power_of_two(tops, -exponent)
+        )
 
     def unit(self, piece: Piece) -> Tensor:
         """Return a normalized copy of a chunk, with one row per block."""
         rows = piece.rows_of(self.flat)
-        return shift(rows.to(working_dtype(rows.dtype)), -self.exponent)
+        return scale_by_power_of_two(rows.to(working_dtype(rows.dtype)), -self.exponent)
 
-    def summed(self, squares: Callable[[Tensor], Tensor]) -> Tensor:
+    def sum_per_block(self, squares: Callable[[Tensor], Tensor]) -> Tensor:
         """Apply ``squares`` to each chunk and sum the results per block, in float64."""
         sums = torch.zeros_like(self.tops)
         for piece in pieces(self.flat, self.block):
             sums[piece.blocks] += squares(self.unit(piece))
         return sums
 
-    def in_steps(
+    def quantize(
         self,
         steps: Scales,
         dtype: torch.dtype,
@@ -224,14 +233,14 @@ class Blocked:
         return out
 
 
-def check_reach(who: str, x: Blocked, steps: Scales) -> None:
+def check_rounding_overflow(who: str, x: BlockedVector, steps: Scales) -> None:
     """Raise `InputError` if rounding up to the next level could overflow the dtype."""
     peak = float(x.tops.max()) if x.tops.numel() else 0.0
     if peak > 0.0:
         wide = steps.expanded(torch.float64)
         reach = wide * torch.ceil(x.tops / torch.where(wide > 0.0, wide, math.inf))
         own = math.ldexp(peak, x.exponent)
-        check_peak(who, own, x.flat.dtype, float(reach.max()) / peak)
+        check_peak_overflow(who, own, x.flat.dtype, float(reach.max()) / peak)
 
 
 def layout_fields(block: int, scales: Scales, exponent: int) -> dict[str, Field]:
@@ -243,7 +252,9 @@ def layout_fields(block: int, scales: Scales, exponent: int) -> dict[str, Field]
     }
 
 
-def level_payload(x: Blocked, shape: Shape, scales: Scales, levels: Tensor) -> Payload:
+def level_payload(
+    x: BlockedVector, shape: Shape, scales: Scales, levels: Tensor
+) -> Payload:
     """Build a payload from flat integer levels and per-block scales."""
     fields = layout_fields(x.block, scales, x.exponent)
     fields["levels"] = Field(Coding.SYMBOLS, levels)
@@ -261,14 +272,16 @@ def read_scales(payload: Payload, like: Tensor) -> tuple[int, Tensor, int]:
         multiplied.
     """
     layout, scales = payload.tensor("layout"), payload.tensor("scales")
-    need(layout.numel() == 2, payload, f"{layout.numel()} values in the layout")
+    require_valid(
+        layout.numel() == 2, payload, f"{layout.numel()} values in the layout"
+    )
     block, exponent = (int(v) for v in layout)
-    need(1 <= block <= max(payload.numel, 1), payload, f"block length {block}")
-    need(-1200 < exponent < 1100, payload, f"exponent {exponent}")
-    need(scales.is_floating_point(), payload, f"scales of {scales.dtype}")
+    require_valid(1 <= block <= max(payload.numel, 1), payload, f"block length {block}")
+    require_valid(-1200 < exponent < 1100, payload, f"exponent {exponent}")
+    require_valid(scales.is_floating_point(), payload, f"scales of {scales.dtype}")
     count = -(-payload.numel // block)
-    need(scales.numel() == count, payload, f"{scales.numel()} scales")
-    need(not bool((scales < 0).any()), payload, "a negative scale")
+    require_valid(scales.numel() == count, payload, f"{scales.numel()} scales")
+    require_valid(not bool((scales < 0).any()), payload, "a negative scale")
     # Usually saves a pass over the entries.
     far = 0 if abs(exponent) < 100 else exponent
     factors = Scales(scales.to(like.device), exponent - far).expanded(like.dtype)
@@ -280,12 +293,12 @@ def rescale(payload: Payload, flat: Tensor) -> Tensor:
     block, factors, far = read_scales(payload, flat)
     for piece in pieces(flat, block):
         piece.rows_of(flat).mul_(factors[piece.blocks, None])
-    return finish(payload, shift(flat, far) if far else flat)
+    return cast_and_reshape(payload, scale_by_power_of_two(flat, far) if far else flat)
 
 
 def decode_levels(payload: Payload) -> Tensor:
     """Multiply the levels of a payload by its scales."""
     count, dtype = payload.count("levels"), working_dtype(payload.dtype)
-    need(count == payload.numel, payload, f"{count} levels")
+    require_valid(count == payload.numel, payload, f"{count} levels")
     levels = payload.mapped("levels", lambda k: k.to(dtype, copy=True))
     return rescale(payload, levels)

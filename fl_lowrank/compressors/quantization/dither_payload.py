@@ -16,11 +16,11 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from ...numerics.entries import blocks
+from ...numerics.entries import cache_sized_slices
 from ...rng import Rng
 from ...types import Coding, Field, Kind, Payload
-from ..common import draw_seed, finish, need
-from .rounding import Scaled, to_levels
+from ..common import cast_and_reshape, draw_seed, require_valid
+from .rounding import PeakNormalized, to_levels
 from .sparse_dithering import scale_tensor
 
 DITHERED = Kind(
@@ -43,7 +43,7 @@ def _fold(levels: Tensor, bits: Tensor) -> Tensor:
     return levels.mul_((bits >> 31).bitwise_or_(1))
 
 
-def _folding_saves_bits(sample: Scaled, step: float, noise: Rng) -> bool:
+def _folding_saves_bits(sample: PeakNormalized, step: float, noise: Rng) -> bool:
     """Estimate from a sample whether folding lowers the entropy of the levels."""
     if not sample.peak > 0.0:
         return False
@@ -61,7 +61,7 @@ def _entropy_nats(levels: Tensor) -> float:
 
 
 def encode_dithered(
-    x: Scaled, like: Tensor, step: float, factor: float, rng: Rng
+    x: PeakNormalized, like: Tensor, step: float, factor: float, rng: Rng
 ) -> Payload:
     """Quantize a tensor with dither noise, and build its payload.
 
@@ -120,10 +120,12 @@ def _unpair_levels(payload: Payload, symbols: Tensor, low: int, base: int) -> Te
     """Split paired symbols into levels, as float32, which represents them exactly."""
     numel = payload.numel
     ok = base >= 2 and base**2 * _PER_PAIR <= numel and abs(low) < 1 << 24
-    need(ok, payload, f"pairs of {base} levels from {low}")
-    need(symbols.numel() == (numel + 1) // 2, payload, f"{symbols.numel()} pairs")
+    require_valid(ok, payload, f"pairs of {base} levels from {low}")
+    require_valid(
+        symbols.numel() == (numel + 1) // 2, payload, f"{symbols.numel()} pairs"
+    )
     least, most = map(int, symbols.aminmax())
-    need(0 <= least <= most < base**2, payload, f"pairs {least} to {most}")
+    require_valid(0 <= least <= most < base**2, payload, f"pairs {least} to {most}")
     levels = torch.arange(low, low + base, dtype=torch.float32, device=symbols.device)
     pairs = torch.cartesian_prod(levels, levels)
     return pairs.index_select(0, symbols).view(-1)[:numel]
@@ -138,18 +140,18 @@ def decode_dithered(payload: Payload) -> Tensor:
         If the fields contradict each other.
     """
     head, scale = payload.tensor("head").tolist(), payload.tensor("scale")
-    need(
+    require_valid(
         len(head) == 4 and head[0] >= 0 and head[1] in (0, 1), payload, "invalid header"
     )
-    need(scale.numel() == 1 and scale.is_floating_point(), payload, "no scale")
+    require_valid(scale.numel() == 1 and scale.is_floating_point(), payload, "no scale")
     seed, folded, low, base = head
     levels = payload.tensor("levels")
     if base:
         levels = _unpair_levels(payload, levels, low, base)
-    need(levels.numel() == payload.numel, payload, f"{levels.numel()} levels")
+    require_valid(levels.numel() == payload.numel, payload, f"{levels.numel()} levels")
     out, noise = levels.to(scale.dtype), Rng(seed)
-    for block in blocks(payload.numel, out.device):
+    for block in cache_sized_slices(payload.numel, out.device):
         bits = noise.bits32(block.stop - block.start, out.device, block.start)
         part = _fold(out[block], bits) if folded else out[block]
         part.sub_(bits.to(part.dtype), alpha=_UNIT).mul_(scale.to(part.device))
-    return finish(payload, out)
+    return cast_and_reshape(payload, out)

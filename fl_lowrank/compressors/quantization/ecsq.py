@@ -44,11 +44,11 @@ from ...types import (
     State,
     check_input,
 )
-from .rounding import Rounded, Scaled, nearest_levels
-from .sparse_dithering import LEAST_ERROR, SparseDithering, levels_payload
+from .rounding import PeakNormalized, QuantizedLevels, nearest_levels
+from .sparse_dithering import MIN_ERROR, SparseDithering, levels_payload
 
 #: Finer steps would be lost to floating-point rounding; coarser steps are useless.
-LEAST_STEP, LARGEST_STEP = 2.0 * math.sqrt(LEAST_ERROR), 1000.0
+LEAST_STEP, LARGEST_STEP = 2.0 * math.sqrt(MIN_ERROR), 1000.0
 _TOLERANCE = 0.99  # the search stops within this fraction of the target error or step
 _SAMPLE_SIZE = 1 << 15  # entries sampled for the first phase of the step search
 _MAX_TRIALS = 40
@@ -68,9 +68,9 @@ def check_step(who: str, step: float | None, nmse: float | None, below: float) -
             f"the tensor, found {step}; try step=1.0"
         )
         raise SettingError(msg)
-    if nmse is not None and not LEAST_ERROR <= nmse < below:
+    if nmse is not None and not MIN_ERROR <= nmse < below:
         msg = (
-            f"{who}: expected nmse in [{LEAST_ERROR}, {below:g}), found {nmse}; try "
+            f"{who}: expected nmse in [{MIN_ERROR}, {below:g}), found {nmse}; try "
             "nmse=0.1"
         )
         raise SettingError(msg)
@@ -133,7 +133,7 @@ class Ecsq(Compressor):
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
         """Round to levels, then compute the least-squares scale."""
         del rng
-        scaled = Scaled.of(check_input(self.name, x))
+        scaled = PeakNormalized.of(check_input(self.name, x))
         if self.step is not None:
             step = self.step * scaled.rms
             rounded = nearest_levels(scaled, step)
@@ -151,7 +151,7 @@ class Ecsq(Compressor):
         return SparseDithering.decode(payload)
 
 
-def _quantize_to_nmse(x: Scaled, nmse: float) -> tuple[float, Rounded]:
+def _quantize_to_nmse(x: PeakNormalized, nmse: float) -> tuple[float, QuantizedLevels]:
     """Return the largest step whose error is at most ``nmse``, and its levels."""
     if not x.peak > 0.0:
         return 0.0, nearest_levels(x, 0.0)
@@ -169,7 +169,7 @@ def _quantize_to_nmse(x: Scaled, nmse: float) -> tuple[float, Rounded]:
             start,
             slope,
         )
-    best: Rounded | None = None  # the last accepted trial has the largest step
+    best: QuantizedLevels | None = None  # the last accepted trial has the largest step
 
     def error(step: float) -> float:
         nonlocal best
@@ -190,7 +190,7 @@ def _gaussian_step(nmse: float) -> tuple[float, float]:
     point ends after one or two trials.
     """
     places = (torch.arange(4096, dtype=torch.float64) + 0.5) / 4096
-    x = Scaled.of(torch.special.ndtri(places))
+    x = PeakNormalized.of(torch.special.ndtri(places))
 
     def error(step: float) -> float:
         return nearest_levels(x, step * x.rms).nmse

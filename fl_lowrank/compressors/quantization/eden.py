@@ -58,7 +58,7 @@ import torch
 from torch import Tensor
 
 from ...errors import InputError, SettingError
-from ...numerics.entries import blocks, normalised, working_dtype
+from ...numerics.entries import cache_sized_slices, normalised, working_dtype
 from ...numerics.hadamard import rotate, rotate_back, window_length
 from ...numerics.lloyd_max import normal_levels
 from ...rng import Rng
@@ -73,17 +73,17 @@ from ...types import (
     State,
     check_input,
 )
-from ..common import draw_seed, finish
+from ..common import cast_and_reshape, draw_seed
 from .eden_payload import (
     EDEN,
     MAX_BITS,
-    field_of,
+    indices_by_level_count,
     level_values,
     make_payload,
     nearest_levels,
-    places_of,
     read_setup,
     split_rate,
+    symbol_field_name,
 )
 
 
@@ -102,7 +102,7 @@ def _quantise(u: Tensor, rms: float, count: int) -> tuple[Tensor, Sums]:
     dtype = torch.bool if count == 2 else narrow
     symbols = torch.empty(u.numel(), dtype=dtype, device=u.device)
     sums = torch.zeros(3, dtype=torch.float64, device=u.device)
-    for block in blocks(u.numel(), u.device):
+    for block in cache_sized_slices(u.numel(), u.device):
         part = u[block] / (rms or 1.0)
         found = nearest_levels(part, count)
         q = level_values(found, count, part.dtype)
@@ -145,7 +145,9 @@ class RotatedQuantizer(Compressor):
         rms = float(torch.linalg.vector_norm(u)) / math.sqrt(max(d, 1))
         levels, fine = split_rate(self.bits, d)
         symbols, sums = {}, []
-        for count, place in places_of(shared, levels, fine, d, u.device).items():
+        for count, place in indices_by_level_count(
+            shared, levels, fine, d, u.device
+        ).items():
             symbols[count], found = _quantise(u[place], rms, count)
             sums.append(found)
         scales = [s * rms * peak for s in self.scales(sums, d)]
@@ -163,7 +165,7 @@ class RotatedQuantizer(Compressor):
         seed, levels, fine, scales = read_setup(payload)
         device = payload.tensor("signs").device
         dtype, d = working_dtype(payload.dtype), payload.numel
-        places = places_of(Rng(seed), levels, fine, d, device)
+        places = indices_by_level_count(Rng(seed), levels, fine, d, device)
         largest = max(scales, default=0.0)
         q = torch.zeros(0, dtype=dtype, device=device)
         if not any(isinstance(place, slice) for place in places.values()):
@@ -178,13 +180,15 @@ class RotatedQuantizer(Compressor):
             ) -> Tensor:
                 return level_values(symbols, count, dtype).mul_(ratio)
 
-            values = payload.mapped(field_of(count, levels), scaled)
+            values = payload.mapped(symbol_field_name(count, levels), scaled)
             if isinstance(place, slice):
                 q = values
             else:
                 q[place] = values
         wide = rotate_back(q, Rng(seed), overwrite=True)
-        return finish(payload, wide.to(payload.tensor("scales").dtype).mul_(largest))
+        return cast_and_reshape(
+            payload, wide.to(payload.tensor("scales").dtype).mul_(largest)
+        )
 
 
 @dataclass(frozen=True)

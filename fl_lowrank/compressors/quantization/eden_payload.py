@@ -19,7 +19,7 @@ from ...numerics.entries import working_dtype
 from ...numerics.lloyd_max import normal_levels
 from ...rng import Rng
 from ...types import Coding, Field, Kind, Payload
-from ..common import need
+from ..common import require_valid
 
 EDEN = Kind(
     12,
@@ -45,7 +45,7 @@ def split_rate(bits: float, d: int) -> tuple[int, int]:
     return levels, max(fine, 1) if levels == 1 and d > 0 else fine
 
 
-def places_of(
+def indices_by_level_count(
     shared: Rng, levels: int, fine: int, d: int, device: torch.device
 ) -> dict[int, Tensor | slice]:
     """Map each number of levels above one to the entries that use it."""
@@ -81,7 +81,7 @@ def level_values(symbols: Tensor, levels: int, dtype: torch.dtype) -> Tensor:
     return table.to(symbols.device, dtype).index_select(0, symbols.to(torch.int32))
 
 
-def field_of(count: int, levels: int) -> str:
+def symbol_field_name(count: int, levels: int) -> str:
     """Return the name of the field for the symbols of entries with ``count`` levels."""
     if count == 2:
         return "signs"
@@ -102,7 +102,9 @@ def make_payload(
         dtype = torch.float64  # float32 would lose precision or overflow
     empty = torch.zeros(0, dtype=torch.int64, device=x.device)
     sent = {"signs": empty.to(torch.bool), "coarse": empty, "fine": empty}
-    sent |= {field_of(count, levels): found for count, found in symbols.items()}
+    sent |= {
+        symbol_field_name(count, levels): found for count, found in symbols.items()
+    }
     fields = {
         "setup": Field(Coding.VARINTS, torch.tensor([seed, levels])),
         "scales": Field(Coding.RAW, torch.tensor(scales, dtype=dtype)),
@@ -131,19 +133,25 @@ def read_setup(payload: Payload) -> Setup:
         If the fields contradict each other.
     """
     setup, scales = payload.tensor("setup"), payload.tensor("scales")
-    need(setup.numel() == 2 and bool((setup >= 0).all()), payload, "no seed and levels")
+    require_valid(
+        setup.numel() == 2 and bool((setup >= 0).all()), payload, "no seed and levels"
+    )
     seed, levels = setup.tolist()
-    need(1 <= levels <= 1 << MAX_BITS, payload, f"{levels} levels")
+    require_valid(1 <= levels <= 1 << MAX_BITS, payload, f"{levels} levels")
     counts = {name: payload.count(name) for name in EDEN.fields[2:]}
-    fine = counts.pop(field_of(levels + 1, levels))
-    coarse = counts.pop(field_of(levels, levels)) if levels > 1 else 0
+    fine = counts.pop(symbol_field_name(levels + 1, levels))
+    coarse = counts.pop(symbol_field_name(levels, levels)) if levels > 1 else 0
     whole = coarse + fine == payload.numel or (levels == 1 and fine > 0)
     fits = whole and fine <= payload.numel and not any(counts.values())
-    need(fits, payload, f"{coarse} and {fine} symbols of {levels} levels")
+    require_valid(fits, payload, f"{coarse} and {fine} symbols of {levels} levels")
     for count, name in ((levels, "coarse"), (levels + 1, "fine")):
         low, high = payload.bounds(name)
-        need(0 <= low <= high < count, payload, f"symbols beyond {count} levels")
+        require_valid(
+            0 <= low <= high < count, payload, f"symbols beyond {count} levels"
+        )
     parts = (coarse > 0) + (fine > 0)
     fits = scales.numel() == parts and scales.is_floating_point()
-    need(fits and bool((scales >= 0.0).all()), payload, f"expected {parts} scales >= 0")
+    require_valid(
+        fits and bool((scales >= 0.0).all()), payload, f"expected {parts} scales >= 0"
+    )
     return Setup(seed, levels, fine, scales.tolist())

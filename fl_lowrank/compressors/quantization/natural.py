@@ -29,7 +29,7 @@ from typing import ClassVar, TypeAlias
 import torch
 from torch import Tensor
 
-from ...numerics.entries import bit_pattern, blocks, working_dtype
+from ...numerics.entries import bit_pattern, cache_sized_slices, working_dtype
 from ...rng import Rng
 from ...types import (
     Coding,
@@ -45,7 +45,7 @@ from ...types import (
     check_dtype,
     check_input,
 )
-from ..common import check_range, finish, need
+from ..common import cast_and_reshape, check_scaling_overflow, require_valid
 
 POWERS = Kind(
     4,
@@ -76,7 +76,7 @@ def _encode_powers(who: str, x: Tensor, carry: Carry | None = None) -> Payload:
     exponents = torch.empty(flat.numel(), dtype=torch.int16, device=flat.device)
     signs = torch.empty(flat.numel(), dtype=torch.bool, device=flat.device)
     used, with_zeros = 0, list[slice]()
-    for block in blocks(flat.numel(), flat.device):
+    for block in cache_sized_slices(flat.numel(), flat.device):
         part = flat[block].to(work)
         half = 1 << _MANTISSA_BITS[work] - 1
         added = half if carry is None else carry(part, block.start)
@@ -91,7 +91,7 @@ def _encode_powers(who: str, x: Tensor, carry: Carry | None = None) -> Payload:
     bias = 2 - math.frexp(torch.finfo(work).tiny)[1]
     if highest - bias >= math.frexp(torch.finfo(x.dtype).max)[1] - 1:
         # There may be NaN or infinity.
-        check_range(who, check_input(who, x), 2.0)
+        check_scaling_overflow(who, check_input(who, x), 2.0)
     # Symbol 0 is zero, 1 the largest power, 2 half of it, ...
     symbols = exponents.neg_().add_(highest + 1)
     for block in with_zeros:
@@ -162,28 +162,30 @@ class Natural(Compressor):
         """Look up the powers of two in an exact table, and apply the signs."""
         top, signs = payload.tensor("top"), payload.tensor("signs")
         ok = top.numel() == 1 and -1100 < int(top) < 1024
-        need(ok, payload, "no usable exponent")
+        require_valid(ok, payload, "no usable exponent")
         low, high = payload.bounds("exponents")
-        need(low >= 0 and high <= _MAX_EXPONENTS, payload, f"exponents {low} to {high}")
+        require_valid(
+            low >= 0 and high <= _MAX_EXPONENTS, payload, f"exponents {low} to {high}"
+        )
         powers = [0.0] + [math.ldexp(1.0, int(top) - i) for i in range(high)]
         table = torch.tensor(powers, dtype=working_dtype(payload.dtype))
         out = payload.mapped("exponents", lambda k: table.to(k.device)[k.long()])
-        need(out.numel() == payload.numel, payload, f"{out.numel()} exponents")
+        require_valid(out.numel() == payload.numel, payload, f"{out.numel()} exponents")
         signs, used = signs.to(out.device), 0
-        for block in blocks(out.numel(), out.device):
+        for block in cache_sized_slices(out.numel(), out.device):
             part = out[block]
             nonzero = part != 0.0
             plain = bool(nonzero.all())
             number = part.numel() if plain else int(nonzero.sum())
             negative = signs[used : used + number]
             used += number
-            need(used <= signs.numel(), payload, f"{signs.numel()} signs")
+            require_valid(used <= signs.numel(), payload, f"{signs.numel()} signs")
             if not plain:
                 negative = torch.zeros_like(nonzero).masked_scatter_(nonzero, negative)
             patterns = bit_pattern(part)  # the highest bit is the sign
             patterns |= negative.to(patterns.dtype) << 8 * out.dtype.itemsize - 1
-        need(used == signs.numel(), payload, f"{signs.numel()} signs")
-        return finish(payload, out)
+        require_valid(used == signs.numel(), payload, f"{signs.numel()} signs")
+        return cast_and_reshape(payload, out)
 
 
 @dataclass(frozen=True)

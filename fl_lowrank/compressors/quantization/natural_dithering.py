@@ -34,8 +34,13 @@ from ...types import (
     Unbiased,
     check_input,
 )
-from ..common import check_range, finish, need, shift
-from .block_scales import binary_unit, choose_scales
+from ..common import (
+    cast_and_reshape,
+    check_scaling_overflow,
+    require_valid,
+    scale_by_power_of_two,
+)
+from .block_scales import choose_scales, normalize_by_power_of_two
 
 BINADES = Kind(
     10,
@@ -107,7 +112,7 @@ class NaturalDithering(Compressor):
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
         """Round each entry stochastically, without bias."""
-        unit, exponent = binary_unit(check_input(self.name, x))
+        unit, exponent = normalize_by_power_of_two(check_input(self.name, x))
         norm = torch.linalg.vector_norm(unit, dtype=torch.float64)
         scale = choose_scales(norm.reshape(1), up=True)
         exponent += scale.exponent
@@ -115,7 +120,7 @@ class NaturalDithering(Compressor):
         if norm > 0.0:
             peak = float(unit.abs().max())
             least = float(divisor) * 2.0 ** (1 - self.levels)
-            check_range(
+            check_scaling_overflow(
                 self.name, x, max(min(2.0, float(divisor) / peak), least / peak)
             )
             unit.div_(divisor)
@@ -140,20 +145,26 @@ class NaturalDithering(Compressor):
         """Look up the levels in an exact table, and apply the scale."""
         exponent, scale = payload.tensor("exponent"), payload.tensor("scale")
         levels = payload.tensor("levels")
-        need(levels.numel() == payload.numel, payload, f"{levels.numel()} levels")
-        need(scale.numel() == 1 and scale.is_floating_point(), payload, "no scale")
-        need(exponent.numel() == 1, payload, f"{exponent.numel()} exponents")
+        require_valid(
+            levels.numel() == payload.numel, payload, f"{levels.numel()} levels"
+        )
+        require_valid(
+            scale.numel() == 1 and scale.is_floating_point(), payload, "no scale"
+        )
+        require_valid(exponent.numel() == 1, payload, f"{exponent.numel()} exponents")
         low, high = (int(v) for v in levels.aminmax()) if levels.numel() else (0, 0)
-        need(
+        require_valid(
             low >= -MAX_LEVELS and high <= MAX_LEVELS,
             payload,
             f"levels {low} to {high}",
         )
         first = int(exponent)
-        need(-1200 < first < 1024, payload, f"exponent {first}")
+        require_valid(-1200 < first < 1024, payload, f"exponent {first}")
         table = [
             math.copysign(2.0 ** abs(k), k) if k else 0.0 for k in range(low, high + 1)
         ]
         values = torch.tensor(table, dtype=torch.float64, device=levels.device)
-        values = shift(values * scale.to(values), first)
-        return finish(payload, values.to(working_dtype(payload.dtype))[levels - low])
+        values = scale_by_power_of_two(values * scale.to(values), first)
+        return cast_and_reshape(
+            payload, values.to(working_dtype(payload.dtype))[levels - low]
+        )

@@ -26,10 +26,10 @@ from ...errors import SettingError
 from ...rng import Rng
 from ...types import Compressor, Guarantee, Payload, Shape, State, Unbiased
 from .block_scales import (
-    Blocked,
+    BlockedVector,
     block_length,
     check_block,
-    check_reach,
+    check_rounding_overflow,
     choose_scales,
     decode_levels,
     level_payload,
@@ -104,10 +104,10 @@ class Qsgd(Compressor):
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
         """Round each entry stochastically, without bias."""
-        blocked = Blocked.of(self.name, x, self.block)
-        norms = blocked.summed(_squared_row_norms).sqrt_()
+        blocked = BlockedVector.of(self.name, x, self.block)
+        norms = blocked.sum_per_block(_squared_row_norms).sqrt_()
         steps = choose_scales(norms / self.levels, up=True)
-        check_reach(self.name, blocked, steps)
+        check_rounding_overflow(self.name, blocked, steps)
         levels = random_levels(blocked, steps, self.levels, rng)
         return level_payload(blocked, tuple(x.shape), steps, levels), state
 

@@ -10,16 +10,16 @@ import torch
 from torch import Tensor
 
 from ...numerics.entries import (
-    blocks,
-    integers_up_to,
+    cache_sized_slices,
     largest_magnitude,
-    sampled,
+    narrowest_int_dtype,
+    sample_vector,
     working_dtype,
 )
 
 
 @dataclass(frozen=True)
-class Scaled:
+class PeakNormalized:
     """A vector normalized by its largest magnitude (its peak), in working precision.
 
     Normalizing prevents the squares of very large or very small entries from
@@ -43,12 +43,12 @@ class Scaled:
     rms: float
 
     @staticmethod
-    def of(x: Tensor) -> Scaled:
+    def of(x: Tensor) -> PeakNormalized:
         """Compute the peak and root mean square of a finite tensor."""
         flat = x.reshape(-1)
         work = working_dtype(x.dtype)
         top = largest_magnitude(flat).to(work)
-        plain = Scaled(flat, torch.where(top > 0.0, top, 1.0), 0.0, 0.0)
+        plain = PeakNormalized(flat, torch.where(top > 0.0, top, 1.0), 0.0, 0.0)
         square = torch.zeros((), dtype=torch.float64, device=flat.device)
         for block in plain.blocks():
             part = plain.part(block).to(torch.float64)
@@ -59,7 +59,7 @@ class Scaled:
 
     def blocks(self) -> Iterator[slice]:
         """Return slices that split the vector into cache-sized chunks."""
-        return blocks(self.flat.numel(), self.flat.device)
+        return cache_sized_slices(self.flat.numel(), self.flat.device)
 
     def part(self, block: slice) -> Tensor:
         """Return a normalized copy of one chunk."""
@@ -67,17 +67,17 @@ class Scaled:
         # which is infinite for subnormal values.
         return self.flat[block].to(self.top.dtype) / self.top
 
-    def sample(self, count: int) -> Scaled:
+    def sample(self, count: int) -> PeakNormalized:
         """Return a sample of at most ``count`` entries, with the same normalization.
 
         The sample is on the CPU, so searching on it needs no GPU synchronization.
         """
-        flat = sampled(self.flat, count).cpu()
+        flat = sample_vector(self.flat, count).cpu()
         return replace(self, flat=flat, top=self.top.cpu())
 
 
 @dataclass(frozen=True)
-class Rounded:
+class QuantizedLevels:
     """The quantization levels k of a vector, and their error from ``q = x / step``.
 
     Attributes
@@ -111,7 +111,7 @@ class Rounded:
         return max(self.error - self.cross**2 / self.energy, 0.0) / total
 
 
-def nearest_levels(x: Scaled, step: float) -> Rounded:
+def nearest_levels(x: PeakNormalized, step: float) -> QuantizedLevels:
     """Round to the nearest multiples of ``step``, which is relative to the peak."""
     sums = torch.zeros(3, dtype=torch.float64, device=x.flat.device)
 
@@ -124,11 +124,11 @@ def nearest_levels(x: Scaled, step: float) -> Rounded:
         return k
 
     levels = to_levels(x, step, nearest)
-    return Rounded(levels, *sums.tolist())
+    return QuantizedLevels(levels, *sums.tolist())
 
 
 def to_levels(
-    x: Scaled, step: float, rounding: Callable[[Tensor, slice], Tensor]
+    x: PeakNormalized, step: float, rounding: Callable[[Tensor, slice], Tensor]
 ) -> Tensor:
     """Quantize with a given rounding function and a step relative to the peak.
 
@@ -148,7 +148,7 @@ def to_levels(
     """
     if not x.peak > 0.0:
         return torch.zeros(x.flat.numel(), dtype=torch.int8, device=x.flat.device)
-    dtype = integers_up_to(math.ceil(1.0 / step) + 1)  # rounding may add one
+    dtype = narrowest_int_dtype(math.ceil(1.0 / step) + 1)  # rounding may add one
     levels = torch.empty(x.flat.numel(), dtype=dtype, device=x.flat.device)
     for block in x.blocks():
         levels[block] = rounding(x.part(block).div_(step), block)

@@ -39,14 +39,14 @@ from ...types import (
     check_dtype,
     check_input,
 )
-from ..common import finish, need, shift
+from ..common import cast_and_reshape, require_valid, scale_by_power_of_two
 from .block_scales import (
-    Blocked,
+    BlockedVector,
     Piece,
     Scales,
     block_length,
     check_block,
-    check_reach,
+    check_rounding_overflow,
     choose_scales,
     layout_fields,
     per_block,
@@ -91,7 +91,9 @@ def mean_signs(who: str, x: Tensor, block: int | None) -> Payload:
     if not all_finite(means):  # the sum may have overflowed, or x is not finite
         check_input(who, x)
         exponent = 64
-        means = _mean_magnitudes(shift(work, -exponent), negative, length)
+        means = _mean_magnitudes(
+            scale_by_power_of_two(work, -exponent), negative, length
+        )
     return _sign_payload(x, length, choose_scales(means, up=False), exponent, negative)
 
 
@@ -141,16 +143,16 @@ def mean_signs_delta(block: int | None, shape: Shape) -> float:
 
 def random_signs(who: str, x: Tensor, block: int | None, rng: Rng) -> Payload:
     """Round each entry without bias to plus or minus its block's largest magnitude."""
-    blocked = Blocked.of(who, x, block)
+    blocked = BlockedVector.of(who, x, block)
     scales = choose_scales(blocked.tops, up=True)
-    check_reach(who, blocked, scales)
+    check_rounding_overflow(who, blocked, scales)
 
     def at_random(entries: Tensor, piece: Piece) -> Tensor:
         # True with probability (1 - t) / 2 for a normalized entry t in [-1, 1].
         draws = rng.uniform(entries.numel(), entries.device, piece.entries.start)
         return entries < draws.mul_(2.0).sub_(1.0).view(entries.shape)
 
-    negative = blocked.in_steps(scales, torch.bool, at_random)
+    negative = blocked.quantize(scales, torch.bool, at_random)
     return _sign_payload(x, blocked.block, scales, blocked.exponent, negative)
 
 
@@ -209,7 +211,7 @@ class Sign(Compressor):
     def decode(payload: Payload) -> Tensor:
         """Multiply each scale by the signs of its block."""
         packed, count = payload.packed("negative")
-        need(count == payload.numel, payload, f"{count} signs")
+        require_valid(count == payload.numel, payload, f"{count} signs")
         device = payload.tensor("scales").device
         table = _TABLE.to(device, working_dtype(payload.dtype))
         block, factors, far = read_scales(payload, table)
@@ -223,7 +225,7 @@ class Sign(Compressor):
         if far == 0 and reach <= torch.finfo(payload.dtype).max:
             # Nothing can overflow, so skip the clipping pass.
             return signs.to(payload.dtype).reshape(payload.shape)
-        return finish(payload, shift(signs, far))
+        return cast_and_reshape(payload, scale_by_power_of_two(signs, far))
 
 
 def _expand_bits(packed: Tensor, table: Tensor) -> Tensor:

@@ -47,13 +47,13 @@ from ...types import (
     Unbiased,
     check_input,
 )
-from ..common import check_peak, need, settled
-from .rounding import Scaled, nearest_levels, to_levels
+from ..common import cast_and_clip, check_peak_overflow, require_valid
+from .rounding import PeakNormalized, nearest_levels, to_levels
 
 LEVELS = Kind(5, "levels", ("scale", "levels"), (Coding.RAW, Coding.SYMBOLS))
 
 #: Smaller errors would be lost to floating-point rounding.
-LEAST_ERROR = 1e-6
+MIN_ERROR = 1e-6
 
 
 def levels_payload(x: Tensor, scale: float, levels: Tensor) -> Payload:
@@ -76,10 +76,10 @@ def scale_tensor(x: Tensor, scale: float) -> Tensor:
 def _dequantizer(payload: Payload) -> Callable[[Tensor], Tensor]:
     """Validate a payload, and return the function that maps levels to values."""
     scale, count = payload.tensor("scale"), payload.count("levels")
-    need(scale.numel() == 1 and scale.is_floating_point(), payload, "no scale")
-    need(count == payload.numel, payload, f"{count} levels")
+    require_valid(scale.numel() == 1 and scale.is_floating_point(), payload, "no scale")
+    require_valid(count == payload.numel, payload, f"{count} levels")
     factor = float(scale)
-    return lambda k: settled(payload, k.to(scale.dtype).mul_(factor))
+    return lambda k: cast_and_clip(payload, k.to(scale.dtype).mul_(factor))
 
 
 def _decode(payload: Payload) -> Tensor:
@@ -113,9 +113,9 @@ class SparseDithering(Compressor):
     nu: float = 0.1
 
     def __post_init__(self) -> None:
-        if not LEAST_ERROR <= self.nu < 1.0:
+        if not MIN_ERROR <= self.nu < 1.0:
             msg = (
-                f"{self.name}: expected nu in (0, 1) and at least {LEAST_ERROR}, "
+                f"{self.name}: expected nu in (0, 1) and at least {MIN_ERROR}, "
                 f"found {self.nu}; try nu=0.1"
             )
             raise SettingError(msg)
@@ -128,9 +128,9 @@ class SparseDithering(Compressor):
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
         """Round to levels, then compute the least-squares scale."""
         del rng
-        scaled = Scaled.of(check_input(self.name, x))
+        scaled = PeakNormalized.of(check_input(self.name, x))
         reach = 1.5 * (1.0 + math.sqrt(self.nu))  # largest output relative to the peak
-        check_peak(self.name, scaled.peak, working_dtype(x.dtype), reach)
+        check_peak_overflow(self.name, scaled.peak, working_dtype(x.dtype), reach)
         step = 2.0 * math.sqrt(self.nu) * scaled.rms
         rounded = nearest_levels(scaled, step)
         scale = step * rounded.gain * scaled.peak
@@ -172,9 +172,9 @@ class SparseDitheringUnbiased(Compressor):
     omega: float = 0.25
 
     def __post_init__(self) -> None:
-        if not LEAST_ERROR <= self.omega < math.inf:
+        if not MIN_ERROR <= self.omega < math.inf:
             msg = (
-                f"{self.name}: expected omega > 0 and at least {LEAST_ERROR}, found "
+                f"{self.name}: expected omega > 0 and at least {MIN_ERROR}, found "
                 f"{self.omega}; try omega=0.25"
             )
             raise SettingError(msg)
@@ -186,8 +186,10 @@ class SparseDitheringUnbiased(Compressor):
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
         """Round each entry stochastically, without bias."""
-        scaled = Scaled.of(check_input(self.name, x))
-        check_peak(self.name, scaled.peak, x.dtype, 1.0 + 2.0 * math.sqrt(self.omega))
+        scaled = PeakNormalized.of(check_input(self.name, x))
+        check_peak_overflow(
+            self.name, scaled.peak, x.dtype, 1.0 + 2.0 * math.sqrt(self.omega)
+        )
         step = 2.0 * math.sqrt(self.omega) * scaled.rms
 
         def at_random(q: Tensor, block: slice) -> Tensor:

@@ -48,10 +48,10 @@ from ...types import (
     Unbiased,
     check_input,
 )
-from ..common import check_peak
+from ..common import check_peak_overflow
 from .dither_payload import DITHERED, decode_dithered, encode_dithered
 from .ecsq import LARGEST_STEP, check_step
-from .rounding import Scaled
+from .rounding import PeakNormalized
 
 
 @dataclass(frozen=True)
@@ -108,10 +108,10 @@ class Dither(Compressor):
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
         """Quantize with dither noise, and send the seed of the noise."""
-        scaled = Scaled.of(check_input(self.name, x))
+        scaled = PeakNormalized.of(check_input(self.name, x))
         # Only the scale, at most sqrt 3 times the peak, must fit; decoded values are
         # clipped.
-        check_peak(self.name, scaled.peak, working_dtype(x.dtype), 2.0)
+        check_peak_overflow(self.name, scaled.peak, working_dtype(x.dtype), 2.0)
         step, factor = math.sqrt(12.0 * self.variance), 1.0 / (1.0 + self.variance)
         return encode_dithered(scaled, x, step, factor, rng), state
 
@@ -174,9 +174,9 @@ class DitherUnbiased(Compressor):
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
         """Quantize with dither noise, and send the seed of the noise."""
-        scaled = Scaled.of(check_input(self.name, x))
+        scaled = PeakNormalized.of(check_input(self.name, x))
         step = math.sqrt(12.0 * self.variance)
-        check_peak(self.name, scaled.peak, x.dtype, 1.0 + step)
+        check_peak_overflow(self.name, scaled.peak, x.dtype, 1.0 + step)
         return encode_dithered(scaled, x, step, 1.0, rng), state
 
     @staticmethod

@@ -30,7 +30,7 @@ import torch
 from torch import Tensor
 
 from ...errors import SettingError
-from ...numerics.entries import integers_up_to
+from ...numerics.entries import narrowest_int_dtype
 from ...rng import Rng
 from ...types import (
     Compressor,
@@ -44,12 +44,12 @@ from ...types import (
 )
 from .block_scales import (
     BLOCKS,
-    Blocked,
+    BlockedVector,
     Piece,
     Scales,
     block_length,
     check_block,
-    check_reach,
+    check_rounding_overflow,
     choose_scales,
     decode_levels,
     level_payload,
@@ -64,7 +64,7 @@ def min_peak_steps(levels: int, slack: float) -> tuple[float, float]:
     return steps, min(levels - steps, 0.5)
 
 
-def random_levels(x: Blocked, steps: Scales, most: int, rng: Rng) -> Tensor:
+def random_levels(x: BlockedVector, steps: Scales, most: int, rng: Rng) -> Tensor:
     """Round each entry stochastically, without bias, to an adjacent level.
 
     ``most`` is the largest level.
@@ -77,16 +77,16 @@ def random_levels(x: Blocked, steps: Scales, most: int, rng: Rng) -> Tensor:
         up = draws.view(size.shape) < size.sub_(lower)
         return lower.add_(up).copysign_(signed)
 
-    return x.in_steps(steps, integers_up_to(most), at_random)
+    return x.quantize(steps, narrowest_int_dtype(most), at_random)
 
 
 def random_absmax(
     who: str, x: Tensor, block: int | None, levels: int, rng: Rng
 ) -> Payload:
     """Quantize stochastically, with the step ``max |block| / levels`` per block."""
-    blocked = Blocked.of(who, x, block)
+    blocked = BlockedVector.of(who, x, block)
     steps = choose_scales(blocked.tops / levels, up=True)
-    check_reach(who, blocked, steps)
+    check_rounding_overflow(who, blocked, steps)
     rounded = random_levels(blocked, steps, levels, rng)
     return level_payload(blocked, tuple(x.shape), steps, rounded)
 
@@ -175,7 +175,7 @@ class Uniform(_InBlocks):
         del rng
         if self.bits == 1:
             return mean_signs(self.name, x, self.block), state
-        blocked = Blocked.of(self.name, x, self.block)
+        blocked = BlockedVector.of(self.name, x, self.block)
         steps = choose_scales(blocked.tops / self.levels, up=True)
         along, squares = torch.zeros_like(blocked.tops), torch.zeros_like(blocked.tops)
 
@@ -185,7 +185,7 @@ class Uniform(_InBlocks):
             squares[piece.blocks] += levels.square().sum(1, dtype=torch.float64)
             return levels
 
-        levels = blocked.in_steps(steps, integers_up_to(self.levels), nearest)
+        levels = blocked.quantize(steps, narrowest_int_dtype(self.levels), nearest)
         ratio = along / torch.where(squares > 0.0, squares, 1.0)
         values = (steps.values * ratio).to(steps.values.dtype)
         scales = Scales(values, steps.exponent)

@@ -10,8 +10,8 @@ from torch import Tensor
 
 from ...errors import WireError
 from ...types import Coding, Field, Kind, Payload, Shape
-from ..common import need, shift
-from .peeling import SUB_TABLES, estimates, folded, hashed, peel
+from ..common import require_valid, scale_by_power_of_two
+from .peeling import SUB_TABLES, build_cells, estimate_by_median, hash_positions, peel
 
 SKETCH = Kind(
     21,
@@ -42,7 +42,7 @@ class Recovered:
 
 
 @dataclass(frozen=True)
-class Sum:
+class SketchFields:
     """The fields of a sketch, either of one message or of a sum of messages.
 
     Attributes
@@ -77,26 +77,26 @@ class Sum:
         num_cells: int,
         seed: int,
         exponent: int,
-    ) -> Sum:
+    ) -> SketchFields:
         """Hash integers into cells, moving any that cannot be peeled to the stash."""
         none = positions[:0]
         if num_cells == numel:
             cells = torch.zeros(numel, dtype=torch.int64, device=values.device)
             cells[positions] = values
             return cls(numel, seed, exponent, none, cells, none, none)
-        edges = hashed(positions, num_cells, seed)
-        cells = folded(edges, values, num_cells)
+        edges = hash_positions(positions, num_cells, seed)
+        cells = build_cells(edges, values, num_cells)
         left = peel(edges, cells).left
         if not left.numel():
             return cls(numel, seed, exponent, positions, cells, none, none)
-        cells -= folded(edges.rows(left), values[left], num_cells)
+        cells -= build_cells(edges.rows(left), values[left], num_cells)
         stay = torch.ones_like(positions, dtype=torch.bool)
         stay[left] = False
         stash, stashed = positions[left], values[left]
         return cls(numel, seed, exponent, positions[stay], cells, stash, stashed)
 
     @classmethod
-    def read(cls, payload: Payload) -> Sum:
+    def read(cls, payload: Payload) -> SketchFields:
         """Read a sketch payload; raise `WireError` if its fields are inconsistent."""
         if payload.kind != SKETCH:
             msg = (
@@ -108,14 +108,16 @@ class Sum:
             payload.tensor("head"),
             map(payload.tensor, SKETCH.fields[1:]),
         )
-        need(head.numel() == 2 and int(head[0]) >= 0, payload, "no seed and exponent")
+        require_valid(
+            head.numel() == 2 and int(head[0]) >= 0, payload, "no seed and exponent"
+        )
         seed, exponent = int(head[0]), int(head[1])
-        need(exponent in _EXPONENTS, payload, f"exponent {exponent}")
+        require_valid(exponent in _EXPONENTS, payload, f"exponent {exponent}")
         numel, count = payload.numel, cells.numel()
         hashes = 0 < count < numel and count % SUB_TABLES == 0
         direct = count == numel and not support.numel() and not stash.numel()
-        need(hashes or direct, payload, f"{count} cells")
-        need(
+        require_valid(hashes or direct, payload, f"{count} cells")
+        require_valid(
             stash.numel() == stashed.numel(),
             payload,
             f"{stash.numel()} positions for {stashed.numel()} stashed values",
@@ -157,9 +159,9 @@ class Sum:
         """
         if self.cells.numel() == self.numel:
             positions = torch.arange(self.numel, device=self.cells.device)
-            unit = shift(self.cells.to(torch.float64), self.exponent)
+            unit = scale_by_power_of_two(self.cells.to(torch.float64), self.exponent)
             return Recovered(positions, unit, positions[:0], 0)
-        edges = hashed(self.support, self.cells.numel(), self.seed)
+        edges = hash_positions(self.support, self.cells.numel(), self.seed)
         peeling = peel(edges, self.cells)
         if bool(((peeling.rest != 0) & (peeling.load == 0)).any()):
             msg = (
@@ -169,17 +171,19 @@ class Sum:
             raise WireError(msg)
         values = peeling.values
         if guess:
-            values[peeling.left] = estimates(edges.rows(peeling.left), peeling.rest)
+            values[peeling.left] = estimate_by_median(
+                edges.rows(peeling.left), peeling.rest
+            )
         whole = torch.cat((values, self.stashed))
         return Recovered(
             torch.cat((self.support, self.stash)),
-            shift(whole.to(torch.float64), self.exponent),
+            scale_by_power_of_two(whole.to(torch.float64), self.exponent),
             self.support[peeling.left],
             peeling.rounds,
         )
 
 
-def total(payloads: Sequence[Payload]) -> Sum:
+def sum_payloads(payloads: Sequence[Payload]) -> SketchFields:
     """Sum sketch payloads exactly, as integers in the finest of their units.
 
     Raises
@@ -187,7 +191,7 @@ def total(payloads: Sequence[Payload]) -> Sum:
     WireError
         If the seeds or numbers of cells differ, or if the sum could overflow 64 bits.
     """
-    parts = [Sum.read(payload) for payload in payloads]
+    parts = [SketchFields.read(payload) for payload in payloads]
     first = parts[0]
     for i, part in enumerate(parts):
         found = part.seed, part.cells.numel()
@@ -224,4 +228,4 @@ def total(payloads: Sequence[Payload]) -> Sum:
     stash, place = torch.unique(beside, return_inverse=True)
     stashed = torch.zeros_like(stash).index_add_(0, place, torch.cat(moved))
     support = held.nonzero().reshape(-1)
-    return Sum(first.numel, first.seed, finest, support, cells, stash, stashed)
+    return SketchFields(first.numel, first.seed, finest, support, cells, stash, stashed)

@@ -83,7 +83,7 @@ def enough_cells(union: int) -> int:
     return SUB_TABLES * -(-(13 * union + 640) // (10 * SUB_TABLES))
 
 
-def hashed(positions: Tensor, num_cells: int, seed: int) -> Edges:
+def hash_positions(positions: Tensor, num_cells: int, seed: int) -> Edges:
     """Return the cells and signs of the entries at ``positions`` (int64 below 2^32)."""
     size = num_cells // SUB_TABLES
     shape = SUB_TABLES, positions.numel()
@@ -97,7 +97,7 @@ def hashed(positions: Tensor, num_cells: int, seed: int) -> Edges:
     return Edges(cells, signs)
 
 
-def folded(edges: Edges, values: Tensor, num_cells: int) -> Tensor:
+def build_cells(edges: Edges, values: Tensor, num_cells: int) -> Tensor:
     """Build the cells of a sketch by adding each signed value to its three cells."""
     cells = torch.zeros(num_cells, dtype=torch.int64, device=values.device)
     _add(cells, edges, values)
@@ -152,7 +152,7 @@ def peel(edges: Edges, cells: Tensor) -> Peeling:
     return Peeling(values, (revealed_by < 0).nonzero().reshape(-1), rest, load, rounds)
 
 
-def estimates(edges: Edges, rest: Tensor) -> Tensor:
+def estimate_by_median(edges: Edges, rest: Tensor) -> Tensor:
     """Estimate entries as the median of their three signed cells.
 
     Each signed cell is an unbiased estimate, over the random signs of the other

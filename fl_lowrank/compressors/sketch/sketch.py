@@ -75,10 +75,10 @@ from ...types import (
     State,
     check_input,
 )
-from ..common import check_keep, finish, keep_count, shift
-from .payload import SKETCH, Sum
+from ..common import cast_and_reshape, check_keep, keep_count, scale_by_power_of_two
+from .payload import SKETCH, SketchFields
 from .peeling import enough_cells
-from .sums import Undecoded, all_of, joint
+from .sums import Undecoded, recover_all, sum_sketches
 
 
 @dataclass(frozen=True)
@@ -166,9 +166,9 @@ class Sketch(Additive):
         work = flat[kept].to(torch.float64)
         peak = float(largest_magnitude(work))
         exponent = math.frexp(peak)[1] - self.bits if peak > 0.0 else 0
-        whole = shift(work, -exponent).round().to(torch.int64)
+        whole = scale_by_power_of_two(work, -exponent).round().to(torch.int64)
         nonzero = whole != 0
-        part = Sum.of(
+        part = SketchFields.of(
             kept[nonzero],
             whole[nonzero],
             flat.numel(),
@@ -181,18 +181,18 @@ class Sketch(Additive):
     @staticmethod
     def decode(payload: Payload) -> Tensor:
         """Peel the cells; raise `SketchError` if a sum cannot be fully recovered."""
-        found = all_of(payload)
-        return finish(payload, found.dense(payload.numel))
+        found = recover_all(payload)
+        return cast_and_reshape(payload, found.dense(payload.numel))
 
     @staticmethod
     def add(payloads: Sequence[Payload]) -> Payload:
         """Merge the positions and sum the cells on the finest scale."""
-        return joint(payloads)
+        return sum_sketches(payloads)
 
     @classmethod
     def addend(cls, payload: Payload) -> Addend:
         """Return a term that keeps the sketch undecoded until it has been summed."""
-        part = Sum.read(payload)
+        part = SketchFields.read(payload)
         return Undecoded(payload, (part.seed, part.cells.numel()))
 
 
@@ -230,7 +230,7 @@ def peel(payload: Payload) -> Peeled:
     WireError
         If the payload is not a sketch, or its fields contradict each other.
     """
-    part = Sum.read(payload)
+    part = SketchFields.read(payload)
     found = part.recover(guess=True)
     return Peeled(
         found.dense(payload.numel).reshape(payload.shape),

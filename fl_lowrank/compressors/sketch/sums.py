@@ -12,19 +12,19 @@ from torch import Tensor
 from ...errors import SketchError
 from ...numerics.partial_sums import Addend, Sparse, Weighted
 from ...types import Payload
-from .payload import Recovered, Sum, total
+from .payload import Recovered, SketchFields, sum_payloads
 from .peeling import enough_cells
 
 
-def joint(payloads: Sequence[Payload]) -> Payload:
+def sum_sketches(payloads: Sequence[Payload]) -> Payload:
     """Merge the positions and sum the cells on the finest scale."""
     first = payloads[0]
-    return total(payloads).payload(first.shape, first.dtype)
+    return sum_payloads(payloads).payload(first.shape, first.dtype)
 
 
-def all_of(payload: Payload) -> Recovered:
+def recover_all(payload: Payload) -> Recovered:
     """Recover all entries of a sketch, or raise `SketchError`."""
-    part = Sum.read(payload)
+    part = SketchFields.read(payload)
     found = part.recover()
     unpeeled, union = found.unpeeled.numel(), part.support.numel()
     if unpeeled:
@@ -53,7 +53,7 @@ class Undecoded(Addend):
     """
 
     exact: ClassVar[bool] = False
-    tells_norm: ClassVar[bool] = False
+    has_known_norm: ClassVar[bool] = False
 
     payload: Payload
     settings: tuple[int, int]
@@ -82,7 +82,7 @@ class Undecoded(Addend):
         groups: dict[tuple[object, float], list[Payload]] = defaultdict(list)
         for part, weight in parts:
             groups[part.settings, part.factor * weight].append(part.payload)
-        found = [(all_of(joint(g)), w) for (_, w), g in groups.items()]
+        found = [(recover_all(sum_sketches(g)), w) for (_, w), g in groups.items()]
         return [(Sparse(f.numbers, f.positions), weight) for f, weight in found]
 
     @classmethod

@@ -46,7 +46,7 @@ import torch
 from torch import Tensor
 
 from ...errors import InputError, SettingError
-from ...numerics.entries import largest, places_of
+from ...numerics.entries import largest, true_indices
 from ...rng import Rng
 from ...types import (
     Exact,
@@ -217,9 +217,9 @@ def top_weight_indices(weights: Tensor, magnitude: Tensor, k: int) -> Tensor:
         return magnitude.nonzero().reshape(-1)
     threshold = torch.topk(weights, k, sorted=False).values.min()
     chosen = weights > threshold
-    ties = places_of(weights == threshold)
+    ties = true_indices(weights == threshold)
     chosen[ties[largest(magnitude[ties], k - int(chosen.count_nonzero()))]] = True
-    return places_of(chosen)
+    return true_indices(chosen)
 
 
 def _drop_zeros(x: Tensor, indices: Tensor) -> Tensor:

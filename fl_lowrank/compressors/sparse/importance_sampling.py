@@ -93,7 +93,7 @@ class MdStochastic(ByImportance):
             return indices, torch.full_like(indices, d / max(k, 1), dtype=weights.dtype)
         if k == d:
             return torch.arange(d, device=x.device), torch.ones_like(weights)
-        probabilities = (1.0 - self.uniform) * inclusion(
+        probabilities = (1.0 - self.uniform) * inclusion_probabilities(
             weights, k
         ) + self.uniform * k / d
         shuffled = torch.argsort(order.bits32(d, x.device))
@@ -106,7 +106,7 @@ class MdStochastic(ByImportance):
         return indices, 1.0 / probabilities[indices]
 
 
-def inclusion(weights: Tensor, k: int) -> Tensor:
+def inclusion_probabilities(weights: Tensor, k: int) -> Tensor:
     """Return inclusion probabilities ``min(1, c w)``, with c such that they sum to k.
 
     Parameters

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from ...errors import SettingError
-from ...numerics.entries import largest_entries, normalised, places_of, working_dtype
+from ...numerics.entries import normalised, topk_entries, true_indices, working_dtype
 from ...numerics.partial_sums import Sparse
 from ...rng import Rng
 from ...types import (
@@ -43,14 +43,14 @@ from ...types import (
 )
 from ...wire.payloads import TensorLayout
 from ..common import (
+    cast_and_clip,
     check_keep,
-    check_range,
+    check_scaling_overflow,
     draw_seed,
-    fault,
+    invalid_payload_error,
     keep_count,
-    need,
     read_seed,
-    settled,
+    require_valid,
 )
 
 SPARSE = Kind(
@@ -160,7 +160,7 @@ class TopK(Keep):
         """Select the entries of largest magnitude."""
         del rng
         flat = check_dtype(self.name, x).reshape(-1)
-        indices, values = largest_entries(flat, self.count(flat.numel()))
+        indices, values = topk_entries(flat, self.count(flat.numel()))
         if not all_finite(values):  # any NaN is among the largest
             check_input(self.name, x)
         return sparse_payload(x, indices, values), state
@@ -176,8 +176,8 @@ class TopK(Keep):
         indices, values = payload.tensor("indices"), payload.tensor("values")
         if indices.numel() != values.numel():
             what = f"{indices.numel()} indices for {values.numel()} values"
-            raise fault(payload, what)
-        return Sparse(settled(payload, values), indices.to(values.device))
+            raise invalid_payload_error(payload, what)
+        return Sparse(cast_and_clip(payload, values), indices.to(values.device))
 
 
 @dataclass(frozen=True)
@@ -255,7 +255,7 @@ class Threshold(Compressor):
             bound = self.relative * math.sqrt(mean)
         # After normalization, the largest magnitude is 1.
         kept = size >= min(bound, 1.0)
-        indices = places_of(kept & (size > 0.0))
+        indices = true_indices(kept & (size > 0.0))
         return sparse_payload(x, indices, flat[indices]), state
 
     @staticmethod
@@ -302,7 +302,7 @@ class RandK(Keep):
         flat = check_input(self.name, x).reshape(-1)
         d = flat.numel()
         k = self.count(d)
-        check_range(self.name, flat, d / k if k else 1.0)
+        check_scaling_overflow(self.name, flat, d / k if k else 1.0)
         seed = draw_seed(rng, "subset")
         indices = Rng(seed).subset(k, d, flat.device)
         fields = {
@@ -321,8 +321,8 @@ class RandK(Keep):
         """Return a sparse term, so that only the kept entries are accumulated."""
         seed, values = read_seed(payload), payload.tensor("values")
         d, k = payload.numel, values.numel()
-        need(k <= d and (k > 0 or d == 0), payload, f"{k} values")
+        require_valid(k <= d and (k > 0 or d == 0), payload, f"{k} values")
         scaled = values.to(working_dtype(payload.dtype)) * (d / k if k else 1.0)
-        need(bool(torch.isfinite(scaled).all()), payload, "scaling overflows")
+        require_valid(bool(torch.isfinite(scaled).all()), payload, "scaling overflows")
         indices = Rng(seed).subset(k, d, values.device)
-        return Sparse(settled(payload, scaled), indices)
+        return Sparse(cast_and_clip(payload, scaled), indices)

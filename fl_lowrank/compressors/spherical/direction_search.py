@@ -14,13 +14,13 @@ from torch import Tensor
 
 from ...bounds import log_cap_probability
 from ...rng import Rng
-from .random_directions import counters_of, directions_from
+from .random_directions import counters_per_direction, directions_from
 
 #: The search for a block stops after this multiple of the expected number of draws,
 #: which happens with probability e^-32.
 PATIENCE = 32
 #: Blocks with a smaller norm are treated as zero, since their squares underflow.
-LEAST_NORM = 1e-150
+MIN_NORM = 1e-150
 _ROWS = 1 << 14  # blocks processed at a time, to bound memory use
 _CELLS = 1 << 20  # inner products computed at a time
 _GPU_MULTIPLIER = 32  # multiplier of both on a GPU, where each step synchronizes
@@ -61,7 +61,9 @@ def _search(rows: Tensor, rng: Rng, error: float) -> tuple[Tensor, Tensor]:
     cosines = torch.zeros(len(rows), dtype=torch.float64, device=rows.device)
     waiting = torch.arange(len(rows), device=rows.device)
     cosine, mean = math.sqrt(1.0 - error), mean_draws(rows.shape[1], error)
-    most = min(math.ceil(PATIENCE * mean), (1 << 32) // counters_of(rows.shape[1]))
+    most = min(
+        math.ceil(PATIENCE * mean), (1 << 32) // counters_per_direction(rows.shape[1])
+    )
     chunk = min(max(math.ceil(4.0 * mean), _MIN_CHUNK), _MAX_CHUNK)
     start, cells = 0, _CELLS * _batch_multiplier(rows.device)
     while waiting.numel() and start < most:
@@ -77,7 +79,7 @@ def _search(rows: Tensor, rng: Rng, error: float) -> tuple[Tensor, Tensor]:
     return found, cosines
 
 
-def cover(blocks: Tensor, rng: Rng, error: float) -> Cover:
+def find_directions(blocks: Tensor, rng: Rng, error: float) -> Cover:
     """Find a direction for each block, with a squared sine of at most ``error``.
 
     ``blocks`` is (n, m) float64, normalized so that its largest magnitude is 1, unless
@@ -88,7 +90,7 @@ def cover(blocks: Tensor, rng: Rng, error: float) -> Cover:
     for begin in range(0, max(len(blocks), 1), size):
         part = blocks[begin : begin + size]
         norms = part.square().sum(dim=1).sqrt()
-        alive = (norms > LEAST_NORM).nonzero().reshape(-1)
+        alive = (norms > MIN_NORM).nonzero().reshape(-1)
         norms = norms[alive]
         rows = part[alive] / norms[:, None]
         numbers, cosines = _search(rows, rng, error)

@@ -33,13 +33,13 @@ def highest_level(steps: int) -> int:
     return 1024 * steps - 1
 
 
-def nearest(scales: Tensor, steps: int) -> Tensor:
+def round_to_nearest_level(scales: Tensor, steps: int) -> Tensor:
     """Return the int64 levels nearest to positive float64 scales."""
     lower, low, high = _neighbours(scales, steps)
     return lower + (scales >= 0.5 * (low + high)).to(torch.int64)
 
 
-def at_random(scales: Tensor, steps: int, draws: Tensor) -> Tensor:
+def round_stochastically(scales: Tensor, steps: int, draws: Tensor) -> Tensor:
     """Round each scale stochastically, without bias, to an adjacent level.
 
     ``draws`` are uniform in [0, 1).

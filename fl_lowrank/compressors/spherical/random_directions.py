@@ -34,7 +34,7 @@ _LOG_2 = 0.6931471805599453
 _ATANH = [1.0 / (2 * k + 1) for k in range(7)]
 
 
-def counters_of(dimensions: int) -> int:
+def counters_per_direction(dimensions: int) -> int:
     """Return the RNG counters used per direction: two per pair of normal variates."""
     return dimensions + dimensions % 2
 
@@ -44,14 +44,14 @@ def directions_from(rng: Rng, start: int, count: int, like: Tensor) -> Tensor:
 
     ``like`` determines the device, and its last dimension is m.
     """
-    width = counters_of(like.shape[-1])
+    width = counters_per_direction(like.shape[-1])
     bits = rng.bits32(count * width, like.device, start * width)
     return _directions(bits.reshape(count, width), like.shape[-1])
 
 
 def directions_at(rng: Rng, numbers: Tensor, dimensions: int) -> Tensor:
     """Generate the directions with the given int64 indices (n,), as (n, m) float64."""
-    width = counters_of(dimensions)
+    width = counters_per_direction(dimensions)
     counters = numbers[:, None] * width + torch.arange(width, device=numbers.device)
     return _directions(rng.bits32_at(counters), dimensions)
 

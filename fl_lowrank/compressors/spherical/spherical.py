@@ -70,17 +70,17 @@ from ...types import (
     Unbiased,
     check_input,
 )
-from ..common import check_range, draw_seed, finish, need
-from .direction_search import cover, mean_draws, rows_at_once
+from ..common import cast_and_reshape, check_scaling_overflow, draw_seed, require_valid
+from .direction_search import find_directions, mean_draws, rows_at_once
 from .log_scales import (
     STEPS,
-    at_random,
     highest_level,
-    nearest,
     relative_variance,
+    round_stochastically,
+    round_to_nearest_level,
     spread,
 )
-from .random_directions import MAX_DIMENSIONS, counters_of, directions_at
+from .random_directions import MAX_DIMENSIONS, counters_per_direction, directions_at
 
 SPHERICAL = Kind(
     16,
@@ -89,7 +89,7 @@ SPHERICAL = Kind(
     (Coding.VARINTS, Coding.SYMBOLS, Coding.RAW, Coding.INDICES, Coding.RAW),
 )
 
-LEAST_ERROR = 0.01
+MIN_ERROR = 0.01
 #: Limit on the expected draws per block; more would take too long.
 MAX_MEAN_DRAWS = 1 << 22
 #: Limit on entries times expected draws per block: about 20 minutes on one core. Spec
@@ -116,9 +116,9 @@ def _choose_cap_and_steps(alpha: float, block: int) -> tuple[float, int]:
 
 
 def _check(who: str, alpha: float, block: int) -> None:
-    if not LEAST_ERROR <= alpha < 1.0:
+    if not MIN_ERROR <= alpha < 1.0:
         msg = (
-            f"{who}: expected alpha in (0, 1) and at least {LEAST_ERROR}, found "
+            f"{who}: expected alpha in (0, 1) and at least {MIN_ERROR}, found "
             f"{alpha}; use sparse_dithering for smaller errors"
         )
         raise SettingError(msg)
@@ -205,16 +205,18 @@ class Caps(Compressor):
         seed = draw_seed(rng, "directions")
         blocks = _split_into_blocks(flat, self.block)
         work, peak = normalised(blocks.to(torch.float64))
-        found = cover(work, Rng(seed), self.error())
+        found = find_directions(work, Rng(seed), self.error())
         # The peak's exponent is added to the levels, where it cannot underflow.
         mantissa, exponent = math.frexp(peak)
         if scale_rng is None:
-            levels = nearest(found.norms * found.cosines * mantissa, steps)
+            levels = round_to_nearest_level(
+                found.norms * found.cosines * mantissa, steps
+            )
         else:
             shrinkage = cap_mean_cosine(self.block, self.alpha)
             amounts = found.norms / shrinkage * mantissa
             draws = scale_rng.uniform(amounts.numel(), amounts.device).to(torch.float64)
-            levels = at_random(amounts, steps, draws)
+            levels = round_stochastically(amounts, steps, draws)
         levels = levels + exponent * steps
         top = int(levels.max()) if levels.numel() else 0
         scales = torch.zeros(len(work), dtype=torch.int32, device=x.device)
@@ -239,19 +241,19 @@ class Caps(Compressor):
         scales, plain = payload.tensor("scales"), payload.tensor("plain")
         rest = payload.tensor("rest")
         count = -(-payload.numel // block)
-        need(scales.numel() == count, payload, f"{scales.numel()} scales")
+        require_valid(scales.numel() == count, payload, f"{scales.numel()} scales")
         low, high = (int(v) for v in scales.aminmax()) if count else (0, 0)
         fits = low >= 0 and high <= _MAX_SPAN * steps + 1
-        need(fits, payload, f"scales {low} to {high}")
+        require_valid(fits, payload, f"scales {low} to {high}")
         plain = plain.to(scales.device)
         fits = not plain.numel() or int(plain[-1]) < count
-        need(
+        require_valid(
             fits and not bool(scales[plain].any()),
             payload,
             "invalid indices of uncompressed blocks",
         )
         fits = rest.numel() == plain.numel() * block and rest.dtype == payload.dtype
-        need(fits, payload, f"{rest.numel()} uncompressed entries")
+        require_valid(fits, payload, f"{rest.numel()} uncompressed entries")
         coded = scales.nonzero().reshape(-1)
         numbers = _read_direction_indices(payload, coded.numel(), block).to(
             scales.device
@@ -267,24 +269,26 @@ class Caps(Compressor):
             scale = powers_of_two(top + 1 - scales[rows], steps)
             direction = directions_at(Rng(seed), number, block)
             out[rows] = (direction * scale[:, None]).to(out)
-        return finish(payload, out.reshape(-1)[: payload.numel])
+        return cast_and_reshape(payload, out.reshape(-1)[: payload.numel])
 
 
 def _read_direction_indices(payload: Payload, count: int, block: int) -> Tensor:
     """Read the indices of ``count`` directions from a payload."""
     packed = payload.tensor("numbers")
-    need(packed.dtype == torch.uint8, payload, f"direction indices of {packed.dtype}")
+    require_valid(
+        packed.dtype == torch.uint8, payload, f"direction indices of {packed.dtype}"
+    )
     numbers = decode_rice(encode_raw(packed), count)
     highest = int(numbers.max()) if count else 0
-    fits = (highest + 1) * counters_of(block) <= 1 << 32
-    need(fits, payload, f"direction {highest}")
+    fits = (highest + 1) * counters_per_direction(block) <= 1 << 32
+    require_valid(fits, payload, f"direction {highest}")
     return numbers
 
 
 def _read_settings(payload: Payload) -> tuple[int, int, int, int]:
     """Read the seed, block size, levels per octave and top level from a payload."""
     settings = payload.tensor("settings").tolist()
-    need(len(settings) == 4, payload, f"{len(settings)} settings")
+    require_valid(len(settings) == 4, payload, f"{len(settings)} settings")
     seed, block, steps, top = settings
     fits = (
         payload.dtype.is_floating_point
@@ -293,7 +297,7 @@ def _read_settings(payload: Payload) -> tuple[int, int, int, int]:
         and steps in STEPS
         and -_MAX_SPAN * steps < top <= highest_level(steps)
     )
-    need(fits, payload, f"settings {settings}")
+    require_valid(fits, payload, f"settings {settings}")
     return seed, block, steps, top
 
 
@@ -337,7 +341,7 @@ class Spherical(Caps):
         # Only float64 input can overflow; values of other dtypes are clipped on
         # decoding.
         wide = check_input(self.name, x).to(torch.float64)
-        check_range(self.name, wide, 2.0 * math.sqrt(self.block))
+        check_scaling_overflow(self.name, wide, 2.0 * math.sqrt(self.block))
         return self._encode_blocks(x.detach(), rng, None), state
 
 
@@ -378,5 +382,5 @@ class SphericalUnbiased(Caps):
         """Find directions, divide by the mean shrinkage, and round stochastically."""
         shrinkage = cap_mean_cosine(self.block, self.alpha)
         reach = 2.0 * math.sqrt(self.block) / shrinkage
-        check_range(self.name, check_input(self.name, x), reach)
+        check_scaling_overflow(self.name, check_input(self.name, x), reach)
         return self._encode_blocks(x.detach(), rng, rng.child("scales")), state

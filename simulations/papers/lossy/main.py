@@ -97,7 +97,7 @@ def _run(argv: Sequence[str] | None, console: Console) -> None:
         choices=list(SETTINGS),
         help="run only this problem (may be repeated); mushrooms needs the data folder",
     )
-    names = parser.parse_args(command.flags(argv)).problem or list(SETTINGS)
+    names = parser.parse_args(command.normalize_flags(argv)).problem or list(SETTINGS)
     torch.set_num_threads(1)
     cases = list(_cases({name: SETTINGS[name]() for name in names}))
     rows = [

@@ -10,8 +10,8 @@ from torch import Tensor
 
 import fl_lowrank as fll
 from fl_lowrank.errors import ProtocolError
-from fl_lowrank.memory.client import Memory, new_turn, settle
-from fl_lowrank.memory.server import Memories, Staged
+from fl_lowrank.memory.client import ClientState, commit_or_roll_back, new_update_id
+from fl_lowrank.memory.server import ServerFeedbackState, StagedUpdate
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.testing import Fault
 from fl_lowrank.wire.requests import Reply, Request
@@ -37,11 +37,11 @@ class CommitOnAck(CommitRule):
     """
 
     save_first: bool = True
-    memories: Memories = field(init=False)
+    memories: ServerFeedbackState = field(init=False)
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self.memories = Memories(self.feedback)
+        self.memories = ServerFeedbackState(self.feedback)
 
     def _exchange(
         self,
@@ -50,15 +50,15 @@ class CommitOnAck(CommitRule):
         asked: Iterable[int],
         faults: Sequence[Fault],
     ) -> Tensor | None:
-        staged: list[Staged] = []
+        staged: list[StagedUpdate] = []
         arrived = torch.zeros(self.dimension, dtype=torch.float64)
         for i in asked:
-            request = self.memories.open(str(i))
+            request = self.memories.open_request(str(i))
             if not faults[i].request:
                 continue
             before = self.settled(self.saved[i], request)
             after, sent = self._compress_gradient(number, i, before, gradients[i])
-            turn = new_turn()
+            turn = new_update_id()
             crash = faults[i].crash
             if crash is None or (crash == "after_reply" and self.save_first):
                 self.saved[i] = replace(after, pending=(turn, sent))
@@ -67,23 +67,23 @@ class CommitOnAck(CommitRule):
             # No payload is needed: the decoded vector is known.
             reply = Reply.to(request, base=before.base, turn=turn)
             try:
-                self.memories.claim(str(i), reply)
+                self.memories.close_request(str(i), reply)
             except ProtocolError:
                 continue  # state loss: the state of all clients is reset
-            staged.append(Staged(str(i), turn, weight=1.0))
+            staged.append(StagedUpdate(str(i), turn, weight=1.0))
             arrived += sent[VECTOR]
         if not staged:
             self.memories.roll_back()
             return None
         members = self.memories.clients.keys() | {s.client for s in staged}
         mean = self._mean(self.memories.total, arrived, len(members))
-        self.memories.stage(staged, {VECTOR: arrived}, weight=len(staged))
+        self.memories.stage_updates(staged, {VECTOR: arrived}, weight=len(staged))
         self.memories.commit(number)
         return mean
 
     def settled(self, saved: Saved, request: Request) -> Saved:
         """Commit or roll back a client's pending update, as the request says."""
-        memory = Memory(
+        memory = ClientState(
             fid=self.memories.fid,
             feedback=str(self.feedback),
             epoch=saved.epoch,
@@ -95,7 +95,7 @@ class CommitOnAck(CommitRule):
             turn, sent = saved.pending
             payload, _ = _EXACT.encode(sent, {}, fll.rng.stream(0))
             memory = replace(memory, pending=(turn, payload))
-        after = settle(memory, request, layout_of(saved.memory))
+        after = commit_or_roll_back(memory, request, layout_of(saved.memory))
         found = replace(self._empty(), epoch=after.epoch, base=after.base)
         if not after.tensors:
             return found

@@ -12,7 +12,7 @@ from rich.progress import track
 from rich.table import Table
 
 from fl_lowrank.parsing import command
-from fl_lowrank.parsing.values import path
+from fl_lowrank.parsing.values import parse_path
 
 from ...command import run_command
 from ...options import add_flags
@@ -30,7 +30,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(argv: Sequence[str] | None, console: Console) -> None:
-    found = _parser().parse_args(command.flags(argv))
+    found = _parser().parse_args(command.normalize_flags(argv))
     settings = MomentsSettings(**MomentsSettings.fields_in(found))
     torch.set_num_threads(1)
     training = TextTraining.of(settings)
@@ -54,7 +54,7 @@ def _run(argv: Sequence[str] | None, console: Console) -> None:
         console.print(f"\n{claim.text}: {claim.verdict.value}.", highlight=False)
         for part in claim.parts:
             console.print(f"  {part}", highlight=False)
-    picture = path(found.picture)
+    picture = parse_path(found.picture)
     if picture is not None:
         write_figure(picture, rows)
         console.print(f"\nPlot: {picture}", highlight=False)

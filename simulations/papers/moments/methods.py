@@ -11,8 +11,12 @@ import torch
 from torch import Tensor
 
 import fl_lowrank as fll
-from fl_lowrank.compressors.sketch.payload import Sum
-from fl_lowrank.compressors.sketch.peeling import SUB_TABLES, folded, hashed
+from fl_lowrank.compressors.sketch.payload import SketchFields
+from fl_lowrank.compressors.sketch.peeling import (
+    SUB_TABLES,
+    build_cells,
+    hash_positions,
+)
 from fl_lowrank.wire.payloads import layout_of
 
 from .sampling import NUM_TURNS
@@ -74,9 +78,9 @@ class CountSketch:
         integers = (flat * 2.0**-exponent).round().to(torch.int64)
         count = SUB_TABLES * max(round(self.share * len(flat) / SUB_TABLES), 1)
         places = torch.arange(len(flat))
-        cells = folded(hashed(places, count, turn), integers, count)
+        cells = build_cells(hash_positions(places, count, turn), integers, count)
         none = places[:0]
-        sketch = Sum(len(flat), turn, exponent, places, cells, none, none)
+        sketch = SketchFields(len(flat), turn, exponent, places, cells, none, none)
         return fll.pack(sketch.payload((len(flat),), torch.float32))
 
     def decode(self, data: bytes, like: Tensors) -> Tensors:

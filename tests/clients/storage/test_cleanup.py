@@ -11,7 +11,7 @@ import pytest
 
 from clients import FileHome
 from clients.storage import cleanup
-from fl_lowrank.memory.client import Memory
+from fl_lowrank.memory.client import ClientState
 from tests.clients.memories import FULL, context
 from tests.platforms import posix_only
 
@@ -63,7 +63,7 @@ def test_all_files_of_a_training_tell_when_it_was_used(
     paths = []
     for number in (1, 2):
         with home.open(context(), fid(number), "reference") as slot:
-            slot.save(Memory(fid(number), "reference"))
+            slot.save(ClientState(fid(number), "reference"))
         memory = keep(home, number)
         paths.append(list(memory.parent.glob(f"{fid(number).hex()}*")))
         assert len(paths[-1]) == 4  # with the link to the reference's model
@@ -145,7 +145,7 @@ def test_a_folder_that_is_taken_away_is_made_again(home: FileHome) -> None:
         assert memory is not None
     with home.open(context(), fid(1)) as slot:
         assert slot.memory is None
-        slot.save(Memory(fid(1), "ef"))
+        slot.save(ClientState(fid(1), "ef"))
     assert path.exists()
 
 

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from fl_lowrank.errors import WireError
-from fl_lowrank.memory.client import Memory
+from fl_lowrank.memory.client import ClientState
 from tests.clients.memories import from_bytes, to_bytes
 from tests.forged_messages import mutated
 
@@ -24,11 +24,11 @@ VALUES = [
 ]
 
 
-def a_memory() -> Memory:
+def a_memory() -> ClientState:
     tensors = {"w": torch.arange(6.0).reshape(2, 3), "b": torch.ones(3).double()}
     state = {"w/right": torch.ones(3, 2), "b/age": torch.zeros(1)}
     before, pending = {"w": torch.ones(2, 3)}, (9, b"payload")
-    return Memory(
+    return ClientState(
         bytes(range(16)), "ef", 5, (6, 7), 8, tensors, pending, before, True, state
     )
 
@@ -48,7 +48,7 @@ def put_together(text: bytes, body: bytes) -> bytes:
     return checked(_FRAME.pack(b"FLM1", len(text)) + text) + checked(body)
 
 
-def read(data: bytes) -> Memory | None:
+def read(data: bytes) -> ClientState | None:
     try:
         memory = from_bytes(data)
     except WireError:

@@ -132,7 +132,7 @@ def test_mod_selects_the_backend_by_model_size(
 ) -> None:
     client = Client()
     client.serve(codec="*: topk(k=4)")
-    assert default.load(client.context) is not None
+    assert default.load_from_context(client.context) is not None
     monkeypatch.setattr(default, "LARGE_BYTES", 64 * 4 - 1)
     client = Client()
     client.serve(codec="*: topk(k=4)")
@@ -167,7 +167,7 @@ def test_server_cannot_choose_the_state_folder(tmp_path: Path) -> None:
     answer = client.answer(message(request().pack(), named))
     assert not answer.has_error()
     assert not (tmp_path / "named").exists()
-    assert default.load(client.context) is not None
+    assert default.load_from_context(client.context) is not None
 
 
 def test_unusable_folder_gives_an_error_reply_before_training(

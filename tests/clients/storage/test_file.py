@@ -21,7 +21,7 @@ from clients import FileHome
 from clients.storage import locked_files
 from fl_lowrank import files as fll_files
 from fl_lowrank.errors import SettingError, WireError
-from fl_lowrank.memory.client import Memory
+from fl_lowrank.memory.client import ClientState
 from tests.clients.memories import (
     FID,
     FULL,
@@ -53,19 +53,19 @@ def warnings(caplog: pytest.LogCaptureFixture) -> Iterator[pytest.LogCaptureFixt
     flower.removeHandler(caplog.handler)
 
 
-def keep(home: FileHome, memory: Memory, key: object = None) -> None:
+def keep(home: FileHome, memory: ClientState, key: object = None) -> None:
     with home.open(context(key), memory.fid) as slot:
         slot.save(memory)
 
 
-def kept(home: FileHome, fid: bytes = FID, key: object = None) -> Memory | None:
+def kept(home: FileHome, fid: bytes = FID, key: object = None) -> ClientState | None:
     with home.open(context(key), fid) as slot:
         return slot.memory
 
 
 def test_state_round_trip_is_bit_exact(home: FileHome) -> None:
     assert kept(home) is None
-    for memory in (FULL, NEWER, LATER, Memory(FID, "plain"), FULL):
+    for memory in (FULL, NEWER, LATER, ClientState(FID, "plain"), FULL):
         keep(home, memory)
         assert_same(kept(home), memory)
         again = FileHome(home.folder)
@@ -92,7 +92,7 @@ def test_without_durability_files_are_the_same(tmp_path: Path) -> None:
 
 def test_bfloat16_entries_take_two_bytes(home: FileHome) -> None:
     tensors = {"w": torch.zeros(10_000, dtype=torch.bfloat16)}
-    keep(home, Memory(FID, "ef(precision=bfloat16)", tensors=tensors))
+    keep(home, ClientState(FID, "ef(precision=bfloat16)", tensors=tensors))
     size = home.path(context(), FID).stat().st_size
     assert 20_000 < size < 20_600
 
@@ -168,7 +168,7 @@ def test_changed_tensors_or_payload_rewrite_the_file(
     assert_same(kept(home), after)
 
 
-def turns_of(home: FileHome, number: int) -> Memory:
+def turns_of(home: FileHome, number: int) -> ClientState:
     """Save so many turns, each of which finds that the one before has arrived."""
     with home.open(context(), FID) as slot:
         slot.save(replace(FULL, tensors={"w": numbers(1000)}, before=None))

@@ -12,7 +12,7 @@ import pytest
 from flwr.app import Context, Message
 
 from clients import CompressionMod, FileHome
-from fl_lowrank.memory.client import Memory
+from fl_lowrank.memory.client import ClientState
 from tests.clients.memories import FULL, assert_same, is_pending
 from tests.clients.storage.writers import (
     NUM_KILLS,
@@ -56,7 +56,7 @@ class Race:
         self._threads: dict[str, threading.Thread] = {}
 
     @property
-    def memory(self) -> Memory | None:
+    def memory(self) -> ClientState | None:
         assert isinstance(self.mod.memory, FileHome)
         with self.mod.memory.open(self.client.context, FID) as slot:
             return slot.memory

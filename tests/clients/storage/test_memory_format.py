@@ -16,7 +16,7 @@ from flwr.proto.message_pb2 import Context as ProtoContext
 
 from clients.storage import default, memory_format
 from fl_lowrank.errors import InputError, WireError
-from fl_lowrank.memory.client import Memory
+from fl_lowrank.memory.client import ClientState
 from fl_lowrank.wire.framing import CHECKSUM_SIZE, checksum
 from tests.clients.memories import (
     FID,
@@ -30,33 +30,33 @@ from tests.clients.memories import (
 )
 
 
-@pytest.mark.parametrize("memory", [FULL, Memory(bytes(16), "plain")])
-def test_state_round_trip_is_bit_exact(memory: Memory) -> None:
+@pytest.mark.parametrize("memory", [FULL, ClientState(bytes(16), "plain")])
+def test_state_round_trip_is_bit_exact(memory: ClientState) -> None:
     before = context()
     save(before, memory)
     proto = context_to_proto(before).SerializeToString()
     after = context_from_proto(ProtoContext.FromString(proto))
-    loaded = default.load(after)
+    loaded = default.load_from_context(after)
     assert loaded is not None
     assert_same(memory, loaded)
     assert to_bytes(loaded) == to_bytes(memory)
-    state = default.load(after, with_body=False)
+    state = default.load_from_context(after, with_body=False)
     assert_same_state(state, memory)
     assert state is not None
     assert not state.tensors
 
 
 def test_a_fresh_context_holds_no_memory() -> None:
-    assert default.load(context()) is None
-    assert default.load(context(), with_body=False) is None
+    assert default.load_from_context(context()) is None
+    assert default.load_from_context(context(), with_body=False) is None
 
 
 def test_saving_replaces_and_touches_nothing_else() -> None:
     here = context()
     here.state["mine"] = ConfigRecord({"a": 1})
     save(here, FULL)
-    save(here, Memory(bytes(16), "plain"))
-    loaded = default.load(here)
+    save(here, ClientState(bytes(16), "plain"))
+    loaded = default.load_from_context(here)
     assert loaded is not None
     assert loaded.feedback == "plain"
     assert set(here.state) == {"mine", default.STATE_KEY}
@@ -67,13 +67,13 @@ def test_foreign_record_in_the_context_is_rejected(record: ConfigRecord) -> None
     here = context()
     here.state[default.STATE_KEY] = record
     with pytest.raises(WireError, match="use another key for your own state"):
-        default.load(here)
+        default.load_from_context(here)
 
 
 def test_16_bit_entries_take_two_bytes() -> None:
     def size(dtype: torch.dtype) -> int:
         tensors = {"w": torch.zeros(10_000, dtype=dtype)}
-        return len(to_bytes(Memory(FID, "ef", tensors=tensors)))
+        return len(to_bytes(ClientState(FID, "ef", tensors=tensors)))
 
     for dtype in (torch.float16, torch.bfloat16):
         assert 20_000 < size(dtype) < 20_500 < size(torch.float32)
@@ -81,7 +81,7 @@ def test_16_bit_entries_take_two_bytes() -> None:
 
 def test_tensors_are_written_without_a_copy() -> None:
     w = torch.zeros(1000)
-    parts = memory_format.to_parts(Memory(FID, "ef", tensors={"w": w}))
+    parts = memory_format.serialize_state(ClientState(FID, "ef", tensors={"w": w}))
     (raw,) = [p for p in parts if isinstance(p, memoryview)]
     w[0] = 1.0
     assert (
@@ -90,7 +90,7 @@ def test_tensors_are_written_without_a_copy() -> None:
 
 
 def test_unsupported_dtypes_are_not_written() -> None:
-    memory = Memory(FID, "ef", tensors={"w": torch.zeros(3, dtype=torch.int64)})
+    memory = ClientState(FID, "ef", tensors={"w": torch.zeros(3, dtype=torch.int64)})
     with pytest.raises(InputError, match="expected tensors of float16"):
         to_bytes(memory)
 
@@ -168,7 +168,7 @@ def test_invalid_headers_are_rejected(changes: dict[str, object]) -> None:
 
 
 def test_invalid_shapes_are_rejected() -> None:
-    empty = to_bytes(Memory(FID, "ef"))
+    empty = to_bytes(ClientState(FID, "ef"))
     head, body = taken_apart(empty)
     head["tensors"] = [["w", "float32", [0, 2**63, 2**63]]]
     text = json.dumps(head).encode()
@@ -187,10 +187,10 @@ def test_deep_nesting_is_refused() -> None:
 
 def test_header_alone_holds_the_protocol_state() -> None:
     newer = replace(FULL, seen=(2_000_000_000, 1), pending=None)
-    (data,) = memory_format.to_parts(
+    (data,) = memory_format.serialize_state(
         newer, owner="node-1", ident="abc", with_body=False
     )
-    head = memory_format.read_head(BytesIO(data))
+    head = memory_format.read_header(BytesIO(data))
     assert (head.owner, head.ident) == ("node-1", "abc")
     assert head.body_size == 0
     assert_same_state(head.memory, newer)

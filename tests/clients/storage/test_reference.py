@@ -12,18 +12,18 @@ import torch
 from clients import FileHome
 from clients.storage import reference
 from clients.storage.file_slot import FileSlot
-from fl_lowrank.memory.client import REFERENCE, Memory
+from fl_lowrank.memory.client import REFERENCE, ClientState
 from tests.clients.memories import context
 
 FID = bytes(range(16))
 NUM_ENTRIES = 100_000
 
 
-def model(number: int) -> Memory:
+def model(number: int) -> ClientState:
     """Give a reference, which each client reads or receives by itself."""
     tensors = {"w": torch.full((NUM_ENTRIES,), float(number))}
     own = {"exact/steps": torch.tensor(number)}
-    return Memory(FID, REFERENCE, base=number, tensors=tensors, state=own)
+    return ClientState(FID, REFERENCE, base=number, tensors=tensors, state=own)
 
 
 def follow(home: FileHome, client: int, number: int) -> None:
@@ -31,7 +31,7 @@ def follow(home: FileHome, client: int, number: int) -> None:
         slot.save(model(number))
 
 
-def held_by(home: FileHome, client: int) -> Memory | None:
+def held_by(home: FileHome, client: int) -> ClientState | None:
     with home.open(context(client), FID, "reference") as slot:
         return slot.memory
 
@@ -59,7 +59,7 @@ def test_clients_with_the_same_reference_share_one_file(home: FileHome) -> None:
     assert found is not None
     assert torch.equal(found.tensors["w"], model(2).tensors["w"])
     assert found.state["exact/steps"] == 2
-    assert replace(found, tensors={}, state={}) == Memory(FID, REFERENCE, base=2)
+    assert replace(found, tensors={}, state={}) == ClientState(FID, REFERENCE, base=2)
 
 
 def test_a_damaged_model_is_written_again_once(home: FileHome) -> None:

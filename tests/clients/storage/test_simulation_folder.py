@@ -61,7 +61,7 @@ def test_folder_of_a_killed_process_is_removed_after_an_hour(root: Path) -> None
     mine.folder(fid(1))
     # The next process of the same simulation may still come.
     assert {p.name for p in root.iterdir()} == {"notes", fid(1).hex(), left.name}
-    then = time.time() - 1.1 * simulation_folder.SPARED_SECONDS
+    then = time.time() - 1.1 * simulation_folder.ABANDONED_AFTER_SECONDS
     os.utime(left / "in-use-0", (then, then))
     mine.folder(fid(2))
     names = {"notes", fid(1).hex(), fid(2).hex()}

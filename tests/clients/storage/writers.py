@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 
 from clients import FileHome
-from fl_lowrank.memory.client import Memory
+from fl_lowrank.memory.client import ClientState
 from simulations.runner.parallel import process_context
 from tests.clients.memories import FID, context
 
@@ -28,7 +28,7 @@ def step(home: FileHome) -> None:
     with home.open(context(), FID) as slot:
         count = 0 if slot.memory is None else slot.memory.base
         tensors = {"w": torch.full((SIZE,), float(count + 1))}
-        slot.save(Memory(FID, "ef", base=count + 1, tensors=tensors))
+        slot.save(ClientState(FID, "ef", base=count + 1, tensors=tensors))
 
 
 def found(home: FileHome) -> tuple[int, bool]:

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from fl_lowrank.codecs.indices import (
-    announced_bytes,
     decode_index_sets,
     decode_indices,
+    decoded_size_bound,
     encode_indices,
 )
 from fl_lowrank.codecs.numbers import write_varint
@@ -304,7 +304,7 @@ def test_many_sets_are_read_as_each_alone() -> None:
         sets.append((bytes(data), universe))
     decoded = decode_index_sets(sets)
     for (data, universe), found in zip(sets, decoded, strict=True):
-        assert announced_bytes(data, universe) <= 8 * universe
+        assert decoded_size_bound(data, universe) <= 8 * universe
         if isinstance(found, WireError):
             with pytest.raises(WireError, match=re.escape(str(found))):
                 decode_indices(data, universe)

@@ -56,7 +56,7 @@ def algorithms(graph: Topology) -> dict[str, tuple[Flows, Active]]:
 
 def mix(x: Tensor, kept: Tensor, flows: Flows, edges: Tensor) -> None:
     ends = flows.topology.vertices_at(edges)
-    rounding_residual.gain(
+    rounding_residual.add_corrections(
         x, kept, lambda part: flows.of(y := x[:, part], y.shape[1], edges), ends
     )
 
@@ -176,7 +176,7 @@ def test_splitting_off_the_residual_does_not_modify_the_input() -> None:
     exact = rng.stream(11).normal(50).double() * (1 + 2.0**-40)
     copy = exact.clone()
     for dtype in (torch.float32, torch.float64):
-        x, kept = rounding_residual.rounded(exact, dtype)
+        x, kept = rounding_residual.round_with_residual(exact, dtype)
         assert (x.dtype, kept.dtype) == (dtype, torch.float32)
         assert torch.equal(exact, copy)
         torch.testing.assert_close(

@@ -6,20 +6,20 @@ import pytest
 import torch
 from torch import Tensor
 
-from fl_lowrank.downlink.change import compressed
-from fl_lowrank.downlink.follower import follow
+from fl_lowrank.downlink.change import compress_delta
+from fl_lowrank.downlink.follower import apply_broadcast
 from fl_lowrank.downlink.leader import Downlink
 from fl_lowrank.downlink.lineage import Lineage
 from fl_lowrank.downlink.message import Broadcast
-from fl_lowrank.memory.client import Memory
-from fl_lowrank.model.array_kinds import is_no_weight
+from fl_lowrank.memory.client import ClientState
+from fl_lowrank.model.array_kinds import is_symmetric_or_simplex
 from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.rng import Rng
 from fl_lowrank.wire.levels import NEWEST
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.requests import TRAIN, Request
-from fl_lowrank.wire.ways import Way
+from fl_lowrank.wire.ways import ArrayEncoding
 
 WATERFILL = "waterfill(ratio=0.02, nmse=0.5)"
 
@@ -36,15 +36,15 @@ class Client:
 
     def get(self, model: dict[str, Tensor], number: int) -> dict[str, Tensor] | None:
         """Give the model as it arrives; None if it is sent whole."""
-        if self.server.begin(hash(str(model)) or 1, lambda: dict(model)):
+        if self.server.inspect_model(hash(str(model)) or 1, lambda: dict(model)):
             return None
         (sent,) = self.server.send({"a": NEWEST}, number, lambda: dict(model), 1)
         self.seq += 1
         request = Request(TRAIN, bytes(16), 0, (0, self.seq), 0, 0, 1.0, 0.0)
-        data, whole = Broadcast.unpack(sent.data), dict(sent.beside)
-        memory: Memory | None = self.memory
-        self.memory, found = follow(memory, request, data, whole, {})
-        self.server.heard("a")
+        data, whole = Broadcast.unpack(sent.data), dict(sent.uncompressed_arrays)
+        memory: ClientState | None = self.memory
+        self.memory, found = apply_broadcast(memory, request, data, whole, {})
+        self.server.record_reply("a")
         return found
 
 
@@ -55,7 +55,12 @@ def leader(text: str = WATERFILL) -> Downlink:
 def test_arrays_that_must_be_lossless_arrive_unchanged() -> None:
     """Shares by their numbers, others as most clients tell; the rest is compressed."""
     client = Client(leader())
-    told = Manifest(ways={"factors": Way("lossless", "positive"), "mask": Way("exact")})
+    told = Manifest(
+        ways={
+            "factors": ArrayEncoding("lossless", "positive"),
+            "mask": ArrayEncoding("exact"),
+        }
+    )
     for number in range(4):
         shares = normal(9, 40, seed=number).softmax(-1)
         factors = normal(40, 50, seed=number).exp() * 1e-3**number
@@ -65,7 +70,7 @@ def test_arrays_that_must_be_lossless_arrive_unchanged() -> None:
         assert not torch.equal(found["w"], model["w"])
         assert torch.equal(found["p"], shares)
         assert torch.equal(found["factors"], factors)
-        client.server.learn(told)
+        client.server.record_encodings(told)
     assert client.server.lossless == {"p", "factors", "mask"}
 
 
@@ -81,9 +86,9 @@ def test_weights_may_begin_as_an_identity_matrix() -> None:
 
 def test_one_client_alone_does_not_decide() -> None:
     server = leader()
-    server.learn(Manifest(ways={"w": Way("exact")}))
+    server.record_encodings(Manifest(ways={"w": ArrayEncoding("exact")}))
     for _ in range(2):
-        server.learn(Manifest())
+        server.record_encodings(Manifest())
     Client(server).get({"w": normal(100, 100)}, 0)
     assert not server.lossless
 
@@ -96,7 +101,7 @@ def test_after_a_restart_no_older_model_is_sent() -> None:
     assert client.get(models[1], 0) is not None
     assert client.get(models[2], 0) is None
     resumed = leader()
-    resumed.resume(client.server.plain())
+    resumed.load_state_dict(client.server.state_dict())
     client.server = resumed
     found = client.get(models[3], 0)
     assert found is not None
@@ -109,7 +114,7 @@ def test_a_change_to_another_model_gets_the_bytes_that_it_needs() -> None:
     codec = ModelCodec("waterfill(ratio=0.02, nmse=0.9)")
     sizes = []
     for model in (w, near):
-        change = compressed(model, x, layout_of(x), codec, {}, Rng(0))
+        change = compress_delta(model, x, layout_of(x), codec, {}, Rng(0))
         assert change is not None
         sizes.append(len(change.data))
         assert torch.dist(change.model["w"], model["w"]) < 0.1 * model["w"].norm()
@@ -132,7 +137,7 @@ def test_delta_size_grows_smoothly_with_the_model_error() -> None:
     codec, sizes = ModelCodec("waterfill(ratio=0.02)"), []
     for size in (0.1, 0.2, 0.3, 1.0):
         model = {"w": x + size * noise}
-        change = compressed(model, {"w": x}, layout_of(model), codec, {}, Rng(0))
+        change = compress_delta(model, {"w": x}, layout_of(model), codec, {}, Rng(0))
         assert change is not None
         sizes.append(len(change.data))
         lacks = torch.dist(change.model["w"], model["w"]) / model["w"].norm()
@@ -156,7 +161,7 @@ def test_delta_size_grows_smoothly_with_the_model_error() -> None:
     ],
 )
 def test_arrays_that_are_not_weights_are_detected(x: Tensor, *, wanted: bool) -> None:
-    assert is_no_weight(x.numpy()) == wanted
+    assert is_symmetric_or_simplex(x.numpy()) == wanted
 
 
 def test_alternating_models_have_separate_lineages() -> None:
@@ -186,13 +191,13 @@ def test_trainings_of_earlier_releases_keep_their_rules() -> None:
     ]
     client = Client(leader())
     client.get(models[0], 0)
-    plain = client.server.plain()
+    plain = client.server.state_dict()
     for name in ("judges", "lossless", "model"):
         del plain[name]
     for number in (1, 2):
         client.server = leader()
-        client.server.resume(plain)
+        client.server.load_state_dict(plain)
         found = client.get(models[number], number)
         assert found is not None
         assert not torch.equal(found["p"], models[number]["p"])
-        plain = client.server.plain()
+        plain = client.server.state_dict()

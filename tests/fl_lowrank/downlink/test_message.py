@@ -14,7 +14,7 @@ from fl_lowrank.errors import VersionError, WireError
 
 LINKS = (Link(2**64 - 1, b"first"), Link(7, b""), Link(1, b"third"))
 SENT = Broadcast(3, 2**40, links=LINKS, rest=b"step", exact=b"exact")
-WHOLE = Broadcast(3, 12, is_whole=True, rest=b"step")
+WHOLE = Broadcast(3, 12, is_uncompressed=True, rest=b"step")
 HEAD_BYTES = 38 + 3 * 16 + 4
 
 
@@ -47,7 +47,7 @@ def test_every_flipped_bit_of_the_head_is_refused() -> None:
 
 def test_an_invalid_header_is_rejected() -> None:
     many = replace(SENT, links=LINKS[:1] * (MAX_LINKS + 1))
-    for sent in (replace(SENT, is_whole=True), many):
+    for sent in (replace(SENT, is_uncompressed=True), many):
         with pytest.raises(WireError, match="invalid header"):
             Broadcast.unpack(sent.pack())
     fits = replace(SENT, links=LINKS[:1] * MAX_LINKS)

@@ -7,16 +7,16 @@ import torch
 from torch import Tensor
 
 from fl_lowrank.downlink import message, shared_model
-from fl_lowrank.downlink.change import difference, moved
+from fl_lowrank.downlink.change import apply_delta, difference
 from fl_lowrank.downlink.message import Link
 from fl_lowrank.downlink.shared_model import (
     ReferenceChain,
+    apply_links,
     fingerprint,
-    followed,
 )
 from fl_lowrank.errors import ProtocolError, WireError
 from fl_lowrank.model.codec import Layout, ModelCodec, layout_of
-from fl_lowrank.model.exact_arrays import split_layout
+from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.rng import stream
 
 CODECS = [
@@ -40,7 +40,7 @@ def model(seed: int) -> dict[str, Tensor]:
     }
 
 
-LAYOUT, _ = split_layout(layout_of(model(0)))
+LAYOUT, _ = split_lossy_and_exact(layout_of(model(0)))
 
 
 def assert_same(a: dict[str, Tensor], b: dict[str, Tensor]) -> None:
@@ -56,7 +56,7 @@ def encoded(codec: str, x: dict[str, Tensor], w: dict[str, Tensor], key: int) ->
 
 
 def move(chain: ReferenceChain, data: bytes, layout: Layout = LAYOUT) -> None:
-    chain.move(data, moved(chain.tensors, data, layout))
+    chain.advance(data, apply_delta(chain.tensors, data, layout))
 
 
 def a_chain(
@@ -80,7 +80,7 @@ def test_all_clients_hold_identical_references(codec: str) -> None:
     for place, held in enumerate(references):
         for start in range(place + 1):  # older links than needed do no harm
             links = chain.links[start:]
-            got = followed(held, fingerprint(held), links, chain.end, LAYOUT)
+            got = apply_links(held, fingerprint(held), links, chain.end, LAYOUT)
             assert_same(got, chain.tensors)
 
 
@@ -96,7 +96,7 @@ def test_the_distance_to_a_model_that_stands_still_shrinks_to_nothing() -> None:
 def test_a_half_precision_reference_keeps_its_dtype() -> None:
     x, w = model(1), model(0)
     data = encoded("*: ecsq(nmse=0.1)", x, w, 0)
-    after = moved(w, data, LAYOUT)
+    after = apply_delta(w, data, LAYOUT)
     change = ModelCodec.decode(data, LAYOUT)
     assert change["half"].dtype == torch.float32
     assert after["half"].dtype == torch.float16
@@ -131,10 +131,12 @@ def test_a_reference_outside_the_chain_is_rejected() -> None:
     chain, references = a_chain("*: topk(fraction=0.2)", 3)
     stranger = model(5)
     with pytest.raises(ProtocolError, match="one of the 4 reference models"):
-        followed(stranger, fingerprint(stranger), chain.links, chain.end, LAYOUT)
+        apply_links(stranger, fingerprint(stranger), chain.links, chain.end, LAYOUT)
     # It names the right one, but holds another: noticed when it has followed.
     with pytest.raises(ProtocolError, match="after applying the deltas"):
-        followed(stranger, fingerprint(references[0]), chain.links, chain.end, LAYOUT)
+        apply_links(
+            stranger, fingerprint(references[0]), chain.links, chain.end, LAYOUT
+        )
 
 
 def test_damage_on_the_way_is_refused() -> None:
@@ -142,10 +144,10 @@ def test_damage_on_the_way_is_refused() -> None:
     first, second = chain.links
     cut = [Link(first.before, first.data[:-1]), second]
     with pytest.raises(WireError):
-        followed(references[0], first.before, cut, chain.end, LAYOUT)
+        apply_links(references[0], first.before, cut, chain.end, LAYOUT)
     doubled = [first, Link(second.before, first.data)]
     with pytest.raises(ProtocolError, match="reference is corrupted"):
-        followed(references[0], first.before, doubled, chain.end, LAYOUT)
+        apply_links(references[0], first.before, doubled, chain.end, LAYOUT)
 
 
 def test_moves_are_kept_until_they_are_larger_than_the_model() -> None:
@@ -156,12 +158,12 @@ def test_moves_are_kept_until_they_are_larger_than_the_model() -> None:
     assert size - 2_000 < total <= size
     assert 2 < len(chain.links) < 12
     oldest = len(references) - 1 - len(chain.links)
-    assert chain.since(fingerprint(references[oldest - 1])) is None
+    assert chain.links_since(fingerprint(references[oldest - 1])) is None
     for number in range(oldest, len(references)):
-        links = chain.since(fingerprint(references[number]))
+        links = chain.links_since(fingerprint(references[number]))
         assert links is not None
         assert len(links) == len(references) - 1 - number
-    assert chain.since(0) is None
+    assert chain.links_since(0) is None
 
 
 def test_the_number_of_links_is_bounded(
@@ -191,7 +193,7 @@ def test_a_repeated_reference_uses_its_latest_position() -> None:
         data, _ = ModelCodec("*: topk(k=1)").encode(change, {}, stream(0))
         move(chain, data, layout)
     assert chain.links[0].before == chain.links[2].before
-    links = chain.since(fingerprint(tensors))
+    links = chain.links_since(fingerprint(tensors))
     assert links == tuple(chain.links[2:])
-    got = followed(tensors, fingerprint(tensors), chain.links, chain.end, layout)
+    got = apply_links(tensors, fingerprint(tensors), chain.links, chain.end, layout)
     assert_same(got, chain.tensors)

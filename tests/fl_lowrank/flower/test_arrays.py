@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from clients.trained import weighted_update
 from fl_lowrank.errors import InputError
-from fl_lowrank.flower.arrays import layout_of_views, tensors_of, views_of
+from fl_lowrank.flower.arrays import layout_of_views, record_to_tensors, views_of
 from fl_lowrank.wire.payloads import TensorLayout
 
 WHOLE = Array(np.arange(4.0))
@@ -37,7 +37,7 @@ def test_values_are_those_that_flower_reads(values: NDArray[Any]) -> None:
     found = view_of(array)
     assert found.dtype == values.dtype
     assert np.array_equal(found, array.numpy())
-    copied = tensors_of(ArrayRecord({"a": array}))["a"]
+    copied = record_to_tensors(ArrayRecord({"a": array}))["a"]
     assert np.array_equal(copied.numpy(), values)
     assert copied.is_contiguous()
     assert layout_of_views({"a": found}) == {
@@ -50,7 +50,7 @@ def test_nothing_is_copied_or_can_be_changed() -> None:
     assert np.shares_memory(found, np.frombuffer(WHOLE.data, np.uint8))
     with pytest.raises(ValueError, match="read-only"):
         found[0] = 1.0
-    tensors_of(ArrayRecord({"a": WHOLE}))["a"][0] = 1.0
+    record_to_tensors(ArrayRecord({"a": WHOLE}))["a"][0] = 1.0
     assert found[0] == 0.0
 
 

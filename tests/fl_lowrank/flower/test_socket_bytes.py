@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
-from fl_lowrank.flower.coalescing import coalesce, socket_bytes
+from fl_lowrank.flower.coalescing import coalesce, estimate_socket_bytes
 
 
 def objects(thing: Any) -> Iterator[int]:
@@ -35,11 +35,11 @@ def test_all_objects_are_counted(num_arrays: int, size: int, coalesced: bool) ->
         }
     )
     sizes = list(objects(coalesce(content) if coalesced else content))
-    nothing = socket_bytes(None, "up")
-    found = socket_bytes(content, "up", coalesced=coalesced)
+    nothing = estimate_socket_bytes(None, "up")
+    found = estimate_socket_bytes(content, "up", coalesced=coalesced)
     assert found.down - nothing.down == 196 * len(sizes)
     estimated = found.up - nothing.up - 1043 * len(sizes)
     assert estimated == pytest.approx(sum(sizes), rel=0.02, abs=100)
-    down = socket_bytes(content, "down", coalesced=coalesced)
-    assert down.up - socket_bytes(None, "down").up == 931 * len(sizes)
+    down = estimate_socket_bytes(content, "down", coalesced=coalesced)
+    assert down.up - estimate_socket_bytes(None, "down").up == 931 * len(sizes)
     assert down.down > estimated

@@ -8,9 +8,9 @@ import torch
 from flwr.app import Array, ArrayRecord
 
 from fl_lowrank.flower.arrays import (
-    array_of,
-    conformed,
+    build_array,
     layout_of_views,
+    match_order_and_dtypes,
     record_of_views,
     views_of,
 )
@@ -29,7 +29,7 @@ def test_slices_make_the_array_that_flower_makes(dtype: str) -> None:
     for shape in SHAPES:
         values = numbers(shape, dtype)
         like, wide = Array(values), torch.from_numpy(values.astype(np.float64))
-        made = array_of(torch.split(wide.reshape(-1), 3), like.dtype, shape)
+        made = build_array(torch.split(wide.reshape(-1), 3), like.dtype, shape)
         assert made == like
         assert made.data == like.data
         assert made.numpy().shape == shape
@@ -64,7 +64,7 @@ def test_large_arrays_are_not_copied() -> None:
 
 def test_numbers_beyond_a_dtype_become_infinite_without_a_warning() -> None:
     values = torch.tensor([1e300, -1e300], dtype=torch.float64)
-    made = array_of([values], "float32", [2])
+    made = build_array([values], "float32", [2])
     assert made.numpy().tolist() == [np.inf, -np.inf]
 
 
@@ -73,11 +73,11 @@ def test_a_record_that_fits_is_passed_on_and_others_are_converted() -> None:
         {"w": Array(numbers((3,), "float32")), "n": Array(numbers((), "int64"))}
     )
     same = ArrayRecord({"n": like["n"], "w": like["w"]})
-    passed = conformed(same, like)
+    passed = match_order_and_dtypes(same, like)
     assert list(passed) == ["w", "n"]
     assert passed["w"].data is like["w"].data
     wide = ArrayRecord({k: Array(np.asarray(a.numpy() + 0.5)) for k, a in like.items()})
-    found = conformed(wide, like)
+    found = match_order_and_dtypes(wide, like)
     assert {k: a.dtype for k, a in found.items()} == {"w": "float32", "n": "int64"}
     assert found["n"].numpy() == like["n"].numpy()  # the fraction is lost
 

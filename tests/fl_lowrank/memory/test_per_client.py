@@ -14,7 +14,7 @@ from clients import CompressionMod
 from clients.storage import default
 from fl_lowrank.errors import ProtocolError, SettingError
 from fl_lowrank.flower.internals import ClientAppCallable
-from fl_lowrank.memory.per_client import PerClientMemories
+from fl_lowrank.memory.per_client import PerClientFeedbackState
 from fl_lowrank.memory.vector_files import VectorFiles
 from fl_lowrank.testing import LoopbackGrid
 from strategies import Compressed
@@ -40,7 +40,7 @@ def per_node(folder: Path, feedback: str = "ef21", **settings: object) -> Compre
 
 def read(strategy: Compressed, client: str) -> torch.Tensor:
     memories = exchange_of(strategy).memories
-    assert isinstance(memories, PerClientMemories)
+    assert isinstance(memories, PerClientFeedbackState)
     return memories.files.read(client, memories.clients[client].applied)["w"]
 
 
@@ -63,7 +63,7 @@ def test_files_equal_the_clients_memories_bit_for_bit(
     strategy = per_node(tmp_path, feedback)
     train(strategy, grid=grid, num_rounds=6)
     for partition, node in enumerate(grid.node_ids):
-        memory = default.load(grid.contexts[node])
+        memory = default.load_from_context(grid.contexts[node])
         assert memory is not None
         found = read(strategy, f"partition-{partition}")
         assert torch.equal(found, memory.tensors["w"])

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from fl_lowrank.memory.usual import UsualExamples
+from fl_lowrank.memory.usual import TypicalNumExamples
 
 
-def learned(*rounds: dict[str, float]) -> UsualExamples:
-    examples = UsualExamples()
+def learned(*rounds: dict[str, float]) -> TypicalNumExamples:
+    examples = TypicalNumExamples()
     for found in rounds:
-        examples.learn(found)
+        examples.record(found)
     return examples
 
 
@@ -25,5 +25,7 @@ def test_numbers_that_vary_or_shrink_are_followed() -> None:
 
 def test_typical_examples_survive_a_restart() -> None:
     examples = learned({"a": 10, "b": 30}, {"a": 20})
-    assert UsualExamples.resumed(examples.plain()) == examples
-    assert UsualExamples.resumed(None) == UsualExamples()  # of an older checkpoint
+    assert TypicalNumExamples.from_state_dict(examples.state_dict()) == examples
+    assert (
+        TypicalNumExamples.from_state_dict(None) == TypicalNumExamples()
+    )  # of an older checkpoint

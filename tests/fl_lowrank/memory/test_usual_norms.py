@@ -7,15 +7,15 @@ import math
 import pytest
 
 from fl_lowrank.errors import ProtocolError, SettingError
-from fl_lowrank.memory.usual import Norm, NormLimit, within_limits
+from fl_lowrank.memory.usual import NormLimit, UpdateNorm, decode_and_check_norms
 
 
 def left_out(limit: NormLimit, *norms: float, first: bool = False) -> set[int]:
     """Judge the norms of a round, one for each client; give the clients left out."""
-    found = within_limits(
+    found = decode_and_check_norms(
         range(len(norms)),
         lambda clients: [norms[i] for i in clients],
-        lambda i, norm: [Norm(limit, str(i), norm, first)],
+        lambda i, norm: [UpdateNorm(limit, str(i), norm, first)],
     )
     return {i for i, update in found if isinstance(update, ProtocolError)}
 
@@ -26,15 +26,15 @@ def test_norm_far_above_recent_and_concurrent_ones_is_rejected() -> None:
     assert left_out(limit, 1.0, 25.0, 2.4, 24.0) == {1}
     text = r"is 25, more than the limit of 24; .* max_norm=10 .* max_norm=None"
     with pytest.raises(ProtocolError, match=text):
-        limit.check(Norm(limit, "1", 25.0))
+        limit.check(UpdateNorm(limit, "1", 25.0))
 
 
 def test_a_client_with_more_examples_may_move_further() -> None:
     limit = NormLimit(10.0)
     assert left_out(limit, 1.0, 1.0, 5000.0) == {2}
-    limit.check(Norm(limit, "2", 5000.0, num_examples=1000))
+    limit.check(UpdateNorm(limit, "2", 5000.0, num_examples=1000))
     with pytest.raises(ProtocolError):
-        limit.check(Norm(limit, "2", 20_000.0, num_examples=1000))
+        limit.check(UpdateNorm(limit, "2", 20_000.0, num_examples=1000))
 
 
 def test_updates_as_large_as_early_ones_are_accepted_after_convergence() -> None:
@@ -48,8 +48,8 @@ def test_the_norm_of_the_model_sets_a_least_limit() -> None:
     limit = NormLimit(1000.0)
     left_out(limit, 1e-9, 1e-9)
     with pytest.raises(ProtocolError, match="limit of 20;"):
-        limit.check(Norm(limit, "0", 21.0, model_norm=lambda: 2.0))
-    limit.check(Norm(limit, "0", 19.0, model_norm=lambda: 2.0))
+        limit.check(UpdateNorm(limit, "0", 21.0, model_norm=lambda: 2.0))
+    limit.check(UpdateNorm(limit, "0", 19.0, model_norm=lambda: 2.0))
 
 
 def test_rejected_norms_do_not_become_typical() -> None:
@@ -79,7 +79,9 @@ def test_half_of_a_round_cannot_outvote_the_last_ones() -> None:
 
 def heard(limit: NormLimit, client: str, norm: float) -> bool:
     """Judge an update that comes alone; say whether it was accepted."""
-    ((_, found),) = within_limits([norm], list, lambda *_: [Norm(limit, client, norm)])
+    ((_, found),) = decode_and_check_norms(
+        [norm], list, lambda *_: [UpdateNorm(limit, client, norm)]
+    )
     return not isinstance(found, ProtocolError)
 
 
@@ -99,8 +101,8 @@ def test_first_messages_are_compared_with_each_other() -> None:
     left_out(limit, 100.0, 120.0, first=True)
     for norm in (5.0, 0.5, 0.05, 1e-3):
         left_out(limit, norm, norm)
-    assert limit.is_usual(150.0, first=True)
-    assert not limit.is_usual(150.0)
+    assert limit.accept_if_typical(150.0, first=True)
+    assert not limit.accept_if_typical(150.0)
 
 
 def test_norm_limit_follows_slow_changes() -> None:
@@ -109,7 +111,7 @@ def test_norm_limit_follows_slow_changes() -> None:
     for _ in range(5000):
         assert not left_out(limit, norm)
         norm *= 1.0005
-    assert not limit.is_usual(1e5)
+    assert not limit.accept_if_typical(1e5)
 
 
 def test_updates_that_are_zero_are_usual() -> None:

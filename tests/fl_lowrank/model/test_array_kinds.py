@@ -9,18 +9,18 @@ import numpy as np
 import pytest
 
 from fl_lowrank.model import array_kinds
-from fl_lowrank.model.array_kinds import is_no_update
-from fl_lowrank.model.exact_arrays import named_by
+from fl_lowrank.model.array_kinds import is_mask_or_pruned
+from fl_lowrank.model.exact_arrays import explicitly_matched
 from fl_lowrank.sampling import Arrays
 from tests.fl_lowrank.model.test_replaced import noise
 
 
 def statistics(sent: Arrays, trained: Arrays) -> dict[str, str]:
-    return array_kinds.statistics(sent, sent, trained)
+    return array_kinds.find_covariances_and_moments(sent, sent, trained)
 
 
 def of_others(names: Iterable[str], sent: Arrays, trained: Arrays) -> list[str]:
-    found = array_kinds.nearest(names, sent, trained)
+    found = array_kinds.find_deltas_and_renamed(names, sent, trained)
     return [name for name, base in found.items() if base == "other"]
 
 
@@ -88,9 +88,11 @@ def test_arrays_are_uneven_whose_small_numbers_the_other_end_lacks() -> None:
     sizes = (10 ** np.random.default_rng(1).uniform(-2.5, 2.5, (50, 40))) * weights
     for x, expected in ((weights, False), (sizes, True)):
         arrives = np.where(abs(x) < 0.5 * np.std(x), 0.0, x)
-        assert array_kinds.is_uneven(x, x - arrives) == expected
-    assert not array_kinds.is_uneven(sizes, 0.1 * sizes)  # nearly all is there
-    assert not array_kinds.is_uneven(0 * weights, weights)
+        assert array_kinds.loses_small_entries(x, x - arrives) == expected
+    assert not array_kinds.loses_small_entries(
+        sizes, 0.1 * sizes
+    )  # nearly all is there
+    assert not array_kinds.loses_small_entries(0 * weights, weights)
 
 
 def test_covariances_need_not_be_symmetric_to_the_last_bit() -> None:
@@ -103,8 +105,8 @@ def test_covariances_need_not_be_symmetric_to_the_last_bit() -> None:
 def test_a_rule_names_an_array_unless_it_fits_all() -> None:
     names = ("adam/v/0", "adam/m/0", "head", "w")
     rules = ("adam/v/*", "hea?", "*", "w")
-    assert named_by(rules, names) == {"adam/v/0", "head"}
-    assert not named_by((), names)
+    assert explicitly_matched(rules, names) == {"adam/v/0", "head"}
+    assert not explicitly_matched((), names)
 
 
 @pytest.mark.slow
@@ -113,7 +115,7 @@ def test_time_grows_with_the_arrays_and_not_with_their_pairs() -> None:
         sent = {str(i): noise(i, (100,)) for i in range(count)}
         trained = {name: np.abs(x) + 1 for name, x in sent.items()}
         begin = time.process_time()
-        assert not any(is_no_update(sent[n], trained[n]) for n in sent)
+        assert not any(is_mask_or_pruned(sent[n], trained[n]) for n in sent)
         assert not of_others(sent, sent, trained)
         assert statistics(sent, trained) == {}
         return time.process_time() - begin
@@ -138,7 +140,7 @@ def test_masks_and_infinite_arrays_are_no_updates() -> None:
         "observed": np.full(6, -3.0, np.float32),
         "diverged": np.full(6, np.nan, np.float32),
     }
-    assert [n for n in sent if is_no_update(sent[n], trained[n])] == ["pruned"]
+    assert [n for n in sent if is_mask_or_pruned(sent[n], trained[n])] == ["pruned"]
     infinite = [n for n in sent if array_kinds.is_infinite(sent[n], trained[n])]
     assert infinite == ["observed"]  # a NaN that training has made is refused
 
@@ -182,6 +184,6 @@ def test_many_equal_layers_that_stay_as_they_are_come_from_no_other_one() -> Non
 def test_what_a_client_has_pruned_is_no_update() -> None:
     sent = noise(0, (50, 4))
     pruned = np.where(np.abs(sent) < 0.3, np.float32(0), sent)
-    assert is_no_update(sent, pruned)
-    assert not is_no_update(pruned, pruned)
-    assert not is_no_update(pruned, sent)  # it grows again
+    assert is_mask_or_pruned(sent, pruned)
+    assert not is_mask_or_pruned(pruned, pruned)
+    assert not is_mask_or_pruned(pruned, sent)  # it grows again

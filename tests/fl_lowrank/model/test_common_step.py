@@ -10,8 +10,8 @@ import torch
 import fl_lowrank as fll
 from fl_lowrank.compressors import F16, Waterfill
 from fl_lowrank.model.codec import ModelCodec, layout_of
-from fl_lowrank.model.common_step import CommonStep, sizes_over_asked
-from fl_lowrank.model.encoding import Loss
+from fl_lowrank.model.common_step import StepController, sizes_relative_to_target
+from fl_lowrank.model.encoding import Distortion
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.payloads import pack
 from fl_lowrank.wire.requests import TRAIN, Request
@@ -28,16 +28,16 @@ def rounds(
 
     Gives the size over the requested one, and the error, of each round's mean message.
     """
-    steps, codec, found = CommonStep(), ModelCodec(text), []
+    steps, codec, found = StepController(), ModelCodec(text), []
     for _ in range(num_rounds):
-        step = steps.options(codec)["overall"]
+        step = steps.next_request_options(codec)["overall"]
         sizes, errors = [], []
         for own in (0.3, 0.5, 0.8, 1.0, 1.2):
             used = step or own
             sizes.append((used / own) ** -power)
             errors.append(min(0.1 * (used / own) ** 2, 1.0))
             manifest = Manifest(overall=0.0 if step else own, nmse=errors[-1])
-            steps.hear(told(step), manifest, sizes[-1], room)
+            steps.record_reply(told(step), manifest, sizes[-1], room)
         found.append((sum(sizes) / 5, sum(errors) / 5))
     return found
 
@@ -70,22 +70,24 @@ def test_small_errors_take_no_more_than_the_most_bytes(
 
 def test_one_client_does_not_set_the_step() -> None:
     """Neither by a step that it claims to have found, nor by a strange size."""
-    steps, codec = CommonStep(), ModelCodec("waterfill(ratio=0.1)")
+    steps, codec = StepController(), ModelCodec("waterfill(ratio=0.1)")
     for step in (1.0, 1.1, 1e300):
-        steps.hear(told(), Manifest(overall=step, nmse=0.1), 1.0)
-    assert steps.options(codec)["overall"] == pytest.approx(1.1, rel=0.01)
+        steps.record_reply(told(), Manifest(overall=step, nmse=0.1), 1.0)
+    assert steps.next_request_options(codec)["overall"] == pytest.approx(1.1, rel=0.01)
     for share in (1.0, 1.0, 1e9):
-        steps.hear(told(1.1), Manifest(nmse=0.1), share)
-    found = steps.options(codec)
+        steps.record_reply(told(1.1), Manifest(nmse=0.1), share)
+    found = steps.next_request_options(codec)
     assert found["overall"] == pytest.approx(1.32)
     assert found["share"] < 1.2
 
 
 def test_messages_that_say_nothing_of_the_step_are_left_out() -> None:
-    steps = CommonStep()
-    steps.hear(told(), Manifest(nmse=0.1), 1.0)
-    steps.hear(told(1.0), Manifest(), 0.0)
-    assert steps.options(ModelCodec("waterfill(ratio=0.1)"))["overall"] == 0.0
+    steps = StepController()
+    steps.record_reply(told(), Manifest(nmse=0.1), 1.0)
+    steps.record_reply(told(1.0), Manifest(), 0.0)
+    assert (
+        steps.next_request_options(ModelCodec("waterfill(ratio=0.1)"))["overall"] == 0.0
+    )
 
 
 def test_codec_uses_the_step_of_the_server() -> None:
@@ -107,7 +109,7 @@ def test_a_message_keeps_near_a_size(near: float) -> None:
     text = "waterfill(ratio=0.05, nmse=0.5)"
     codec = ModelCodec(text, told=Waterfill(overall=2.0), share=near)
     data, _ = codec.encode(update, {}, draw)
-    found, _ = sizes_over_asked(ModelCodec(text), data, layout_of(update))
+    found, _ = sizes_relative_to_target(ModelCodec(text), data, layout_of(update))
     assert 1 / 1.25 < found / near < 1.25
 
 
@@ -125,7 +127,9 @@ def test_large_headers_leave_room_for_the_update() -> None:
     codec, update = ModelCodec("waterfill(ratio=0.01)"), {"w": torch.ones(500)}
     data, _ = codec.encode(update, {}, fll.rng.stream(8))
     layout = layout_of(update)
-    shares = [sizes_over_asked(codec, data, layout, n)[0] for n in (0, 100, 9999)]
+    shares = [
+        sizes_relative_to_target(codec, data, layout, n)[0] for n in (0, 100, 9999)
+    ]
     assert shares[1:] == pytest.approx([shares[0] + 0.1, shares[0] + 0.25])
 
 
@@ -157,8 +161,11 @@ def test_message_reports_its_error() -> None:
             torch.cat([part[n].reshape(-1) for n in own]) for part in (update, decoded)
         )
         lost = float((x - y).norm() / x.norm()) ** 2
-        assert encoded.loss(update).nmse == pytest.approx(lost, rel=0.01)
-    assert ModelCodec("f16()").encode(update, {}, draw).loss(update) == Loss()
+        assert encoded.measure_distortion(update).nmse == pytest.approx(lost, rel=0.01)
+    assert (
+        ModelCodec("f16()").encode(update, {}, draw).measure_distortion(update)
+        == Distortion()
+    )
 
 
 def test_message_reports_the_step_that_was_searched_for() -> None:
@@ -171,12 +178,16 @@ def test_message_reports_the_step_that_was_searched_for() -> None:
     update["control/w"] = 1000.0 * update["w"]
     for apart in ((), ("control/",)):
         text = "waterfill(nmse=0.1)"
-        loss = ModelCodec(text, apart=apart).encode(update, {}, draw).loss(update)
+        loss = (
+            ModelCodec(text, apart=apart)
+            .encode(update, {}, draw)
+            .measure_distortion(update)
+        )
         assert 0.05 < loss.nmse <= 0.1
         codec = ModelCodec(text, apart=apart, told=Waterfill(overall=loss.overall))
         encoded = codec.encode(update, {}, draw)
-        assert encoded.loss(update).step == 0.0 < loss.step
-        told = encoded.received(layout_of(update))
+        assert encoded.measure_distortion(update).step == 0.0 < loss.step
+        told = encoded.reconstruct(layout_of(update))
         for name, x in update.items():
             error = float((told[name] - x).norm() / x.norm()) ** 2
             assert error == pytest.approx(loss.nmse, rel=0.01)

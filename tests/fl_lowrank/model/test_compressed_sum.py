@@ -13,8 +13,8 @@ import fl_lowrank as fll
 from fl_lowrank.compressors.sketch import payload as sketch_parts
 from fl_lowrank.errors import CompressionError, SketchError, WireError
 from fl_lowrank.model.codec import ModelCodec, layout_of
-from fl_lowrank.model.compressed_sum import ReadUpdate, UpdateSum
-from fl_lowrank.model.encoding import read_payloads, write_table
+from fl_lowrank.model.compressed_sum import ParsedUpdate, UpdateSum
+from fl_lowrank.model.encoding import read_payloads, write_group_table
 from fl_lowrank.rng import Rng, stream
 from fl_lowrank.wire.framing import open_sealed, seal
 from fl_lowrank.wire.payloads import pack_body
@@ -59,8 +59,8 @@ def decoded(data: bytes) -> dict[str, Tensor]:
 def summed(sent: dict[str, bytes], *, exact: bool = False) -> dict[str, Tensor]:
     sums = UpdateSum(LAYOUT, exact=exact)
     for sender, data in sent.items():
-        sums.put(sender, sums.read(data))
-    total, failed = sums.close()
+        sums.add_update(sender, sums.parse_update(data))
+    total, failed = sums.finalize()
     assert not failed
     return total
 
@@ -91,7 +91,7 @@ def test_one_message_is_added_bit_for_bit() -> None:
 def test_norms_are_those_of_what_is_added(text: str) -> None:
     (data,) = messages([text]).values()
     sums = UpdateSum(LAYOUT)
-    found = sums.read(data).norm
+    found = sums.parse_update(data).norm
     wanted = torch.cat([x.reshape(-1) for x in decoded(data).values()]).norm()
     if "sketch" in text:  # only what is beside it can be told
         assert found < wanted
@@ -99,13 +99,13 @@ def test_norms_are_those_of_what_is_added(text: str) -> None:
         assert found == pytest.approx(float(wanted), rel=1e-5)
 
 
-def same(one: ReadUpdate, other: ReadUpdate) -> bool:
+def same(one: ParsedUpdate, other: ParsedUpdate) -> bool:
     """Whether both add the same, or fail in the same way."""
     results = []
     for read in (one, other):
         sums = UpdateSum(LAYOUT)
-        sums.put("", read)
-        total, failed = sums.close()
+        sums.add_update("", read)
+        total, failed = sums.finalize()
         results.append((torch.cat([x.reshape(-1) for x in total.values()]), failed))
     (total, failed), (other_total, other_failed) = results
     errors = [str(error) for error in failed.values()]
@@ -129,13 +129,13 @@ def test_reading_many_is_reading_each() -> None:
         body = bytearray(open_sealed(sent[i % len(sent)]).take())
         body[i % len(body)] ^= 1 << draw.randrange(8)
         damaged.append(seal(bytes(body)) if i % 3 else sent[i % len(sent)])
-    read = list(UpdateSum(LAYOUT).read_all((d, LAYOUT) for d in damaged))
+    read = list(UpdateSum(LAYOUT).parse_updates((d, LAYOUT) for d in damaged))
     for data, found in zip(damaged, read, strict=True):
-        if isinstance(found, ReadUpdate):
-            assert same(found, UpdateSum(LAYOUT).read(data))
+        if isinstance(found, ParsedUpdate):
+            assert same(found, UpdateSum(LAYOUT).parse_update(data))
         else:
             with pytest.raises(CompressionError, match=re.escape(str(found))):
-                UpdateSum(LAYOUT).read(data)
+                UpdateSum(LAYOUT).parse_update(data)
     assert 60 < sum(isinstance(found, WireError) for found in read) < 270
 
 
@@ -143,11 +143,11 @@ def test_a_bad_message_adds_nothing() -> None:
     """Its first tensors are good, and must not stay behind."""
     good, bad = messages(["topk(k=7)", "topk(k=7)"]).values()
     sums = UpdateSum(LAYOUT)
-    sums.put("good", sums.read(good))
+    sums.add_update("good", sums.parse_update(good))
     for end in (1, 8, len(bad) // 2, len(bad) - 1):
         with pytest.raises(WireError):
-            sums.read(bad[:end])
-    total, failed = sums.close()
+            sums.parse_update(bad[:end])
+    total, failed = sums.finalize()
     assert not failed
     for name, x in decoded(good).items():
         assert torch.equal(total[name], x)
@@ -160,11 +160,11 @@ def test_buffered_updates_use_bounded_memory() -> None:
     sums = UpdateSum(layout_of(x))
     waiting = []
     for i in range(40):
-        sums.put(str(i), sums.read(data))
+        sums.add_update(str(i), sums.parse_update(data))
         parts = [part for _, m, _ in sums._buffer for _, part in m.parts]
         waiting.append(sum(part.num_bytes for part in parts))
     assert max(waiting) == 8 * 12 * 10_000 <= 2**20
-    total, _ = sums.close()
+    total, _ = sums.finalize()
     kept = 40.0 * ModelCodec.decode(data, layout_of(x))["w"].double()
     torch.testing.assert_close(total["w"], kept, rtol=1e-13, atol=0)
 
@@ -184,7 +184,7 @@ def test_sketches_are_decoded_once(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_sketches_whose_sum_is_too_full_are_decoded_one_by_one() -> None:
     sent = messages(8 * ["a: sketch(fraction=0.05, capacity=0.07); *: f16()"])
     payloads = UpdateSum(LAYOUT)
-    parts = [payloads.read(data).parts[0][1] for data in sent.values()]
+    parts = [payloads.parse_update(data).parts[0][1] for data in sent.values()]
     with pytest.raises(SketchError):
         type(parts[0]).merged([(part, 1.0) for part in parts])
     total = summed(sent)
@@ -198,10 +198,10 @@ def test_a_sketch_that_cannot_be_decoded_is_named_and_left_out() -> None:
     x = {"a": torch.randn(40, 30, generator=torch.Generator().manual_seed(5))}
     sums = UpdateSum(layout_of(x))
     good, _ = ModelCodec(text).encode(x, {}, Rng(0))
-    sums.put("good", sums.read(good))
+    sums.add_update("good", sums.parse_update(good))
     full = overfull(text)
-    sums.put("bad", sums.read(full))
-    total, failed = sums.close()
+    sums.add_update("bad", sums.parse_update(full))
+    total, failed = sums.finalize()
     assert list(failed) == ["bad"]
     assert "tensor 'a': sketch: " in str(failed["bad"])
     assert torch.equal(total["a"], ModelCodec.decode(good, layout_of(x))["a"].double())
@@ -217,7 +217,7 @@ def overfull(text: str) -> bytes:
         ((_, payload),) = read_payloads(data, layout_of(x))
         payloads.append(payload)
     groups = ModelCodec(text).groups(layout_of(x))
-    return seal(write_table(groups, ["a"]) + pack_body(fll.add(payloads)))
+    return seal(write_group_table(groups, ["a"]) + pack_body(fll.add(payloads)))
 
 
 def test_each_message_has_its_weight_and_may_lack_tensors() -> None:
@@ -228,11 +228,11 @@ def test_each_message_has_its_weight_and_may_lack_tensors() -> None:
     }
     layouts = {"all": LAYOUT, "some": layout_of(part)}
     sums = UpdateSum(LAYOUT)
-    read = sums.read_all((data[sender], layouts[sender]) for sender in data)
+    read = sums.parse_updates((data[sender], layouts[sender]) for sender in data)
     for sender, weight, message in zip(data, (1.0, 0.25), read, strict=True):
-        assert isinstance(message, ReadUpdate)
-        sums.put(sender, message, weight)
-    total, _ = sums.close()
+        assert isinstance(message, ParsedUpdate)
+        sums.add_update(sender, message, weight)
+    total, _ = sums.finalize()
     for name, found in total.items():
         wanted = decoded(data["all"])[name]
         if name in part:

@@ -17,7 +17,7 @@ from fl_lowrank.model.compressed_sum import UpdateSum
 
 def sum_of_ones(numel: int) -> tuple[UpdateSum, Tensor]:
     sums = UpdateSum({"w": TensorLayout((numel,), torch.float32)})
-    total = sums.close()[0]["w"]
+    total = sums.finalize()[0]["w"]
     assert total.shape == (numel,)
     assert total.dtype == torch.float64
     assert not total.any()
@@ -40,7 +40,7 @@ def test_released_part_frees_memory_and_keeps_the_rest() -> None:
     sums, total = sum_of_ones(numel)
     full = resident_bytes()
     half = numel // 2
-    sums.give_back(total[3:half])
+    sums.release_buffer(total[3:half])
     assert resident_bytes() <= full - 0.45 * size
     assert bool((total[:3] == 1.0).all())
     assert bool((total[half:] == 1.0).all())
@@ -48,7 +48,7 @@ def test_released_part_frees_memory_and_keeps_the_rest() -> None:
 
 def test_less_than_a_page_is_kept() -> None:
     sums, total = sum_of_ones(4096)
-    sums.give_back(total[1:500])
+    sums.release_buffer(total[1:500])
     assert bool((total == 1.0).all())
 
 
@@ -65,5 +65,5 @@ def test_buffer_works_without_madvise_support(monkeypatch: pytest.MonkeyPatch) -
 
     monkeypatch.setattr(mmap, "mmap", Refusing)
     sums, total = sum_of_ones(4096)
-    sums.give_back(total[:2048])
+    sums.release_buffer(total[:2048])
     assert bool((total[2048:] == 1.0).all())

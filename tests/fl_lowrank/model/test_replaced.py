@@ -7,7 +7,7 @@ from collections.abc import Callable
 import numpy as np
 import torch
 
-from fl_lowrank.model.replaced import replaced
+from fl_lowrank.model.replaced import find_recomputed_arrays
 
 Model = dict[str, np.ndarray]
 
@@ -20,7 +20,7 @@ def watch(
     sent, found = start, []
     for turn in range(num_turns):
         trained = train(turn, sent)
-        own, state = replaced([*sent], sent, trained, state)
+        own, state = find_recomputed_arrays([*sent], sent, trained, state)
         found.append(own)
         sent = {n: mean(turn, x, trained[n]) for n, x in sent.items()}
     return found
@@ -87,7 +87,9 @@ def test_a_layer_is_its_own_however_little_the_model_moves() -> None:
     for turn in range(2):
         head = noise(100, (30, 20)) + noise(turn, (30, 20), 1e-6)
         sent = noise(101, (30, 20)) + noise(turn + 2, (30, 20), 1e-4)
-        own, state = replaced(["head"], {"head": sent}, {"head": head}, state)
+        own, state = find_recomputed_arrays(
+            ["head"], {"head": sent}, {"head": head}, state
+        )
     assert own == {"head"}
 
 
@@ -97,7 +99,7 @@ def test_a_layer_stays_its_own_while_nothing_moves() -> None:
     for turn in range(60):
         have_come = np.arange(32) < 4 * min(turn, 5)
         sent = {"head": np.where(have_come, noise(101, (32,)), np.float32(0))}
-        own, state = replaced(["head"], sent, {"head": head}, state)
+        own, state = find_recomputed_arrays(["head"], sent, {"head": head}, state)
         found.append(own)
     assert found[5:] == [{"head"}] * 55
 
@@ -106,6 +108,6 @@ def test_infinite_and_empty_arrays_do_no_harm() -> None:
     start = {"mask": np.full((4, 4), -np.inf, np.float32), "no": np.zeros((0, 3))}
     state: dict[str, torch.Tensor] = {}
     for _ in range(2):
-        own, state = replaced([*start], start, start, state)
+        own, state = find_recomputed_arrays([*start], start, start, state)
         assert own == set()
-    assert replaced([], {}, {}, state) == (set(), {})
+    assert find_recomputed_arrays([], {}, {}, state) == (set(), {})

@@ -44,7 +44,7 @@ def test_every_compressor_sends_tied_tensors_once(compressor: Compressor) -> Non
     assert sorted({name for names in sizes for name in names}) == sorted(x)
     found = ModelCodec.decode(data, layout_of(x))
     sender = ModelCodec(compressor, reads=TIED).encode(x, {}, DRAWS)
-    for name, own in sender.received(layout_of(x)).items():  # without reading it
+    for name, own in sender.reconstruct(layout_of(x)).items():  # without reading it
         assert torch.equal(own, found[name])
     assert torch.equal(found["head"], found["embed"])
     found["embed"] += 1.0  # both are tensors of their own
@@ -70,10 +70,10 @@ def test_updates_with_and_without_ties_are_summed(spec: str, tied: list[int]) ->
     wanted = {name: torch.zeros(60, 20, dtype=torch.float64) for name in layout}
     for i, is_tied in enumerate(tied):
         data = encoded(update(i, tied=bool(is_tied)), spec)
-        sums.put(str(i), sums.read(data), weight=i + 1.0)
+        sums.add_update(str(i), sums.parse_update(data), weight=i + 1.0)
         for name, x in ModelCodec.decode(data, layout).items():
             wanted[name] += (i + 1.0) * x
-    found, _ = sums.close()
+    found, _ = sums.finalize()
     for name, total in wanted.items():
         torch.testing.assert_close(found[name], total, rtol=1e-5, atol=1e-5)
 

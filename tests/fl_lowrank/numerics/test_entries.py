@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 import fl_lowrank as fll
-from fl_lowrank.numerics.entries import candidates, largest, powers_of_two
+from fl_lowrank.numerics.entries import largest, powers_of_two, topk_candidates
 
 
 def oracle(x: Tensor, k: int) -> Tensor:
@@ -59,7 +59,7 @@ def test_candidates_are_few() -> None:
     d, in_sample = 1 << 20, 1 << 14
     for name in ("normal", "heavy"):
         for k in (100, 10_000, 100_000):
-            found, _ = candidates(inputs(d)[name], k)
+            found, _ = topk_candidates(inputs(d)[name], k)
             expected = k * in_sample / d
             rank = expected + 5.0 * expected**0.5 + 5.0
             most = (rank + 4.0 * rank**0.5) * d / in_sample
@@ -70,7 +70,7 @@ def test_candidates_are_few() -> None:
 def test_nan_is_a_candidate_though_the_sample_passes_over_it(device: str) -> None:
     x = torch.arange(100_000.0, device=device)
     x[12_345] = torch.nan
-    assert 12_345 in candidates(x, 10)[0].tolist()
+    assert 12_345 in topk_candidates(x, 10)[0].tolist()
 
 
 @pytest.mark.parametrize("parts", [1, 2, 4, 32])

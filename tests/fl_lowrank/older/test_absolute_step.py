@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from fl_lowrank.model.codec import ModelCodec
-from fl_lowrank.model.common_step import CommonStep
-from fl_lowrank.older.absolute_step import AbsoluteStep, resumed_step
+from fl_lowrank.model.common_step import StepController
+from fl_lowrank.older.absolute_step import AbsoluteStep, load_step_controller
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.requests import TRAIN, Request
 
@@ -18,26 +18,26 @@ def told(step: float) -> Request:
 
 
 def test_an_old_checkpoint_keeps_its_step_controller() -> None:
-    steps = resumed_step({"value": 0.5, "due": 1.0})
+    steps = load_step_controller({"value": 0.5, "due": 1.0})
     assert isinstance(steps, AbsoluteStep)
-    assert steps.options(CODEC) == {"step": 0.5}
+    assert steps.next_request_options(CODEC) == {"step": 0.5}
     for share in (1.0, 2.0):
-        steps.hear(told(0.5), Manifest(), share)
+        steps.record_reply(told(0.5), Manifest(), share)
     # Half a message more than asked, of a budget with one message left.
     expected = 0.5 * (1.5 / 1.125) ** 0.4
-    assert steps.options(CODEC)["step"] == pytest.approx(expected)
-    assert resumed_step(steps.plain()) == steps
+    assert steps.next_request_options(CODEC)["step"] == pytest.approx(expected)
+    assert load_step_controller(steps.state_dict()) == steps
 
 
 def test_other_runs_use_the_current_step_controller() -> None:
-    assert resumed_step(None) == CommonStep()
-    steps = CommonStep(0.7, 0.1, [(0.7, 1.0, 0.2)])
-    assert resumed_step(steps.plain()) == steps
+    assert load_step_controller(None) == StepController()
+    steps = StepController(0.7, 0.1, [(0.7, 1.0, 0.2)])
+    assert load_step_controller(steps.state_dict()) == steps
 
 
 def test_trainings_of_the_last_release_count_the_heads_of_messages() -> None:
-    codec, steps = ModelCodec("waterfill(bytes=2000)"), CommonStep(0.7)
-    assert not steps.counts_heads_of(codec)
-    plain = steps.plain()
+    codec, steps = ModelCodec("waterfill(bytes=2000)"), StepController(0.7)
+    assert not steps.counts_headers(codec)
+    plain = steps.state_dict()
     del plain["is_earlier"]
-    assert resumed_step(plain).counts_heads_of(codec)
+    assert load_step_controller(plain).counts_headers(codec)

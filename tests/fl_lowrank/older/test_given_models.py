@@ -8,7 +8,7 @@ from flwr.app import Array, ArrayRecord
 
 from fl_lowrank.downlink.leader import Downlink
 from fl_lowrank.flower.arrays import SentModel
-from fl_lowrank.older.given_models import towards_given
+from fl_lowrank.older.given_models import interpolate_to_client_model
 from fl_lowrank.parsing.scheduled import parse_scheduled
 
 
@@ -22,7 +22,7 @@ def test_resumed_old_runs_interpolate_towards_the_clients_model() -> None:
     given = server.chain.tensors
     server.slopes = {"a": 0.3, "gone": 0.0}
     arrays = ArrayRecord({"a": Array(new[0]), "b": Array(new[1])})
-    found = towards_given(server, SentModel({"arrays": arrays}))
+    found = interpolate_to_client_model(server, SentModel({"arrays": arrays}))
     np.testing.assert_allclose(
         found.views["a"], 0.3 * new[0] + 0.7 * given["a"].numpy()
     )

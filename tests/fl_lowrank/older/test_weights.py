@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from fl_lowrank.feedback import EF, EF21
-from fl_lowrank.memory.server import AppliedTurn, Memories
-from fl_lowrank.memory.usual import UsualExamples
+from fl_lowrank.memory.server import AppliedUpdate, ServerFeedbackState
+from fl_lowrank.memory.usual import TypicalNumExamples
 
 
 @pytest.mark.parametrize(
-    ("feedback", "weighted", "singly", "expected"),
+    ("feedback", "weighted", "individually", "expected"),
     [
         (EF(), True, False, 40.0),
         # Moments have the weight with which they began.
@@ -21,12 +21,12 @@ from fl_lowrank.memory.usual import UsualExamples
     ],
 )
 def test_weight_of_a_client_that_has_taken_a_turn(
-    feedback: EF | EF21, weighted: bool, singly: bool, expected: float
+    feedback: EF | EF21, weighted: bool, individually: bool, expected: float
 ) -> None:
-    memories = Memories(
+    memories = ServerFeedbackState(
         feedback,
-        clients={"a": AppliedTurn(7, 80.0, 1)},  # half of all clients took part in it
-        examples=UsualExamples({"a": (40.0, 3)}),
+        clients={"a": AppliedUpdate(7, 80.0, 1)},  # half of all clients took part in it
+        examples=TypicalNumExamples({"a": (40.0, 3)}),
         weighted=weighted,
     )
-    assert memories.weight("a", singly=singly) == expected
+    assert memories.client_weight("a", individually=individually) == expected

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fl_lowrank.errors import SettingError
-from fl_lowrank.parsing.names import listed
+from fl_lowrank.parsing.names import split_names
 from fl_lowrank.parsing.patterns import check_patterns, check_rules
 
 NAMES = ["conv1.weight", "conv1.bias", "bn1.running_mean", "fc.weight", "fc.bias"]
@@ -103,4 +103,4 @@ def test_many_names_are_not_all_shown() -> None:
     ],
 )
 def test_lists_of_names(given: object, names: tuple[str, ...]) -> None:
-    assert listed(given) == names
+    assert split_names(given) == names

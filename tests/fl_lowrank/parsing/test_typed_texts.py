@@ -200,19 +200,19 @@ def test_names_are_found_however_they_are_written() -> None:
     for typed in ("Fashion_MNIST", "fashion mnist", "FashionMNIST"):
         assert names.find(typed, table) == "fashion-mnist"
     assert names.find("fashion", table) is None
-    assert names.find_start("fashion", table) == "fashion-mnist"
+    assert names.find_by_prefix("fashion", table) == "fashion-mnist"
     assert names.find("", table) is names.find("-", table) is None
     assert names.find("AB", ("a-b", "a_b")) is None  # could be either
 
 
 def test_numbers_lose_no_digit() -> None:
-    assert numbers.whole("9" * 4000) == int("9" * 4000)
-    assert numbers.whole("1001.1 kB", of_bytes=True) == 1001100
-    assert numbers.real("1.1%") == 0.011
-    assert numbers.real("1/3") == 1 / 3
+    assert numbers.parse_int("9" * 4000) == int("9" * 4000)
+    assert numbers.parse_int("1001.1 kB", of_bytes=True) == 1001100
+    assert numbers.parse_float("1.1%") == 0.011
+    assert numbers.parse_float("1/3") == 1 / 3
     for text in ("1/0", "1/2/3", "0x10", "1-1", "", "1e9999999999", "9" * 5000):
         with pytest.raises(ValueError, match="write"):
-            numbers.real(text)
+            numbers.parse_float(text)
 
 
 # --- any text at all ------------------------------------------------------------------
@@ -279,7 +279,7 @@ def test_long_texts_take_no_longer_than_their_length(piece: str) -> None:
     """A text of the largest length is read or refused at once, whatever repeats."""
     text = (piece * MAX_LENGTH)[:MAX_LENGTH]
     begin = time.process_time()
-    for read in (fll.parse_rules, named, numbers.real, numbers.whole):
+    for read in (fll.parse_rules, named, numbers.parse_float, numbers.parse_int):
         try:
             read(text)
         except ValueError:

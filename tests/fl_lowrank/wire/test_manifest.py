@@ -14,7 +14,7 @@ from fl_lowrank.errors import WireError
 from fl_lowrank.wire.manifest import Manifest, Record
 from fl_lowrank.wire.payloads import TensorLayout
 from fl_lowrank.wire.requests import Reply, Request
-from fl_lowrank.wire.ways import Way
+from fl_lowrank.wire.ways import ArrayEncoding
 
 VECTOR = TensorLayout((3,), torch.float32)
 FULL = Manifest(
@@ -22,14 +22,14 @@ FULL = Manifest(
     new={"controls/w": VECTOR},
     unchanged=frozenset({"b"}),
     ways={
-        "controls/w": Way("coded", "changes", is_change=True),
-        "covariance": Way("lossless", "symmetric"),
-        "head": Way("exact", "own"),
-        "mask": Way("exact"),
-        "mean": Way("ruled"),
-        "regressor": Way("relative", "uneven"),
-        "variance": Way("ruled", "ruled"),
-        "w": Way("coded", "ruled"),
+        "controls/w": ArrayEncoding("coded", "changes", is_delta=True),
+        "covariance": ArrayEncoding("lossless", "symmetric"),
+        "head": ArrayEncoding("exact", "own"),
+        "mask": ArrayEncoding("exact"),
+        "mean": ArrayEncoding("ruled"),
+        "regressor": ArrayEncoding("relative", "uneven"),
+        "variance": ArrayEncoding("ruled", "ruled"),
+        "w": ArrayEncoding("coded", "ruled"),
     },
     bits=frozenset({"mask"}),
     zero_step=True,
@@ -39,7 +39,7 @@ FULL = Manifest(
 @pytest.mark.parametrize("manifest", [Manifest(), FULL, Manifest(zero_step=True)])
 def test_manifest_round_trips(manifest: Manifest) -> None:
     assert Manifest.unpack(manifest.pack()) == manifest
-    found, rest = Manifest.split(manifest.framed() + b"more")
+    found, rest = Manifest.unpack_framed(manifest.pack_framed() + b"more")
     assert (found, bytes(rest)) == (manifest, b"more")
 
 
@@ -91,14 +91,14 @@ def test_a_small_message_cannot_fill_the_memory() -> None:
 
 
 def test_damage_is_noticed() -> None:
-    framed, rng = FULL.framed(), random.Random(0)
+    framed, rng = FULL.pack_framed(), random.Random(0)
     for _ in range(200):
         spoilt = bytearray(framed)
         spoilt[rng.randrange(len(spoilt))] ^= 1 << rng.randrange(8)
         with pytest.raises(WireError):
-            Manifest.split(bytes(spoilt))
+            Manifest.unpack_framed(bytes(spoilt))
         with pytest.raises(WireError):
-            Manifest.split(framed[: rng.randrange(len(framed))])
+            Manifest.unpack_framed(framed[: rng.randrange(len(framed))])
 
 
 def test_arrays_that_nobody_described_are_refused() -> None:

@@ -110,7 +110,7 @@ def _newest(ends: CommitRule, client: int) -> torch.Tensor:
     """A memory as it is once the client hears from the server again."""
     saved = ends.saved[client]
     if isinstance(ends, CommitOnAck):
-        saved = ends.settled(saved, ends.memories.open(str(client)))
+        saved = ends.settled(saved, ends.memories.open_request(str(client)))
     return saved.memory["x"]
 
 

@@ -28,7 +28,7 @@ from flwr.serverapp.strategy import (
 from clients import CompressionMod
 from fl_lowrank import files
 from fl_lowrank.errors import ProtocolError, SettingError, WireError
-from fl_lowrank.flower.serialization import is_plain, pack, unpack
+from fl_lowrank.flower.serialization import is_serializable, pack, unpack
 from fl_lowrank.testing import LoopbackGrid
 from strategies import Compressed
 from strategies.inner.state import InnerState
@@ -217,11 +217,11 @@ def test_attributes_modified_in_place_are_restored() -> None:
 
     used, fresh = Noting(), Noting()
     state = InnerState(used)
-    assert state.plain() == [["Noting", {}]]
+    assert state.state_dict() == [["Noting", {}]]
     used.norms.append(0.5)
     used.best["loss"] = 0.25
     used.newest = None
-    InnerState(fresh).resume(unpack(b"".join(pack(state.plain()))))
+    InnerState(fresh).load_state_dict(unpack(b"".join(pack(state.state_dict()))))
     assert (fresh.norms, fresh.best, fresh.newest) == ([0.5], {"loss": 0.25}, None)
 
 
@@ -267,15 +267,15 @@ def test_adaptive_clipping_norm_is_resumed(tmp_path: Path) -> None:
     state = InnerState(used)
     used.clipping_norm *= 0.7
     used.strategy.current_arrays = {"w": np.ones(3)}
-    plain = unpack(b"".join(pack(state.plain())))
+    plain = unpack(b"".join(pack(state.state_dict())))
     fresh = make()
-    InnerState(fresh).resume(plain)
+    InnerState(fresh).load_state_dict(plain)
     assert fresh.clipping_norm == used.clipping_norm
     assert np.array_equal(fresh.strategy.current_arrays["w"], np.ones(3))
     with pytest.raises(
         SettingError, match="AdaptiveClipping around FedAvg, found FedA"
     ):
-        InnerState(FedAvg()).resume(plain)
+        InnerState(FedAvg()).load_state_dict(plain)
 
 
 def test_settings_are_those_of_the_new_strategy(tmp_path: Path) -> None:
@@ -335,7 +335,7 @@ VALUE = {
 
 
 def test_serializable_values_round_trip() -> None:
-    assert is_plain(VALUE)
+    assert is_serializable(VALUE)
     found = unpack(b"".join(pack(VALUE)))
     assert list(found) == list(VALUE)
     for name in ("none", "numbers", "text", "scalar", "metrics"):
@@ -352,7 +352,7 @@ def test_serializable_values_round_trip() -> None:
 
 def test_unserializable_values_are_not_written() -> None:
     for value in (object(), print, {(): 2}, [b"x"], np.array([object()]), {"a": {2}}):
-        assert not is_plain(value)
+        assert not is_serializable(value)
 
 
 def test_a_corrupted_checkpoint_is_detected() -> None:

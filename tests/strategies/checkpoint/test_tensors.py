@@ -74,7 +74,7 @@ def test_server_optimizer_continues_after_resuming() -> None:
     first, resumed = Optimizing(), Optimizing()
     state = InnerState(first)
     first.step(0)
-    InnerState(resumed).resume(round_trip(state.plain()))
+    InnerState(resumed).load_state_dict(round_trip(state.state_dict()))
     for number in range(1, 5):
         first.step(number)
         resumed.step(number)
@@ -85,5 +85,5 @@ def test_module_that_cannot_be_restored_is_reported() -> None:
     first = FedAvg()
     first.head = nn.Linear(3, 1)
     with logged() as lines:
-        InnerState(FedAvg()).resume(round_trip(InnerState(first).plain()))
+        InnerState(FedAvg()).load_state_dict(round_trip(InnerState(first).state_dict()))
     assert any("FedAvg.head" in line for line in lines)

@@ -21,7 +21,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result
 
 from clients import ConsensusMod
-from clients.storage.default import load
+from clients.storage.default import load_from_context
 from fl_lowrank import topology
 from fl_lowrank.consensus import FIRST_STEP_KEY, STEPS_KEY
 from fl_lowrank.flower.internals import Mod
@@ -128,7 +128,7 @@ def sum_of_models(strategy: Decentralised, grid: LoopbackGrid) -> np.ndarray:
     for client, copy, node in zip(
         strategy.relay.clients, strategy.relay.public, grid.node_ids, strict=True
     ):
-        memory = load(grid.contexts[node])
+        memory = load_from_context(grid.contexts[node])
         if memory is None:
             total += copy.double().numpy()
         else:

@@ -19,7 +19,7 @@ from flwr.app import (
 from flwr.clientapp import ClientApp
 
 from clients import ConsensusMod
-from clients.storage.default import load
+from clients.storage.default import load_from_context
 from fl_lowrank.errors import SettingError
 from fl_lowrank.mixing.weights import Mixing, metropolis
 from fl_lowrank.testing import Fault, LoopbackGrid, ScriptedFaults
@@ -237,7 +237,7 @@ def test_public_copies_are_to_the_bit_what_nodes_have() -> None:
     grid = LoopbackGrid(app, NUM_NODES)
     strategy.start(grid, arrays, 5)
     for vertex, node in enumerate(grid.node_ids):
-        memory = load(grid.contexts[node])
+        memory = load_from_context(grid.contexts[node])
         public = strategy.relay.rows.cut(strategy.relay.public[vertex])
         assert np.array_equal(public["w"].numpy(), memory.tensors["public/w"].numpy())
 

@@ -133,7 +133,7 @@ def test_each_decoded_reply_equals_its_clients_state() -> None:
     assert len(inner.given) == NUM_NODES
     for partition, given in enumerate(inner.given):
         # The evaluation at the end has settled the memory.
-        memory = default.load(grid.contexts[grid.node_ids[partition]])
+        memory = default.load_from_context(grid.contexts[grid.node_ids[partition]])
         update = (given - inner.sent) / LR
         found = memory.tensors["w"].numpy()
         np.testing.assert_allclose(update, found, rtol=1e-4, atol=1e-3)

@@ -17,11 +17,11 @@ from clients.storage import default
 from fl_lowrank.downlink.leader import Downlink
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.downlink.shared_model import ZERO_MODEL
-from fl_lowrank.flower.arrays import tensors_of
+from fl_lowrank.flower.arrays import record_to_tensors
 from fl_lowrank.flower.internals import ClientAppCallable
-from fl_lowrank.memory.client import Memory
+from fl_lowrank.memory.client import ClientState
 from fl_lowrank.model.codec import ModelCodec, layout_of
-from fl_lowrank.model.exact_arrays import split_layout
+from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.testing import LoopbackGrid
 from fl_lowrank.wire.requests import REQUEST_KEY
 from strategies import Compressed
@@ -58,9 +58,9 @@ class ReferenceOracle:
     """
 
     def __init__(self, grid: LoopbackGrid, model: ArrayRecord) -> None:
-        tensors = tensors_of(model)
+        tensors = record_to_tensors(model)
         self.names = list(tensors)
-        self.layout, self.exact = split_layout(layout_of(tensors))
+        self.layout, self.exact = split_lossy_and_exact(layout_of(tensors))
         zeros = {k: x.numpy() * 0 for k, x in tensors.items() if k in self.layout}
         self.references: dict[int, Arrays] = {ZERO_MODEL: zeros}
         self.counts: Counter[str] = Counter()
@@ -77,7 +77,7 @@ class ReferenceOracle:
             self.counts["other"] += 1
             return
         model: Arrays = {}
-        if sent.is_whole:
+        if sent.is_uncompressed:
             self.counts["whole"] += 1
             (record,) = message.content.array_records.values()
             model = {k: a.numpy() for k, a in record.items() if k != REQUEST_KEY}
@@ -128,7 +128,7 @@ class ReferenceOracle:
         return call_next(message, context)
 
     def check_clients(
-        self, load: Callable[[Context], Memory | None] | None = None
+        self, load: Callable[[Context], ClientState | None] | None = None
     ) -> int:
         """Compare what every client keeps; gives how many keep something."""
         num_kept = 0
@@ -147,8 +147,8 @@ class ReferenceOracle:
         same_bits(own, self.references[downlink.chain.end])
 
 
-def load_reference(context: Context) -> Memory | None:
-    return default.load(context, default.REFERENCE_KEY)
+def load_reference(context: Context) -> ClientState | None:
+    return default.load_from_context(context, default.REFERENCE_KEY)
 
 
 def same_bits(a: Arrays, b: Arrays) -> None:

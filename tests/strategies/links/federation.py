@@ -75,7 +75,7 @@ def train_rounds(
         sent = broadcast_in(message)
         if sent is not None:
             node = grid.node_ids.index(message.metadata.dst_node_id)
-            rounds[-1].append((node, sent.is_whole))
+            rounds[-1].append((node, sent.is_uncompressed))
 
     def begin(server_round: int, arrays: ArrayRecord) -> None:
         if server_round:

@@ -49,7 +49,7 @@ def test_who_has_the_model_from_evaluating_it_is_sent_nothing_to_train() -> None
         sent = broadcast_in(message)
         if sent is not None:
             size = len(sent.rest) + sum(len(k.data) for k in sent.links)
-            sizes.append((message.metadata.message_type, sent.is_whole, size))
+            sizes.append((message.metadata.message_type, sent.is_uncompressed, size))
 
     grid.on_request = note
     strategy = Compressed(FedAvg(), UPLINK, "ef(ahead=0)", downlink=DOWNLINK)
@@ -78,7 +78,7 @@ def test_catching_up_costs_at_most_what_is_sent_anyway() -> None:
         assert saw is not None
         saw(message)
         sent = broadcast_in(message)
-        if sent is None or sent.is_whole:
+        if sent is None or sent.is_uncompressed:
             return
         sizes = [len(k.data) for k in sent.links] + [len(sent.rest)] * bool(sent.rest)
         own += sizes[-1]

@@ -22,7 +22,7 @@ def test_a_corrupted_broadcast_costs_one_update(what: str) -> None:
 
     def spoil(message: Message) -> None:
         sent = broadcast_in(message)
-        hit = sent is not None and not sent.is_whole and not done
+        hit = sent is not None and not sent.is_uncompressed and not done
         if not hit:
             assert saw is not None
             saw(message)

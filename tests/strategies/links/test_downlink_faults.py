@@ -17,8 +17,8 @@ import fl_lowrank.downlink.shared_model
 import strategies.nodes.registry
 from clients import FileHome
 from fl_lowrank.downlink.message import Link
-from fl_lowrank.downlink.shared_model import moved
-from fl_lowrank.memory.client import Memory
+from fl_lowrank.downlink.shared_model import apply_delta
+from fl_lowrank.memory.client import ClientState
 from fl_lowrank.model.codec import Layout
 from fl_lowrank.testing import LOST, Fault, ScriptedFaults, late
 from strategies import Compressed
@@ -141,7 +141,7 @@ def test_references_agree_under_many_faults(where: str, tmp_path: Path) -> None:
     grid, oracle = watched(faults=network_faults(5, lose_memory=0.05), home=home)
     fid = []
 
-    def load(context: Context) -> Memory | None:
+    def load(context: Context) -> ClientState | None:
         assert home is not None
         with home.open(context, fid[0], "reference") as slot:
             return slot.memory
@@ -174,7 +174,7 @@ def believing(
 ) -> Model:
     """Follow whatever comes, from wherever one is."""
     for link in links:
-        reference = moved(reference, link.data, layout)
+        reference = apply_delta(reference, link.data, layout)
     return reference
 
 
@@ -183,7 +183,7 @@ def test_without_the_check_references_drift_apart(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     grid, _ = watched(faults=ScriptedFaults({(3, 0): Fault(reply=LOST)}))
-    monkeypatch.setattr(fl_lowrank.downlink.follower, "followed", believing)
+    monkeypatch.setattr(fl_lowrank.downlink.follower, "apply_links", believing)
     strategy = Compressed(inner(), UPLINK, "ef(ahead=0)", downlink=DOWNLINK)
     # The oracle's complaint comes out of the client as an error.
     train_rounds(grid, strategy, 4)
@@ -200,13 +200,13 @@ def test_a_machine_that_computes_otherwise_is_sent_whole_models(
 
     def call(message: Message, context: Context) -> Message:
         def otherwise(*arguments: Any) -> dict[str, Tensor]:
-            out = moved(*arguments)
+            out = apply_delta(*arguments)
             if partition_of(context) == 1:
                 out["w"] = torch.nextafter(out["w"], torch.tensor(9.0))
             return out
 
         with monkeypatch.context() as patch:
-            patch.setattr(fl_lowrank.downlink.shared_model, "moved", otherwise)
+            patch.setattr(fl_lowrank.downlink.shared_model, "apply_delta", otherwise)
             return app(message, context)
 
     grid.client_app = call

@@ -58,7 +58,7 @@ class Federation:
         if sent is not None:
             node = self.grid.node_ids.index(message.metadata.dst_node_id)
             size = sum(len(a.data) for a in message.content["arrays"].values())
-            self.sent.append((node, size, sent.is_whole))
+            self.sent.append((node, size, sent.is_uncompressed))
 
     def train(
         self,

@@ -66,7 +66,9 @@ def run(
     def note(message: Message) -> None:
         if message.content.array_records:
             sent = broadcast_in(message)
-            kinds.append("plain" if sent is None else "whole"[: 5 * sent.is_whole])
+            kinds.append(
+                "plain" if sent is None else "whole"[: 5 * sent.is_uncompressed]
+            )
 
     grid.on_request = note
     arrays = train(

@@ -13,8 +13,8 @@ from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import FedAvg, FedAvgM
 
 from fl_lowrank.defaults import (
-    DEFAULT_DOWNLINK,
     DEFAULT_UPLINK,
+    DOWNLINK_50X,
     MOMENTUM_DOWNLINK,
     MOMENTUM_UPLINK,
 )
@@ -66,12 +66,12 @@ def test_models_are_compressed_where_updates_are(
 @pytest.mark.parametrize(
     ("inner", "settings", "uplink", "downlink"),
     [
-        (FedAvg, {}, DEFAULT_UPLINK, DEFAULT_DOWNLINK),
-        (FedAvgM, {}, DEFAULT_UPLINK, DEFAULT_DOWNLINK),  # its momentum defaults to 0
+        (FedAvg, {}, DEFAULT_UPLINK, DOWNLINK_50X),
+        (FedAvgM, {}, DEFAULT_UPLINK, DOWNLINK_50X),  # its momentum defaults to 0
         (WITH_MOMENTUM, {}, MOMENTUM_UPLINK, MOMENTUM_DOWNLINK),
         (DiLoCo, {}, MOMENTUM_UPLINK, MOMENTUM_DOWNLINK),
         (WITH_MOMENTUM, {"uplink": "topk(k=9)"}, "topk(k=9)", MOMENTUM_DOWNLINK),
-        (WITH_MOMENTUM, {"downlink": True}, MOMENTUM_UPLINK, DEFAULT_DOWNLINK),
+        (WITH_MOMENTUM, {"downlink": True}, MOMENTUM_UPLINK, DOWNLINK_50X),
     ],
 )
 def test_server_momentum_selects_more_precise_defaults(
@@ -89,7 +89,7 @@ def test_the_log_says_how_models_travel(caplog: pytest.LogCaptureFixture) -> Non
         arrays = record_of(w=np.zeros(size, np.float32))
         train(strategy, app_of(lambda x, _: x), arrays=arrays, num_rounds=1)
     found = [line.partition("Downlink: ")[2] for line in caplog.messages]
-    expected = ["auto", DEFAULT_DOWNLINK, DEFAULT_DOWNLINK, "uncompressed"]
+    expected = ["auto", DOWNLINK_50X, DOWNLINK_50X, "uncompressed"]
     assert list(filter(None, found)) == expected
 
 

@@ -12,11 +12,11 @@ from flwr.clientapp import ClientApp
 from clients import CompressionMod
 from clients.storage import client_key
 from fl_lowrank.model.codec import ModelCodec
-from fl_lowrank.model.exact_arrays import split_layout
+from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.testing import EventKind, LoopbackGrid
 from fl_lowrank.wire.payloads import TensorLayout
 from fl_lowrank.wire.requests import HELLO, REQUEST_KEY, STYPE, Reply, Request
-from strategies.matching import as_error
+from strategies.matching import refusal_to_error
 from tests.strategies.memory_law.expected_memory import Turn
 from tests.strategies.memory_law.oracle import Call, Oracle
 from tests.strategies.memory_law.verdict import flat
@@ -29,7 +29,7 @@ MODEL = {
     "norm.running_mean": np.zeros(4, np.float32),
     "norm.num_batches_tracked": np.zeros((), np.int64),
 }
-LOSSY, _ = split_layout(
+LOSSY, _ = split_lossy_and_exact(
     {k: TensorLayout(v.shape, torch.from_numpy(v).dtype) for k, v in MODEL.items()}
 )
 SIZE = sum(t.numel for t in LOSSY.values())
@@ -53,7 +53,7 @@ class Clients:
     ----------
     trained : list of client and round
         In the order of the trainings.
-    current : Memory, optional
+    current : ClientState, optional
         With which the client called last has begun.
     """
 
@@ -79,7 +79,7 @@ class Clients:
         reply = self._app(message, context)
         if request.purpose == HELLO:
             return reply
-        told = as_error(reply)
+        told = refusal_to_error(reply)
         if told.has_error() and MODEL_REFUSED in told.error.reason:
             return reply  # before it has looked at its memory
         turn = None

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import numpy as np
 
-from fl_lowrank.memory.server import Memories
+from fl_lowrank.memory.server import ServerFeedbackState
 from tests.strategies.memory_law.expected_memory import Vector
 from tests.strategies.memory_law.oracle import Oracle
 from tests.strategies.memory_law.verdict import SERVER, TOLERANCE, flat
 
 
-def check_round(oracle: Oracle, memories: Memories) -> None:
+def check_round(oracle: Oracle, memories: ServerFeedbackState) -> None:
     """Compare the memories of all clients, and the server's, with what is expected."""
     for client in oracle.node_ids:
         oracle.end_call(client)
@@ -56,7 +56,7 @@ def check_step(oracle: Oracle, before: Vector, after: Vector, scale: float) -> N
     oracle.step = oracle.zero
 
 
-def check_agreement(oracle: Oracle, memories: Memories) -> None:
+def check_agreement(oracle: Oracle, memories: ServerFeedbackState) -> None:
     """After quiet rounds over all nodes the two ends must be one.
 
     Straight from the bytes in the Contexts, without the oracle's.

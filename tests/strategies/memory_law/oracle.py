@@ -19,8 +19,8 @@ from flwr.app import Context
 
 from clients.storage import default
 from fl_lowrank.feedback import Diana, Feedback
-from fl_lowrank.memory.client import Memory
-from fl_lowrank.memory.server import Staged
+from fl_lowrank.memory.client import ClientState
+from fl_lowrank.memory.server import StagedUpdate
 from fl_lowrank.model.codec import Layout
 from fl_lowrank.wire.requests import Reply, Request, Ticket
 from tests.strategies.memory_law.expected_memory import (
@@ -237,7 +237,7 @@ class Oracle:
         else:
             self.claimed.append(turn)
 
-    def commit(self, staged: Iterable[Staged]) -> None:
+    def commit(self, staged: Iterable[StagedUpdate]) -> None:
         """Apply to the expected memories what the server is about to apply."""
         for client in self.node_ids:
             self.end_call(client)
@@ -384,7 +384,7 @@ class Oracle:
         self.verdict.close(
             client, "memory", "its memory", tensors, expected_memory.memory
         )
-        saved = default.load(self.contexts[self.node_ids[client]])
+        saved = default.load_from_context(self.contexts[self.node_ids[client]])
         if (seen := (0, 0) if saved is None else saved.seen) != expected_memory.seen:
             self.verdict.breach(
                 "tickets", f"{client}: seen {seen}, not {expected_memory.seen}"
@@ -401,13 +401,13 @@ class Oracle:
 
     def actual(self, client: str) -> tuple[int, Vector, int]:
         """Give number of the pending turn, memory and base that are saved."""
-        memory = default.load(self.contexts[self.node_ids[client]])
+        memory = default.load_from_context(self.contexts[self.node_ids[client]])
         if memory is None:
             return 0, self.zero, 0
         pending = memory.pending[0] if memory.pending is not None else 0
         return pending, self.vector_of(memory), memory.base
 
-    def vector_of(self, memory: Memory) -> Vector:
+    def vector_of(self, memory: ClientState) -> Vector:
         """Give a memory with what is under way; an error is stored without that."""
         found = flat(memory.tensors, self.layout)
         if self.has_share or memory.pending is None:

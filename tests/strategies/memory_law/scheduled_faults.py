@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from fl_lowrank.memory.client import Memory
+from fl_lowrank.memory.client import ClientState
 from fl_lowrank.testing import DUPLICATED, Fault, Faults
 from tests.strategies.memory_law.clients import LOSSY
 from tests.strategies.memory_law.expected_memory import Turn, Vector
@@ -47,7 +47,7 @@ class Scenario:
     """Memories, applied turns and sums after each round; index 0 is before all."""
 
     run: Run
-    memories: list[list[Memory | None]] = field(default_factory=list)
+    memories: list[list[ClientState | None]] = field(default_factory=list)
     applied: list[dict[str, int]] = field(default_factory=list)
     totals: list[Vector] = field(default_factory=list)
     resets: list[int] = field(default_factory=list)
@@ -57,7 +57,7 @@ class Scenario:
         own = [t for t in self.run.oracle.turns.values() if t.client == name(node)]
         return sorted(own, key=lambda t: t.ticket)
 
-    def memory(self, round_: int, node: int = 0) -> Memory:
+    def memory(self, round_: int, node: int = 0) -> ClientState:
         memory = self.memories[round_][node]
         assert memory is not None
         return memory

@@ -18,7 +18,7 @@ from clients import FileHome
 from clients.storage import client_key, default, locked_files
 from clients.storage.default import VARIABLE
 from clients.storage.file_slot import FileSlot
-from fl_lowrank.memory.client import Memory
+from fl_lowrank.memory.client import ClientState
 from fl_lowrank.testing import EventKind, LoopbackGrid
 from tests.strategies.memory_law.clients import Clients
 from tests.strategies.memory_law.training import (
@@ -74,7 +74,7 @@ class OnDisk(Clients):
             data.clear()
         path.write_bytes(data)
 
-    def load(self, context: Context) -> Memory | None:
+    def load(self, context: Context) -> ClientState | None:
         """Give what is saved; trainings have clients' folders of their own here."""
         files = self.files(context)
         if not files:
@@ -116,7 +116,7 @@ def test_memories_in_files_agree_under_network_faults(
         return replace(self, target)
 
     monkeypatch.setattr(locked_files.Path, "replace", killing)
-    monkeypatch.setattr(default, "load", clients.load)
+    monkeypatch.setattr(default, "load_from_context", clients.load)
     monkeypatch.setenv(VARIABLE, str(tmp_path))
     train(conditions, run=run)
     print(len(grid.events), dict(clients.happened), dict(run.oracle.events))

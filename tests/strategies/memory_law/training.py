@@ -25,10 +25,10 @@ import strategies.nodes.registry
 from clients.storage import default
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.errors import quiet
-from fl_lowrank.memory.client import Memory
+from fl_lowrank.memory.client import ClientState
 from fl_lowrank.memory.create import MemoryMode
-from fl_lowrank.memory.per_client import PerClientMemories
-from fl_lowrank.memory.server import Memories
+from fl_lowrank.memory.per_client import PerClientFeedbackState
+from fl_lowrank.memory.server import ServerFeedbackState
 from fl_lowrank.testing import Faults, LoopbackGrid, RandomFaults
 from fl_lowrank.wire.requests import Reply, Request
 from strategies import Compressed
@@ -90,18 +90,18 @@ class ServerKilled(Exception):
         self.older = older
 
 
-class Watched(Memories):
+class Watched(ServerFeedbackState):
     """Mixed into memories: what happens is told on to the oracle."""
 
     oracle: Oracle
 
-    def open(self, client: str, *asked: Request) -> Request:
-        request = super().open(client, *asked)
+    def open_request(self, client: str, *asked: Request) -> Request:
+        request = super().open_request(client, *asked)
         self.oracle.opened(request.ticket)
         return request
 
-    def claim(self, client: str, reply: Reply) -> None:
-        super().claim(client, reply)
+    def close_request(self, client: str, reply: Reply) -> None:
+        super().close_request(client, reply)
         self.oracle.claim(client, reply)
 
     def commit(self, round_: int) -> None:
@@ -125,17 +125,17 @@ class Run:
     grid: LoopbackGrid
     clients: Clients
     oracle: Oracle
-    started: list[Memories] = field(default_factory=list)
+    started: list[ServerFeedbackState] = field(default_factory=list)
     #: Compressed arrays after each round; index 0 is before all.
     models: list[Vector] = field(default_factory=list)
     inner: FedAvg | None = None
 
     @property
-    def memories(self) -> Memories:
+    def memories(self) -> ServerFeedbackState:
         return self.started[-1]
 
-    def memory(self, node: int) -> Memory | None:
-        return default.load(self.grid.contexts[self.grid.node_ids[node]])
+    def memory(self, node: int) -> ClientState | None:
+        return default.load_from_context(self.grid.contexts[self.grid.node_ids[node]])
 
 
 def set_up(conditions: Conditions) -> Run:
@@ -282,13 +282,13 @@ def watched(run: Run) -> Iterator[None]:
             super().__init__(*fields, **more)
             run.started.append(self)
 
-    class ThesePerClientMemories(ThisMemories, PerClientMemories):
+    class ThesePerClientMemories(ThisMemories, PerClientFeedbackState):
         pass
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(fl_lowrank.memory.create, "Memories", ThisMemories)
+        patch.setattr(fl_lowrank.memory.create, "ServerFeedbackState", ThisMemories)
         patch.setattr(
-            fl_lowrank.memory.create, "PerClientMemories", ThesePerClientMemories
+            fl_lowrank.memory.create, "PerClientFeedbackState", ThesePerClientMemories
         )
         # No time passes on the loopback grid, so ask silent nodes again at once.
         patch.setattr(strategies.nodes.registry, "RETRY_SECONDS", -1.0)

@@ -23,7 +23,7 @@ from fl_lowrank.flower.internals import (
 )
 from fl_lowrank.testing.transport import become_server, set_metadata
 from strategies.nodes import prompt as module
-from strategies.nodes.prompt import prompt
+from strategies.nodes.prompt import with_nonblocking_pull
 from tests.missing_names import expect_one_warning, renamed_in_source
 from tests.strategies.federation import logged
 
@@ -94,7 +94,7 @@ def over(link: SuperLink) -> Any:
     grid = HttpGrid(token="a token")
     grid._client = link
     grid.set_run(Run.create_empty(1))
-    return prompt(grid)
+    return with_nonblocking_pull(grid)
 
 
 def values(replies: list[Message]) -> list[float]:
@@ -182,7 +182,7 @@ def test_no_reply_is_discarded_if_flower_renames(name: str, link: SuperLink) -> 
     flower = renamed_in_source(HTTP_GRID_MODULE, name, new).HttpGrid(token="a token")
     setattr(flower, new if name == "_client" else "_client", client)
     flower.set_run(Run.create_empty(1))
-    grid = prompt(flower)
+    grid = with_nonblocking_pull(flower)
     assert grid is not flower
     with expect_one_warning(name):
         for value in (1.0, 2.0):

@@ -24,7 +24,7 @@ from fl_lowrank.testing.transport import set_metadata
 from fl_lowrank.wire.requests import REQUEST_KEY
 from strategies import Compressed
 from strategies.nodes import registry as directories
-from strategies.nodes.reads import Reads
+from strategies.nodes.reads import ClientCapabilities
 from strategies.nodes.registry import ClientRegistry
 from tests.strategies.federation import NUM_NODES, logged, quadratic_app, train
 
@@ -46,7 +46,7 @@ def test_nodes_are_asked_once_and_ordered_by_their_key() -> None:
     for _ in range(3):
         assert registry.refresh(grid, FID, 10.0) == grid.node_ids
     assert sorted(hellos(grid)) == list(range(12))
-    assert [registry.key(n) for n in grid.node_ids[:3]] == [
+    assert [registry.client_key(n) for n in grid.node_ids[:3]] == [
         "partition-0",
         "partition-1",
         "partition-2",
@@ -59,7 +59,7 @@ def test_a_node_without_a_partition_is_known_by_its_id() -> None:
     del grid.contexts[grid.node_ids[0]].node_config["partition-id"]
     registry = ClientRegistry()
     registry.refresh(grid, FID, 10.0)
-    assert registry.key(grid.node_ids[0]) == f"node-{grid.node_ids[0]}"
+    assert registry.client_key(grid.node_ids[0]) == f"node-{grid.node_ids[0]}"
 
 
 def test_a_node_that_joins_later_introduces_itself() -> None:
@@ -80,10 +80,10 @@ def test_a_restarted_node_keeps_its_key_under_a_new_id() -> None:
     registry.refresh(first, FID, 10.0)
     second = grid_of(3, node_ids=[*first.node_ids[:2], 12345])
     assert registry.refresh(second, FID, 10.0) == second.node_ids
-    assert registry.key(12345) == "partition-2"
+    assert registry.client_key(12345) == "partition-2"
     assert hellos(second) == [2]
     # The old id, should it come back, is nobody until it is asked again.
-    assert registry.key(first.node_ids[2]) == f"node-{first.node_ids[2]}"
+    assert registry.client_key(first.node_ids[2]) == f"node-{first.node_ids[2]}"
 
 
 def test_a_node_that_is_back_before_its_death_was_noticed_keeps_its_key() -> None:
@@ -97,7 +97,7 @@ def test_a_node_that_is_back_before_its_death_was_noticed_keeps_its_key() -> Non
     grid.faults = ScriptedFaults({(3, 0): Fault(reply=())})  # of the second asking
     nodes = registry.refresh(grid, FID, 10.0)
     assert nodes == [back, *grid.node_ids[1:3]]
-    assert registry.key(back) == "partition-0"
+    assert registry.client_key(back) == "partition-0"
     assert registry.refresh(grid, FID, 10.0) == nodes
     assert grid.exchange == 3  # the dead one is not asked so soon again
 
@@ -107,7 +107,7 @@ def test_two_nodes_with_one_key_are_kept_apart() -> None:
     registry = ClientRegistry()
     nodes = registry.refresh(grid, FID, 10.0)
     assert sorted(nodes) == sorted(grid.node_ids)
-    keys = {registry.key(n) for n in nodes}
+    keys = {registry.client_key(n) for n in nodes}
     assert len(keys) == 3
     assert {"partition-0", "partition-1"} < keys
 
@@ -279,17 +279,17 @@ def test_who_claims_a_key_gets_it_when_its_holder_has_gone(
     registry = ClientRegistry()
     registry.refresh(grid, FID, 10.0)
     other = grid.node_ids[1]
-    holder, rival = sorted({*grid.node_ids} - {other}, key=registry.key)
-    assert registry.key(holder) == "partition-0"
-    assert registry.key(rival) == f"partition-0@{rival}"
+    holder, rival = sorted({*grid.node_ids} - {other}, key=registry.client_key)
+    assert registry.client_key(holder) == "partition-0"
+    assert registry.client_key(rival) == f"partition-0@{rival}"
     grid.offline.add(holder)
     assert registry.refresh(grid, FID, 10.0) == [rival, other]
-    assert registry.key(rival) == "partition-0"
+    assert registry.client_key(rival) == "partition-0"
     # The other one is the rival when it is back.
     grid.offline.clear()
     monkeypatch.setattr(directories, "RETRY_SECONDS", 0.0)
     assert len(registry.refresh(grid, FID, 10.0)) == 3
-    assert registry.key(holder) == f"partition-0@{holder}"
+    assert registry.client_key(holder) == f"partition-0@{holder}"
 
 
 def test_one_node_without_the_mod_does_not_end_a_run() -> None:
@@ -320,7 +320,7 @@ def test_answers_belong_to_the_node_that_was_asked() -> None:
     grid.on_reply = claim
     registry = ClientRegistry()
     assert registry.refresh(grid, FID, 10.0) == grid.node_ids
-    assert registry.key(grid.node_ids[1]) == "partition-1"
+    assert registry.client_key(grid.node_ids[1]) == "partition-1"
 
 
 def test_a_restart_during_training_goes_on_with_the_same_client() -> None:
@@ -351,11 +351,14 @@ def test_a_restart_during_training_goes_on_with_the_same_client() -> None:
 def test_many_nodes_register_in_little_time() -> None:
     """Once each of them went through the keys of all."""
     registry, nodes = ClientRegistry(), range(20_000)
-    found = {n: (f"partition-{n}", fl_lowrank.__version__, Reads()) for n in nodes}
+    found = {
+        n: (f"partition-{n}", fl_lowrank.__version__, ClientCapabilities())
+        for n in nodes
+    }
     begin = time.process_time()
-    registry._learn(found, set(nodes))
+    registry._store_registrations(found, set(nodes))
     assert time.process_time() - begin < 1.0
-    assert registry.key(nodes[-1]) == f"partition-{nodes[-1]}"
+    assert registry.client_key(nodes[-1]) == f"partition-{nodes[-1]}"
 
 
 def test_only_an_unusual_silence_is_worth_a_warning(
@@ -367,8 +370,8 @@ def test_only_an_unusual_silence_is_worth_a_warning(
     lost = {(1, i): Fault(reply=LOST) for i in range(3)}
     grid, registry = grid_of(3, faults=ScriptedFaults(lost)), ClientRegistry()
     with logged() as lines:
-        registry.greet(grid, FID, 600.0)
+        registry.register_idle_nodes(grid, FID, 600.0)
         for now[0], num_lines in ((107.0, 0), (120.0, 0), (140.0, 1), (150.0, 1)):
-            assert registry.listed(grid, FID, 600.0) == []
+            assert registry.available_nodes(grid, FID, 600.0) == []
             assert len(lines) == num_lines
     assert "none of 3 nodes registered (no answer within 40 s)" in lines[0]

@@ -154,7 +154,7 @@ def test_an_evaluation_alone_asks_by_its_own_type() -> None:
     app.evaluate()(lambda message, _: message)
     grid = LoopbackGrid(app, 3)
     seen = OrderedGrid(grid, ClientRegistry(), bytes(16), 10.0)
-    messages = seen.messages_of(
+    messages = seen.configure_messages(
         lambda nodes: [
             Message(RecordDict(), node, "evaluate") for node in nodes.get_node_ids()
         ],

@@ -10,7 +10,7 @@ import pytest
 
 from fl_lowrank.flower.internals import HTTP_GRID_MODULE
 from strategies.nodes import server_errors
-from strategies.nodes.server_errors import outlast_server_errors
+from strategies.nodes.server_errors import retry_on_server_errors
 from strategies.nodes.waiting import ForwardingGrid
 from tests.strategies.federation import logged
 
@@ -49,13 +49,13 @@ def test_http_500_is_retried_until_the_timeout(
     monkeypatch.setattr(server_errors, "_PAUSE_SECONDS", 0.01)
     grid = flower(address, insecure=True, token="any")
     for _ in range(2):  # trainings in one app
-        outlast_server_errors(ForwardingGrid(grid), 3600.0)
+        retry_on_server_errors(ForwardingGrid(grid), 3600.0)
     SuperLink.errors = [500] * 3
     with logged() as lines:
         assert list(grid.get_nodes()) == []
     (line,) = lines  # it is told once
     assert "database" in line
-    outlast_server_errors(grid, 0.0)
+    retry_on_server_errors(grid, 0.0)
     SuperLink.errors = [500] * 3
     with pytest.raises(Exception, match="500"):
         grid.get_nodes()

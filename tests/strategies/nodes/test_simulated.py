@@ -83,8 +83,8 @@ def test_all_nodes_are_asked_once_if_they_differ() -> None:
 
 def test_registration_without_waiting_also_asks_few_nodes() -> None:
     grid, registry = LoopbackGrid(make_app([]), NUM_NODES), ClientRegistry()
-    registry.listed(grid, FID, 10)
-    assert registry.listed(grid, FID, 10) == grid.node_ids
+    registry.available_nodes(grid, FID, 10)
+    assert registry.available_nodes(grid, FID, 10) == grid.node_ids
     assert count_requests(grid).total() == NUM_REPRESENTATIVES
 
 

@@ -17,7 +17,7 @@ from fl_lowrank.testing import Fault, LoopbackGrid, ScriptedFaults
 from fl_lowrank.wire.requests import REQUEST_KEY
 from strategies import Compressed, CompressedGrid, FedBuff
 from strategies.nodes import registry, sampling, waiting
-from strategies.nodes.lost_replies import LostReplies
+from strategies.nodes.lost_replies import LostReplyDetector
 from strategies.nodes.waiting import send_and_receive
 from tests.strategies.federation import (
     initial_arrays,
@@ -262,11 +262,11 @@ def test_a_probe_says_nothing_of_a_message_that_was_sent_after_it() -> None:
     training, evaluation = (
         Message(RecordDict(), grid.node_ids[0], kind) for kind in ("train", "evaluate")
     )
-    detector = LostReplies(grid, lambda node: True)
+    detector = LostReplyDetector(grid, lambda node: True)
     for now in (0.0, 61.0):
-        assert not detector.among({"training": training}, now)
+        assert not detector.find_lost({"training": training}, now)
     assert [m.direction for m in grid.messages] == ["down", "up"]  # the probe
-    assert not detector.among({"evaluation": evaluation}, 62.0)
+    assert not detector.find_lost({"evaluation": evaluation}, 62.0)
 
 
 @pytest.mark.parametrize(
@@ -278,9 +278,9 @@ def test_a_lost_registration_is_requested_again(
     """After the node has restarted, or the first request has expired."""
     grid, clients = deployed(monkeypatch, away=away), registry.ClientRegistry()
     grid.network.faults = ScriptedFaults({(1, 2): Fault(reply=())})
-    assert len(clients.listed(grid, bytes(16), 600.0)) == 2
+    assert len(clients.available_nodes(grid, bytes(16), 600.0)) == 2
     grid.now = asked_at
-    assert len(clients.listed(grid, bytes(16), 600.0)) == 3
+    assert len(clients.available_nodes(grid, bytes(16), 600.0)) == 3
 
 
 def test_a_slow_client_is_waited_for(

@@ -15,9 +15,9 @@ from fl_lowrank.compressors.allocation import joint_quantizer
 from fl_lowrank.compressors.allocation.joint_quantizer import JointQuantizer
 from fl_lowrank.errors import InputError, SettingError
 from fl_lowrank.model.codec import ModelCodec, layout_of
-from fl_lowrank.model.common_step import sizes_over_asked
+from fl_lowrank.model.common_step import sizes_relative_to_target
 from fl_lowrank.model.compressed_sum import UpdateSum
-from fl_lowrank.numerics.entries import reaching
+from fl_lowrank.numerics.entries import select_by_magnitude
 from fl_lowrank.types import Payload, State
 from tests.fl_lowrank.compressors.compressing import error, send
 
@@ -81,17 +81,17 @@ def test_residual_of_a_wide_matrix_is_sent_entrywise() -> None:
     data, _ = encoded
     size = sum(t.nbytes for t in update.values())
     assert 0.9 * 0.05 * size < len(data) <= 0.051 * size
-    share, _ = sizes_over_asked(codec, data, layout)
+    share, _ = sizes_relative_to_target(codec, data, layout)
     assert share == pytest.approx(len(data) / size / 0.05, rel=1e-3)
     decoded = ModelCodec.decode(data, layout)
     joint = [torch.cat([t.view(-1) for t in ts.values()]) for ts in (update, decoded)]
     assert error(*joint) < 0.05
-    loss = encoded.loss(update)
+    loss = encoded.measure_distortion(update)
     assert loss.nmse == pytest.approx(error(*joint), rel=0.02)
     alone = ModelCodec.decode(data, layout, alone=True)
     total = UpdateSum(layout)
-    total.put("a", total.read(data), 2.0)
-    for name, found in total.close()[0].items():
+    total.add_update("a", total.parse_update(data), 2.0)
+    for name, found in total.finalize()[0].items():
         assert error(decoded[name], alone[name]) < 1e-10
         assert error(2.0 * decoded[name], found) < 1e-10
     told = ModelCodec(Waterfill(ratio=0.05), told=Waterfill(step=loss.step))
@@ -260,8 +260,8 @@ def test_relative_steps_treat_tensors_of_any_scale_alike() -> None:
     assert max(errors.values()) < 0.06, errors
     # In a sum without dense tensors, too.
     total = UpdateSum(layout_of(update))
-    total.put("a", total.read(data), 2.0)
-    for name, x in total.close()[0].items():
+    total.add_update("a", total.parse_update(data), 2.0)
+    for name, x in total.finalize()[0].items():
         assert error(2.0 * decoded[name], x) < 1e-10
 
 
@@ -332,9 +332,9 @@ def test_small_tensors_are_searched_together(monkeypatch: pytest.MonkeyPatch) ->
 
     def noted(x: Tensor, least: Tensor) -> tuple[Tensor, Tensor]:
         searched.append(x.numel())
-        return reaching(x, least)
+        return select_by_magnitude(x, least)
 
-    monkeypatch.setattr(joint_quantizer, "reaching", noted)
+    monkeypatch.setattr(joint_quantizer, "select_by_magnitude", noted)
     update = {str(i): RNG.child(i).normal(24, 24) for i in range(50)}
     update["low"] = low_rank(80, 90, 2)
     ModelCodec(Waterfill(overall=1.0)).encode(update, {}, RNG)

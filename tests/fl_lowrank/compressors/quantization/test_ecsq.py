@@ -11,7 +11,11 @@ from torch import Tensor
 import fl_lowrank as fll
 from fl_lowrank import Contractive, Ecsq, NoGuarantee
 from fl_lowrank.compressors.quantization import ecsq
-from fl_lowrank.compressors.quantization.rounding import Rounded, Scaled, nearest_levels
+from fl_lowrank.compressors.quantization.rounding import (
+    PeakNormalized,
+    QuantizedLevels,
+    nearest_levels,
+)
 from fl_lowrank.errors import SettingError
 from tests.fl_lowrank.compressors.compressing import error, send, signs
 
@@ -96,7 +100,7 @@ def test_levels_and_scale_are_the_definition() -> None:
 def test_error_estimated_by_the_search_is_the_decoded_error(step: float) -> None:
     x = student(70_001).to(torch.float64)
     unit = step * float(x.square().mean().sqrt())
-    rounded = nearest_levels(Scaled.of(x), unit / float(x.abs().max()))
+    rounded = nearest_levels(PeakNormalized.of(x), unit / float(x.abs().max()))
     k = rounded.levels.to(torch.float64)
     assert torch.equal(k, torch.round(x / unit))
     y = k * (x @ k) / (k @ k)
@@ -139,7 +143,7 @@ def test_the_search_looks_at_the_whole_tensor_a_few_times(
 ) -> None:
     sizes: list[int] = []
 
-    def counted(x: Scaled, step: float) -> Rounded:
+    def counted(x: PeakNormalized, step: float) -> QuantizedLevels:
         sizes.append(x.flat.numel())
         return nearest_levels(x, step)
 

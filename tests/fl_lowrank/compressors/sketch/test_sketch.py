@@ -13,7 +13,12 @@ import fl_lowrank as fll
 from fl_lowrank import Contractive, Exact, Sketch, TopK
 from fl_lowrank.compressors.sketch import payload as sketch_parts
 from fl_lowrank.compressors.sketch import peeling
-from fl_lowrank.compressors.sketch.peeling import Edges, enough_cells, folded, hashed
+from fl_lowrank.compressors.sketch.peeling import (
+    Edges,
+    build_cells,
+    enough_cells,
+    hash_positions,
+)
 from fl_lowrank.errors import InputError, SettingError, SketchError, WireError
 from fl_lowrank.types import Payload
 from tests.fl_lowrank.compressors.compressing import error, send, signs
@@ -82,7 +87,7 @@ def test_entries_that_round_to_nothing_are_not_announced() -> None:
 
 def tied(numel: int, num_cells: int, seed: int) -> Tensor:
     """Two positions with the same three cells."""
-    cells = hashed(torch.arange(numel), num_cells, seed).cells.to(torch.int64)
+    cells = hash_positions(torch.arange(numel), num_cells, seed).cells.to(torch.int64)
     code = (cells[0] * num_cells + cells[1]) * num_cells + cells[2]
     order = code.argsort(stable=True)
     same = (code[order][1:] == code[order][:-1]).nonzero()[0, 0]
@@ -262,11 +267,13 @@ def test_estimates_are_unbiased() -> None:
     x = (8 * signs(200)).to(torch.int64)
     rows = []
     for seed in range(200):
-        edges = hashed(torch.arange(200), 180, seed)
-        peeled = peeling.peel(edges, folded(edges, x, 180))
+        edges = hash_positions(torch.arange(200), 180, seed)
+        peeled = peeling.peel(edges, build_cells(edges, x, 180))
         assert peeled.left.numel() > 20
         y = peeled.values
-        y[peeled.left] = peeling.estimates(edges.rows(peeled.left), peeled.rest)
+        y[peeled.left] = peeling.estimate_by_median(
+            edges.rows(peeled.left), peeled.rest
+        )
         rows.append(y - x)
     errors = torch.stack(rows).double()
     assert float(errors.square().mean()) > 1.0
@@ -319,7 +326,7 @@ def test_adversarial_chain_stops_at_the_round_limit() -> None:
     )
     edges = Edges(cells.to(torch.int32), torch.ones_like(cells, dtype=torch.int8))
     values = row + 1
-    peeled = peeling.peel(edges, folded(edges, values, 3 * count))
+    peeled = peeling.peel(edges, build_cells(edges, values, 3 * count))
     assert peeled.rounds == peeling.MAX_ROUNDS
     left = torch.ones(count, dtype=torch.bool)
     left[peeled.values > 0] = False
@@ -333,7 +340,7 @@ def test_adversarial_chain_stops_at_the_round_limit() -> None:
 
 def test_cells_and_signs_never_change() -> None:
     """They are part of the wire format."""
-    edges = hashed(torch.tensor([0, 1, 10**6, 2**31]), 300, 7)
+    edges = hash_positions(torch.tensor([0, 1, 10**6, 2**31]), 300, 7)
     assert edges.cells.tolist() == [
         [29, 24, 84, 52],
         [114, 120, 192, 155],
@@ -345,7 +352,7 @@ def test_cells_and_signs_never_change() -> None:
 def test_cells_are_uniform_in_their_sub_table() -> None:
     """Chi-square over 50 cells, 3 tables, and signs: 5 sigma, 4e-6 in all."""
     n, size = 100_000, 50
-    edges = hashed(torch.arange(n), 3 * size, 1)
+    edges = hash_positions(torch.arange(n), 3 * size, 1)
     for table, (cells, drawn) in enumerate(zip(edges.cells, edges.signs, strict=True)):
         counts = torch.bincount(cells - table * size, minlength=size).double()
         assert counts.numel() == size
@@ -360,7 +367,7 @@ def test_enough_cells_rarely_fail() -> None:
     """Where it is worst, 2% of all seeds: 200 seeds, 5 sigma."""
     failed, cells = 0, enough_cells(100)
     for seed in range(200):
-        edges = hashed(fll.rng.stream(31, seed).subset(100, 2000), cells, seed)
+        edges = hash_positions(fll.rng.stream(31, seed).subset(100, 2000), cells, seed)
         nothing = torch.zeros(cells, dtype=torch.int64)
         failed += peeling.peel(edges, nothing).left.numel() > 0
     assert failed <= 200 * 0.02 + 5 * math.sqrt(200 * 0.02 * 0.98)

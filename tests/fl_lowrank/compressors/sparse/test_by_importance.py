@@ -26,7 +26,7 @@ from fl_lowrank import (
     Unbiased,
 )
 from fl_lowrank.compressors.sparse.by_importance import ByImportance
-from fl_lowrank.compressors.sparse.importance_sampling import inclusion
+from fl_lowrank.compressors.sparse.importance_sampling import inclusion_probabilities
 from fl_lowrank.errors import InputError, SettingError
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.types import Importance, State
@@ -118,7 +118,7 @@ def test_inclusion_probabilities(k: int) -> None:
         wide = weights.to(torch.float64)
         if not wide.any():
             continue
-        chances = inclusion(wide, k)
+        chances = inclusion_probabilities(wide, k)
         assert float(chances.sum()) == pytest.approx(k, rel=1e-9), name
         assert float(chances.max()) <= 1.0
         assert float(chances.min()) > 0.0
@@ -175,7 +175,7 @@ def test_unbiased_for_weights_that_differ(name: str) -> None:
     weights = kinds_of_weights(d)[name]
     x = torch.ones(d, dtype=torch.float64)
     compressor, count = MdStochastic(k=k, uniform=0.3), torch.zeros(d)
-    chances = 0.7 * inclusion(weights.to(torch.float64), k) + 0.3 * k / d
+    chances = 0.7 * inclusion_probabilities(weights.to(torch.float64), k) + 0.3 * k / d
     for i in range(draws):
         y = drawn(compressor, x, weights, i)
         count += y != 0

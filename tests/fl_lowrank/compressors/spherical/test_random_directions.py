@@ -36,7 +36,7 @@ def test_the_directions_never_change() -> None:
 @pytest.mark.parametrize("dimensions", [2, 3, 8, 64])
 def test_directions_are_accessible_by_index(dimensions: int) -> None:
     rng = stream(1)
-    last = (1 << 32) // random_directions.counters_of(dimensions) - 1
+    last = (1 << 32) // random_directions.counters_per_direction(dimensions) - 1
     like = torch.empty(0, dimensions)
     for start in (0, 5000, last - 99):
         run = directions_from(rng, start, 100, like)
@@ -120,7 +120,7 @@ def test_highest_level_is_the_last_finite_one(steps: int) -> None:
 @pytest.mark.parametrize("steps", log_scales.STEPS)
 def test_nearest_power(steps: int) -> None:
     x = torch.exp(30.0 * stream(8).normal(20_000).double())
-    ratio = powers_of_two(log_scales.nearest(x, steps), steps) / x
+    ratio = powers_of_two(log_scales.round_to_nearest_level(x, steps), steps) / x
     largest = float((ratio - 1).abs().max())
     assert (
         0.99 * log_scales.spread(steps)
@@ -128,7 +128,9 @@ def test_nearest_power(steps: int) -> None:
         <= log_scales.spread(steps) * (1 + 1e-12)
     )
     levels = torch.arange(-50, 50)
-    assert torch.equal(log_scales.nearest(powers_of_two(levels, steps), steps), levels)
+    assert torch.equal(
+        log_scales.round_to_nearest_level(powers_of_two(levels, steps), steps), levels
+    )
 
 
 @pytest.mark.parametrize("steps", log_scales.STEPS)
@@ -138,7 +140,9 @@ def test_stochastic_scale_rounding_is_unbiased(steps: int) -> None:
     worst = 2.0 * ratio / (1.0 + ratio)
     x = torch.full((20_000,), worst, dtype=torch.float64)
     draws = stream(9).uniform(20_000).double()
-    found = powers_of_two(log_scales.at_random(x, steps, draws), steps) / worst
+    found = (
+        powers_of_two(log_scales.round_stochastically(x, steps, draws), steps) / worst
+    )
     assert len(found.unique()) == 2
     sigma = float(found.std()) / math.sqrt(20_000)
     assert abs(float(found.mean()) - 1) < 5 * sigma
@@ -146,6 +150,6 @@ def test_stochastic_scale_rounding_is_unbiased(steps: int) -> None:
     assert float(found.var()) == pytest.approx(variance, rel=0.05)
     exact = powers_of_two(torch.arange(-9, 9), steps)
     assert torch.equal(
-        log_scales.at_random(exact, steps, torch.zeros(18).double()),
+        log_scales.round_stochastically(exact, steps, torch.zeros(18).double()),
         torch.arange(-9, 9),
     )

@@ -121,7 +121,7 @@ def test_the_first_direction_near_enough_is_taken(alpha: float, block: int) -> N
     """Waiting times are geometric with the cap's probability; 3,000 at 5 sigma."""
     rows = fll.rng.stream(4).normal(3000, block).double()
     rows /= rows.norm(dim=1, keepdim=True)
-    found = direction_search.cover(rows, fll.rng.stream(5), alpha)
+    found = direction_search.find_directions(rows, fll.rng.stream(5), alpha)
     assert torch.equal(found.coded, torch.arange(3000))
     p = math.exp(bounds.log_cap_probability(block, alpha))
     waits = found.numbers.double() + 1

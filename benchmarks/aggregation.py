@@ -34,16 +34,16 @@ from benchmarks.cnn_client import cnn_arrays
 from benchmarks.speed import time_round_robin
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.errors import CompressionError, quiet
+from fl_lowrank.feedback_state.server import ServerFeedbackState
+from fl_lowrank.feedback_state.update_statistics import NormLimit
 from fl_lowrank.flower.arrays import SentModel
-from fl_lowrank.memory.server import ServerFeedbackState
-from fl_lowrank.memory.usual import NormLimit
 from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.model.compressed_sum import ParsedUpdate, UpdateSum
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.testing.transport import become_server
 from fl_lowrank.wire.requests import STYPE, Reply
 from strategies.aggregation.round import Round
-from strategies.links.exchange import RunState
+from strategies.links.run_state import RunState
 from strategies.links.uplink import Uplink
 from strategies.matching import PendingRequest
 

@@ -21,7 +21,7 @@ from fl_lowrank.flower.arrays import copy_to_tensors
 from fl_lowrank.importance import solve
 from fl_lowrank.types import Importance, State
 
-from .trained import TrainingResult
+from .model_delta import TrainingResult
 
 #: The user's function: takes parameters, request and context; returns gradients by
 #: name.

@@ -27,7 +27,7 @@ from .errors import CompressionError, InputError, ProtocolError, SettingError
 from .feedback import Tensors
 from .model.codec import ModelCodec
 from .model.compressed_sum import UpdateSum
-from .model.pairing import configure_feedback
+from .model.feedback_setup import configure_feedback
 from .mps import move_off_mps
 from .numerics.entries import working_dtype
 from .parsing.patterns import check_rules

@@ -11,7 +11,7 @@ from torch import nn
 
 from fl_lowrank.testing import TimedGrid
 from strategies import Ledger
-from strategies.checkpoint.reading import read_checkpoint, read_progress
+from strategies.checkpoint.files import read_checkpoint, read_progress
 
 from .config import Settings
 from .data import Dataset

@@ -10,7 +10,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
 
-from fl_lowrank.memory.create import MemoryMode
+from fl_lowrank.feedback_state.create import MemoryMode
 from fl_lowrank.moments.settings import COMPACT
 from strategies import Compressed, DiLoCo, FedBuff, Moments
 

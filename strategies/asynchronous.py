@@ -29,7 +29,7 @@ from fl_lowrank.flower.internals import log
 from .grid import CompressedGrid
 from .ledger import Purpose, select_logged_metrics
 from .loop import RunArguments, TrainingProgress
-from .nodes.prompt import with_nonblocking_pull
+from .nodes.nonblocking_grid import with_nonblocking_pull
 from .nodes.waiting import (
     ForwardingGrid,
     LivenessMonitor,

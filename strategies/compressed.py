@@ -14,12 +14,12 @@ from flwr.serverapp.strategy import Result, Strategy
 
 from fl_lowrank.default_device import cpu_by_default, device_of_app
 from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK
-from fl_lowrank.downlink.leader import Downlink
+from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.errors import ProtocolError, SettingError
+from fl_lowrank.feedback_state.create import MemoryMode, parse_memory_mode
 from fl_lowrank.flower.arrays import check_initial
 from fl_lowrank.flower.compatibility import missing_error
 from fl_lowrank.flower.internals import is_deployed, log
-from fl_lowrank.memory.create import MemoryMode, parse_memory_mode
 from fl_lowrank.moments.settings import Moments
 from fl_lowrank.parsing import values
 from fl_lowrank.rng import stream
@@ -32,12 +32,12 @@ from .grid import CompressedGrid
 from .inner import traits
 from .ledger import Ledger, Purpose
 from .links import downlink as downlinks
-from .links.choosing_grid import ClientSelectionGrid
-from .links.exchange import MAX_TIMEOUT_SECONDS
-from .links.kept_models import ClientModelCache
+from .links.client_selection import ClientSelectionGrid
+from .links.model_cache import ClientModelCache
+from .links.run_state import MAX_TIMEOUT_SECONDS
 from .loop import EvaluateFn, Patience, RunArguments, ShouldStop, run_rounds
 from .nodes.coalescing import with_coalescing
-from .nodes.prompt import with_nonblocking_pull
+from .nodes.nonblocking_grid import with_nonblocking_pull
 from .nodes.sampling import OrderedGrid
 from .nodes.waiting import needs_liveness_polling
 from .run import Run

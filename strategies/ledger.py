@@ -12,7 +12,7 @@ from flwr.app import Message, MetricRecord
 
 from fl_lowrank.flower.coalescing import estimate_socket_bytes, unique_array_data
 
-from .nodes.reads import ClientCapabilities
+from .nodes.capabilities import ClientCapabilities
 
 Direction = Literal["up", "down"]
 Purpose = Literal["train", "evaluate"]

@@ -18,15 +18,15 @@ from torch import Tensor
 
 from fl_lowrank.default_device import cpu_by_default
 from fl_lowrank.errors import WireError
+from fl_lowrank.feedback_state.server import SLICE, StagedUpdate
+from fl_lowrank.feedback_state.update_statistics import read_num_examples
 from fl_lowrank.flower.arrays import ReplyLayout, SentModel, build_array
-from fl_lowrank.memory.server import SLICE, StagedUpdate
-from fl_lowrank.memory.usual import read_num_examples
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.exact_coding import decode_exact
 from fl_lowrank.model.ranges import UNBOUNDED, enclosing_range
 from fl_lowrank.wire.requests import Reply
 
-from .aggregation.restored import LazyArrayRecord
+from .aggregation.lazy_record import LazyArrayRecord
 from .matching import PendingRequest, is_compressed, reply_bytes
 
 #: No genuine array has entries of this magnitude, unless it had them before.

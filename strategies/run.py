@@ -10,17 +10,17 @@ from flwr.app import ArrayRecord, Message
 from flwr.serverapp.strategy import Strategy
 
 from fl_lowrank.default_device import cpu_by_default
-from fl_lowrank.downlink.leader import Downlink
+from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.errors import SettingError
+from fl_lowrank.feedback_state.create import create_server_state
+from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
+from fl_lowrank.feedback_state.update_statistics import NormLimit
 from fl_lowrank.flower.arrays import snapshot
 from fl_lowrank.flower.internals import log
-from fl_lowrank.memory.create import create_server_state
-from fl_lowrank.memory.per_client import PerClientFeedbackState
-from fl_lowrank.memory.usual import NormLimit
 
 from .advice import Advice
 from .aggregation.inbox import Inbox
-from .checkpoint.reading import (
+from .checkpoint.files import (
     describe_layout,
     read_checkpoint,
     read_progress,
@@ -29,7 +29,7 @@ from .checkpoint.reading import (
 from .inner.state import InnerState
 from .ledger import Purpose
 from .links import downlink as downlinks
-from .links.exchange import MAX_TIMEOUT_SECONDS, RunState
+from .links.run_state import MAX_TIMEOUT_SECONDS, RunState
 from .loop import TrainingProgress
 from .nodes.registry import ClientRegistry
 from .settings import Settings

@@ -13,8 +13,12 @@ from flwr.serverapp.strategy import Strategy
 from fl_lowrank import defaults
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.feedback import Feedback
-from fl_lowrank.memory.create import MemoryMode, choose_state_folder, parse_memory_mode
-from fl_lowrank.memory.usual import NormLimit
+from fl_lowrank.feedback_state.create import (
+    MemoryMode,
+    choose_state_folder,
+    parse_memory_mode,
+)
+from fl_lowrank.feedback_state.update_statistics import NormLimit
 from fl_lowrank.moments.settings import Moments
 from fl_lowrank.parsing import values
 from fl_lowrank.parsing.names import split_names

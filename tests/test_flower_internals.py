@@ -26,7 +26,7 @@ from fl_lowrank.flower.internals import HTTP_GRID_MODULE, PRIVATE_NAMES
 from fl_lowrank.testing import LoopbackGrid
 from fl_lowrank.testing.transport import set_metadata
 from strategies import Compressed, matching
-from strategies.nodes.prompt import with_nonblocking_pull
+from strategies.nodes.nonblocking_grid import with_nonblocking_pull
 from strategies.nodes.server_errors import retry_on_server_errors
 from strategies.nodes.waiting import needs_liveness_polling
 from tests.missing_names import expect_one_warning, renamed_in_source
@@ -55,10 +55,10 @@ LEGACY = (
 #: These compare with what Flower itself writes and reads.
 BESIDE_FLOWER = {
     "tests/test_hub.py",
-    "tests/clients/storage/test_memory_format.py",
+    "tests/clients/storage/test_state_format.py",
     "tests/simulations/runner/test_flower.py",
     "tests/strategies/links/test_downlink.py",
-    "tests/strategies/nodes/test_prompt.py",
+    "tests/strategies/nodes/test_nonblocking_grid.py",
     "tests/strategies/nodes/test_simulated.py",
     "tests/strategies/test_compressed_none.py",
 }

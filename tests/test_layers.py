@@ -53,9 +53,9 @@ TIERS: tuple[tuple[str, ...], ...] = (
     ("defaults", "feedback", "syntax", "spec", "scheduled"),
     ("theory", "model"),
     ("allocate", "averaging", "flower"),
-    ("memory",),
+    ("feedback_state",),
     ("consensus", "downlink", "moments"),
-    ("checks", "ddp_comm_hooks", "older", "report", "testing"),
+    ("checks", "compat", "ddp_comm_hooks", "report", "testing"),
     ("__main__", "legacy", "vendor"),
 )
 TIER = {name: number for number, names in enumerate(TIERS) for name in names}

@@ -8,7 +8,7 @@ from typing import Literal, TypeAlias
 
 from flwr.app import Context
 
-from fl_lowrank.memory.client import ClientState
+from fl_lowrank.feedback_state.client import ClientState
 
 #: Node config key and environment variable that set the folder for client state.
 NODE_KEY = "fl-lowrank-memory-dir"

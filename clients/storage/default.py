@@ -13,16 +13,16 @@ from typing import Literal
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context
 
 from fl_lowrank.errors import SettingError, WireError
+from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.flower.internals import is_deployed
-from fl_lowrank.memory.client import ClientState
 from fl_lowrank.parsing.names import normalize_name
 from fl_lowrank.parsing.values import is_none, parse_path
 
 from .base import NODE_KEY, VARIABLE, Home, Slot, StateKind
 from .cluster import ADVICE, check_shared, is_on_cluster
 from .file import FileHome
-from .memory_format import read_body, read_header, serialize_state
 from .simulation_folder import SCRATCH
+from .state_format import read_body, read_header, serialize_state
 
 #: Simulated clients store their state in files for models above this size, because
 #: Flower keeps all Contexts in one process and copies one with every message.

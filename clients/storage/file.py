@@ -12,7 +12,7 @@ from pathlib import Path
 from flwr.app import Context
 
 from fl_lowrank.errors import SettingError, WireError
-from fl_lowrank.memory.client import ClientState
+from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.parsing import values
 from fl_lowrank.system import user_state_folder
 

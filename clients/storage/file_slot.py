@@ -15,11 +15,11 @@ from pathlib import Path
 from torch import Tensor
 
 from fl_lowrank.errors import WireError
+from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.files import describe_write_error, write_atomically
 from fl_lowrank.flower.internals import log
-from fl_lowrank.memory.client import ClientState
 
-from . import locked_files, memory_format
+from . import locked_files, state_format
 from .base import VARIABLE, Slot
 from .cleanup import BEFORE, STATE
 
@@ -98,7 +98,7 @@ class FileSlot(Slot):
 
     def read(
         self, *, with_body: bool = True
-    ) -> tuple[memory_format.Header, ClientState | None]:
+    ) -> tuple[state_format.Header, ClientState | None]:
         """Read and validate the state, combined with the newest protocol state."""
         with locked_files.open_regular_file(self.path) as file:
             head = self._read_header(file)
@@ -111,7 +111,7 @@ class FileSlot(Slot):
                     head = replace(head, memory=newer.memory)
             if not with_body:
                 return head, None
-            memory = memory_format.read_body(head, file)
+            memory = state_format.read_body(head, file)
         if head.earlier:
             before = _LazyTensors(head.names, lambda: self._read_previous(head.earlier))
             memory = replace(memory, before=before)
@@ -123,7 +123,7 @@ class FileSlot(Slot):
             if head.ident != ident:
                 msg = f"memory: expected the file with id {ident}, found {head.ident}"
                 raise WireError(msg)
-            return memory_format.read_body(head, file)
+            return state_format.read_body(head, file)
 
     def save(self, memory: ClientState) -> None:
         """Write the complete state, or only the header if the body is unchanged."""
@@ -133,7 +133,7 @@ class FileSlot(Slot):
         earlier = (
             self._keep_rollback_file(memory.before) if is_new and memory.before else ""
         )
-        parts = memory_format.serialize_state(
+        parts = state_format.serialize_state(
             memory, owner=self._owner, ident=ident, with_body=is_new, earlier=earlier
         )
         try:
@@ -171,8 +171,8 @@ class FileSlot(Slot):
             return self._earlier
         return ""
 
-    def _read_header(self, file: BufferedIOBase) -> memory_format.Header:
-        head = memory_format.read_header(file)
+    def _read_header(self, file: BufferedIOBase) -> state_format.Header:
+        head = state_format.read_header(file)
         if (head.owner, head.memory.fid) != (self._owner, self._fid):
             msg = (
                 f"memory: expected the state of {self._owner} in run "

@@ -14,7 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from fl_lowrank.errors import ProtocolError
-from fl_lowrank.memory.client import ClientState
+from fl_lowrank.feedback_state.client import ClientState
 
 from . import locked_files
 from .base import Slot

@@ -32,11 +32,11 @@ from .form import (
     check_text_rebuilds_it,
 )
 from .guarantees import check_guarantee_on
-from .memory import (
+from .sizes import byte_bound, check_bytes_below_stated_bound
+from .state import (
     check_state_is_flat_and_stable_in_shape,
     check_state_that_no_longer_fits_restarts,
 )
-from .sizes import byte_bound, check_bytes_below_stated_bound
 from .statistics import (
     check_contraction_below_1_minus_delta,
     check_norm_nonincreasing,

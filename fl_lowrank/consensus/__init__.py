@@ -7,7 +7,7 @@ each vertex's correction, and `rounding_residual` applies it so that the average
 models is preserved. `Choco` implements CHOCO-Gossip, which mixes compressed messages.
 
 Over a network, where messages can be lost, `Relay` is the server side of the protocol
-and `client_memory` the client side.
+and `client_state` the client side.
 """
 
 from __future__ import annotations

@@ -20,9 +20,9 @@ A correction is resent until the vertex sends a message that includes it. A vert
 has lost its model therefore restarts from its public copy plus the pending correction,
 and loses only the training done since its last message.
 
-The server state of error feedback (`memory.server`) cannot be reused here: its epochs
-identify global resets, and it accumulates a sum, whereas a message to the relay updates
-one vertex's public copy.
+The server state of error feedback (`feedback_state.server`) cannot be reused here: its
+epochs identify global resets, and it accumulates a sum, whereas a message to the relay
+updates one vertex's public copy.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ import torch
 from torch import Tensor
 
 from ..errors import ProtocolError, WireError
-from ..memory.client import new_update_id
+from ..feedback_state.client import new_update_id
 from ..model.codec import ModelCodec, layout_of
 from ..plugins import needs
-from ..wire import levels
+from ..wire import protocol_versions
 from ..wire.requests import Reply, Request, Ticket
 from .edge_bytes import EdgeBytes
 from .flat_model import Rows
@@ -164,7 +164,7 @@ class Relay:
             plugins=needs(codec),
             feedback=TRACKED if self.flows.tracks else EXACT,
             exact=self.patterns,
-        ).reading(levels.PACKED)
+        ).reading(protocol_versions.PACKED)
         flow = b""
         if client.flow is not None:
             flow = lossless_bytes(self.rows.cut(client.flow))

@@ -15,7 +15,7 @@ from typing import Any
 from ..errors import log
 from ..types import Tensors
 from ..wire.payloads import layout_of, num_bytes
-from .shared_model import MIN_MODEL_BYTES, START_RATIO, ReferenceChain, fingerprints
+from .reference_model import MIN_MODEL_BYTES, START_RATIO, ReferenceChain, fingerprints
 
 _DIFFERS = (
     "Compressed: %s has different initial arrays from the server. %s of %s differ, "

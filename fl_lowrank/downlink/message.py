@@ -16,7 +16,7 @@ A client needs the complete reference if it holds none, or none from which a lin
 starts. The reference is then sent as ordinary arrays, next to a broadcast without
 links.
 
-References are identified by a hash of their content (`shared_model.fingerprint`).
+References are identified by a hash of their content (`reference_model.fingerprint`).
 """
 
 from __future__ import annotations

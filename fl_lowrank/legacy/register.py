@@ -19,11 +19,11 @@ from flwr.server.client_proxy import ClientProxy
 from flwr.serverapp import Grid
 
 from .. import __version__
-from ..downlink.leader import Downlink
+from ..downlink.server import Downlink
 from ..errors import ProtocolError
 from ..flower import internals
 from ..flower.internals import SUPERLINK_NODE_ID, ErrorCode
-from ..wire.levels import NEWEST
+from ..wire.protocol_versions import NEWEST
 from ..wire.requests import REFUSAL_KEY, REQUEST_KEY
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ from dataclasses import replace
 from ..compressors import Budget, Natural, Then, TopK
 from ..errors import InputError
 from ..types import Compressor
-from ..wire.levels import WATERFILL
 from ..wire.payloads import pack
+from ..wire.protocol_versions import WATERFILL
 from .encoding import Encoded, Group, UpdateWriter, raise_for_invalid_tensor
 
 #: The smallest informative encoding: one entry, rounded to a power of two.

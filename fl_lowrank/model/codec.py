@@ -36,8 +36,8 @@ from ..parsing.rules import Rule, parse_rules
 from ..plugins import register_parts
 from ..rng import Rng
 from ..types import Compressor, Exact, Guarantee, Importance, State, weakest
-from ..wire.levels import CLASSED, TIED, cap_protocol_version
 from ..wire.payloads import Layout, TensorLayout, layout_of, num_bytes
+from ..wire.protocol_versions import CLASSED, TIED, cap_protocol_version
 from .byte_budget import encode_within_budget
 from .encoding import (
     ALL_ZERO,
@@ -90,7 +90,8 @@ class ModelCodec:
         If it selects a fraction of the largest entries, the remaining small tensors are
         concatenated into one vector.
     reads : int
-        Protocol version that the receiver can decode; see `fl_lowrank.wire.levels`.
+        Protocol version that the receiver can decode; see
+        `fl_lowrank.wire.protocol_versions`.
     told : Waterfill, optional
         Compressor with the quantization step chosen by the server. It replaces the
         `common` compressor, which would otherwise search for a step.

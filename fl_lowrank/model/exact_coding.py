@@ -15,8 +15,8 @@ from torch import Tensor
 from ..rng import Rng
 from ..types import all_finite
 from ..wire.framing import DTYPES, Buffer
-from ..wire.levels import CLASSED
 from ..wire.payloads import TensorLayout
+from ..wire.protocol_versions import CLASSED
 from .codec import Layout, ModelCodec
 
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}

@@ -23,9 +23,9 @@ from operator import itemgetter
 from typing import Any
 
 from ..errors import InputError, WireError
+from .array_encoding import CODED, ArrayEncoding, EncodingMode
 from .framing import CHECKSUM_SIZE, DTYPES, Buffer, checksum, verify_checksum
 from .payloads import MAX_DIMENSIONS, MAX_ENTRIES, TensorLayout
-from .ways import CODED, ArrayEncoding, EncodingMode
 
 #: Maximum size of the uncompressed JSON; a layer name takes about 40 bytes.
 MAX_BYTES = 1 << 22

@@ -60,7 +60,7 @@ from .framing import (
     open_sealed,
     seal,
 )
-from .levels import CLASSED, PACKED, cap_protocol_version
+from .protocol_versions import CLASSED, PACKED, cap_protocol_version
 
 #: Maximum number of entries of a tensor that is read without an expected layout.
 MAX_ENTRIES = 1 << 31

@@ -16,16 +16,19 @@ import torch
 from flwr.app import ArrayRecord, Message
 from torch import Tensor
 
-from fl_lowrank.downlink.leader import Downlink
+from fl_lowrank.compat.clients import check_zero_step
+from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.errors import CompressionError, WireError
 from fl_lowrank.feedback import named
+from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
+from fl_lowrank.feedback_state.update_statistics import (
+    UpdateNorm,
+    decode_and_check_norms,
+)
 from fl_lowrank.flower.arrays import Model
 from fl_lowrank.flower.internals import ErrorCode, log
-from fl_lowrank.memory.per_client import PerClientFeedbackState
-from fl_lowrank.memory.usual import UpdateNorm, decode_and_check_norms
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.compressed_sum import ParsedUpdate, UpdateSum
-from fl_lowrank.older.clients import check_zero_step
 from fl_lowrank.parallel import map_in_threads
 from fl_lowrank.wire.framing import Buffer
 from fl_lowrank.wire.payloads import Layout, num_bytes
@@ -33,7 +36,7 @@ from fl_lowrank.wire.requests import GRADIENTS_KEY
 
 from ..ledger import Purpose
 from ..links.downlink import lossy_names
-from ..links.exchange import RunState
+from ..links.run_state import RunState
 from ..matching import (
     NO_REQUEST,
     MatchedReply,

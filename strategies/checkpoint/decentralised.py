@@ -13,7 +13,7 @@ from fl_lowrank.errors import SettingError
 
 from ..ledger import Ledger
 from ..loop import TrainingProgress
-from .reading import read_checkpoint, read_progress, write_checkpoint
+from .files import read_checkpoint, read_progress, write_checkpoint
 
 
 def save_relay(

@@ -11,8 +11,8 @@ from flwr.app import Array, ArrayRecord, Message, RecordDict
 
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.defaults import AUTO, resolve_downlink_setting
-from fl_lowrank.downlink.leader import Downlink
-from fl_lowrank.downlink.shared_model import MIN_MODEL_BYTES
+from fl_lowrank.downlink.reference_model import MIN_MODEL_BYTES
+from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.arrays import (
     Model,
@@ -27,12 +27,12 @@ from fl_lowrank.model.exact_arrays import explicitly_matched, split_lossy_and_ex
 from fl_lowrank.parsing.patterns import check_names
 from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
 from fl_lowrank.types import Compressor
-from fl_lowrank.wire import levels
+from fl_lowrank.wire import protocol_versions
 from fl_lowrank.wire.payloads import Layout, num_bytes
 
 from ..advice import Advice
 from ..matching import PendingRequest
-from .kept_models import ClientModelCache
+from .model_cache import ClientModelCache
 from .uplink import Uplink
 
 
@@ -170,7 +170,7 @@ def compress_messages(
         able = {
             c
             for c in following
-            if asked[c].reads.protocol_version >= levels.SEVERAL_RECORDS
+            if asked[c].reads.protocol_version >= protocol_versions.SEVERAL_RECORDS
         }
         following = {c: m for c, m in following.items() if c in able}
     downlink.force_lossless = whole

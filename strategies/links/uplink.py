@@ -18,7 +18,7 @@ from fl_lowrank.model.exact_arrays import (
     is_exact,
     split_lossy_and_exact,
 )
-from fl_lowrank.model.pairing import configure_feedback
+from fl_lowrank.model.feedback_setup import configure_feedback
 from fl_lowrank.parsing.patterns import check_names
 from fl_lowrank.parsing.scheduled import Scheduled
 from fl_lowrank.types import Additive

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.serverapp import Grid
 
-from fl_lowrank.memory.server import REQUEST_TEMPLATE
+from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
 from fl_lowrank.wire.requests import HELLO, REQUEST_KEY
 
 from ..matching import is_unanswered

@@ -27,16 +27,16 @@ from flwr.app import ConfigRecord, Message, MessageType, RecordDict
 from flwr.serverapp import Grid
 
 import fl_lowrank
+from fl_lowrank.compat.clients import release_of
 from fl_lowrank.errors import ProtocolError
+from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
 from fl_lowrank.flower.internals import activation_times, log
-from fl_lowrank.memory.server import REQUEST_TEMPLATE
-from fl_lowrank.older.clients import release_of
 from fl_lowrank.parsing.names import format_names
-from fl_lowrank.wire import levels
+from fl_lowrank.wire import protocol_versions
 from fl_lowrank.wire.requests import HELLO, INITIAL_KEY, REQUEST_KEY
 
 from ..matching import is_unanswered, match_by_request_id
-from .reads import ClientCapabilities
+from .capabilities import ClientCapabilities
 from .simulated import nodes_by_partition, select_representatives
 from .waiting import needs_liveness_polling, send_and_receive
 
@@ -386,7 +386,9 @@ class ClientRegistry:
         """Accept nodes without registration, and log what their apps require."""
         for node in nodes:
             self._keys[node] = self.client_key(node)
-            self._reads[node] = ClientCapabilities(levels.NEWEST, coalesced=True)
+            self._reads[node] = ClientCapabilities(
+                protocol_versions.NEWEST, coalesced=True
+            )
         if nodes:
             text = (
                 "%s: %s nodes participate without registration; each needs %s() of "
@@ -565,10 +567,10 @@ def _parse_registration(reply: Message) -> Registration | None:
         return None
     # A client whose mod is not the first reports a lower version in "format".
     level = record.get("own-format", record.get("format"))
-    level = level if type(level) is int else levels.FIRST
+    level = level if type(level) is int else protocol_versions.FIRST
     reads = ClientCapabilities(
         level,
-        level >= levels.COALESCED and "own-format" not in record,
+        level >= protocol_versions.COALESCED and "own-format" not in record,
         _parse_fingerprints(record.get(INITIAL_KEY)),
     )
     return (

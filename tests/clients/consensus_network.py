@@ -15,9 +15,9 @@ from fl_lowrank.consensus import (
     Relay,
     RelayMessage,
     Rows,
-    client_memory,
+    client_state,
 )
-from fl_lowrank.memory.client import ClientState
+from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.rng import Rng
 from fl_lowrank.wire.requests import TRAIN, Reply, Request
 
@@ -115,7 +115,7 @@ class ConsensusNetwork:
             RelayMessage.unpack(relay_message.pack()),
         )
         rows = Rows(relay_message.layout, request.exact)
-        memory = client_memory.apply_request(
+        memory = client_state.apply_request(
             self.memories[i], request, relay_message, rows
         )
         answer = Reply(
@@ -123,14 +123,14 @@ class ConsensusNetwork:
         )
         if memory is None:
             return answer.pack()
-        before = client_memory.model_of(rows, memory.tensors)
+        before = client_state.model_of(rows, memory.tensors)
         after = training(i, number, before)
         moved = [after[n].double() - before[n].double() for n in rows.mixed]
         self.total += torch.cat([x.reshape(-1) for x in moved])
         memory = replace(
-            memory, tensors=client_memory.record_training(memory.tensors, before, after)
+            memory, tensors=client_state.record_training(memory.tensors, before, after)
         )
-        memory, turn, lossy, exact = client_memory.encode_outgoing_message(
+        memory, turn, lossy, exact = client_state.encode_outgoing_message(
             memory, request, rows
         )
         self.memories[i] = memory

@@ -7,8 +7,8 @@ from io import BytesIO
 import torch
 from flwr.app import Context, RecordDict
 
-from clients.storage import ContextHome, memory_format
-from fl_lowrank.memory.client import ClientState
+from clients.storage import ContextHome, state_format
+from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.wire.requests import Reply
 
 FID = bytes(range(16))
@@ -45,13 +45,13 @@ FULL = ClientState(
 def to_bytes(memory: ClientState | None) -> bytes:
     """Give a memory as it stands in a file."""
     assert memory is not None
-    return b"".join(memory_format.serialize_state(memory))
+    return b"".join(state_format.serialize_state(memory))
 
 
 def from_bytes(data: bytes) -> ClientState:
     """Read a memory as if from a file."""
     file = BytesIO(data)
-    return memory_format.read_body(memory_format.read_header(file), file)
+    return state_format.read_body(state_format.read_header(file), file)
 
 
 def save(where: Context, memory: ClientState) -> None:

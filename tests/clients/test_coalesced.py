@@ -12,9 +12,9 @@ from fl_lowrank.consensus import CONSENSUS_KEY
 from fl_lowrank.flower.coalescing import KEY, coalesce, is_coalesced, separate
 from fl_lowrank.flower.internals import Mod
 from fl_lowrank.testing import LoopbackGrid
-from fl_lowrank.wire.levels import NEWEST
+from fl_lowrank.wire.protocol_versions import NEWEST
 from fl_lowrank.wire.requests import REFUSAL_KEY, REQUEST_KEY
-from strategies.nodes.reads import ClientCapabilities
+from strategies.nodes.capabilities import ClientCapabilities
 from strategies.nodes.registry import ClientRegistry
 
 

@@ -24,8 +24,8 @@ from flwr.app import (
 from clients import CompressionMod, request_mod
 from clients.storage import client_key, default
 from fl_lowrank import ModelCodec
+from fl_lowrank.feedback_state.client import pack_pending
 from fl_lowrank.flower.internals import ErrorCode
-from fl_lowrank.memory.client import pack_pending
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.rng import Rng
 from fl_lowrank.testing.transport import acting_as_client, become_server, set_metadata

@@ -14,7 +14,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
 from clients import FileHome
 from clients.storage import default
 from fl_lowrank.downlink.message import MAX_LINKS, Broadcast, Link
-from fl_lowrank.downlink.shared_model import apply_delta, fingerprint
+from fl_lowrank.downlink.reference_model import apply_delta, fingerprint
 from fl_lowrank.envelope import sealed
 from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.rng import Rng

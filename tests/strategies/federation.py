@@ -25,7 +25,7 @@ from clients import CompressionMod
 from fl_lowrank.flower.internals import ClientAppCallable, Mod
 from fl_lowrank.testing import LoopbackGrid
 from strategies import Compressed
-from strategies.links.exchange import RunState
+from strategies.links.run_state import RunState
 
 NUM_NODES = 4
 DIM = 30

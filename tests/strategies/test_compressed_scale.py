@@ -15,7 +15,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 from torch import Tensor
 
-from fl_lowrank.memory.server import ServerFeedbackState
+from fl_lowrank.feedback_state.server import ServerFeedbackState
 from fl_lowrank.testing import LoopbackGrid
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
 from strategies import Compressed

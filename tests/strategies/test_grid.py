@@ -11,9 +11,9 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
 from clients import CompressionMod
-from clients.storage import default, memory_format
+from clients.storage import default, state_format
 from fl_lowrank.errors import ProtocolError, SettingError
-from fl_lowrank.memory.vector_files import VectorFiles
+from fl_lowrank.feedback_state.vector_files import VectorFiles
 from fl_lowrank.testing import (
     DUPLICATED,
     Fault,
@@ -214,7 +214,7 @@ def test_constants_do_not_hide_which_replies_were_used(
     np.testing.assert_allclose(found["w"].numpy(), expected, rtol=1e-4, atol=1e-6)
 
 
-def memories(grid: LoopbackGrid) -> list[memory_format.ClientState]:
+def memories(grid: LoopbackGrid) -> list[state_format.ClientState]:
     return [default.load_from_context(grid.contexts[node]) for node in grid.node_ids]
 
 

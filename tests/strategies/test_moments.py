@@ -23,7 +23,7 @@ from fl_lowrank.moments.settings import COMPACT
 from fl_lowrank.rng import stream
 from fl_lowrank.testing import LoopbackGrid
 from fl_lowrank.testing.faults import RandomFaults
-from fl_lowrank.wire.levels import TIED
+from fl_lowrank.wire.protocol_versions import TIED
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
 from strategies import Compressed, CompressedGrid, Moments
 from strategies.moments import MomentAverage

@@ -10,7 +10,7 @@ import pytest
 from flwr.app import Message
 
 from fl_lowrank.consensus import CONSENSUS_KEY, Relay
-from fl_lowrank.downlink.leader import Downlink
+from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.testing import LoopbackGrid
 from fl_lowrank.wire.requests import HELLO, REQUEST_KEY, Request
 from strategies import Compressed, Consensus

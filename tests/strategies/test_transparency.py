@@ -25,7 +25,7 @@ from clients import CompressionMod
 from fl_lowrank.flower.internals import ClientAppCallable, Mod
 from fl_lowrank.testing import LoopbackGrid
 from strategies import Compressed, CompressedGrid
-from strategies.aggregation.restored import LazyArrayRecord
+from strategies.aggregation.lazy_record import LazyArrayRecord
 from tests.strategies.federation import (
     DIM,
     NUM_NODES,

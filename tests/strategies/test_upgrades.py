@@ -16,7 +16,7 @@ from fl_lowrank.codecs import packed_symbols
 from fl_lowrank.flower.internals import ClientAppCallable
 from fl_lowrank.testing import LoopbackGrid
 from fl_lowrank.wire import framing, payloads
-from fl_lowrank.wire.older_texts import BEFORE_NMSE, BEFORE_WATERFILL
+from fl_lowrank.wire.compatible_specs import BEFORE_NMSE, BEFORE_WATERFILL
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
 from strategies import Compressed, Consensus
 from tests.forged_messages import packing_all

@@ -18,9 +18,9 @@ from flwr.serverapp.strategy import FedAvg
 
 import fl_lowrank as fll
 from clients import CompressionMod
+from fl_lowrank.compat.absolute_step import AbsoluteStep
 from fl_lowrank.flower.internals import Mod
-from fl_lowrank.model.common_step import StepController
-from fl_lowrank.older.absolute_step import AbsoluteStep
+from fl_lowrank.model.step_controller import StepController
 from fl_lowrank.testing import LoopbackGrid
 from strategies import Compressed, CompressedGrid
 from strategies.ledger import Ledger

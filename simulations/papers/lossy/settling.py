@@ -10,8 +10,12 @@ from torch import Tensor
 
 import fl_lowrank as fll
 from fl_lowrank.errors import ProtocolError
-from fl_lowrank.memory.client import ClientState, commit_or_roll_back, new_update_id
-from fl_lowrank.memory.server import ServerFeedbackState, StagedUpdate
+from fl_lowrank.feedback_state.client import (
+    ClientState,
+    commit_or_roll_back,
+    new_update_id,
+)
+from fl_lowrank.feedback_state.server import ServerFeedbackState, StagedUpdate
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.testing import Fault
 from fl_lowrank.wire.requests import Reply, Request

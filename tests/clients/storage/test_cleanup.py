@@ -11,7 +11,7 @@ import pytest
 
 from clients import FileHome
 from clients.storage import cleanup
-from fl_lowrank.memory.client import ClientState
+from fl_lowrank.feedback_state.client import ClientState
 from tests.clients.memories import FULL, context
 from tests.platforms import posix_only
 

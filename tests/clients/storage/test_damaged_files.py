@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from fl_lowrank.errors import WireError
-from fl_lowrank.memory.client import ClientState
+from fl_lowrank.feedback_state.client import ClientState
 from tests.clients.memories import from_bytes, to_bytes
 from tests.forged_messages import mutated
 

@@ -21,7 +21,7 @@ from clients import FileHome
 from clients.storage import locked_files
 from fl_lowrank import files as fll_files
 from fl_lowrank.errors import SettingError, WireError
-from fl_lowrank.memory.client import ClientState
+from fl_lowrank.feedback_state.client import ClientState
 from tests.clients.memories import (
     FID,
     FULL,

@@ -12,7 +12,7 @@ import torch
 from clients import FileHome
 from clients.storage import reference
 from clients.storage.file_slot import FileSlot
-from fl_lowrank.memory.client import REFERENCE, ClientState
+from fl_lowrank.feedback_state.client import REFERENCE, ClientState
 from tests.clients.memories import context
 
 FID = bytes(range(16))

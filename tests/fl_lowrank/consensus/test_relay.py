@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from fl_lowrank import rng, topology
-from fl_lowrank.consensus import Averaging, Relay, RelayMessage, Rows, client_memory
+from fl_lowrank.consensus import Averaging, Relay, RelayMessage, Rows, client_state
 from fl_lowrank.consensus.metrics import average, consensus_distance
 from fl_lowrank.consensus.relay_message import lossless_bytes
 from fl_lowrank.errors import CompressionError, InputError, ProtocolError, WireError
@@ -63,19 +63,19 @@ def test_a_damaged_parcel_is_refused() -> None:
 
 
 def test_rounding_residual_keeps_small_corrections() -> None:
-    state = client_memory.initialize_state(ROWS, MODEL, tracks=False)
+    state = client_state.initialize_state(ROWS, MODEL, tracks=False)
     flow = {n: torch.full(t.shape, 2.0**-34).double() for n, t in ROWS.mixed.items()}
     for _ in range(2**8):
-        state = client_memory.add_correction(state, flow)
-        before = client_memory.model_of(ROWS, state)
+        state = client_state.add_correction(state, flow)
+        before = client_state.model_of(ROWS, state)
     moved = before["norm.running_mean"]
     assert torch.equal(moved, torch.full((3,), 2.0**-26))
     after = {**before, "conv.weight": before["conv.weight"] + 1.0}
-    trained = client_memory.model_of(
-        ROWS, client_memory.record_training(state, before, after)
+    trained = client_state.model_of(
+        ROWS, client_state.record_training(state, before, after)
     )
     assert torch.equal(trained["conv.weight"], after["conv.weight"])
-    later = client_memory.record_training(state, before, after)
+    later = client_state.record_training(state, before, after)
     gained = later["model/norm.weight"].double() + later["rest/norm.weight"]
     assert gained.tolist() == [1.0 + 2.0**-26] * 3
     for name, tensor in MODEL.items():
@@ -84,19 +84,19 @@ def test_rounding_residual_keeps_small_corrections() -> None:
 
 
 def test_a_correction_during_training_is_preserved() -> None:
-    state = client_memory.initialize_state(ROWS, MODEL, tracks=False)
-    before = client_memory.model_of(ROWS, state)
+    state = client_state.initialize_state(ROWS, MODEL, tracks=False)
+    before = client_state.model_of(ROWS, state)
     flow = {n: torch.full(t.shape, 0.1).double() for n, t in ROWS.mixed.items()}
     after = {n: x if x.dtype == torch.bool else x + 2 for n, x in before.items()}
-    later = client_memory.record_training(
-        client_memory.add_correction(state, flow), before, after
+    later = client_state.record_training(
+        client_state.add_correction(state, flow), before, after
     )
     for name in ROWS.mixed:
         found = later["model/" + name].double() + later["rest/" + name]
         moved = after[name].double() - before[name].double()
         expected = MODEL[name].double() + flow[name] + moved
         torch.testing.assert_close(found, expected, rtol=1e-10, atol=1e-10)
-    assert int(client_memory.model_of(ROWS, later)["norm.num_batches_tracked"]) == 9
+    assert int(client_state.model_of(ROWS, later)["norm.num_batches_tracked"]) == 9
 
 
 @pytest.mark.parametrize(
@@ -110,18 +110,18 @@ def test_a_correction_during_training_is_preserved() -> None:
 def test_a_state_of_another_model_does_not_fit(
     changes: dict[str, torch.Tensor],
 ) -> None:
-    state = client_memory.initialize_state(ROWS, MODEL, tracks=True)
-    assert client_memory.matches_layout(ROWS, state)
-    assert not client_memory.matches_layout(ROWS, state | changes)
-    assert not client_memory.matches_layout(
+    state = client_state.initialize_state(ROWS, MODEL, tracks=True)
+    assert client_state.matches_layout(ROWS, state)
+    assert not client_state.matches_layout(ROWS, state | changes)
+    assert not client_state.matches_layout(
         ROWS, {n: x for n, x in state.items() if n != "model/mask"}
     )
 
 
 def test_variances_stay_positive() -> None:
-    state = client_memory.initialize_state(ROWS, MODEL, tracks=False)
+    state = client_state.initialize_state(ROWS, MODEL, tracks=False)
     flow = {n: torch.full(t.shape, -5.0).double() for n, t in ROWS.mixed.items()}
-    model = client_memory.model_of(ROWS, client_memory.add_correction(state, flow))
+    model = client_state.model_of(ROWS, client_state.add_correction(state, flow))
     assert model["norm.running_var"].tolist() == [0.0] * 3
     assert model["norm.running_mean"].tolist() == [-5.0] * 3
 
@@ -129,14 +129,14 @@ def test_variances_stay_positive() -> None:
 def test_integers_that_float64_cannot_hold_are_refused() -> None:
     rows = Rows(layout_of({"n": torch.tensor([2**60])}))
     with pytest.raises(InputError, match="below 2\\^53 in 'n'"):
-        client_memory.initialize_state(rows, {"n": torch.tensor([2**60])}, tracks=False)
+        client_state.initialize_state(rows, {"n": torch.tensor([2**60])}, tracks=False)
 
 
 def answer(relay: Relay, vertex: int, **changes: object) -> Reply:
     request, _ = relay.write(vertex, TRAIN, deadline=1e12, codec="identity()")
-    state = client_memory.initialize_state(relay.rows, MODEL, tracks=False)
+    state = client_state.initialize_state(relay.rows, MODEL, tracks=False)
     codec = ModelCodec("identity()")
-    lossy, exact, _ = client_memory.encode_model(
+    lossy, exact, _ = client_state.encode_model(
         relay.rows, state, codec, {}, rng.stream(0)
     )
     reply = Reply(

@@ -10,7 +10,7 @@ import torch
 from flwr.app import Array, ArrayRecord
 from numpy.typing import NDArray
 
-from clients.trained import weighted_update
+from clients.model_delta import weighted_update
 from fl_lowrank.errors import InputError
 from fl_lowrank.flower.arrays import layout_of_views, record_to_tensors, views_of
 from fl_lowrank.wire.payloads import TensorLayout

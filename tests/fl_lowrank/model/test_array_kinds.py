@@ -12,7 +12,7 @@ from fl_lowrank.model import array_kinds
 from fl_lowrank.model.array_kinds import is_mask_or_pruned
 from fl_lowrank.model.exact_arrays import explicitly_matched
 from fl_lowrank.sampling import Arrays
-from tests.fl_lowrank.model.test_replaced import noise
+from tests.fl_lowrank.model.test_recomputed_arrays import noise
 
 
 def statistics(sent: Arrays, trained: Arrays) -> dict[str, str]:

@@ -11,10 +11,10 @@ import pytest
 import torch
 
 from fl_lowrank.errors import WireError
+from fl_lowrank.wire.array_encoding import ArrayEncoding
 from fl_lowrank.wire.manifest import Manifest, Record
 from fl_lowrank.wire.payloads import TensorLayout
 from fl_lowrank.wire.requests import Reply, Request
-from fl_lowrank.wire.ways import ArrayEncoding
 
 VECTOR = TensorLayout((3,), torch.float32)
 FULL = Manifest(

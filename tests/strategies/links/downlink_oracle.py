@@ -14,12 +14,12 @@ import numpy as np
 from flwr.app import ArrayRecord, Context, Message
 
 from clients.storage import default
-from fl_lowrank.downlink.leader import Downlink
 from fl_lowrank.downlink.message import Broadcast
-from fl_lowrank.downlink.shared_model import ZERO_MODEL
+from fl_lowrank.downlink.reference_model import ZERO_MODEL
+from fl_lowrank.downlink.server import Downlink
+from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.flower.arrays import record_to_tensors
 from fl_lowrank.flower.internals import ClientAppCallable
-from fl_lowrank.memory.client import ClientState
 from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.testing import LoopbackGrid

@@ -11,14 +11,14 @@ import torch
 from flwr.app import Context, Message
 from torch import Tensor
 
-import fl_lowrank.downlink.follower
-import fl_lowrank.downlink.leader
-import fl_lowrank.downlink.shared_model
+import fl_lowrank.downlink.client
+import fl_lowrank.downlink.reference_model
+import fl_lowrank.downlink.server
 import strategies.nodes.registry
 from clients import FileHome
 from fl_lowrank.downlink.message import Link
-from fl_lowrank.downlink.shared_model import apply_delta
-from fl_lowrank.memory.client import ClientState
+from fl_lowrank.downlink.reference_model import apply_delta
+from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.model.codec import Layout
 from fl_lowrank.testing import LOST, Fault, ScriptedFaults, late
 from strategies import Compressed
@@ -48,7 +48,7 @@ def _ask_again(monkeypatch: pytest.MonkeyPatch) -> None:
     # No time passes on the loopback grid, so ask silent nodes again at once.
     monkeypatch.setattr(strategies.nodes.registry, "RETRY_SECONDS", -1.0)
     # So few nodes would move the reference in every round.
-    monkeypatch.setattr(fl_lowrank.downlink.leader, "CATCH_UP_RATIO", 0.4)
+    monkeypatch.setattr(fl_lowrank.downlink.server, "CATCH_UP_RATIO", 0.4)
 
 
 # Exchange 1 registers the nodes; then each round is one exchange.
@@ -183,7 +183,7 @@ def test_without_the_check_references_drift_apart(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     grid, _ = watched(faults=ScriptedFaults({(3, 0): Fault(reply=LOST)}))
-    monkeypatch.setattr(fl_lowrank.downlink.follower, "apply_links", believing)
+    monkeypatch.setattr(fl_lowrank.downlink.client, "apply_links", believing)
     strategy = Compressed(inner(), UPLINK, "ef(ahead=0)", downlink=DOWNLINK)
     # The oracle's complaint comes out of the client as an error.
     train_rounds(grid, strategy, 4)
@@ -206,7 +206,7 @@ def test_a_machine_that_computes_otherwise_is_sent_whole_models(
             return out
 
         with monkeypatch.context() as patch:
-            patch.setattr(fl_lowrank.downlink.shared_model, "apply_delta", otherwise)
+            patch.setattr(fl_lowrank.downlink.reference_model, "apply_delta", otherwise)
             return app(message, context)
 
     grid.client_app = call

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from fl_lowrank.memory.server import ServerFeedbackState
+from fl_lowrank.feedback_state.server import ServerFeedbackState
 from tests.strategies.memory_law.expected_memory import Vector
 from tests.strategies.memory_law.oracle import Oracle
 from tests.strategies.memory_law.verdict import SERVER, TOLERANCE, flat

@@ -19,8 +19,8 @@ from flwr.app import Context
 
 from clients.storage import default
 from fl_lowrank.feedback import Diana, Feedback
-from fl_lowrank.memory.client import ClientState
-from fl_lowrank.memory.server import StagedUpdate
+from fl_lowrank.feedback_state.client import ClientState
+from fl_lowrank.feedback_state.server import StagedUpdate
 from fl_lowrank.model.codec import Layout
 from fl_lowrank.wire.requests import Reply, Request, Ticket
 from tests.strategies.memory_law.expected_memory import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from fl_lowrank.memory.client import ClientState
+from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.testing import DUPLICATED, Fault, Faults
 from tests.strategies.memory_law.clients import LOSSY
 from tests.strategies.memory_law.expected_memory import Turn, Vector

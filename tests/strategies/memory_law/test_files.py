@@ -18,7 +18,7 @@ from clients import FileHome
 from clients.storage import client_key, default, locked_files
 from clients.storage.default import VARIABLE
 from clients.storage.file_slot import FileSlot
-from fl_lowrank.memory.client import ClientState
+from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.testing import EventKind, LoopbackGrid
 from tests.strategies.memory_law.clients import Clients
 from tests.strategies.memory_law.training import (

@@ -16,8 +16,8 @@ import numpy as np
 import pytest
 from flwr.app import Message
 
-import fl_lowrank.memory.client
-import fl_lowrank.memory.server
+import fl_lowrank.feedback_state.client
+import fl_lowrank.feedback_state.server
 from clients import ContextHome
 from fl_lowrank.testing import DUPLICATED, LOST, EventKind, Fault, late
 from tests.strategies.memory_law.clients import DAMAGES, damage
@@ -240,7 +240,7 @@ def test_request_after_its_deadline_is_refused(
         ahead = 3601.0 if round_ == 1 else 0.0
         run.oracle.clock = lambda: time.time() + ahead
         clock = SimpleNamespace(time=run.oracle.clock)
-        monkeypatch.setattr(fl_lowrank.memory.client, "time", clock)
+        monkeypatch.setattr(fl_lowrank.feedback_state.client, "time", clock)
 
     found = run_scenario(feedback, after_round=travel)
     assert 2 not in {round_ for _, round_ in found.run.clients.trained}
@@ -256,7 +256,7 @@ def test_another_training_starts_with_fresh_memories(
 ) -> None:
     # At one time, so that its first tickets are older than the last ones.
     clock = SimpleNamespace(time_ns=lambda: 17 * 10**17)
-    monkeypatch.setattr(fl_lowrank.memory.server, "time", clock)
+    monkeypatch.setattr(fl_lowrank.feedback_state.server, "time", clock)
     # Where the oracle looks; a second training's would lie in a file.
     monkeypatch.setattr(ContextHome, "has_room", staticmethod(lambda *_: True))
     first = run_scenario(feedback)

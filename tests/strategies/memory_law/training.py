@@ -20,15 +20,15 @@ from flwr.app import (
 )
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
-import fl_lowrank.memory.create
+import fl_lowrank.feedback_state.create
 import strategies.nodes.registry
 from clients.storage import default
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.errors import quiet
-from fl_lowrank.memory.client import ClientState
-from fl_lowrank.memory.create import MemoryMode
-from fl_lowrank.memory.per_client import PerClientFeedbackState
-from fl_lowrank.memory.server import ServerFeedbackState
+from fl_lowrank.feedback_state.client import ClientState
+from fl_lowrank.feedback_state.create import MemoryMode
+from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
+from fl_lowrank.feedback_state.server import ServerFeedbackState
 from fl_lowrank.testing import Faults, LoopbackGrid, RandomFaults
 from fl_lowrank.wire.requests import Reply, Request
 from strategies import Compressed
@@ -286,9 +286,13 @@ def watched(run: Run) -> Iterator[None]:
         pass
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(fl_lowrank.memory.create, "ServerFeedbackState", ThisMemories)
         patch.setattr(
-            fl_lowrank.memory.create, "PerClientFeedbackState", ThesePerClientMemories
+            fl_lowrank.feedback_state.create, "ServerFeedbackState", ThisMemories
+        )
+        patch.setattr(
+            fl_lowrank.feedback_state.create,
+            "PerClientFeedbackState",
+            ThesePerClientMemories,
         )
         # No time passes on the loopback grid, so ask silent nodes again at once.
         patch.setattr(strategies.nodes.registry, "RETRY_SECONDS", -1.0)

@@ -24,7 +24,7 @@ from fl_lowrank.testing.transport import set_metadata
 from fl_lowrank.wire.requests import REQUEST_KEY
 from strategies import Compressed
 from strategies.nodes import registry as directories
-from strategies.nodes.reads import ClientCapabilities
+from strategies.nodes.capabilities import ClientCapabilities
 from strategies.nodes.registry import ClientRegistry
 from tests.strategies.federation import NUM_NODES, logged, quadratic_app, train
 

@@ -15,8 +15,8 @@ from fl_lowrank.compressors.allocation import joint_quantizer
 from fl_lowrank.compressors.allocation.joint_quantizer import JointQuantizer
 from fl_lowrank.errors import InputError, SettingError
 from fl_lowrank.model.codec import ModelCodec, layout_of
-from fl_lowrank.model.common_step import sizes_relative_to_target
 from fl_lowrank.model.compressed_sum import UpdateSum
+from fl_lowrank.model.step_controller import sizes_relative_to_target
 from fl_lowrank.numerics.entries import select_by_magnitude
 from fl_lowrank.types import Payload, State
 from tests.fl_lowrank.compressors.compressing import error, send

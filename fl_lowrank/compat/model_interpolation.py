@@ -1,0 +1,40 @@
+"""The base model for aggregation in runs that were started with release 0.5.
+
+Clients train on a model that contains the downlink's compression error. If training
+recomputes an array from scratch, the client's update already compensates for that
+error. In release 0.5, clients reported for each array which fraction of a change
+survives training, and the server moved its own array towards the clients' copy by the
+remaining fraction. A resumed run keeps using the last reported fractions.
+"""
+
+from __future__ import annotations
+
+from copy import copy
+
+import torch
+
+from ..downlink.delta import apply_delta
+from ..downlink.server import Downlink
+from ..flower.arrays import SentModel, build_array
+from ..model.codec import layout_of
+from ..model.exact_arrays import split_lossy_and_exact
+
+
+def interpolate_to_client_model(downlink: Downlink, sent: SentModel) -> SentModel:
+    """Interpolate the server's model towards the copy that clients decoded."""
+    assert downlink.chain is not None  # a model has been sent
+    given = downlink.chain.tensors
+    layout, _ = split_lossy_and_exact(layout_of(given), downlink.exact)
+    if downlink.rest:
+        given = apply_delta(given, downlink.rest, layout)
+    found = copy(sent)
+    found.arrays = {**sent.arrays}
+    found.__dict__.pop("views", None)  # cached views of the old arrays
+    for name, slope in downlink.slopes.items():
+        if slope < 1.0 and name in layout and name in sent.arrays:
+            own, array = torch.from_numpy(sent.views[name].copy("C")), sent.arrays[name]
+            own = torch.lerp(own, given[name].to(own.dtype), 1.0 - slope)
+            found.arrays[name] = build_array(
+                [own.reshape(-1)], array.dtype, array.shape
+            )
+    return found

@@ -1,0 +1,147 @@
+"""Client side of downlink compression: reconstruct models from compressed deltas.
+
+The reference model is stored separately from the client's error-feedback state, because
+the server advances the reference, whereas local training changes the residual. The
+reference is saved before training starts. A client that has lost its reference reports
+this to the server.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from ..errors import ProtocolError, WireError
+from ..feedback_state.client import REFERENCE, ClientState
+from ..model.codec import Layout, layout_of
+from ..model.exact_arrays import split_lossy_and_exact
+from ..model.exact_coding import decode_exact
+from ..types import State, Tensors
+from ..wire.payloads import TensorLayout
+from ..wire.requests import Request
+from .delta import apply_delta
+from .message import Broadcast
+from .reference_model import ZERO_MODEL, apply_links, fingerprint
+
+#: Prefix of exact arrays in the state of a stored reference.
+_EXACT = "exact/"
+
+
+def apply_broadcast(
+    memory: ClientState | None,
+    request: Request,
+    sent: Broadcast,
+    whole: dict[str, Tensor],
+    notes: State,
+    initial: Callable[[], Tensors] = dict,
+) -> tuple[ClientState, dict[str, Tensor]]:
+    """Advance the client's reference to the server's and reconstruct the model.
+
+    Parameters
+    ----------
+    memory : ClientState, optional
+        The stored state that holds the reference, if there is one.
+    request : Request
+        Its patterns select the exact arrays.
+    sent : Broadcast
+        The downlink message.
+    whole : dict
+        Uncompressed arrays that accompany the message: either the complete model, or
+        the arrays that differ from the client's own initial arrays.
+    notes : dict
+        Stored with a new reference, in the place of the compressors' state.
+    initial : callable
+        Returns the client's own initial arrays.
+
+    Returns
+    -------
+    tuple of ClientState and dict
+        The state, which must be saved if it is a new object, and the model.
+
+    Raises
+    ------
+    ProtocolError
+        If the message does not apply to the client's reference. The server then sends
+        the uncompressed model.
+    WireError
+        If the message is corrupted.
+    """
+    before, begins = _stored_reference(memory, request), bool(sent.manifest.new)
+    if begins:  # for clients without a reference
+        base = sent.links[0].before if sent.links else sent.reference
+        own = {} if base == ZERO_MODEL else initial()
+        tensors = {n: _or_zeros(t, own.get(n)) for n, t in sent.manifest.new.items()}
+        before = replace(before, base=base, tensors=tensors, state={})
+    model = whole if sent.is_uncompressed else _with_exact_arrays(before)
+    lossy, exact = split_lossy_and_exact(layout_of(model), request.exact)
+    if sent.is_uncompressed:
+        computed = fingerprint({name: model[name] for name in lossy})
+        if computed != sent.reference:
+            msg = (
+                f"expected a model with fingerprint {sent.reference:016x}, found "
+                f"{computed:016x}; the message is corrupted"
+            )
+            raise WireError(msg)
+    else:
+        model |= _advance_reference(before, sent, lossy, whole if begins else None)
+        same, bits = sent.manifest.unchanged, sent.manifest.bits
+        changed = {n: t for n, t in exact.items() if n not in same}
+        model |= decode_exact(sent.exact, changed, bits)
+    reconstructed = model | apply_delta(model, sent.rest, lossy) if sent.rest else model
+    is_new = sent.is_uncompressed or begins
+    if before.base == sent.reference and not is_new:
+        return before, reconstructed
+    # Clients with the same reference share one file, regardless of when they joined.
+    # The exact arrays differ between messages, so they are stored outside that file.
+    state = notes if is_new else before.state
+    state = state | {_EXACT + name: model[name] for name in exact}
+    empty = {name: model[name].new_empty(0) for name in exact}
+    return replace(
+        before,
+        seen=request.ticket,
+        base=sent.reference,
+        tensors=model | empty,
+        state=state,
+    ), reconstructed
+
+
+def _with_exact_arrays(memory: ClientState) -> dict[str, Tensor]:
+    """Return a stored reference together with its exact arrays."""
+    return {n: memory.state.get(_EXACT + n, x) for n, x in memory.tensors.items()}
+
+
+def _or_zeros(layout: TensorLayout, tensor: Tensor | None) -> Tensor:
+    """Return the tensor if it has this shape and dtype, and zeros otherwise."""
+    if tensor is None or layout_of({"": tensor})[""] != layout:
+        return torch.zeros(layout.shape, dtype=layout.dtype)
+    return tensor
+
+
+def _stored_reference(memory: ClientState | None, request: Request) -> ClientState:
+    """Return this run's stored reference, or an empty one; reject a stale request."""
+    if memory is None or (memory.fid, memory.feedback) != (request.fid, REFERENCE):
+        return ClientState(request.fid, REFERENCE)
+    if request.ticket < memory.seen:
+        msg = (
+            f"request {request.ticket} is older than request {memory.seen}, which has "
+            "already updated the reference model; it was delayed in transit"
+        )
+        raise ProtocolError(msg)
+    return memory
+
+
+def _advance_reference(
+    before: ClientState, sent: Broadcast, layout: Layout, whole: Tensors | None
+) -> dict[str, Tensor]:
+    """Advance the stored reference to the server's."""
+    if not before.base and not sent.manifest.new:
+        msg = (
+            "this client has no reference model for this run, or has lost it; the "
+            "server will send the uncompressed model next time"
+        )
+        raise ProtocolError(msg)
+    held = {name: before.tensors[name] for name in layout}
+    return apply_links(held, before.base, sent.links, sent.reference, layout, whole)

@@ -1,0 +1,148 @@
+"""Compress the delta between a model and the reference, and apply such deltas."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor
+
+from ..compressors.allocation.waterfill import Waterfill
+from ..compressors.quantization.sparse_dithering import MIN_ERROR
+from ..model.codec import Layout, ModelCodec
+from ..model.encoding_policy import validate_downlink_reconstruction
+from ..model.exact_arrays import explicitly_matched
+from ..rng import Rng
+from ..types import State, Tensors, all_finite
+from ..wire.array_encoding import ArrayEncoding
+
+#: Largest normalized squared error (NMSE) of the model that a client receives; ordinary
+#: networks stay below 0.01. A delta that would exceed it is encoded again with more
+#: bytes. This happens, for example, with adapters that are initialized to zero.
+_MAX_MODEL_NMSE = 0.015
+
+
+def difference(model: Tensors, reference: Tensors, layout: Layout) -> dict[str, Tensor]:
+    """Return ``model - reference`` in the dtypes of the layout.
+
+    Equal entries yield 0, even if they are infinite or NaN.
+    """
+    change = {}
+    for name, t in layout.items():
+        new, old = model[name].to(t.dtype), reference[name].to(t.dtype)
+        change[name] = new - old
+        if not all_finite(change[name]):
+            change[name][(new == old) | (new.isnan() & old.isnan())] = 0.0
+    return change
+
+
+def apply_delta(reference: Tensors, data: bytes, layout: Layout) -> dict[str, Tensor]:
+    """Decode a delta and return the reference with the delta added.
+
+    Raises
+    ------
+    WireError
+        If ``data`` is not exactly one encoded update with this layout.
+    """
+    change = ModelCodec.decode(data, layout)
+    return {
+        name: (reference[name].to(t.dtype) + change[name]).to(reference[name].dtype)
+        for name, t in layout.items()
+    }
+
+
+@dataclass(frozen=True)
+class CompressedDelta:
+    """A compressed delta and the model that it reconstructs.
+
+    Attributes
+    ----------
+    data : bytes
+        The delta, encoded by `ModelCodec`.
+    state : State
+        State of the compressors after encoding.
+    model : dict
+        The reference plus the decoded delta.
+    harmed : Mapping
+        Arrays whose reconstruction is unacceptable, each with a safer encoding.
+    """
+
+    data: bytes
+    state: State
+    model: dict[str, Tensor]
+    harmed: Mapping[str, ArrayEncoding] = field(default_factory=dict)
+
+
+def compress_delta(
+    model: Tensors,
+    reference: Tensors,
+    layout: Layout,
+    codec: ModelCodec,
+    state: State,
+    rng: Rng,
+    lossless: Collection[str] = (),
+    relative: Collection[str] = (),
+    *,
+    checks: bool = True,
+) -> CompressedDelta | None:
+    """Compress the delta from a reference to a model.
+
+    An array that a per-layer rule names explicitly is compressed as the rule says, even
+    if its reconstruction is unacceptable.
+
+    Parameters
+    ----------
+    model, reference : Mapping
+        The arrays of the layout.
+    layout : Layout
+        Layout of the payload.
+    codec : ModelCodec
+        Compresses all arrays except the ``lossless`` ones.
+    state, rng, lossless, relative
+        See `ModelCodec.encode`.
+    checks : bool
+        Whether to validate the reconstruction, and to encode again if its error is too
+        large.
+
+    Returns
+    -------
+    Change or None
+        None if the delta is not finite, that is, if an infinite or NaN entry changed.
+    """
+    change = difference(model, reference, layout)
+    if not all(map(all_finite, change.values())):
+        return None
+    others = layout.keys() - lossless - explicitly_matched(codec.patterns, layout)
+    data, after = codec.encode(change, state, rng, lossless, relative)
+    decoded = apply_delta(reference, data, layout)
+    if not checks:
+        return CompressedDelta(data, after, decoded)
+    size = 0.0 if codec.common is None else _squared_norm(model[n] for n in layout)
+
+    def nmse_of(other: Tensors) -> float:
+        errors = (other[name] - model[name] for name in layout)
+        return _squared_norm(errors) / size if size else 0.0
+
+    error = nmse_of(decoded)
+    if error > _MAX_MODEL_NMSE:
+        # A far larger error means that most of the model is new in every round, as in
+        # matrix factorization, so later deltas do not correct the error. The new target
+        # is therefore below the limit by the same factor as the error was above it.
+        nmse = _MAX_MODEL_NMSE**2 / error / nmse_of(reference)
+        finer = Waterfill(nmse=min(max(nmse, MIN_ERROR), 0.9))
+        codec = ModelCodec(finer, reads=codec.reads)
+        data, after = codec.encode(change, state, rng, lossless, relative)
+        decoded = apply_delta(reference, data, layout)
+    arrays = ({name: x[name].numpy() for name in others} for x in (model, decoded))
+    return CompressedDelta(
+        data, after, decoded, validate_downlink_reconstruction(*arrays)
+    )
+
+
+def _squared_norm(tensors: Iterable[Tensor]) -> float:
+    """Return the sum of the squares of all entries, computed in float64."""
+    total = 0.0
+    for x in tensors:
+        total += float(torch.linalg.vector_norm(x, dtype=torch.float64)) ** 2
+    return total

@@ -1,0 +1,194 @@
+"""The reference model that the server and all clients share, and its deltas.
+
+Given the model x and the reference w, both sides compute ``w + D(x - w)`` from the same
+bytes, where D(x - w) is the decoded compressed difference. The compression error
+remains in ``x - w`` and is sent later. This is EF21-P of K. Gruntkowska, A. Tyurin, P.
+Richtarik, "EF21-P and Friends: Improved Theoretical Communication Complexity for
+Distributed Optimization with Bidirectional Compression", ICML 2023, arXiv 2209.15218,
+algorithm 1, except that the paper advances w in every round.
+
+References have the dtypes of the model. A delta is added on the CPU in float32 (float64
+for float64 tensors) and the sum is rounded once. Compressors decode to the same bits on
+every machine. If references diverge nevertheless, `fingerprint` detects it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor
+
+from ..errors import ProtocolError
+from ..model.array_kinds import has_one_sign
+from ..model.codec import Layout, ModelCodec
+from ..model.encoding_policy import select_lossless_downlink_arrays
+from ..rng import Rng
+from ..types import Tensors
+from ..wire.payloads import layout_of, num_bytes
+from .delta import apply_delta, compress_delta
+from .message import MAX_LINKS, Link
+
+#: Fingerprint that stands for an all-zero reference, which need not be sent.
+ZERO_MODEL = 0
+#: Compresses the initial model to about six bits per entry; later deltas correct it.
+START = "ecsq(nmse=0.0005)"
+#: Upper bound on the size of the compressed initial model, as a fraction of its bytes.
+START_RATIO = 0.2
+#: Smaller models are sent uncompressed, because their metadata would cost as much.
+MIN_MODEL_BYTES = 1 << 14
+
+
+def fingerprint(tensors: Tensors) -> int:
+    """Return a 64-bit hash of a model's names, shapes, dtypes and values.
+
+    The hash is never 0. BLAKE2b takes about a millisecond for 250,000 values.
+    """
+    digest = hashlib.blake2b(digest_size=8)
+    for name, tensor in tensors.items():
+        digest.update(repr((name, str(tensor.dtype), tuple(tensor.shape))).encode())
+        digest.update(tensor.contiguous().reshape(-1).view(torch.uint8).numpy().data)
+    return int.from_bytes(digest.digest(), "little") or 1
+
+
+def fingerprints(tensors: Tensors) -> dict[str, int]:
+    """Return the fingerprint of each individual array."""
+    return {name: fingerprint({name: x}) for name, x in tensors.items()}
+
+
+def apply_links(
+    reference: Tensors,
+    held: int,
+    links: Sequence[Link],
+    end: int,
+    layout: Layout,
+    whole: Tensors | None = None,
+) -> dict[str, Tensor]:
+    """Apply a chain of deltas to a client's reference, and verify the result.
+
+    Parameters
+    ----------
+    reference : Mapping
+        The reference that the client holds.
+    held : int
+        Its fingerprint, which may occur anywhere in the chain. Earlier links are
+        skipped.
+    links : sequence of Link
+        Deltas of the reference, in order.
+    end : int
+        Expected fingerprint after all deltas.
+    layout : Layout
+        Layout of the payloads.
+    whole : Mapping, optional
+        Arrays of the final reference that replace the client's, because its initial
+        arrays differed.
+
+    Raises
+    ------
+    ProtocolError
+        If the reference is not in the chain, or the result has the wrong fingerprint.
+    WireError
+        If a payload is corrupted.
+    """
+    chain = [*(link.before for link in links), end]
+    if held not in chain:
+        msg = (
+            f"expected one of the {len(chain)} reference models to which this message "
+            f"applies, found {held:016x}; the server will send the uncompressed model "
+            "next time"
+        )
+        raise ProtocolError(msg)
+    start = len(chain) - 1 - chain[::-1].index(held)
+    tensors = dict(reference)
+    for link in links[start:]:
+        tensors = apply_delta(tensors, link.data, layout)
+    tensors |= whole or {}
+    is_new = start < len(links) or whole is not None
+    if is_new and (computed := fingerprint(tensors)) != end:
+        msg = (
+            f"expected fingerprint {end:016x} after applying the deltas, found "
+            f"{computed:016x}; either this machine's arithmetic differs from the "
+            "server's, or the stored reference is corrupted; the server will send the "
+            "uncompressed model next time"
+        )
+        raise ProtocolError(msg)
+    return tensors
+
+
+@dataclass
+class ReferenceChain:
+    """The server's reference model, and the deltas that lead to it from earlier ones.
+
+    Attributes
+    ----------
+    tensors : dict
+        The reference.
+    links : list of Link
+        The most recent deltas; in total at most as large as the reference.
+    end : int
+        Fingerprint of the reference.
+    """
+
+    tensors: dict[str, Tensor]
+    links: list[Link] = field(default_factory=list)
+    end: int = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.end = fingerprint(self.tensors)
+
+    @classmethod
+    def approximating(
+        cls, model: dict[str, Tensor], layout: Layout, reads: int
+    ) -> ReferenceChain:
+        """Start a chain with a delta from zero that approximates the model.
+
+        The delta takes about a fifth of the model's bytes. The model itself becomes the
+        reference if it is small (see `MIN_MODEL_BYTES`) or has non-finite values. For
+        ``reads``, see `ModelCodec`.
+        """
+        if num_bytes(layout_of(model)) < MIN_MODEL_BYTES:
+            return cls(model)
+        zeros = {name: torch.zeros_like(x) for name, x in model.items()}
+        arrays = {name: model[name].numpy() for name in layout}
+        lossless = list(select_lossless_downlink_arrays(arrays, is_first=True))
+        codec = ModelCodec(START, reads=reads)
+        change = compress_delta(model, zeros, layout, codec, {}, Rng(0), lossless)
+        if change is None:
+            return cls(model)
+        # Clients would report an array that lost its other sign as clamped at zero.
+        signed = [name for name in arrays if not has_one_sign(arrays[name])]
+        if lost := [n for n in signed if has_one_sign(change.model[n].numpy())]:
+            lossless += lost
+            change = compress_delta(model, zeros, layout, codec, {}, Rng(0), lossless)
+            assert change is not None  # the same finite values as before
+        return cls(change.model, [Link(ZERO_MODEL, change.data)])
+
+    @property
+    def num_bytes(self) -> int:
+        """Uncompressed size of the reference."""
+        return num_bytes(layout_of(self.tensors))
+
+    def advance(self, data: bytes, tensors: dict[str, Tensor]) -> None:
+        """Advance the reference to ``tensors``; keep the delta for absent clients."""
+        end = fingerprint(tensors)
+        if end == self.end:
+            return
+        self.links.append(Link(self.end, data))
+        self.tensors, self.end = tensors, end
+        rest = self.num_bytes
+        for place in reversed(range(len(self.links))):
+            rest -= len(self.links[place].data)
+            if rest < 0 or len(self.links) - place > MAX_LINKS:
+                del self.links[: place + 1]
+                return
+
+    def links_since(self, held: int) -> tuple[Link, ...] | None:
+        """Return the links from an earlier reference, or None if it is unknown."""
+        if held == self.end:
+            return ()
+        starts = [link.before for link in self.links]
+        if held not in starts:
+            return None
+        return tuple(self.links[len(starts) - 1 - starts[::-1].index(held) :])

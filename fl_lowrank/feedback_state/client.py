@@ -1,0 +1,244 @@
+"""The client's side of the error-feedback protocol: its state, and pure functions.
+
+Each encoded update (a *turn*) has a random ID, so that two different payloads never
+share one. An update stays *pending* until a later request says whether the server
+applied it. Only then does the client commit the update to its state, or roll it back.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from logging import WARNING
+
+from torch import Tensor
+
+from ..errors import ProtocolError, WireError, log
+from ..feedback import Feedback, Tensors, named
+from ..model.codec import Layout, ModelCodec
+from ..model.encoding import Encoded
+from ..wire.compatible_specs import strip_ahead_setting
+from ..wire.manifest import Manifest
+from ..wire.requests import Request, Ticket
+
+#: Stored instead of a method's name if the state is the downlink's reference model.
+REFERENCE = "reference"
+_LAYOUT_MAGIC = b"FN"  # marks a pending payload that begins with its layout
+
+
+@dataclass(frozen=True)
+class ClientState:
+    """The state that a client keeps between messages; saved before a reply is sent.
+
+    Attributes
+    ----------
+    fid, epoch, seen
+        ID of the run, state generation, and ID of the last request.
+    base : int
+        ID of the last committed update; 0 for none.
+    tensors : dict
+        State of the error-feedback method, such as the residual. The unit is a model
+        delta divided by `Request.scale`, and multiplied by the client's weight if the
+        server keeps an aggregated feedback state.
+    pending : tuple of int and bytes, optional
+        ID and payload of the update that the server may or may not have applied. If the
+        payload is empty, ``tensors`` already assumes that the update is applied.
+    before : Mapping, optional
+        The tensors before the pending update, which a rollback restores. None if a
+        rollback leaves ``tensors`` unchanged.
+    error_dropped : bool
+        Whether a residual was discarded, and the server has not yet acknowledged a
+        reply that reports it.
+    state : dict
+        State of the compressors (warm starts, importance weights).
+    """
+
+    fid: bytes
+    feedback: str
+    epoch: int = 0
+    seen: Ticket = (0, 0)
+    base: int = 0
+    tensors: dict[str, Tensor] = field(default_factory=dict)
+    pending: tuple[int, bytes] | None = None
+    before: Mapping[str, Tensor] | None = None
+    error_dropped: bool = False
+    state: dict[str, Tensor] = field(default_factory=dict)
+
+
+def new_update_id() -> int:
+    """Draw an update ID: 64 random bits, never 0."""
+    return secrets.randbits(64) or 1
+
+
+def check_deadline(request: Request) -> None:
+    """Raise `ProtocolError` if the deadline of a request has passed."""
+    late = time.time() - request.deadline
+    if late > 0.0:
+        msg = (
+            f"request {request.ticket} arrived {late:.0f} s after its deadline; raise "
+            "the timeout of the rounds, or correct this machine's clock"
+        )
+        raise ProtocolError(msg)
+
+
+def log_state_lost(who: str, error: WireError) -> None:
+    """Log that the state was reset because its pending update cannot be read."""
+    text = (
+        "%s: the error-feedback state was reset, because its last update cannot be "
+        "read: %s"
+    )
+    log(WARNING, text, who, error)
+
+
+def accept_request(memory: ClientState | None, request: Request) -> ClientState:
+    """Accept a request; start a new state if the run or the method has changed.
+
+    Raises
+    ------
+    ProtocolError
+        If the request is outdated or repeated.
+    """
+    if memory is None or memory.fid != request.fid:
+        memory = ClientState(request.fid, request.feedback, request.epoch)
+    if request.ticket <= memory.seen:
+        msg = (
+            f"request {request.ticket} is not newer than {memory.seen}; the "
+            "network has delayed or repeated it"
+        )
+        raise ProtocolError(msg)
+    if strip_ahead_setting(memory.feedback) != strip_ahead_setting(request.feedback):
+        memory = ClientState(request.fid, request.feedback, request.epoch)
+    return replace(memory, feedback=request.feedback, seen=request.ticket)
+
+
+def commit_or_roll_back(
+    memory: ClientState | None, request: Request, layout: Layout
+) -> ClientState:
+    """Accept a request, and commit or roll back the pending update accordingly.
+
+    A lost update is not sent again, because training has continued and makes up for it.
+    The residual from before that update is kept.
+
+    A residual that cannot be kept is discarded, and every reply reports this until one
+    is acknowledged. The state is reset if its pending update was written by an older
+    release and cannot be read.
+
+    Returns
+    -------
+    ClientState
+        The state, without a pending update.
+
+    Raises
+    ------
+    ProtocolError
+        See `accept_request`.
+    """
+    memory, feedback = accept_request(memory, request), named(request.feedback)
+    if feedback.has_share and (
+        memory.epoch != request.epoch or _has_other_shapes(memory, feedback, layout)
+    ):
+        memory = _emptied(memory)
+    memory = replace(memory, epoch=request.epoch)
+    if memory.pending is not None and request.applied == memory.pending[0]:
+        (turn, data), tensors = memory.pending, memory.tensors
+        try:
+            if data:
+                sent, payload = unpack_pending(data, layout)
+                alone = not feedback.has_share
+                update = ModelCodec.decode(payload, sent, alone=alone)
+                tensors = _tensors_after_commit(memory, feedback, update)
+        except WireError as error:
+            log_state_lost("CompressionMod", error)
+            return _restart_from_applied(memory, request, feedback)
+        settled = replace(memory, tensors=tensors, base=turn, error_dropped=False)
+        return replace(settled, pending=None, before=None)
+    if request.applied != memory.base:
+        return _restart_from_applied(memory, request, feedback)
+    tensors = memory.tensors
+    if memory.pending is not None and memory.before is not None:
+        try:
+            tensors = {**memory.before}
+        except WireError as error:
+            log_state_lost("CompressionMod", error)
+            return _restart_from_applied(memory, request, feedback)
+    return replace(memory, tensors=tensors, pending=None, before=None)
+
+
+def mark_pending(
+    memory: ClientState, feedback: Feedback, turn: int, layout: Layout, sent: Encoded
+) -> ClientState:
+    """Record an update as pending.
+
+    A residual is stored as if the update were applied. That is the likely outcome, so
+    the residual usually need not be computed or written again.
+    """
+    if feedback.has_share:
+        return replace(memory, pending=(turn, pack_pending(layout, sent[0])))
+    tensors = _tensors_after_commit(
+        memory, feedback, sent.reconstruct(layout, alone=True)
+    )
+    return replace(memory, tensors=tensors, pending=(turn, b""))
+
+
+def _tensors_after_commit(
+    memory: ClientState, feedback: Feedback, sent: Tensors
+) -> dict[str, Tensor]:
+    """Return the state's tensors after an update has been applied."""
+    own = {key: memory.tensors[key] for key in feedback.keys(sent)}
+    return memory.tensors | feedback.after(own, sent)
+
+
+def pack_pending(layout: Layout, payload: bytes) -> bytes:
+    """Pack a pending payload with its layout, since the next request's may differ."""
+    inside = Manifest(new=layout).pack()
+    return b"".join((_LAYOUT_MAGIC, len(inside).to_bytes(4, "little"), inside, payload))
+
+
+def unpack_pending(data: bytes, layout: Layout) -> tuple[Layout, bytes]:
+    """Split a packed pending payload into its layout and its bytes.
+
+    Older releases stored no layout if it equaled that of the request.
+    """
+    if not data.startswith(_LAYOUT_MAGIC):
+        return layout, data
+    begin = len(_LAYOUT_MAGIC) + 4
+    end = begin + int.from_bytes(data[len(_LAYOUT_MAGIC) : begin], "little")
+    return Manifest.unpack(data[begin:end]).new, data[end:]
+
+
+def _emptied(memory: ClientState) -> ClientState:
+    """Return an empty state with the same run, generation and last request."""
+    return ClientState(memory.fid, memory.feedback, memory.epoch, memory.seen)
+
+
+def _restart_from_applied(
+    memory: ClientState, request: Request, feedback: Feedback
+) -> ClientState:
+    """Return an empty state that continues from the server's last applied update.
+
+    If the server keeps an aggregated feedback state, a base of 0 signals the loss.
+    Otherwise an empty state may follow any update. It adopts the last applied update as
+    its base, so that it is not reset again if the next update is lost.
+    """
+    if feedback.has_share:
+        return _emptied(memory)
+    error_dropped = memory.error_dropped or bool(memory.tensors)
+    return replace(_emptied(memory), base=request.applied, error_dropped=error_dropped)
+
+
+def _has_other_shapes(memory: ClientState, feedback: Feedback, layout: Layout) -> bool:
+    """Return whether an array has different shapes in the request and in the state.
+
+    Arrays that occur in only one of the two are ignored.
+    """
+    shapes = {
+        key: tuple(t.shape)
+        for name, t in layout.items()
+        for key in feedback.keys([name])
+    }
+    return any(
+        shapes.get(key, tuple(tensor.shape)) != tuple(tensor.shape)
+        for key, tensor in memory.tensors.items()
+    )

@@ -1,0 +1,355 @@
+"""The server's side of the error-feedback protocol.
+
+The server tracks the last applied update (*turn*) of each client. For methods such as
+EF21 and DIANA (`Feedback.has_share`), it also keeps the aggregated feedback state: the
+sum of all clients' states. A round is a transaction: its updates are staged, and then
+either all committed or all rolled back.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from logging import WARNING
+from typing import Any, Self
+
+import torch
+from torch import Tensor
+
+from ..errors import ProtocolError, log
+from ..feedback import Feedback
+from ..wire.requests import TRAIN, Reply, Request, Ticket
+from .update_statistics import TypicalNumExamples
+
+#: Number of tensor entries that are processed at a time.
+SLICE = 2**16
+#: Template of all requests; `ServerFeedbackState.open_request` fills in a client's IDs.
+REQUEST_TEMPLATE = Request(TRAIN, bytes(16), 0, (0, 0), 0, 0, 1.0, math.inf)
+#: The aggregated state is reset if the ratio of weight to number of examples differs by
+#: more than this factor between clients.
+_MAX_WEIGHT_IMBALANCE = 4.0
+
+
+def keep_buffer(part: Tensor) -> None:
+    """Do nothing; the default for ``release_buffer``."""
+    del part
+
+
+def new_run_id() -> bytes:
+    """Draw the ID of a new run: 128 random bits."""
+    return secrets.token_bytes(16)
+
+
+@dataclass
+class AppliedUpdate:
+    """The server's record of a client's last applied update; its size is constant.
+
+    Attributes
+    ----------
+    applied : int
+        ID of the update; 0 if there is none in this state generation.
+    num_examples : float
+        Weight of the client in the aggregated state.
+    round : int
+        Round in which the update was applied.
+    """
+
+    applied: int = 0
+    num_examples: float = 0.0
+    round: int = 0
+
+
+@dataclass(frozen=True)
+class StagedUpdate:
+    """An update that is applied if the round succeeds."""
+
+    client: str
+    turn: int
+    weight: float
+
+
+@dataclass
+class ServerFeedbackState:
+    """The server's error-feedback state of one run, in mode ``sum``.
+
+    Attributes
+    ----------
+    feedback : Feedback
+        The error-feedback method.
+    fid : bytes
+        ID of the run.
+    epoch : int
+        State generation: a random ID whose change makes all clients reset their state.
+    start : int
+        First part of all request IDs; increases with each start of the server.
+    clients : dict
+        The last applied update of each client, by client key.
+    total : dict
+        The aggregated state: the weighted sum of all clients' states, in float64. Empty
+        unless `Feedback.has_share`.
+    num_resets : int
+        Number of times that the state of all clients was reset.
+    examples : TypicalNumExamples
+        The clients' typical numbers of examples, which determine their weights.
+    weighted : bool
+        Whether clients multiply their residuals by their numbers of examples, as in
+        runs that started before release 0.6.
+    divisor : float
+        Total weight by which the sum of this round's updates is divided.
+    staged : list of StagedUpdate
+        The updates of this round.
+    """
+
+    feedback: Feedback
+    fid: bytes = field(default_factory=new_run_id)
+    epoch: int = field(default_factory=lambda: secrets.randbits(64))
+    start: int = field(default_factory=lambda: time.time_ns())
+    clients: dict[str, AppliedUpdate] = field(default_factory=dict)
+    total: dict[str, Tensor] = field(default_factory=dict)
+    num_resets: int = 0
+    examples: TypicalNumExamples = field(default_factory=TypicalNumExamples)
+    weighted: bool = False
+    divisor: float = 0.0
+    staged: list[StagedUpdate] = field(default_factory=list)
+    _seq: int = 0
+    _open: dict[str, Ticket] = field(default_factory=dict)
+    _arrived: dict[str, Tensor] = field(default_factory=dict)
+    _release_buffer: Callable[[Tensor], None] = keep_buffer
+    _reset: bool = False
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state dict for a checkpoint; open requests are not saved."""
+        return {
+            "fid": self.fid.hex(),
+            "epoch": self.epoch,
+            "start": self.start,
+            "members": {
+                c: [m.applied, m.num_examples, m.round] for c, m in self.clients.items()
+            },
+            "total": self.total,
+            "num_resets": self.num_resets,
+            "examples": self.examples.state_dict(),
+            "weighted": self.weighted,
+        }
+
+    @classmethod
+    def from_state_dict(
+        cls, feedback: Feedback, plain: Mapping[str, Any], **more: Any
+    ) -> Self:
+        """Restore a state dict; all new request IDs are greater than earlier ones."""
+        return cls(
+            feedback,
+            bytes.fromhex(plain["fid"]),
+            plain["epoch"],
+            max(plain["start"] + 1, time.time_ns()),
+            {c: AppliedUpdate(*fields) for c, fields in plain["members"].items()},
+            plain["total"],
+            plain["num_resets"],
+            TypicalNumExamples.from_state_dict(plain.get("examples")),
+            plain.get("weighted", True),
+            **more,
+        )
+
+    def client_weight(self, client: str, *, individually: bool) -> float:
+        """Return the weight of a client's next update; 0 means its number of examples.
+
+        With classic error feedback the weight is 1, and the server (or a strategy that
+        needs individual updates) weights the update. A residual thus counts by the
+        examples of the round in which it is sent. In an aggregated state, a client
+        keeps the weight of its first update. In `weighted` runs a client uses its
+        typical number of examples, and keeps its weight if the strategy needs
+        individual updates.
+        """
+        if not (self.feedback.has_share or self.weighted):
+            return 1.0
+        member = self.clients.get(client)
+        keeps = individually or self.feedback.has_share
+        if keeps and member is not None and member.applied and member.num_examples:
+            return member.num_examples
+        return 1.0 if individually else self.examples.of(client)
+
+    def open_request(self, client: str, asked: Request = REQUEST_TEMPLATE) -> Request:
+        """Open a request for a client's next update, and close its previous request."""
+        if self._reset:  # still due if no round has ended since
+            self.reset()
+        self._seq += 1
+        ticket = self._open[client] = self.start, self._seq
+        return replace(
+            asked,
+            fid=self.fid,
+            epoch=self.epoch,
+            ticket=ticket,
+            applied=self.clients.get(client, AppliedUpdate()).applied,
+            feedback=str(self.feedback),
+        )
+
+    def close_request(self, client: str, reply: Reply) -> None:
+        """Accept the reply to a client's open request, once, and close the request.
+
+        Raises
+        ------
+        ProtocolError
+            If the reply is late, repeated, from another run or state generation, or
+            based on a different client state than the server expects.
+        """
+        if self._open.get(client) != reply.ticket:
+            msg = f"it is late or repeated: request {reply.ticket} is not open"
+            raise ProtocolError(msg)
+        if (reply.fid, reply.epoch) != (self.fid, self.epoch):
+            msg = "it belongs to another run, or to the state before a reset"
+            raise ProtocolError(msg)
+        del self._open[client]
+        applied = self.clients.get(client, AppliedUpdate()).applied
+        if self.feedback.has_share and reply.base != applied:
+            self._handle_state_mismatch(client, reply.base, applied)
+
+    def _handle_state_mismatch(self, client: str, base: int, applied: int) -> None:
+        """Reject an update whose base is not the client's part of the aggregate."""
+        del client
+        if base == 0:
+            self._reset = True
+            msg = (
+                "its error-feedback state is lost, so the state of all clients is "
+                'reset in the next round; memory="per-node" would reset only this '
+                "client"
+            )
+            raise ProtocolError(msg)
+        msg = f"its state ends with update {base:x}, but the server applied {applied:x}"
+        raise ProtocolError(msg)
+
+    def stage_updates(
+        self,
+        staged: list[StagedUpdate],
+        arrived: dict[str, Tensor],
+        release_buffer: Callable[[Tensor], None] = keep_buffer,
+        *,
+        weight: float = 0.0,
+    ) -> None:
+        """Stage the updates of this round, with their float64 sum ``arrived``.
+
+        ``weight`` is the total weight of the updates. ``release_buffer`` frees parts of
+        the sum as `estimate_mean_update` consumes them, unless the sum is needed for
+        the
+        commit.
+        """
+        self.divisor, self.staged = weight, staged
+        self._arrived |= arrived  # in addition to what was summed on arrival
+        self._release_buffer = (
+            keep_buffer if self.feedback.has_share else release_buffer
+        )
+
+    def estimate_mean_update(self, name: str) -> Iterator[Tensor]:
+        """Yield the mean update of one tensor, in the units of the sum; call it once.
+
+        To save RAM, the tensor is yielded flat, in slices of `SLICE` entries. Parts of
+        the sum that the commit does not need are freed along the way.
+        """
+        if not self.feedback.has_share:
+            for part in torch.split(self._arrived.pop(name).reshape(-1), SLICE):
+                yield part / self.divisor
+                self._release_buffer(part)
+            return
+        weights = {c: m.num_examples for c, m in self.clients.items() if m.applied}
+        weights |= {s.client: s.weight for s in self.staged}
+        members = sum(weights.values())
+        arrived = {name: self._arrived[name]}
+        for old, new in paired_slices(self._total_of(name), arrived):
+            yield self.feedback.estimate(old, new, self.divisor, members)[name]
+
+    def _total_of(self, name: str) -> dict[str, Tensor]:
+        return {name: self.total[name]} if name in self.total else {}
+
+    def commit(self, round_: int) -> None:
+        """Apply the staged updates, and end the round."""
+        self.apply_updates(self.staged, round_)
+        self._end_round()
+
+    def apply_updates(self, turns: Iterable[StagedUpdate], round_: int) -> None:
+        """Apply updates, while other requests stay open."""
+        if self.feedback.has_memory:
+            for turn in turns:
+                self.clients[turn.client] = AppliedUpdate(
+                    turn.turn, turn.weight, round_
+                )
+        if self.feedback.has_share:
+            self._add_shares()
+
+    def _add_shares(self) -> None:
+        """Add to the aggregated state what the clients have added to theirs."""
+        for name, share in self.feedback.share(self._arrived).items():
+            known = self.total.get(name)
+            self.total[name] = share if known is None else known.add_(share)
+
+    def record_num_examples(self, examples: Mapping[str, float]) -> None:
+        """Record the clients' numbers of examples in a committed round.
+
+        The aggregated state is reset if its weights no longer match these numbers.
+        """
+        self.examples.record(examples)
+        ratios = [
+            self.examples.of(client) / member.num_examples
+            for client, member in self.clients.items()
+            if member.applied and self.examples.of(client)
+        ]
+        if ratios and max(ratios) > _MAX_WEIGHT_IMBALANCE * min(ratios):
+            text = (
+                "%s: the clients' numbers of examples have changed, so the "
+                "error-feedback state of all clients is reset"
+            )
+            log(WARNING, text, "Compressed")
+            self.reset()
+
+    def roll_back(self) -> None:
+        """Discard the staged updates; the clients will roll them back."""
+        self._end_round()
+
+    def _end_round(self) -> None:
+        self.staged = []
+        self._arrived = {}
+        self._release_buffer = keep_buffer
+        self._open.clear()
+        if self._reset:
+            self.reset()
+
+    def evict(self, clients: Iterable[str]) -> None:
+        """Discard the state of some clients, between rounds.
+
+        The server cannot subtract a single client from an aggregated state, so in that
+        case the state of all clients is reset.
+        """
+        known = [c for c in clients if self.clients.pop(c, None) is not None]
+        if known and self.feedback.has_share:
+            self.reset()
+        elif self.feedback.has_memory:
+            # An unknown update ID makes these clients reset their state. With ID 0, a
+            # client whose only update was applied would consider it lost, and roll it
+            # back.
+            self.clients |= {c: AppliedUpdate(secrets.randbits(64) or 1) for c in known}
+
+    def inactive_since(self, round_: int) -> list[str]:
+        """List the clients whose last applied update is older than a round."""
+        return [c for c, m in self.clients.items() if m.round < round_]
+
+    def reset(self) -> None:
+        """Reset the state of all clients by starting a new state generation."""
+        self.epoch = secrets.randbits(64)
+        self.clients.clear()
+        self.total = {}
+        self.num_resets += 1
+        self._reset = False
+
+
+def paired_slices(
+    first: Mapping[str, Tensor], second: Mapping[str, Tensor]
+) -> Iterator[tuple[dict[str, Tensor], dict[str, Tensor]]]:
+    """Yield matching slices of equally sized tensors; ``first`` may be empty."""
+    a, b = ({k: v.reshape(-1) for k, v in t.items()} for t in (first, second))
+    for begin in range(0, max(v.numel() for v in b.values()), SLICE):
+        end = begin + SLICE
+        yield (
+            {k: v[begin:end] for k, v in a.items()},
+            {k: v[begin:end] for k, v in b.items()},
+        )

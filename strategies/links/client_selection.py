@@ -1,0 +1,73 @@
+"""Compresses the messages that a strategy sends while it selects a round's clients.
+
+Some strategies first query candidates for their loss, and so send the global model to
+far more clients than will train it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from copy import copy
+
+from flwr.app import ArrayRecord, Message
+from flwr.serverapp import Grid
+
+from ..aggregation.inbox import Inbox
+from ..matching import purpose_of
+from ..nodes.waiting import ForwardingGrid
+from .run_state import RunState
+
+
+class ClientSelectionGrid(ForwardingGrid):
+    """Compresses models as for an evaluation, and returns decompressed replies.
+
+    Parameters
+    ----------
+    grid : Grid
+        Connection to the nodes.
+    exchange : Exchange
+        Server state of the run.
+    round_ : int
+        Number of the round.
+    arrays : ArrayRecord
+        The current global model.
+    number : int
+        Version of that model: the number of rounds that produced it.
+    """
+
+    def __init__(
+        self,
+        grid: Grid,
+        exchange: RunState,
+        round_: int,
+        arrays: ArrayRecord,
+        number: int,
+    ) -> None:
+        super().__init__(grid)
+        self._exchange = exchange
+        self._round = round_
+        self._arrays = arrays
+        self._number = number
+
+    def send_and_receive(
+        self, messages: Iterable[Message], *, timeout: float | None = None
+    ) -> Iterable[Message]:
+        """Send messages and wait for their replies."""
+        messages, exchange = list(messages), self._exchange
+        asked = [copy(m) if purpose_of(m) else m for m in messages]
+        ours = [m for m in asked if purpose_of(m)]
+        if not ours:
+            return super().send_and_receive(messages, timeout=timeout)
+        num_nodes = len(list(self.get_node_ids()))
+        exchange.attach_requests(
+            ours,
+            "evaluate",
+            self._round,
+            self._arrays,
+            num_nodes,
+            self._number,
+            reads_replies=True,
+        )
+        replies = super().send_and_receive(asked, timeout=timeout)
+        ids = {m.metadata.message_id for m in ours}
+        return Inbox(exchange).decompress_replies(replies, ids, self._round)

@@ -1,0 +1,69 @@
+"""Rate control: adjust the shared quantization step from the clients' replies."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from fl_lowrank.compat.absolute_step import AbsoluteStep
+from fl_lowrank.model.codec import ModelCodec
+from fl_lowrank.model.step_controller import StepController, sizes_relative_to_target
+
+from ..matching import reply_bytes
+from ..replies import ParsedReply
+
+#: The step is reset if the number of compressed values grows by more than this factor.
+_RESET_FACTOR = 10
+
+
+@dataclass
+class RateController:
+    """Adjusts the quantization step that all clients use for `Waterfill`.
+
+    While there is no step, each client searches for its own.
+
+    Attributes
+    ----------
+    step : StepController or AbsoluteStep
+        The step after the most recent replies.
+    """
+
+    step: StepController | AbsoluteStep = field(default_factory=StepController)
+    _max_numel: int = 0  # largest number of values that a client has compressed
+    _reset_round: int = 0  # round of the last reset, whose replies used the old step
+    _options: tuple[int, dict[str, float]] = 0, {}
+
+    def request_options(self, round_: int, codec: ModelCodec) -> dict[str, float]:
+        """Return the request options, which stay fixed within a round.
+
+        A push-and-pull loop sends many messages per round. Adjusting the step after
+        every reply would make it oscillate.
+        """
+        last_round, options = self._options
+        if round_ != last_round or not any(options.values()):
+            self._options = round_, self.step.next_request_options(codec)
+        return self._options[1]
+
+    def record_reply(self, answer: ParsedReply) -> None:
+        """Record the size and the compression error of an update.
+
+        The step is reset if it was found for a few values while all others were sent
+        losslessly, because it would be far too fine for the others.
+        """
+        asked, reply, layout = answer.asked, answer.reply, answer.parts.lossy
+        numel = sum(t.numel for t in layout.values())
+        if 0 < _RESET_FACTOR * self._max_numel < numel:
+            self.step, self._reset_round = StepController(), asked.round
+            self._options = 0, {}
+        self._max_numel = max(numel, self._max_numel)
+        is_informative = (
+            asked.round != self._reset_round
+            and _RESET_FACTOR * numel >= self._max_numel
+        )
+        if not is_informative or asked.request.zero_step:
+            return
+        codec, header_bytes = ModelCodec(asked.request.codec), 0
+        if self.step.counts_headers(codec):
+            parts = len(reply.lossy) + len(reply.exact)
+            header_bytes = len(reply_bytes(answer.message)) - parts
+        sizes = sizes_relative_to_target(codec, reply.lossy, layout, header_bytes)
+        self.step.record_reply(asked.request, reply.manifest, *sizes)

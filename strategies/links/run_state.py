@@ -1,0 +1,477 @@
+"""The server's protocol state, and the requests that it attaches to messages."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from logging import WARNING
+from typing import Any
+
+from flwr.app import ArrayRecord, ConfigRecord, Message, Metadata, RecordDict
+
+from fl_lowrank import plugins
+from fl_lowrank.compat.absolute_step import load_step_controller
+from fl_lowrank.compat.model_interpolation import interpolate_to_client_model
+from fl_lowrank.downlink.server import Downlink
+from fl_lowrank.feedback import Feedback
+from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE, ServerFeedbackState
+from fl_lowrank.feedback_state.update_statistics import NormLimit
+from fl_lowrank.flower.arrays import SentModel, record_of_views
+from fl_lowrank.flower.internals import log
+from fl_lowrank.model.codec import ModelCodec
+from fl_lowrank.moments.settings import Moments
+from fl_lowrank.rng import stream
+from fl_lowrank.wire import protocol_versions
+from fl_lowrank.wire.compatible_specs import strip_ahead_setting
+from fl_lowrank.wire.requests import (
+    EVALUATE,
+    REQUEST_KEY,
+    TRAIN,
+    Request,
+)
+
+from ..advice import Advice
+from ..ledger import Ledger, Purpose
+from ..matching import NO_REQUEST, PendingRequest
+from ..moments import MomentAverage
+from ..nodes.client_names import resolve_client_names
+from ..nodes.registry import ClientRegistry
+from ..recovery import Recovery
+from . import downlink
+from .model_cache import ClientModelCache
+from .rate_control import RateController
+from .uplink import Uplink
+
+#: The upper bound on the timeout of a request, in seconds.
+MAX_TIMEOUT_SECONDS = 86_400.0
+#: The compressor of lossless updates.
+_LOSSLESS = "identity()"
+_NEWEST_REQUEST = REQUEST_TEMPLATE.reading(protocol_versions.NEWEST)
+_NO_MODEL = SentModel({})
+_REMOVED = "%s: removed %s from the feedback state"
+
+
+@dataclass
+class RunState:
+    """The server's protocol state in one run.
+
+    `attach_requests` attaches requests to outgoing messages, and `Inbox` processes the
+    replies.
+
+    Attributes
+    ----------
+    feedback : Feedback
+        The error-feedback method.
+    uplink : Uplink, optional
+        The uplink settings. None leaves all messages unchanged.
+    limit : NormLimit
+        Rejects updates with an implausible norm.
+    seed : int
+        The seed of the clients' random numbers.
+    timeout : float
+        Seconds after which a request expires.
+    scale_key : str
+        The key of the clients' learning rate in a message's config.
+    advice : Advice
+        Logs warnings about the settings.
+    registry : ClientRegistry
+        The client keys of the nodes.
+    memories : ServerFeedbackState
+        The server side of error feedback; set when the initial model is known.
+    ledger : Ledger
+        Counts the bytes of all messages.
+    downlink : Downlink or ClientModelCache, optional
+        Compresses or omits the models that are sent. None sends them unchanged.
+    moments : Moments, optional
+        The settings for exchanging the clients' optimizer moments.
+    means : MomentAverage, optional
+        Averages these moments.
+    steering : RateController
+        Adjusts the `Waterfill` quantization step that the clients share.
+    last_nonzero_lr : float
+        The last nonzero learning rate, by which updates are divided.
+    linear : bool
+        Whether the strategy needs only the weighted mean of the replies, provided that
+        all clients receive the same model.
+    averages : bool
+        Whether running statistics are averaged directly, bypassing the server
+        optimizer. False for runs that an older release started.
+    num_behind : int
+        The number of clients that could not apply the last model delta, and will
+        receive the full model.
+    recovery : Recovery
+        Decides when updates and models must be sent losslessly.
+    evict_after : int, optional
+        Rounds without an accepted update after which a client is evicted.
+    pipeline_evaluation : bool
+        Whether each client processes its messages in order, as a SuperNode does. It can
+        then be sent a train message while it is still evaluating.
+    evaluates : bool
+        Whether a client has answered an evaluation, which shows that the app supports
+        it.
+    in_flight : list of (metadata, request)
+        The messages that await a reply; the metadata get their IDs when they are sent.
+        A loop may never pull some replies, so the model that was sent is kept only for
+        messages with a request.
+    """
+
+    feedback: Feedback
+    uplink: Uplink | None
+    limit: NormLimit
+    seed: int
+    timeout: float
+    scale_key: str
+    advice: Advice = field(default_factory=Advice)
+    registry: ClientRegistry = field(default_factory=ClientRegistry)
+    memories: ServerFeedbackState = field(init=False, repr=False)
+    ledger: Ledger = field(default_factory=Ledger)
+    downlink: Downlink | ClientModelCache | None = None
+    moments: Moments | None = None
+    means: MomentAverage | None = field(init=False, default=None)
+    steering: RateController = field(default_factory=RateController)
+    last_nonzero_lr: float = 1.0
+    linear: bool = False
+    averages: bool = True
+    num_behind: int = 0
+    recovery: Recovery = field(default_factory=Recovery)
+    evict_after: int | None = None
+    pipeline_evaluation: bool = False
+    evaluates: bool = False
+    in_flight: list[tuple[Metadata, PendingRequest]] = field(default_factory=list)
+
+    def can_overlap_evaluation(self) -> bool:
+        """Return whether the next round may be sent before the evaluation has finished.
+
+        A client without an evaluate function does not store the evaluated model, which
+        the next train message builds on.
+        """
+        return self.pipeline_evaluation and self.evaluates
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state for a checkpoint."""
+        leader = self.downlink if isinstance(self.downlink, Downlink) else None
+        self._average_moments()
+        return {
+            "feedback": str(self.memories.feedback),
+            "book": self.memories.state_dict(),
+            "ledger": self.ledger.plain(),
+            "averages": self.averages,
+            "downlink": None if leader is None else leader.state_dict(),
+            "moments": None if self.means is None else self.means.state_dict(),
+            "step": self.steering.step.state_dict(),
+            "nodes": self.registry.state_json(),
+        }
+
+    def _average_moments(self) -> None:
+        if self.means is not None and not self.in_flight:
+            self.means.average(self.ledger)  # the round has ended
+
+    def mean_moments(self) -> ArrayRecord:
+        """Return the latest mean of the clients' optimizer moments, by parameter."""
+        self._average_moments()
+        means = {} if self.means is None else self.means.tensors
+        return record_of_views({name: x.numpy() for name, x in means.items()})
+
+    def begin(self, plain: Mapping[str, Any]) -> None:
+        """Start the run, once ``memories`` and ``downlink`` are set.
+
+        ``plain`` is the state in the checkpoint, or empty for a new run. The downlink
+        and the moments start from scratch if the checkpoint has none.
+        """
+        self.registry.asks_initial = self.downlink is not None
+        if self.moments is not None:
+            limit = self.limit.factor
+            self.means = MomentAverage(self.advice, self.moments, limit, self.seed)
+            # One run ID for both, because clients store their state by run.
+            self.means.memories.fid = self.memories.fid
+        if not plain:
+            return
+        self.ledger = Ledger.resumed(plain["ledger"])
+        self.registry.load_state_json(plain.get("nodes", "[]"))
+        self.averages = plain.get("averages", False)
+        self.steering.step = load_step_controller(plain.get("step"))
+        if isinstance(self.downlink, Downlink) and plain.get("downlink") is not None:
+            self.downlink.load_state_dict(plain["downlink"])
+        if self.means is not None and plain.get("moments") is not None:
+            self.means.load_state_dict(plain["moments"])
+
+    def attach_requests(
+        self,
+        messages: Sequence[Message],
+        purpose: Purpose,
+        round_: int,
+        arrays: ArrayRecord | None = None,
+        num_nodes: int = 0,
+        number: int = 0,
+        *,
+        reads_replies: bool = False,
+        compresses: bool = True,
+    ) -> list[PendingRequest]:
+        """Attach a request to each message, and record which replies are awaited.
+
+        A client's error-feedback state belongs to one model and changes one update at a
+        time. A client therefore exchanges uncompressed models if it is sent several
+        messages at once, has yet to answer an earlier one, or has not registered yet.
+
+        Parameters
+        ----------
+        messages : sequence of Message
+            Messages with the same purpose. They get their IDs when they are sent.
+        purpose : str
+            ``"train"`` or ``"evaluate"``.
+        round_ : int
+            The round number.
+        arrays : ArrayRecord, optional
+            The global model, if it is known.
+        num_nodes : int
+            The number of nodes, sampled or not; the downlink plans for absent ones.
+        number : int
+            The version number of the model, which grows with each new model.
+        reads_replies : bool
+            Whether the caller reads the arrays of evaluation replies.
+        compresses : bool
+            False leaves the messages unchanged, and only counts their bytes.
+        """
+        asked, trains = (
+            self._describe_messages(messages, purpose, round_),
+            purpose == "train",
+        )
+        if self.uplink is not None and messages and compresses:
+            single, has_several = self._select_compressible(
+                messages, asked, trains=trains
+            )
+            differ = trains and (has_several or len({id(a.sent) for a in asked}) > 1)
+            individually = differ or not self.linear
+            by_client = {about.client: about for about in asked}
+            given = self._send_models(single, by_client, arrays, num_nodes, number)
+            common = replace(
+                _NEWEST_REQUEST,
+                weight_key=self.uplink.weight_key,
+                personal=self.uplink.personal,
+                unweighed=individually,
+            )
+            if self.means is not None and trains:
+                due = replace(common, deadline=time.time() + self.timeout)
+                self.means.attach_requests(single, by_client, due, self.ledger)
+            # Requests come last: deadlines start here, and compression can be slow.
+            metrics_only = self.uplink.metrics_only and not reads_replies
+            requests = self._build_requests(
+                single,
+                [read_learning_rate(m, self.scale_key) for m in messages if trains],
+                round_,
+                replace(common, metrics_only=metrics_only),
+            )
+            for client, request in requests.items():
+                _attach_request(single[client], request)
+            asked = [
+                replace(
+                    about,
+                    sent=given or about.sent,
+                    request=requests.get(about.client, NO_REQUEST),
+                    needs_individual_update=individually,
+                )
+                for about in asked
+            ]
+        for message, about in zip(messages, asked, strict=True):
+            self.ledger.note(message, "down", about, about.sent.num_bytes)
+            if about.request is NO_REQUEST:
+                about = replace(about, sent=_NO_MODEL)
+            self.in_flight.append((message.metadata, about))
+        return asked
+
+    def _send_models(
+        self,
+        messages: Mapping[str, Message],
+        asked: Mapping[str, PendingRequest],
+        arrays: ArrayRecord | None,
+        num_nodes: int,
+        number: int,
+    ) -> SentModel | None:
+        """Replace the models in the messages by their compressed form.
+
+        Returns the model to which updates must be added if it differs from the one in
+        the messages; see `fl_lowrank.compat.model_interpolation`.
+        """
+        link, first = self.downlink, next(iter(asked.values()))
+        if isinstance(link, ClientModelCache) and arrays is not None:
+            link.send(messages, arrays, num_nodes)
+        elif isinstance(link, Downlink):
+            about = number, num_nodes, self.advice
+            whole = bool(self.recovery.fallback)
+            downlink.compress_messages(link, messages, asked, *about, whole=whole)
+            if link.slopes and first.purpose == "train":
+                return interpolate_to_client_model(link, first.sent)
+        return None
+
+    def _select_compressible(
+        self,
+        messages: Iterable[Message],
+        asked: Sequence[PendingRequest],
+        *,
+        trains: bool,
+    ) -> tuple[dict[str, Message], bool]:
+        """Return the messages that can be compressed, by client key.
+
+        The second value is whether any client is sent several messages at once.
+        """
+        now, clients = time.time(), {about.client for about in asked}
+        self.in_flight = [  # drop the expired requests of these clients
+            pair
+            for pair in self.in_flight
+            if pair[1].client not in clients
+            or pair[1].request is NO_REQUEST
+            or pair[1].request.deadline > now
+        ]
+        waiting = [a.client for _, a in self.in_flight if a.request.deadline > now]
+        if self.pipeline_evaluation and trains:
+            if self.downlink is not None:  # they will have the evaluated model
+                for client in clients.intersection(waiting):
+                    self.downlink.record_reply(client)
+            waiting = []
+        counts = Counter(waiting + [about.client for about in asked])
+        single, silent = dict[str, Message](), self.registry.pending_nodes()
+        for message, about in zip(messages, asked, strict=True):
+            if counts[about.client] == 1 and message.metadata.dst_node_id not in silent:
+                single[about.client] = message
+        several = next((a.client for a in asked if counts[a.client] > 1), None)
+        if several is not None:
+            self.advice.warn_of_several_models(several)
+        return single, several is not None
+
+    def _describe_messages(
+        self, messages: Iterable[Message], purpose: Purpose, round_: int
+    ) -> list[PendingRequest]:
+        """Record the recipient and the model of each message."""
+        patterns, personal = tuple[str, ...](), tuple[str, ...]()
+        if self.uplink is not None:
+            patterns = self.uplink.exact if purpose == "train" else ("*",)
+            personal = self.uplink.personal
+        models: dict[tuple[int, ...], SentModel] = {}  # most strategies have one
+        asked = []
+        for message in messages:
+            records = dict(message.content.array_records.items())
+            same = tuple(map(id, records.values()))
+            if same not in models:
+                models[same] = SentModel(records, patterns, personal)
+            node = message.metadata.dst_node_id
+            client, reads = (
+                self.registry.client_key(node),
+                self.registry.capabilities(node),
+            )
+            asked.append(
+                PendingRequest(client, round_, purpose, models[same], reads=reads)
+            )
+        return asked
+
+    def _build_requests(
+        self,
+        messages: Mapping[str, Message],
+        rates: Sequence[float],
+        round_: int,
+        common: Request,
+    ) -> dict[str, Request]:
+        """Return the request for each client, by client key.
+
+        Parameters
+        ----------
+        messages : Mapping
+            The messages, by client key.
+        rates : sequence of float
+            The learning rates of all train messages; empty for an evaluation. If all
+            are 0, older clients get the last nonzero rate.
+        round_ : int
+            The round number.
+        common : Request
+            The fields that all requests share.
+        """
+        uplink, memories, trains = self.uplink, self.memories, bool(rates)
+        assert uplink is not None
+        self.last_nonzero_lr = next(filter(None, rates), self.last_nonzero_lr)
+        zero_step = trains and not any(rates)
+        codec = (
+            _LOSSLESS
+            if trains and self.recovery.uncompressed
+            else uplink.codec.at(round_)
+        )
+        step_options = dict[str, Any]()
+        if trains and uplink.has_shared_step and not zero_step:
+            step_options = self.steering.request_options(round_, ModelCodec(codec))
+            error = self.ledger.error(max(self.ledger.errors, default=0))
+            self.advice.warn_of_small_budget(ModelCodec(codec), error)
+        round_request = replace(
+            common,
+            purpose=TRAIN if trains else EVALUATE,
+            zero_step=zero_step,
+            scale=self.last_nonzero_lr,
+            codec=codec,
+            plugins=plugins.needs(codec),
+            exact=uplink.exact,
+            rules=uplink.names_statistics,
+            **step_options,
+        )
+        requests = dict[str, Request]()
+        for client, message in messages.items():
+            request = memories.open_request(client, round_request)
+            if self.recovery.exact_model:
+                request = replace(
+                    request, feedback=strip_ahead_setting(request.feedback)
+                )
+            if trains:
+                weight = memories.client_weight(client, individually=common.unweighed)
+                request = replace(request, weight=weight)
+            if trains and not memories.feedback.has_share:  # a sum needs one scale
+                rate = read_learning_rate(message, self.scale_key)
+                request = replace(request, scale=rate or self.last_nonzero_lr)
+            requests[client] = replace(
+                request,
+                draws=stream(self.seed, client, round_, request.ticket[1]).key,
+                deadline=time.time() + self.timeout,
+            )
+        return requests
+
+    def evict(self, asked: str | Iterable[object]) -> None:
+        """Remove clients from the feedback state; they restart from a zero state.
+
+        Raises
+        ------
+        SettingError
+            If a client has never participated in the run.
+        """
+        known = self.memories.clients.keys() | self.ledger.clients
+        clients = resolve_client_names(asked, known)
+        for client in clients:
+            log(WARNING, _REMOVED, self.advice.who, client)
+        self.memories.evict(clients)
+        if self.means is not None:
+            self.means.memories.evict(clients)
+
+    def evict_inactive(self, round_: int) -> None:
+        """Evict the clients without an accepted update in ``evict_after`` rounds."""
+        if self.evict_after is not None and self.memories.feedback.has_share:
+            self.evict(self.memories.inactive_since(round_ - self.evict_after))
+
+
+def _attach_request(message: Message, request: Request) -> None:
+    """Add a request to a message, which then expires at the request's deadline.
+
+    Flower shares one content among the messages of a round, so the message gets a copy.
+    The request goes into an existing ConfigRecord if there is one, because some mods
+    reject a second record.
+    """
+    content = RecordDict(dict(message.content.items()))
+    key = next(iter(message.content.config_records), REQUEST_KEY)
+    config = dict(message.content.config_records.get(key, {}))
+    content[key] = ConfigRecord(config | {REQUEST_KEY: request.pack()})
+    message.content = content
+    message.metadata.ttl = request.deadline - message.metadata.created_at
+
+
+def read_learning_rate(message: Message, key: str) -> float:
+    """Return the learning rate in a message's config, or 1 if there is none."""
+    for record in message.content.config_records.values():
+        value = record.get(key)
+        if isinstance(value, int | float) and 0.0 <= value < float("inf"):
+            return float(value)
+    return 1.0

@@ -1,0 +1,37 @@
+"""The steps of a client's turn."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+import torch
+
+from clients.update_pipeline import add_residual, encode_update
+from fl_lowrank.feedback_state.client import ClientState, commit_or_roll_back
+from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
+from fl_lowrank.model.codec import ModelCodec, layout_of
+from fl_lowrank.wire.array_encoding import ArrayEncoding, EncodingMode
+
+UPLINK = "topk(k=1)"
+
+
+@pytest.mark.parametrize("travel", ["exact", "coded"])
+def test_a_lost_update_leaves_all_errors_as_they_were(travel: EncodingMode) -> None:
+    """Also those of an array that has travelled exactly, and therefore counts none."""
+    errors = {"w": torch.tensor([0.5, 0.0, -3.0]), "b": torch.tensor([1.0, 2.0])}
+    before = ClientState(REQUEST_TEMPLATE.fid, "ef", tensors=errors)
+    request = replace(REQUEST_TEMPLATE, feedback="ef", codec=UPLINK, ticket=(1, 1))
+    update = {name: torch.ones_like(x) for name, x in errors.items()}
+    layout = layout_of(update)
+
+    memory = commit_or_roll_back(before, request, layout)
+    memory, to_send, _ = add_residual(
+        memory, request, update, {"b": ArrayEncoding(travel)}
+    )
+    counted = 0.0 if travel == "exact" else errors["b"]
+    torch.testing.assert_close(to_send["b"], update["b"] + counted)
+    memory, *_ = encode_update(memory, request, to_send, ModelCodec(UPLINK))
+
+    later = commit_or_roll_back(memory, replace(request, ticket=(1, 2)), layout)
+    torch.testing.assert_close(later.tensors, errors)

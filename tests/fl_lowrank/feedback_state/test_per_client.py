@@ -1,0 +1,209 @@
+"""What the server keeps of every client in mode ``per-node``, and taking it out."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from flwr.app import ArrayRecord, Context, Message
+from flwr.serverapp.strategy import FedAvg
+
+from clients import CompressionMod
+from clients.storage import default
+from fl_lowrank.errors import ProtocolError, SettingError
+from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
+from fl_lowrank.feedback_state.vector_files import VectorFiles
+from fl_lowrank.flower.internals import ClientAppCallable
+from fl_lowrank.testing import LoopbackGrid
+from strategies import Compressed
+from tests.strategies.federation import (
+    NUM_NODES,
+    exchange_of,
+    fedavg_by_hand,
+    logged,
+    partition_of,
+    quadratic_app,
+    train,
+)
+
+UPLINK = "*: topk(fraction=0.3)"
+
+
+def per_node(folder: Path, feedback: str = "ef21", **settings: object) -> Compressed:
+    uplink = UPLINK if feedback != "diana" else "*: randk(fraction=0.3)"
+    return Compressed(
+        FedAvg(), uplink, feedback, memory="per-node", memory_dir=folder, **settings
+    )
+
+
+def read(strategy: Compressed, client: str) -> torch.Tensor:
+    memories = exchange_of(strategy).memories
+    assert isinstance(memories, PerClientFeedbackState)
+    return memories.files.read(client, memories.clients[client].applied)["w"]
+
+
+def total_of(strategy: Compressed) -> torch.Tensor:
+    return sum(
+        (
+            read(strategy, client).double()
+            for client in exchange_of(strategy).memories.clients
+        ),
+        torch.zeros(()),
+    )
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("feedback", ["ef21", "diana", "ef21sgdm(momentum=0.5)"])
+def test_files_equal_the_clients_memories_bit_for_bit(
+    feedback: str, tmp_path: Path
+) -> None:
+    grid = LoopbackGrid(quadratic_app(), NUM_NODES)
+    strategy = per_node(tmp_path, feedback)
+    train(strategy, grid=grid, num_rounds=6)
+    for partition, node in enumerate(grid.node_ids):
+        memory = default.load_from_context(grid.contexts[node])
+        assert memory is not None
+        found = read(strategy, f"partition-{partition}")
+        assert torch.equal(found, memory.tensors["w"])
+        assert bool(found.any())
+    assert len(list(tmp_path.rglob("*-*"))) == NUM_NODES  # older ones are removed
+    drift = (exchange_of(strategy).memories.total["w"] - total_of(strategy)).norm()
+    assert drift <= 1e-14 * total_of(strategy).norm()
+
+
+def test_evicting_subtracts_one_client_exactly(tmp_path: Path) -> None:
+    strategy = per_node(tmp_path)
+
+    def evaluate(server_round: int, arrays: ArrayRecord) -> None:
+        if server_round == 3:
+            strategy.evict("partition-2")
+            found.append(exchange_of(strategy).memories.total["w"].clone())
+            wanted.append(total_of(strategy))
+
+    found: list[torch.Tensor] = []
+    wanted: list[torch.Tensor] = []
+    with logged() as lines:
+        train(strategy, num_rounds=5, evaluate_fn=evaluate)
+    assert any("removed partition-2 from the feedback state" in line for line in lines)
+    assert (found[0] - wanted[0]).norm() <= 1e-14 * wanted[0].norm()
+    memories = exchange_of(strategy).memories
+    assert memories.num_resets == 0
+    assert set(memories.clients) == {f"partition-{i}" for i in range(NUM_NODES)}
+    # It has started from zero, and the two ends are one again.
+    drift = (memories.total["w"] - total_of(strategy)).norm()
+    assert drift <= 1e-14 * total_of(strategy).norm()
+
+
+def test_evicting_from_a_sum_begins_a_new_epoch() -> None:
+    strategy = Compressed(FedAvg(), UPLINK, "ef21")
+    epochs = []
+
+    def evaluate(server_round: int, arrays: ArrayRecord) -> None:
+        epochs.append(exchange_of(strategy).memories.epoch)
+        if server_round == 2:
+            strategy.evict("partition-0")
+            with pytest.raises(SettingError, match="never seen; its clients are part"):
+                strategy.evict("unknown")
+
+    train(strategy, num_rounds=4, evaluate_fn=evaluate)
+    assert epochs[1] == epochs[2] != epochs[3] == epochs[4]
+    assert exchange_of(strategy).memories.num_resets == 1
+
+
+@pytest.mark.parametrize("last", [1, 2])
+def test_with_error_feedback_an_evicted_client_starts_from_zero(last: int) -> None:
+    """Also after its first turn: what was applied must not be sent a second time."""
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), "identity()")
+
+    def evaluate(server_round: int, arrays: ArrayRecord) -> None:
+        if server_round == last:
+            strategy.evict("partition-2")
+
+    found = train(strategy, num_rounds=4, evaluate_fn=evaluate).arrays["w"].numpy()
+    expected = fedavg_by_hand(4, range(NUM_NODES))
+    np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-6)
+
+
+def silent(*partitions: int, after: int) -> object:
+    """Some nodes fail from a round on."""
+
+    def mod(
+        message: Message, context: Context, call_next: ClientAppCallable
+    ) -> Message:
+        config = message.content.config_records.get("config", {})
+        late = int(config.get("server-round", 0)) > after
+        if late and partition_of(context) in partitions:
+            raise RuntimeError("gone")
+        return call_next(message, context)
+
+    return mod
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("memory", ["sum", "per-node"])
+def test_inactive_clients_are_evicted(memory: str) -> None:
+    app = quadratic_app([CompressionMod(), silent(3, after=2)])
+    strategy = Compressed(FedAvg(), UPLINK, "ef21", memory=memory, evict_after=2)
+    members = []
+
+    def evaluate(server_round: int, arrays: ArrayRecord) -> None:
+        members.append("partition-3" in exchange_of(strategy).memories.clients)
+
+    train(strategy, app, num_rounds=7, evaluate_fn=evaluate)
+    assert members == [False, True, True, True, True, False, False, False]
+    assert exchange_of(strategy).memories.num_resets == (memory == "sum")
+    assert len(exchange_of(strategy).memories.clients) == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("damage", ["cut", "gone"])
+def test_damaged_files_begin_a_new_epoch(damage: str, tmp_path: Path) -> None:
+    strategy = per_node(tmp_path)
+
+    def evaluate(server_round: int, arrays: ArrayRecord) -> None:
+        if server_round == 2:
+            for path in tmp_path.rglob("*-*"):
+                if damage == "cut":
+                    path.write_bytes(path.read_bytes()[:-7])
+                else:
+                    path.unlink()
+
+    with logged() as lines:
+        train(strategy, num_rounds=6, evaluate_fn=evaluate)
+    assert sum("copy of the state of partition" in line for line in lines) == 4
+    assert exchange_of(strategy).memories.num_resets == 1
+    drift = (exchange_of(strategy).memories.total["w"] - total_of(strategy)).norm()
+    assert drift <= 1e-14 * total_of(strategy).norm()
+
+
+def test_any_client_key_is_a_file_name(tmp_path: Path) -> None:
+    files = VectorFiles(tmp_path, b"f" * 16)
+    keys = ["../../etc/passwd", "a/b", "ä" * 120, "", "partition-1", "partition-10"]
+    for turn, key in enumerate(keys):
+        files.write(key, turn, {"w": torch.full((2,), float(turn))})
+    assert len(list(files.folder.iterdir())) == len(keys)
+    for turn, key in enumerate(keys):
+        assert files.read(key, turn)["w"].tolist() == [turn, turn]
+        assert not files.has(key, turn + 1)
+    files.keep_only({"a/b": 1})
+    assert files.has("a/b", 1)
+    with pytest.raises(ProtocolError, match="state of partition-1 is lost"):
+        files.read("partition-1", 4)
+    assert np.all([p.parent == files.folder for p in tmp_path.rglob("*-*")])
+
+
+def test_invalid_memory_settings_are_rejected(tmp_path: Path) -> None:
+    with pytest.raises(SettingError, match="'sum' or 'per-node', found 'disk'"):
+        Compressed(FedAvg(), UPLINK, "ef21", memory="disk")
+    with pytest.raises(SettingError, match='requires memory="per-node"'):
+        Compressed(FedAvg(), UPLINK, "ef21", memory_dir=tmp_path)
+
+
+def test_error_feedback_needs_no_files(tmp_path: Path) -> None:
+    strategy = Compressed(
+        FedAvg(), UPLINK, "ef", memory="per-node", memory_dir=tmp_path
+    )
+    train(strategy)
+    assert not list(tmp_path.iterdir())

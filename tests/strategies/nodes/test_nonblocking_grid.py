@@ -1,0 +1,191 @@
+"""One slow line holds no other reply, over Flower's own grid for deployments."""
+
+from __future__ import annotations
+
+from collections import Counter
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+from flwr.app import ArrayRecord, Message, RecordDict
+from flwr.proto.message_pb2 import PullObjectResponse
+from flwr.supercore.inflatable.inflatable_object import (
+    get_all_nested_objects,
+    get_object_tree,
+)
+
+from fl_lowrank.flower.internals import (
+    HTTP_GRID_MODULE,
+    ErrorCode,
+    Run,
+    message_to_proto,
+)
+from fl_lowrank.testing.transport import become_server, set_metadata
+from strategies.nodes import nonblocking_grid as module
+from strategies.nodes.nonblocking_grid import with_nonblocking_pull
+from tests.missing_names import expect_one_warning, renamed_in_source
+from tests.strategies.federation import logged
+
+# Older releases of Flower have another grid for deployments, which is left as it is.
+HttpGrid = pytest.importorskip(HTTP_GRID_MODULE).HttpGrid
+runtime = pytest.importorskip("flwr.proto.runtime_pb2")
+
+
+class SuperLink:
+    """Answers the requests of Flower's grid, with replies that are still arriving."""
+
+    def __init__(self) -> None:
+        self.replies: dict[str, Message] = {}  # which have begun to arrive
+        self.parts: dict[str, bytes] = {}
+        self.to_come: set[str] = set()
+        self.lost: set[str] = set()
+        self.pulled: Counter[str] = Counter()
+        self.confirmed: list[str] = []
+        self._told: set[str] = set()
+
+    def begin(self, request: str, value: float, *, whole: bool = True) -> list[str]:
+        """Let a reply arrive, or its first part; give the ids of the others."""
+        content = RecordDict({"arrays": ArrayRecord([np.full(9, value)])})
+        reply = Message(content, 1, "train")
+        set_metadata(reply, reply_to_message_id=request)
+        set_metadata(reply, message_id=reply.object_id)
+        parts = {i: part.deflate() for i, part in get_all_nested_objects(reply).items()}
+        self.parts |= parts
+        self.replies[request] = reply
+        _, *others = parts
+        self.to_come |= set() if whole else set(others)
+        return others
+
+    def PullMessages(self, request: Any) -> Any:
+        newer = hasattr(request, "reply_to_message_ids")  # from 1.43 on
+        ids = {*(request.reply_to_message_ids.vals if newer else request.message_ids)}
+        assert not ids & self._told, "Flower has forgotten these, and would say so"
+        found = [self.replies.pop(i) for i in sorted(ids & self.replies.keys())]
+        self._told |= {reply.metadata.reply_to_message_id for reply in found}
+        return runtime.PullAppMessagesResponse(
+            messages_list=[message_to_proto(reply) for reply in found],
+            message_object_trees=[get_object_tree(reply) for reply in found],
+        )
+
+    def PullObject(self, request: Any) -> PullObjectResponse:
+        part = request.object_id
+        if part in self.lost:
+            return PullObjectResponse(object_found=False)
+        if part in self.to_come:
+            return PullObjectResponse(object_found=True, object_available=False)
+        self.pulled[part] += 1
+        return PullObjectResponse(
+            object_found=True, object_available=True, object_content=self.parts[part]
+        )
+
+    def ConfirmMessageReceived(self, request: Any) -> None:
+        self.confirmed.append(request.message_object_id)
+
+
+@pytest.fixture
+def link(monkeypatch: pytest.MonkeyPatch) -> SuperLink:
+    monkeypatch.setattr(module, "_SMALL_REPLY_SECONDS", 0.0)
+    become_server(1)
+    return SuperLink()
+
+
+def over(link: SuperLink) -> Any:
+    grid = HttpGrid(token="a token")
+    grid._client = link
+    grid.set_run(Run.create_empty(1))
+    return with_nonblocking_pull(grid)
+
+
+def values(replies: list[Message]) -> list[float]:
+    return sorted(r.content["arrays"].to_numpy_ndarrays()[0][0] for r in replies)
+
+
+def test_a_slow_upload_does_not_delay_other_replies(link: SuperLink) -> None:
+    grid, ids = over(link), ["slow", "fast", "later"]
+    link.begin("slow", 1.0, whole=False)
+    link.begin("fast", 2.0)
+    assert values(grid.pull_messages(ids)) == [2.0]
+    link.begin("later", 3.0)
+    assert values(grid.pull_messages(["slow", "later"])) == [3.0]
+    assert grid.pull_messages(["slow"]) == []
+    link.to_come.clear()
+    assert grid.pull_messages([]) == []  # of another loop
+    assert values(grid.pull_messages(["slow"])) == [1.0]
+    assert len(link.confirmed) == 3
+    assert {*link.pulled.values()} == {1}  # no part travels twice
+
+
+def test_a_small_reply_is_returned_by_the_same_poll(
+    link: SuperLink, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "_SMALL_REPLY_SECONDS", 60.0)
+    monkeypatch.setattr(module.time, "sleep", lambda seconds: link.to_come.clear())
+    link.begin("small", 1.0, whole=False)
+    assert values(over(link).pull_messages(["small"])) == [1.0]
+
+
+def test_what_has_broken_off_is_an_error(link: SuperLink) -> None:
+    grid = over(link)
+    others = link.begin("dead", 1.0, whole=False)
+    assert grid.pull_messages(["dead"]) == []
+    link.lost |= {*others}  # some minutes later
+    with logged() as lines:
+        (error,) = grid.pull_messages(["dead"])
+    assert not lines
+    assert not grid._arriving
+    assert error.error.code == ErrorCode.MESSAGE_UNAVAILABLE
+    assert error.metadata.reply_to_message_id == "dead"
+
+
+def test_errors_reach_the_loop(link: SuperLink) -> None:
+    grid = over(link)
+    link.begin("reply", 1.0)
+    link.parts.clear()
+    with pytest.raises(KeyError):
+        grid.pull_messages(["reply"])
+
+
+def test_nothing_is_kept_of_a_reply_that_is_given_up(link: SuperLink) -> None:
+    grid = over(link)
+    link.begin("slow", 1.0, whole=False)
+    grid.pull_messages(["slow"])
+    grid.give_up(["slow", "another"])
+    assert not grid._arriving
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("_client", "_runtime_client", "PullMessages", "PullObject"),
+        *("messages_list", "message_object_trees"),
+    ],
+)
+def test_no_reply_is_discarded_if_flower_renames(name: str, link: SuperLink) -> None:
+    """Flower confirms each reply that it downloads, so the reply must be returned."""
+    new = f"{name}_renamed"
+
+    def pull_messages(request: Any) -> Any:
+        response = link.PullMessages(request)
+        fields = {"messages_list", "message_object_trees"}
+        if name not in fields:
+            return response
+        values = {new if f == name else f: getattr(response, f) for f in fields}
+        return SimpleNamespace(**values)
+
+    calls = {
+        "PullMessages": pull_messages,
+        "PullObject": link.PullObject,
+        "ConfirmMessageReceived": link.ConfirmMessageReceived,
+    }
+    client = SimpleNamespace(**{new if k == name else k: f for k, f in calls.items()})
+    flower = renamed_in_source(HTTP_GRID_MODULE, name, new).HttpGrid(token="a token")
+    setattr(flower, new if name == "_client" else "_client", client)
+    flower.set_run(Run.create_empty(1))
+    grid = with_nonblocking_pull(flower)
+    assert grid is not flower
+    with expect_one_warning(name):
+        for value in (1.0, 2.0):
+            link.begin(f"request {value}", value)
+            assert values(grid.pull_messages([f"request {value}"])) == [value]
+    assert len(link.confirmed) == 2

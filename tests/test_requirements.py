@@ -117,5 +117,7 @@ def test_flower_reads_the_app_before_it_installs_packages(
 
 def test_a_missing_package_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "matplotlib", None)
-    with pytest.raises(ImportError, match=r"needs matplotlib: pip .*\[simulations\]"):
+    with pytest.raises(
+        ImportError, match=r"needs matplotlib: run pip .*\[simulations\]"
+    ):
         simulations.require_packages()

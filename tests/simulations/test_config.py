@@ -59,7 +59,6 @@ def test_a_whole_number_will_do_for_a_real_one() -> None:
         ("precision", "bf16", "bfloat16"),
         ("strategy", "FedAvg", "fedavg"),
         ("memory", "per_node", "per-node"),
-        ("checkpoint", "~/a.ckpt", str(Path.home() / "a.ckpt")),
         ("uplink", " “TopK(1%)” # few", "topk(fraction=0.01)"),
         ("uplink", "None", "none"),
         ("downlink", "", "identity()"),
@@ -71,6 +70,11 @@ def test_values_as_people_type_them(key: str, typed: object, value: object) -> N
     found = config.to_run_config()[key.lower().replace("_", "-")]
     assert found == value
     assert type(found) is type(value)
+
+
+def test_checkpoint_path_expands_the_home_folder() -> None:
+    config = Settings.from_run_config(default_run_config() | {"checkpoint": "~/a.ckpt"})
+    assert config.to_run_config()["checkpoint"] == str(Path.home() / "a.ckpt")
 
 
 @pytest.mark.parametrize(

@@ -83,14 +83,17 @@ def test_clients_are_sent_the_one_form() -> None:
         ({"downlink": ""}, "downlink", None),
         ({"downlink": "Identity"}, "downlink", None),
         ({"checkpoint": ""}, "checkpoint", None),
-        ({"checkpoint": "~/a b.ckpt"}, "checkpoint", Path.home() / "a b.ckpt"),
-        ({"checkpoint": Path("~/a.ckpt")}, "checkpoint", Path.home() / "a.ckpt"),
     ],
 )
 def test_arguments_as_texts(given: dict[str, Any], attribute: str, value: Any) -> None:
     found = getattr(Compressed(FedAvg(), **given), attribute)
     assert found == value
     assert type(found) is type(value)
+
+
+@pytest.mark.parametrize("path", ["~/a b.ckpt", Path("~/a b.ckpt")])
+def test_checkpoint_path_expands_the_home_folder(path: str | Path) -> None:
+    assert Compressed(FedAvg(), checkpoint=path).checkpoint == Path.home() / "a b.ckpt"
 
 
 def test_a_grid_reads_texts_as_a_strategy_does() -> None:

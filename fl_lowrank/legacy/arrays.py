@@ -142,6 +142,18 @@ def resolve_indices(
     return tuple(resolved)
 
 
+def index_patterns(indices: Iterable[str]) -> list[str]:
+    """Return patterns that match just these indices, up to ten for each pattern.
+
+    A request holds a limited number of patterns.
+
+    >>> index_patterns(["8", "9", "10", "11", "13"])
+    ['[89]', '1[013]']
+    """
+    by_tens = groupby(sorted(indices, key=int), lambda index: index[:-1])
+    return [f"{tens}[{''.join(i[-1] for i in group)}]" for tens, group in by_tens]
+
+
 def _shapes(model: ArrayRecord) -> tuple[tuple[int, ...], ...]:
     return tuple(tuple(array.shape) for array in model.values())
 

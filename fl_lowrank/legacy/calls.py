@@ -27,12 +27,14 @@ from flwr.server.client_manager import ClientManager
 from flwr.server.client_proxy import ClientProxy
 
 from ..default_device import cpu_by_default
+from ..downlink.server import Downlink
 from ..errors import ProtocolError
 from ..flower.arrays import wrap_bytes_in_record
 from ..flower.internals import NUMPY, ErrorCode, log, make_message
+from ..model.exact_arrays import explicitly_matched
 from ..wire.requests import REQUEST_KEY, STYPE
 from . import wire
-from .arrays import ModelNamer, resolve_indices, to_record, to_tensors
+from .arrays import ModelNamer, index_patterns, resolve_indices, to_record, to_tensors
 from .register import node_id_of, register_clients
 
 if TYPE_CHECKING:
@@ -41,6 +43,11 @@ if TYPE_CHECKING:
 
 _NOT_NUMERIC = (
     "%s: the parameters are not numeric NumPy arrays, so they are sent uncompressed"
+)
+_APPENDED = (
+    "%s: the server sends more arrays than the %s of the initial model. The additional "
+    "arrays may be control variates, so they are sent losslessly; to compress one, "
+    "name its index in a rule of uplink="
 )
 _UNKNOWN = "Compressed: discarded a late result whose request is no longer known"
 
@@ -143,6 +150,8 @@ class Calls:
         uplink = run.settings.uplink
         is_lossy = uplink is not None and not uplink.is_lossless
         self.namer = ModelNamer(keeps_dtypes=is_lossy)
+        self._num_model_arrays = 0  # in the initial model; 0 while that is unknown
+        self._appended: set[str] = set()
         self._open: list[Call] = []
         self._ids, self._round, self._lock = count(1), 0, RLock()
 
@@ -155,6 +164,11 @@ class Calls:
             self.run.exchange.advice.warn_once(_NOT_NUMERIC)
             return ArrayRecord()
         return self.namer.name(record)
+
+    def note_global_model(self, parameters: Any) -> None:
+        """Count the arrays of the first global model, to recognize appended ones."""
+        if not self._num_model_arrays and isinstance(parameters, Parameters):
+            self._num_model_arrays = len(parameters.tensors)
 
     def begin(self, model: ArrayRecord) -> None:
         """Begin the run with its initial model, whose indices the settings refer to."""
@@ -248,6 +262,8 @@ class Calls:
         messages = [call.message for call in calls]
         if not run.has_begun:
             self.begin(messages[0].content.array_records["arrays"])
+        for message in messages:
+            self._keep_appended_exact(message.content.array_records["arrays"])
         connected = [] if clients is None else list(clients.all().values())
         if exchange.uplink is not None:
             register_clients(run, (call.proxy for call in calls), connected)
@@ -264,6 +280,28 @@ class Calls:
             )
             run.compress(wrapped, purpose, self._round, model, num_nodes)
         exchange.attach_requests(plain, purpose, self._round, compresses=False)
+
+    def _keep_appended_exact(self, arrays: ArrayRecord) -> None:
+        """Add the arrays that follow the global model's to ``exact``.
+
+        SCAFFOLD appends its control variate, and clients return a delta in its place.
+        Such a delta cannot be told from a new value. If it is compressed as one, the
+        server's control variate drifts away from the mean of the clients' variates.
+        """
+        exchange, count = self.run.exchange, self._num_model_arrays
+        if (uplink := exchange.uplink) is None or not 0 < count < len(arrays):
+            return
+        # Other names are those of BatchNorm statistics, which are lossless already.
+        names = {name for name in list(arrays)[count:] if name.isdigit()}
+        names -= self._appended
+        self._appended |= names
+        ruled = explicitly_matched(uplink.codecs[0].patterns, names)
+        if added := index_patterns(names - ruled):
+            exchange.uplink = replace(uplink, exact=(*uplink.exact, *added))
+            if isinstance(exchange.downlink, Downlink):
+                exchange.downlink.exact = exchange.uplink.exact
+            if not uplink.is_lossless:
+                exchange.advice.warn_once(_APPENDED, count)
 
     def _instruction(self, call: Call, ins: Any, packed: dict[int, list[bytes]]) -> Any:
         """Return a copy of ``ins`` that carries the call's request, if it has one."""

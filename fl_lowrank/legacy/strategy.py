@@ -83,6 +83,8 @@ class LegacyStrategy(Strategy):
 
     def evaluate(self, *args: Any, **kwargs: Any) -> Any:
         """Let the inner strategy evaluate the global model on the server."""
+        if self._calls is not None:  # the initial model may have come from a client
+            self._calls.note_global_model(_argument(args, kwargs, 1, "parameters"))
         if self._is_done("evaluate", _argument(args, kwargs, 0, "server_round") or 0):
             return None
         return self.inner.evaluate(*args, **kwargs)
@@ -100,6 +102,7 @@ class LegacyStrategy(Strategy):
         """Create the state of a run, and restore the checkpoint if there is one."""
         self._current_run = run = self._new_run()
         self._calls = calls = Calls(run)
+        calls.note_global_model(initial)
         model, saved = calls.read_model(initial), run.progress.arrays
         self._resumed_round = run.progress.round
         # A new run begins with its first instruction, which may hold further arrays.

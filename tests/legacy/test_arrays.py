@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 from flwr.client import NumPyClient
-from flwr.common import ndarrays_to_parameters
+from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.server.strategy import FedAdam, FedAvg
 from torch import nn
 
@@ -117,21 +117,71 @@ def test_exact_takes_indices(exact):
     assert not np.allclose(model[2], expected[2], atol=1e-3)
 
 
-def test_exact_can_select_control_variates_that_the_strategy_appends():
-    variate = np.random.default_rng(0).normal(size=(40, 40)).astype(np.float32)
+def measure_variate_error(uplink=COARSE, first_round=1, changes=None, **settings):
+    """Return the largest error of a control variate or its delta, in either direction.
+
+    The server appends the variate from ``first_round`` on, and adds the clients' delta.
+    """
+    variate, *deltas = np.random.default_rng(0).normal(size=(5, 40, 40)).astype("f")
+    errors = []
 
     class Appending(FedAvg):
         def configure_fit(self, server_round, parameters, client_manager):
-            extended = ndarrays_to_parameters([*initial_model(), 2 * variate])
+            if server_round >= first_round:
+                arrays = [*parameters_to_ndarrays(parameters), variate]
+                parameters = ndarrays_to_parameters(arrays)
+            return super().configure_fit(server_round, parameters, client_manager)
+
+        def aggregate_fit(self, server_round, results, failures):
+            assert not failures
+            mean, _ = super().aggregate_fit(server_round, results, failures)
+            arrays, expected = parameters_to_ndarrays(mean), deltas.pop()
+            for delta in arrays[3:]:
+                errors.append(np.abs(delta - expected).max())
+                variate[:] += delta
+            return ndarrays_to_parameters(arrays[:3]), {}
+
+    class Returning(Quadratic):
+        def fit(self, parameters, config):
+            trained, count, _ = super().fit(parameters[:3], config)
+            for received in parameters[3:]:
+                errors.append(np.abs(received - variate).max())
+                trained.append(deltas[-1])
+            return trained, count, {}
+
+    strategy = Compressed(Appending(**options(**changes or {})), uplink, **settings)
+    train(strategy, wrapped(Returning), 4)
+    assert len(errors) == 4 * (5 - first_round)
+    return max(errors)
+
+
+@pytest.mark.parametrize("first_round", [1, 3])
+@pytest.mark.parametrize("changes", [{}, {"initial_parameters": None}])
+def test_appended_control_variates_are_lossless(first_round, changes):
+    assert measure_variate_error(COARSE, first_round, changes) < 1e-5
+
+
+def test_a_rule_compresses_an_appended_array_unless_exact_lists_it():
+    rules = f"3: {COARSE}; *: {COARSE}"
+    assert measure_variate_error(rules) > 0.1
+    assert measure_variate_error(rules, exact=[3]) < 1e-5
+
+
+def test_hundreds_of_appended_arrays_fit_into_a_request():
+    variates = list(np.random.default_rng(0).normal(size=(300, 2, 3)).astype("f"))
+
+    class Appending(FedAvg):
+        def configure_fit(self, server_round, parameters, client_manager):
+            extended = ndarrays_to_parameters([*initial_model(), *variates])
             return super().configure_fit(server_round, extended, client_manager)
 
     class Returning(Quadratic):
         def fit(self, parameters, config):
-            return [*super().fit(parameters[:3], config)[0], variate], 1, {}
+            return [*super().fit(parameters[:3], config)[0], *variates[::-1]], 1, {}
 
-    inner = Appending(**options(fraction_evaluate=0.0))
-    model, _ = train(Compressed(inner, COARSE, exact=[3]), wrapped(Returning), 1)
-    np.testing.assert_allclose(model[3], variate, atol=1e-6)
+    inner = Appending(**options(1, fraction_evaluate=0.0))
+    model, _ = train(Compressed(inner, COARSE), wrapped(Returning, 1), 1)
+    np.testing.assert_array_equal(model[3:], variates[::-1])
 
 
 def test_personal_takes_indices():

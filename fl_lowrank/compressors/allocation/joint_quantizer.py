@@ -181,6 +181,9 @@ class JointQuantizer:
         near = RESIDUAL_THRESHOLD if room is None else _MIN_RESIDUAL_THRESHOLD
         places, entries = self._select_entries(sent, scale, step, near)
         if not any(x.source.sends_residual for x in sent):
+            # Nearly all entries may be selected. Their scale is fitted in float64, and
+            # converting here avoids keeping them and their levels in both precisions.
+            entries = entries.to(torch.float64)
             return self._build_payload(units, step, sent, levels, places, entries)
         first = self._build_payload(units, step, sent, levels, places[:0], self._empty)
         residual_payload = partial(
@@ -214,17 +217,22 @@ class JointQuantizer:
             end = piece.end
         count = factors["levels"].tensor.numel()
         inner = Payload(_FACTORS, (count,), self._empty.dtype, factors)
-        levels = entries.round()
-        # The scale is a mean of x_i / k_i, so it exceeds the peak only by rounding.
-        scale = min(_least_squares_gain(entries, levels) * step * self._unit, self.peak)
+        quantized = self._quantize_entries(entries, step)
         fields = {
             "matrices": Field(Coding.VARINTS, torch.tensor(numbers, dtype=torch.int64)),
             "units": Field(Coding.VARINTS, torch.tensor(units, dtype=torch.int64)),
             "factors": Field(Coding.NESTED, inner),
-            "indices": Field(Coding.INDICES, places),
-            **_level_fields(levels, scale),
+            "indices": Field(Coding.INDICES, places.to(torch.int64)),
+            **quantized,
         }
         return Payload(JOINT, self._shape, self._dtype, fields)
+
+    def _quantize_entries(self, entries: Tensor, step: float) -> dict[str, Field]:
+        """Round entries in units of the step; return the fields of the levels."""
+        levels = entries.round()
+        # The scale is a mean of x_i / k_i, so it exceeds the peak only by rounding.
+        scale = min(_least_squares_gain(entries, levels) * step * self._unit, self.peak)
+        return _level_fields(levels, scale)
 
     def _select_entries(
         self,
@@ -238,12 +246,13 @@ class JointQuantizer:
         Returns their indices, and their values in units of the step. Residual entries
         are selected if their magnitude is at least ``residual_threshold`` steps.
         """
-        all_places, all_found = [self._empty.to(torch.int64)], [self._empty]
+        narrow = narrowest_int_dtype(self._count)  # int64 indices would be larger
+        all_places, all_found = [self._empty.to(narrow)], [self._empty]
         for begin, piece, near in self._sparse_segments(
             sent, scale, residual_threshold
         ):
             places, found = select_by_magnitude(piece, piece.new_tensor(near * step))
-            all_places.append(places + begin)
+            all_places.append((places + begin).to(narrow))
             all_found.append(found)
         return torch.cat(all_places), torch.cat(all_found).div_(step)
 

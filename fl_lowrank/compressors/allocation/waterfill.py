@@ -431,6 +431,7 @@ def _encode_to_error(
             coarse = step
         else:
             fine, best = step, (step, payload)
+        del payload  # with its indices, it may be twice as large as the tensors
         # The error jumps when a matrix switches from entrywise to low-rank coding.
         if _ERROR_ACCEPTED * nmse <= error <= nmse or (
             best and coarse < _SIMILAR_RATIO * fine

@@ -375,3 +375,12 @@ def test_the_bits_do_not_depend_on_the_number_of_threads() -> None:
     finally:
         torch.set_num_threads(1)
     assert torch.equal(*decoded)
+
+
+@pytest.mark.parametrize("count", [127, 128, 129, 32_767, 32_768, 32_769])
+def test_indices_are_exact_at_the_limits_of_narrow_dtypes(count: int) -> None:
+    x = torch.ones(count)
+    payload = JointQuantizer([x]).payload(1.0)
+    assert payload.tensor("indices").dtype == torch.int64
+    assert payload.tensor("indices").tolist() == list(range(count))
+    assert torch.equal(fll.decode(payload), x)

@@ -184,5 +184,8 @@ FASHION_LINES = Experiment(
         "mbit-up": 5.0,
         "mbit-down": 20.0,
     },
-    settings={"plain Flower": {"uplink": "none"}, "with fl-lowrank": {}},
+    settings={
+        "plain Flower": {"uplink": "none"},
+        "with fl-lowrank": {"downlink": "waterfill(ratio=0.01, nmse=0.5)"},
+    },
 )

@@ -441,7 +441,7 @@ class ClientRegistry:
             if node not in self._keys
             and node not in self._claims
             and now - self._asked_at.get(node, -math.inf)
-            > RETRY_SECONDS * 2.0 ** (self._tries[node] - 1)
+            >= RETRY_SECONDS * 2.0 ** (self._tries[node] - 1)
         ]
 
     def _infer_registrations(self, simulated: Sequence[int]) -> bool:

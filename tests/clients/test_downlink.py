@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import sys
 import tracemalloc
 from pathlib import Path
 
@@ -224,7 +225,7 @@ def test_references_and_memories_are_files_of_their_own(tmp_path: Path) -> None:
     model = f"{FID.hex()}-model-{CHAIN.reference:016x}.full"
     assert full == {f"{FID.hex()}.full", f"{FID.hex()}-reference.full", model}
     path = home.path(client.context, FID, "reference")
-    assert path.stat().st_mode & 0o777 == 0o600
+    assert sys.platform == "win32" or path.stat().st_mode & 0o777 == 0o600
     kept = path.stat().st_mtime_ns
     client.send(Broadcast(CHAIN.reference, 256, rest=STEP, exact=NO_EXACT).pack())
     assert path.stat().st_mtime_ns == kept  # nothing is written where nothing moves

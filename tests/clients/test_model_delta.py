@@ -1,4 +1,4 @@
-"""How the arrays of a reply travel: cases for the rows of the table in docs/apps.md."""
+"""How the arrays of a reply are encoded: the table in docs/lossless-arrays.md."""
 
 from __future__ import annotations
 

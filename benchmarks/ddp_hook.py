@@ -185,10 +185,10 @@ def show(found: Mapping[str, Sequence[Training]], console: Console) -> None:
     table.add_column("Gradient compression")
     for column in ("Accuracy", "Bytes per step", "Ratio", "CPU ms per step"):
         table.add_column(column, justify="right")
-    most = max(t.step_bytes for trainings in found.values() for t in trainings)
-    for method, trainings in found.items():
+    most = max(t.step_bytes for runs in found.values() for t in runs)
+    for method, runs in found.items():
         accuracy, step_bytes, step_ms = (
-            statistics.mean(getattr(t, name) for t in trainings)
+            statistics.mean(getattr(t, name) for t in runs)
             for name in ("accuracy", "step_bytes", "step_ms")
         )
         table.add_row(

@@ -87,7 +87,7 @@ class ImportanceUpdater:
 
         Parameters
         ----------
-        trained : Trained
+        trained : TrainingResult
             The model before and after training.
         state : dict
             State of the compressors.

@@ -297,7 +297,7 @@ def encode_exact_and_manifest(
 
     Parameters
     ----------
-    trained : Trained
+    trained : TrainingResult
         The trained arrays and their encodings.
     model : Model
         Arrays and records as the app has returned them.

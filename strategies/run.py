@@ -47,7 +47,7 @@ class Run:
 
     Attributes
     ----------
-    exchange : Exchange
+    exchange : RunState
         The protocol state: error feedback, downlink, registry and ledger.
     progress : TrainingProgress
         The global model, the round number and the metrics.

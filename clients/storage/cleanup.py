@@ -41,12 +41,12 @@ def remove_old(path: Path) -> None:
     clients, if they were not written for 30 days. There is no limit on the number of
     runs.
     """
-    trainings: dict[str, list[Path]] = {}
+    runs: dict[str, list[Path]] = {}
     for file in _files(path.parent):
         if file.suffix in (MEMORY, STATE, BEFORE):
-            trainings.setdefault(_run_id_of(file), []).append(file)
-    trainings.pop(_run_id_of(path), None)
-    for paths in trainings.values():
+            runs.setdefault(_run_id_of(file), []).append(file)
+    runs.pop(_run_id_of(path), None)
+    for paths in runs.values():
         if min(map(age, paths)) > MAX_AGE_SECONDS:
             for old in paths:
                 old.unlink(missing_ok=True)

@@ -1,7 +1,7 @@
 """Client state in a simulation on several machines.
 
 Ray sends each message to any free worker, so a client's state must be reachable from
-all machines. Flower's Context travels with the message. A folder must be shared, which
+all machines. Flower's Context is sent with the message. A folder must be shared, which
 a marker file verifies.
 """
 

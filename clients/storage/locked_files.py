@@ -99,7 +99,7 @@ def locked(
         yield
     finally:
         # POSIX must delete the file before unlocking it, or a new holder would lose its
-        # file. Windows can delete it only afterwards, and only if nobody has it open.
+        # file. Windows can delete it only afterwards, and only if it is not open.
         is_left = remove and not _try_unlink(path)
         release(fd)
         if is_left:

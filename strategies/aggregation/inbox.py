@@ -68,7 +68,7 @@ class Inbox:
 
     Attributes
     ----------
-    exchange : Exchange
+    exchange : RunState
         The run's open requests and error-feedback state.
     rejected : list of Message
         Errors that replace the rejected replies. Custom loops receive them like any

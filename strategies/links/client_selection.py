@@ -25,7 +25,7 @@ class ClientSelectionGrid(ForwardingGrid):
     ----------
     grid : Grid
         Connection to the nodes.
-    exchange : Exchange
+    exchange : RunState
         Server state of the run.
     round_ : int
         Number of the round.

@@ -67,7 +67,7 @@ def encode_dithered(
 
     Parameters
     ----------
-    x : Scaled
+    x : PeakNormalized
         The normalized tensor.
     like : Tensor
         A tensor with the payload's shape and dtype.

@@ -134,7 +134,7 @@ def to_levels(
 
     Parameters
     ----------
-    x : Scaled
+    x : PeakNormalized
         The vector. Its magnitudes must be below 2^31 steps.
     step : float
         Positive, unless x is zero.

@@ -11,6 +11,8 @@ from pathlib import Path
 
 from .system import retry_while_in_use, sync_folder
 
+#: Environment variable that names the folder for client state.
+STATE_FOLDER_VARIABLE = "FL_LOWRANK_MEMORY_DIR"
 #: Suffix of files that are being written.
 TEMPORARY = ".tmp"
 _BUFFER_BYTES = 1 << 16

@@ -9,10 +9,11 @@ from typing import Literal, TypeAlias
 from flwr.app import Context
 
 from fl_lowrank.feedback_state.client import ClientState
+from fl_lowrank.files import STATE_FOLDER_VARIABLE
 
 #: Node config key and environment variable that set the folder for client state.
 NODE_KEY = "fl-lowrank-memory-dir"
-VARIABLE = "FL_LOWRANK_MEMORY_DIR"
+VARIABLE = STATE_FOLDER_VARIABLE
 
 #: Parts of a client's state: the error-feedback state of model updates, the reference
 #: model of downlink compression, the error-feedback state of exchanged optimizer

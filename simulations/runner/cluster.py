@@ -6,7 +6,7 @@ import json
 import os
 import socket
 
-from clients.storage.base import VARIABLE as MEMORY_VARIABLE
+from fl_lowrank.files import STATE_FOLDER_VARIABLE
 from fl_lowrank.plugins import MODULES
 
 from ..data.dataset import DATA_VARIABLE
@@ -42,7 +42,7 @@ def cluster_environment(address: str) -> dict[str, str]:
     A cluster's workers inherit the environment of ``ray start``, so the variables that
     clients read are passed in the configuration of Ray's job.
     """
-    names = (DATA_VARIABLE, MEMORY_VARIABLE, MODULES)
+    names = (DATA_VARIABLE, STATE_FOLDER_VARIABLE, MODULES)
     passed = {name: os.environ[name] for name in names if os.environ.get(name)}
     job = {"runtime_env": {"env_vars": passed | SHOW_GPUS}}
     return {"RAY_ADDRESS": address, "RAY_JOB_CONFIG_JSON_ENV_VAR": json.dumps(job)}

@@ -19,7 +19,10 @@ def test_lossless_compression_trains_on_the_same_clients_as_plain_flower() -> No
 
 
 def test_the_defaults_keep_the_accuracy_under_server_momentum() -> None:
-    assert accuracy.main(["--tasks", "fedavgm_digits", "--seeds", "3"]) == 0
+    task, seeds = accuracy.TASKS["fedavgm_digits"], range(100, 103)
+    plain = [accuracy.run_task(task, seed, None) for seed in seeds]
+    gap, _ = accuracy.summarize(plain, [accuracy.run_task(task, s, {}) for s in seeds])
+    assert -gap <= accuracy.MAX_TASK_LOSS
 
 
 def test_a_missed_bar_is_the_exit_code(capsys: pytest.CaptureFixture[str]) -> None:

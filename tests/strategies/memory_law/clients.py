@@ -34,7 +34,7 @@ LOSSY, _ = split_lossy_and_exact(
 )
 SIZE = sum(t.numel for t in LOSSY.values())
 #: Says that the client cannot follow a compressed model.
-MODEL_REFUSED = "the next time"
+MODEL_REFUSED = "next time"
 
 
 class Clients:

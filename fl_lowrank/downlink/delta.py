@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import lru_cache
 
 import torch
 from torch import Tensor
@@ -16,11 +17,14 @@ from ..model.exact_arrays import explicitly_matched
 from ..rng import Rng
 from ..types import State, Tensors, all_finite
 from ..wire.array_encoding import ArrayEncoding
+from ..wire.payloads import TensorLayout, num_bytes
 
 #: Largest normalized squared error (NMSE) of the model that a client receives; ordinary
 #: networks stay below 0.01. A delta that would exceed it is encoded again with more
 #: bytes. This happens, for example, with adapters that are initialized to zero.
 _MAX_MODEL_NMSE = 0.015
+#: Decoded deltas are cached for small models, where decoding takes as long as training.
+_MAX_CACHED_MODEL_BYTES, _NUM_CACHED_DELTAS = 1_000_000, 8
 
 
 def difference(model: Tensors, reference: Tensors, layout: Layout) -> dict[str, Tensor]:
@@ -45,11 +49,22 @@ def apply_delta(reference: Tensors, data: bytes, layout: Layout) -> dict[str, Te
     WireError
         If ``data`` is not exactly one encoded update with this layout.
     """
-    change = ModelCodec.decode(data, layout)
+    if num_bytes(layout) <= _MAX_CACHED_MODEL_BYTES:
+        change = _decode_cached(data, tuple(layout.items()))
+    else:
+        change = ModelCodec.decode(data, layout)
     return {
         name: (reference[name].to(t.dtype) + change[name]).to(reference[name].dtype)
         for name, t in layout.items()
     }
+
+
+@lru_cache(maxsize=_NUM_CACHED_DELTAS)
+def _decode_cached(
+    data: bytes, layout: tuple[tuple[str, TensorLayout], ...]
+) -> Tensors:
+    """Decode a delta once for all simulated clients that share this process."""
+    return ModelCodec.decode(data, dict(layout))
 
 
 @dataclass(frozen=True)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 import torch
 from torch import Tensor
@@ -197,3 +199,18 @@ def test_a_repeated_reference_uses_its_latest_position() -> None:
     assert links == tuple(chain.links[2:])
     got = apply_links(tensors, fingerprint(tensors), chain.links, chain.end, layout)
     assert_same(got, chain.tensors)
+
+
+@pytest.mark.parametrize(("size", "num_decodings"), [(1000, 1), (250_001, 3)])
+def test_clients_in_one_process_decode_a_small_delta_once(
+    size: int, num_decodings: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    change = {"w": torch.rand(size, generator=torch.Generator().manual_seed(74))}
+    data, _ = ModelCodec("identity()").encode(change, {}, stream(0))
+    decode = Mock(wraps=ModelCodec.decode)
+    monkeypatch.setattr(ModelCodec, "decode", decode)
+    for value in (0.0, 1.0, 0.0):
+        found = apply_delta({"w": torch.full((size,), value)}, data, layout_of(change))
+        assert torch.equal(found["w"], change["w"] + value)
+        found["w"].zero_()  # local training must not reach the next client
+    assert decode.call_count == num_decodings

@@ -12,7 +12,11 @@ from flwr.serverapp import Grid
 
 from fl_lowrank.flower.internals import log
 from strategies.matching import is_unanswered, match_by_request_id
-from strategies.nodes.simulated import nodes_by_partition, select_representatives
+from strategies.nodes.simulated import (
+    NUM_REPRESENTATIVES,
+    nodes_by_partition,
+    select_representatives,
+)
 from strategies.nodes.waiting import send_and_receive
 
 from .errors import SimulationError
@@ -62,8 +66,8 @@ def wait_for_clients(grid: Grid, timeout: float, *, for_all: bool = True) -> int
 
     After the timeout, the run starts with the clients that are connected. If `for_all`
     is False, one client is enough, as when resuming from a checkpoint. If all nodes
-    reply with errors, the number of nodes is returned. Of a large simulation only a few
-    nodes are asked, because it has a node for each partition.
+    reply with errors, the number of nodes is returned. Of a simulation only a few nodes
+    are asked, because a simulation has a node for each partition.
     """
     deadline = time.monotonic() + timeout
     places: dict[int, PartitionInfo | None] = {}
@@ -71,19 +75,20 @@ def wait_for_clients(grid: Grid, timeout: float, *, for_all: bool = True) -> int
     while True:
         connected = set(grid.get_node_ids())
         left = deadline - time.monotonic()
-        representatives = set(select_representatives(nodes_by_partition(grid)))
-        connected = representatives or connected
+        simulated = nodes_by_partition(grid, NUM_REPRESENTATIVES)
+        connected = set(select_representatives(simulated)) or connected
         if new := connected - places.keys():
             places |= _query_partitions(grid, new, max(left, _POLL_SECONDS))
         there = [place for node in connected if (place := places.get(node))]
         num_partitions = _agreed_num_partitions(there)
         missing = set(range(num_partitions)) - {place.partition for place in there}
-        is_complete = not missing or len(nodes_by_partition(grid)) == num_partitions
-        if there and (is_complete or not for_all):
+        # Flower may have created more nodes while the query was waiting.
+        num_simulated = len(nodes_by_partition(grid, NUM_REPRESENTATIVES))
+        if there and (not missing or num_simulated == num_partitions or not for_all):
             return num_partitions
         if connected and not there and connected <= places.keys():
             # The first round reports their errors.
-            return len(nodes_by_partition(grid) or connected)
+            return num_simulated or len(connected)
         if left <= 0:
             break
         text = (

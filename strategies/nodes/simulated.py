@@ -16,21 +16,21 @@ from fl_lowrank.flower.internals import simulated_node_ids
 
 from .waiting import ForwardingGrid
 
-#: In simulations of up to this size, every node is asked.
+#: In simulations of up to this size, every node registers.
 MAX_ASKED_NODES = 100
 #: Number of nodes that are asked in a larger simulation.
 NUM_REPRESENTATIVES = 16
 
 
-def nodes_by_partition(grid: Grid) -> list[int]:
-    """Return a large simulation's node IDs in the expected order of their partitions.
+def nodes_by_partition(grid: Grid, more_than: int = MAX_ASKED_NODES) -> list[int]:
+    """Return a simulation's node IDs in the expected order of their partitions.
 
-    The list is empty for a small simulation, and for a deployment.
+    The list is empty for a deployment, and for up to ``more_than`` nodes.
     """
     while isinstance(grid, ForwardingGrid):
         grid = grid._grid
     nodes = getattr(grid, "uniform_node_ids", None) or simulated_node_ids(grid)
-    return nodes if len(nodes) > MAX_ASKED_NODES else []
+    return nodes if len(nodes) > more_than else []
 
 
 def select_representatives(nodes: Sequence[int]) -> list[int]:

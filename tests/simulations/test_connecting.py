@@ -113,7 +113,8 @@ def test_a_node_without_data_is_told_how_to_start(
     assert wait_for_clients(grid, 60) == 2
 
 
-def test_few_nodes_of_a_large_simulation_are_asked() -> None:
-    grid = LoopbackGrid(app, 1000)
-    assert wait_for_clients(grid, 60) == 1000
+@pytest.mark.parametrize("num_nodes", [17, 100, 1000])
+def test_few_nodes_of_a_simulation_are_asked(num_nodes: int) -> None:
+    grid = LoopbackGrid(app, num_nodes)
+    assert wait_for_clients(grid, 60) == num_nodes
     assert len(grid.messages) == 2 * NUM_REPRESENTATIVES

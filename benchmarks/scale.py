@@ -1,17 +1,28 @@
-"""Server time and memory per round, by the number of clients.
+"""Time, server RAM and compression ratios with many clients, beside plain Flower.
 
-Run ``python -m benchmarks.scale 1000 10000``. All clients share the server's process.
-They do not train: each adds noise to a model of the size of the app's ``mlp``. The
-server's time is the CPU time of the process outside the ClientApp, so it includes the
-serialization of messages by the loopback grid. Its memory is that of the process, less
-the clients' state.
+In each of six rounds, 50 clients train an MLP of 101,770 parameters.
+
+``python -m benchmarks.scale ray 100 1000`` runs ``python -m simulations`` on
+Fashion-MNIST. Times are wall-clock times, so the machine must be idle. The RAM is the
+peak of Flower's simulation process, which also holds the Contexts of all clients.
+
+``python -m benchmarks.scale loopback 1000 10000`` runs all clients in the server's
+process. They add noise instead of training, so no dataset limits their number. Times
+are CPU times outside the ClientApp, and the RAM excludes the clients' Contexts.
 """
 
 from __future__ import annotations
 
 import argparse
 import logging
+import subprocess
+import sys
+import tempfile
 import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 import psutil
@@ -21,10 +32,81 @@ from flwr.serverapp.strategy import FedAvg
 
 from clients import CompressionMod
 from fl_lowrank.testing import LoopbackGrid
+from simulations.results import RunFolder
+from simulations.runner.flower import SERVER_PROCESS
 from simulations.runner.parallel import process_context
 from strategies import Compressed
 
+CLIENTS_PER_ROUND, NUM_ROUNDS = 50, 6
+#: Flags of ``python -m simulations``. ``identity`` has the protocol but no compressor.
+VARIANTS = {
+    "plain": ("--uplink", "none"),
+    "compressed": (),
+    "seed": ("--initial-model", "seed"),
+    "identity": ("--uplink", "identity()"),
+}
+_TASK = (
+    "--dataset fashion-mnist --model mlp --fraction-evaluate 0 --alpha 0.3 "
+    f"--local-epochs 1 --num-rounds {NUM_ROUNDS}"
+)
 _SHAPES = ((128, 784), (128,), (10, 128), (10,))
+_POLL_SECONDS = 0.5
+
+
+class Measurement(NamedTuple):
+    """The figures of one run; a later round is the median of rounds 2 to 6."""
+
+    total_seconds: float
+    seconds_to_first_round: float
+    later_round_seconds: float
+    server_megabytes: float
+    uplink_ratio: float
+    downlink_ratio: float
+
+
+def measure_on_ray(num_clients: int, variant: str) -> Measurement:
+    """Run the repository's app with Flower's simulation runtime."""
+    with tempfile.TemporaryDirectory() as out:
+        command = [
+            *(sys.executable, "-m", "simulations", *_TASK.split(), *VARIANTS[variant]),
+            *("--num-clients", str(num_clients), "--out", out, "--name", "run"),
+            *("--fraction-train", str(CLIENTS_PER_ROUND / num_clients)),
+        ]
+        folder, begin, first, peak = (
+            RunFolder(Path(out, "run")),
+            time.monotonic(),
+            0.0,
+            0,
+        )
+        with psutil.Popen(command, stdout=subprocess.DEVNULL) as process:
+            while process.poll() is None:
+                time.sleep(_POLL_SECONDS)
+                peak = max(peak, _read_server_ram(process))
+                if not first and len(folder.read_rounds()) > 1:  # after round 0
+                    first = time.monotonic() - begin
+        if process.returncode:
+            raise subprocess.CalledProcessError(process.returncode, command)
+        total, rounds = time.monotonic() - begin, folder.read_rounds()
+    later = float(np.median([entry["seconds"] for entry in rounds[2:]]))
+    return Measurement(total, first, later, peak / 1e6, *_compute_ratios(rounds))
+
+
+def _read_server_ram(runner: psutil.Process) -> int:
+    """Return the resident bytes of the ServerApp's process; 0 if it is not running."""
+    with suppress(psutil.Error):
+        for child in runner.children(recursive=True):
+            if SERVER_PROCESS in " ".join(child.cmdline()):
+                return int(child.memory_info().rss)
+    return 0
+
+
+def _compute_ratios(rounds: Sequence[Mapping[str, float]]) -> tuple[float, float]:
+    """Return the compression ratios of the uplink and the downlink."""
+    up, down = (
+        sum(entry[f"{key}_dense"] for entry in rounds) / sum(e[key] for e in rounds)
+        for key in ("bytes_up", "bytes_down")
+    )
+    return up, down
 
 
 class TimedApp(ClientApp):
@@ -52,48 +134,66 @@ def add_noise(message: Message, context: Context) -> Message:
     return Message(content, reply_to=message)
 
 
-def measure(num_clients: int, per_round: int, num_rounds: int, *, plain: bool) -> str:
-    """Run one federation, and return its row of the table."""
-    app = TimedApp(mods=[] if plain else [CompressionMod()])
+def measure_on_loopback(num_clients: int, variant: str) -> Measurement:
+    """Run synthetic clients in this process, plain or with the default compression."""
+    app = TimedApp(mods=[] if variant == "plain" else [CompressionMod()])
     app.train()(add_noise)
-    process = psutil.Process()
     grid = LoopbackGrid(app, num_clients, raise_errors=True)
-    inner = FedAvg(fraction_train=per_round / num_clients, fraction_evaluate=0.0)
+    inner = FedAvg(CLIENTS_PER_ROUND / num_clients, fraction_evaluate=0.0)
+    compressed = None if variant == "plain" else Compressed(inner)
     rng = np.random.default_rng(0)
     initial = ArrayRecord([0.03 * rng.standard_normal(s, np.float32) for s in _SHAPES])
-    times, megabytes = list[float](), list[float]()
+    times, sizes = list[float](), list[int]()
 
     def record(server_round: int, arrays: ArrayRecord) -> None:
         times.append(time.process_time() - app.seconds)
         states = (c.state.array_records.values() for c in grid.contexts.values())
         of_clients = sum(r.count_bytes() for records in states for r in records)
-        megabytes.append((process.memory_info().rss - of_clients) / 1e6)
+        sizes.append(psutil.Process().memory_info().rss - of_clients)
 
-    strategy = inner if plain else Compressed(inner)
-    strategy.start(grid, initial, num_rounds=num_rounds, evaluate_fn=record)
-    first, *later = np.diff(times)
-    num_requests = sum(m.direction == "down" for m in grid.messages)
-    return (
-        f"| {num_clients} | {'plain' if plain else 'compressed'} | {num_requests} | "
-        f"{first:.2f} | {np.median(later):.2f} | {max(megabytes):.0f} |"
-    )
+    (compressed or inner).start(grid, initial, NUM_ROUNDS, evaluate_fn=record)
+    first, *later = np.diff(times).tolist()
+    ratios = _compute_ratios(compressed.ledger.rounds()) if compressed else (1.0, 1.0)
+    total = first + sum(later)
+    return Measurement(total, first, float(np.median(later)), max(sizes) / 1e6, *ratios)
 
 
-def main() -> None:
-    """Print one row for each number of clients, each measured in a new process."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("num_clients", type=int, nargs="+")
-    parser.add_argument("--per-round", type=int, default=50)
-    parser.add_argument("--num-rounds", type=int, default=3)
-    found = parser.parse_args()
-    print("| Clients | Run | Requests | Round 1 (s) | Later (s) | Memory (MB) |")
-    print("|---|---|---|---|---|---|")
+def _measure_in_new_process(num_clients: int, variant: str) -> Measurement:
+    """Run `measure_on_loopback` in a process that no earlier run has grown."""
     context = process_context("clients", "strategies")
-    for num_clients in found.num_clients:
-        for plain in (True, False):
-            with context.Pool(1, logging.disable, (logging.WARNING,)) as pool:
-                size = num_clients, found.per_round, max(found.num_rounds, 2)
-                print(pool.apply(measure, size, {"plain": plain}), flush=True)
+    with context.Pool(1, logging.disable, (logging.WARNING,)) as pool:
+        return pool.apply(measure_on_loopback, (num_clients, variant))
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Print a table with the medians of repeated runs, whose variants alternate."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("engine", choices=("ray", "loopback"))
+    parser.add_argument("num_clients", type=int, nargs="+")
+    parser.add_argument(
+        "--variants", nargs="+", choices=VARIANTS, default=["plain", "compressed"]
+    )
+    parser.add_argument("--repeats", type=int, default=3)
+    args = parser.parse_args(arguments)
+    if min(args.num_clients) < CLIENTS_PER_ROUND or args.repeats < 1:
+        parser.error(f"expected at least {CLIENTS_PER_ROUND} clients and one repeat")
+    if args.engine == "loopback" and set(args.variants) - {"plain", "compressed"}:
+        parser.error("the loopback engine has only the variants plain and compressed")
+    measure = measure_on_ray if args.engine == "ray" else _measure_in_new_process
+    print(
+        "| Clients | Run | Whole run (s) | Until round 1 ends (s) | Later round (s) "
+        "| Server RAM (MB) | Uplink ratio | Downlink ratio |\n" + "|---" * 8 + "|"
+    )
+    for num_clients in args.num_clients:
+        runs = [
+            [measure(num_clients, variant) for variant in args.variants]
+            for _ in range(args.repeats)
+        ]
+        for variant, row in zip(args.variants, np.median(runs, axis=0), strict=True):
+            cells = "{:.1f} | {:.1f} | {:.2f} | {:.0f} | {:.1f}x | {:.1f}x".format(*row)
+            print(f"| {num_clients:,} | {variant} | {cells} |", flush=True)
 
 
 if __name__ == "__main__":

@@ -27,7 +27,7 @@ from .superlink import CONNECTION, LocalSuperLink
 _POLL_SECONDS = 0.2
 _CHECK_SECONDS = 2.0
 # The name of the ServerApp's process, and the grace period after it has exited.
-_SERVER_PROCESS = "flwr-simulation"
+SERVER_PROCESS = "flwr-simulation"
 _GRACE_SECONDS = 6.0
 _EXIT_TIMEOUT_SECONDS = 60.0
 
@@ -51,7 +51,7 @@ def run_with_flower(
     except RayTimeoutError:
         # Wait for the first ServerApp, or its exit would be mistaken for the second's.
         end = time.monotonic() + _EXIT_TIMEOUT_SECONDS
-        while time.monotonic() < end and has_process(link.mark, _SERVER_PROCESS):
+        while time.monotonic() < end and has_process(link.mark, SERVER_PROCESS):
             time.sleep(_POLL_SECONDS)
         _run_once(link, run, folder, on_round, num_gpus_per_client)
 
@@ -109,7 +109,7 @@ def _watch(
         now = time.monotonic()
         if now - last_check > _CHECK_SECONDS:
             last_check = now
-            if has_process(link.mark, _SERVER_PROCESS):
+            if has_process(link.mark, SERVER_PROCESS):
                 server_seen, server_alive_at = True, now
             # The log stream of a killed ServerApp would stay open for a minute.
             if server_seen and now - server_alive_at > _GRACE_SECONDS:

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from ..errors import InputError, SettingError, WireError
 from ..numerics.entries import largest_magnitude, working_dtype
-from ..numerics.partial_sums import Addend, Factors, LowRankPlusSparse, add_all
+from ..numerics.partial_sums import Addend, Dense, Factors, LowRankPlusSparse, add_all
 from ..rng import Rng
 from ..types import Coding, Compressor, Field, Kind, Payload, all_finite
 
@@ -53,6 +53,8 @@ def decode_alone(payload: Payload) -> Tensor:
     less memory.
     """
     found = addend(payload)
+    if isinstance(found, Dense):  # the addend is the decoded tensor
+        return found.values
     if not isinstance(found, Factors | LowRankPlusSparse):
         return decode(payload)
     out = torch.zeros(payload.shape, dtype=working_dtype(payload.dtype))

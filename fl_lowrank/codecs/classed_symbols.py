@@ -23,8 +23,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ..errors import WireError
-from .numbers import read_varint, write_varint
+from .numbers import entropy_bits, read_varint, write_varint
 from .packed_symbols import PackedSymbols, read_packed_symbols
+from .planning import histogram
 from .symbols import check_symbols, decode_symbols, plan_stream
 
 _MODE_CLASSED = 68
@@ -56,9 +57,12 @@ def encode_classed_symbols(symbols: Tensor, patience: int) -> bytes | None:
         part = blocks[own].ravel()
         part = part[: len(part) - missing * own[-1]]
         plans.append(plan_stream(part, patience))
-    size_bytes = sum(plan.size_bytes for plan in plans)
-    whole = plan_stream(values, patience)
-    if size_bytes > (1 - _MIN_SAVING) * whole.size_bytes:
+    size_bytes, share = sum(plan.size_bytes for plan in plans), 1 - _MIN_SAVING
+    # A single stream cannot be shorter than its entropy, which is quicker to compute.
+    counts = histogram(values, int(values.min()), int(values.max())).counts
+    if size_bytes > share * entropy_bits(counts) / 8 and (
+        size_bytes > share * plan_stream(values, patience).size_bytes
+    ):
         return None
     parts = (plan.write() for plan in plans)
     framed = (piece for part in parts for piece in (write_varint(len(part)), part))

@@ -266,9 +266,12 @@ class MatrixBatch:
 
     def _component_bits(self, squares: Floats) -> Floats:
         """Estimate each component's bits from its squared singular value in steps."""
-        sides = np.array([self._short, self._long]).reshape(-1, *[1] * squares.ndim)
-        bits = sides / math.log(4.0) * np.log1p(_SPREAD * squares / sides)
-        total: Floats = bits.sum(axis=0)
+        spread = _SPREAD * squares
+        short, long = (
+            side / math.log(4.0) * np.log1p(spread / side)
+            for side in (self._short, self._long)
+        )
+        total: Floats = short + long
         return total
 
     def estimate_entrywise_bits(self, step: float) -> float:
@@ -491,7 +494,7 @@ def estimate_entrywise_cost(
     if near > 0.5:
         levels[np.abs(samples) < near] = 0.0
     # Avoid a dot product, for which NumPy may start threads.
-    errors = np.square(samples - levels).mean(axis=1)
+    errors = np.square(samples - levels).sum(axis=1) / size
     return estimate_level_entropy(levels), errors
 
 

@@ -175,12 +175,12 @@ class PeakRecordingFedAvg(FedAvg):
 
 def server_round(text: str, inner: FedAvg) -> Callable[[], object]:
     """Return a function that aggregates a round's replies as `Compressed` does."""
-    memories = ServerFeedbackState(feedbacks.named("ef"))
+    feedback_state = ServerFeedbackState(feedbacks.named("ef"))
     arrays = ArrayRecord(update(0))
     sent = SentModel({"arrays": arrays})
     matched = []
     for i, lossy in enumerate(replies(text)):
-        request = memories.open_request(str(i))
+        request = feedback_state.open_request(str(i))
         exact, _ = ModelCodec("identity()").encode({}, {}, fll.rng.stream(0))
         packed = Reply.to(request, turn=i + 1, lossy=lossy, exact=exact).pack()
         array = Array("uint8", (len(packed),), STYPE, packed)
@@ -188,14 +188,16 @@ def server_round(text: str, inner: FedAvg) -> Callable[[], object]:
         matched.append((PendingRequest(str(i), 1, "train", sent, request), message))
     uplink = Uplink(parse_scheduled(text), "num-examples", ())
     limit = NormLimit(1000.0)
-    exchange = RunState(memories.feedback, uplink, limit, 0, 600.0, scale_key="lr")
-    exchange.memories = memories
-    round_ = Round(exchange, exchange.uplink, 1, inner)
+    run_state = RunState(
+        feedback_state.feedback, uplink, limit, 0, 600.0, scale_key="lr"
+    )
+    run_state.feedback_state = feedback_state
+    round_ = Round(run_state, run_state.uplink, 1, inner)
 
     def run() -> object:
-        accepted, memories = round_.decode_and_stage(matched)
+        accepted, feedback_state = round_.decode_and_stage(matched)
         assert len(accepted) == NUM_CLIENTS
-        return round_.aggregate_mean(accepted, memories, [])
+        return round_.aggregate_mean(accepted, feedback_state, [])
 
     return run
 

@@ -98,16 +98,22 @@ def compute_update(
     beside = {r.prefix + name for r in received.records[1:] for name in r.names}
     arrays = TrainedArrays(layout, before, after, sent, received.arrays.keys(), beside)
 
-    lossy, ways, notes = select_uplink_encodings(arrays, request, state)
+    lossy, encodings, notes = select_uplink_encodings(arrays, request, state)
     for name in (
-        name for name, way in ways.items() if way == ArrayEncoding("exact", "own")
+        name
+        for name, encoding in encodings.items()
+        if encoding == ArrayEncoding("exact", "own")
     ):
         t = replace(layout[name], dtype=torch.float64)
         weighted_update(before, after, {name: t}, 1.0)  # raises for NaN
-    zeros = {n: _zeros_like(after[n]) for n, way in ways.items() if way.is_delta}
+    zeros = {
+        n: _zeros_like(after[n])
+        for n, encoding in encodings.items()
+        if encoding.is_delta
+    }
     factor = weight / request.unit
     update = weighted_update(before | zeros, after, lossy, factor)
-    return TrainingResult(arrays, lossy, ways, factor, notes), update
+    return TrainingResult(arrays, lossy, encodings, factor, notes), update
 
 
 def drop_residual_if_negative(

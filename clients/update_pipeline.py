@@ -196,11 +196,13 @@ def _encode_with_fallback(
     """
     first, factor, to_send = trained.encodings, trained.factor, dict(to_send)
 
-    def encode(ways: Mapping[str, ArrayEncoding]) -> tuple[ClientState, Reply, Encoded]:
+    def encode(
+        encodings: Mapping[str, ArrayEncoding],
+    ) -> tuple[ClientState, Reply, Encoded]:
         for name in to_send:
-            if ways[name].mode == "lossless" and not known:
+            if encodings[name].mode == "lossless" and not known:
                 to_send[name] = drop_residual_if_negative(trained, name, to_send[name])
-        return encode_update(memory, request, to_send, codec, ways)
+        return encode_update(memory, request, to_send, codec, encodings)
 
     pending, reply, changes = encode(first)
     kept = () if known else feedbacks.named(request.feedback).keys(to_send)
@@ -219,12 +221,12 @@ def _encode_with_fallback(
             return None
         return sample_entries(residuals[name].to(torch.float32).numpy()) / factor
 
-    ways, notes = validate_uplink_reconstruction(
+    encodings, notes = validate_uplink_reconstruction(
         trained.arrays, first, codec, reconstruct, sample_residual
     )
-    if any(way.mode != first[name].mode for name, way in ways.items()):
-        pending, reply, changes = encode(ways)
-    trained = replace(trained, encodings=ways, findings=trained.findings | notes)
+    if any(encoding.mode != first[name].mode for name, encoding in encodings.items()):
+        pending, reply, changes = encode(encodings)
+    trained = replace(trained, encodings=encodings, findings=trained.findings | notes)
     return trained, pending, reply, changes
 
 
@@ -232,7 +234,7 @@ def add_residual(
     memory: ClientState,
     request: Request,
     update: Tensors,
-    ways: Mapping[str, ArrayEncoding] = {},
+    encodings: Mapping[str, ArrayEncoding] = {},
 ) -> tuple[ClientState, dict[str, Tensor], Tensors]:
     """Add the stored residuals to an update.
 
@@ -244,8 +246,10 @@ def add_residual(
     feedback = feedbacks.named(request.feedback)
     stored = dict(memory.tensors)
     if feedback.has_share:  # nothing can be removed from an aggregated state
-        ways = {}
-    for key in feedback.keys(n for n, way in ways.items() if way.mode == "exact"):
+        encodings = {}
+    for key in feedback.keys(
+        n for n, encoding in encodings.items() if encoding.mode == "exact"
+    ):
         stored.pop(key, None)
     errors = dict[str, Tensor]()
     for name, value in update.items():
@@ -267,12 +271,16 @@ def encode_update(
     request: Request,
     to_send: Tensors,
     codec: ModelCodec,
-    ways: Mapping[str, ArrayEncoding] = {},
+    encodings: Mapping[str, ArrayEncoding] = {},
 ) -> tuple[ClientState, Reply, Encoded]:
     """Compress the tensors into a reply, and record the update as pending."""
     turn, rng = protocol.new_update_id(), Rng(request.draws)
-    lossless = [name for name in to_send if ways.get(name, CODED).mode == "lossless"]
-    relative = [name for name in to_send if ways.get(name, CODED).mode == "relative"]
+    lossless = [
+        name for name in to_send if encodings.get(name, CODED).mode == "lossless"
+    ]
+    relative = [
+        name for name in to_send if encodings.get(name, CODED).mode == "relative"
+    ]
     changes = codec.encode(to_send, memory.state, rng, lossless, relative)
     payload, state = changes
     memory = replace(memory, state=state)
@@ -319,9 +327,9 @@ def encode_exact_and_manifest(
         return data, Manifest()
     as_sent = len(model.records) == 1 and after.keys() == sent.keys()
     new = {n: t for n, t in {**lossy, **exact}.items() if n not in sent}
-    ways = trained.encodings
+    encodings = trained.encodings
     # Report ranges even for arrays that are sent exactly in this update.
-    models = [name for name in sorted(ways) if not ways[name].is_delta]
+    models = [name for name in sorted(encodings) if not encodings[name].is_delta]
     kept_in = {
         n: detect_clamp_range(after[n], trained.arrays.before[n]) for n in models
     }
@@ -330,9 +338,9 @@ def encode_exact_and_manifest(
         new=new,
         unchanged=unchanged,
         ways={
-            name: way
-            for name, way in ways.items()
-            if way.why or way.is_delta or way.mode in ("exact", "ruled")
+            name: encoding
+            for name, encoding in encodings.items()
+            if encoding.why or encoding.is_delta or encoding.mode in ("exact", "ruled")
         },
         bits=bits,
         zero_step=request.zero_step,

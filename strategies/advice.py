@@ -176,9 +176,9 @@ class Advice:
         least = _MIN_FRACTION * sum(t.numel for t in layout.values())
         by_reason = dict[str, list[str]]()
         for name, t in layout.items():
-            way = answer.reply.manifest.encoding_of(name)
-            is_new = way.mode == "exact" and name not in answer.asked.sent.arrays
-            reason = "new" if is_new else way.why
+            encoding = answer.reply.manifest.encoding_of(name)
+            is_new = encoding.mode == "exact" and name not in answer.asked.sent.arrays
+            reason = "new" if is_new else encoding.why
             is_large = t.numel >= max(_MIN_ENTRIES, least)
             if name not in self._logged and (is_large or reason == "ruled"):
                 by_reason.setdefault(reason, []).append(name)

@@ -295,7 +295,7 @@ class Compressed(Strategy):
     def ledger(self) -> Ledger:
         """Byte counts and timings of the most recent run."""
         run = self._current_run
-        return Ledger() if run is None else run.exchange.ledger
+        return Ledger() if run is None else run.state.ledger
 
     @property
     def mean_moments(self) -> ArrayRecord:
@@ -305,7 +305,7 @@ class Compressed(Strategy):
         ``load_moments(optimizer, model, RecordDict({"moments": ...}))``.
         """
         run = self._current_run
-        return ArrayRecord() if run is None else run.exchange.mean_moments()
+        return ArrayRecord() if run is None else run.state.mean_moments()
 
     def summary(self) -> None:
         """Log the compression settings, then the inner strategy's summary."""
@@ -316,7 +316,7 @@ class Compressed(Strategy):
         if downlink is not None and self._run_settings.auto_downlink:
             downlink = AUTO  # it depends on the size of the model
         if self._current_run is not None:  # the run knows the model
-            link = self._current_run.exchange.downlink
+            link = self._current_run.state.downlink
             downlink = link.codec if isinstance(link, Downlink) else None
         log(INFO, "\t├──> Downlink: %s", downlink or "uncompressed")
         if self.moments is not None:
@@ -402,12 +402,12 @@ class Compressed(Strategy):
             and type(self).aggregate_evaluate is Compressed.aggregate_evaluate
         )
         run = Run(settings, self.inner)
-        exchange = run.exchange
+        run_state = run.state
         # A client may have to evaluate before it trains.
-        exchange.timeout = min(timeout or MAX_TIMEOUT_SECONDS, MAX_TIMEOUT_SECONDS) * (
+        run_state.timeout = min(timeout or MAX_TIMEOUT_SECONDS, MAX_TIMEOUT_SECONDS) * (
             1 + overlaps
         )
-        exchange.pipeline_evaluation = overlaps
+        run_state.pipeline_evaluation = overlaps
         # A single round has no later round that could deliver its residual.
         is_single = num_rounds == 1 and not continues_run
         if (
@@ -415,16 +415,16 @@ class Compressed(Strategy):
             and settings.uplink is not None
             and settings.uplink.has_error_target
         ):
-            exchange.recovery.uncompressed = True
+            run_state.recovery.uncompressed = True
         run.progress = run.begin(initial_arrays)
         self._current_run = run
         # Subclasses need the fitted uplink to read replies.
-        self._run_settings.uplink = uplink = exchange.uplink
-        if uplink is not None and exchange.downlink is None and is_deployed():
-            exchange.downlink = ClientModelCache(uplink.exact)
+        self._run_settings.uplink = uplink = run_state.uplink
+        if uplink is not None and run_state.downlink is None and is_deployed():
+            run_state.downlink = ClientModelCache(uplink.exact)
         grid = with_nonblocking_pull(grid)
         plan = RunArguments(
-            grid if uplink is None else with_coalescing(grid, exchange.registry),
+            grid if uplink is None else with_coalescing(grid, run_state.registry),
             num_rounds,
             timeout,
             ConfigRecord() if train_config is None else train_config,
@@ -436,12 +436,12 @@ class Compressed(Strategy):
             log(INFO, "Compressed: starting with round %s", run.progress.round + 1)
         self.summary()
         if evict:
-            exchange.evict(evict)
+            run_state.evict(evict)
         run.save_checkpoint()  # so that no request ID is ever used twice
         with device_of_app():  # subclasses may override methods
             about = self, plan, run.progress, run.save_checkpoint
-            result = run_rounds(*about, overlaps=exchange.can_overlap_evaluation)
-        log(INFO, "Compressed: %s", exchange.ledger.summary())
+            result = run_rounds(*about, overlaps=run_state.can_overlap_evaluation)
+        log(INFO, "Compressed: %s", run_state.ledger.summary())
         return result
 
     def _new_run(self) -> Run:
@@ -534,17 +534,17 @@ class Compressed(Strategy):
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Decode the replies, and let the inner strategy aggregate them."""
-        exchange, replies = self._require_run().exchange, list(replies)
-        if exchange.uplink is None:
-            Inbox(exchange).match_replies(replies, purpose="train")
+        run_state, replies = self._require_run().state, list(replies)
+        if run_state.uplink is None:
+            Inbox(run_state).match_replies(replies, purpose="train")
             with device_of_app():
                 arrays, metrics = self.inner.aggregate_train(server_round, replies)
         else:
             model = self._require_run().progress.arrays
-            this = Round(exchange, exchange.uplink, server_round, self.inner, model)
+            this = Round(run_state, run_state.uplink, server_round, self.inner, model)
             arrays, metrics = this.aggregate_train(replies, self._patience)
         if metrics is not None:
-            totals = exchange.ledger.round(server_round)
+            totals = run_state.ledger.round(server_round)
             metrics = MetricRecord(dict(metrics.items()) | totals)
         return arrays, metrics
 
@@ -553,11 +553,11 @@ class Compressed(Strategy):
         self, server_round: int, replies: Iterable[Message]
     ) -> MetricRecord | None:
         """Let the inner strategy aggregate the usable evaluation replies."""
-        exchange, replies = self._require_run().exchange, list(replies)
-        if exchange.uplink is not None:
-            this = Round(exchange, exchange.uplink, server_round, self.inner)
+        run_state, replies = self._require_run().state, list(replies)
+        if run_state.uplink is not None:
+            this = Round(run_state, run_state.uplink, server_round, self.inner)
             return this.aggregate_evaluate(replies)
-        Inbox(exchange).match_replies(replies, purpose="evaluate")
+        Inbox(run_state).match_replies(replies, purpose="evaluate")
         with device_of_app():
             return self.inner.aggregate_evaluate(server_round, replies)
 
@@ -599,34 +599,34 @@ class Compressed(Strategy):
         config: ConfigRecord,
         grid: Grid,
     ) -> list[Message]:
-        exchange, inner = self._require_run().exchange, self.inner
+        run_state, inner = self._require_run().state, self.inner
         trains = purpose == "train"
         configure = inner.configure_train if trains else inner.configure_evaluate
         configure = device_of_app()(configure)
-        if exchange.uplink is None:
+        if run_state.uplink is None:
             messages = list(configure(round_, arrays, config, grid))
-            exchange.attach_requests(messages, purpose, round_)
+            run_state.attach_requests(messages, purpose, round_)
             return messages
         number = round_ - trains  # the rounds that have produced this model
-        if isinstance(exchange.downlink, Downlink):
-            grid = ClientSelectionGrid(grid, exchange, round_, arrays, number)
+        if isinstance(run_state.downlink, Downlink):
+            grid = ClientSelectionGrid(grid, run_state, round_, arrays, number)
         # Registration uses train messages even if a resumed run starts with an
         # evaluation, because the ClientApp may have no evaluate function.
         seen = OrderedGrid(
-            grid, exchange.registry, exchange.memories.fid, self.node_timeout
+            grid, run_state.registry, run_state.feedback_state.fid, self.node_timeout
         )
         messages = seen.configure_messages(
             lambda nodes: configure(round_, arrays, config, nodes),
             stream(self.seed, purpose, round_),
         )
-        asked = exchange.attach_requests(
+        asked = run_state.attach_requests(
             messages, purpose, round_, arrays, seen.num_nodes, number
         )
         if self.memory == "sum" and any(
             about.needs_individual_update for about in asked
         ):
             name = type(self.inner).__name__
-            traits.check_individual_updates(name, exchange.memories.feedback)
+            traits.check_individual_updates(name, run_state.feedback_state.feedback)
         return messages
 
 

@@ -138,7 +138,7 @@ class MomentAverage:
         See `NormLimit`; each kind of moment has its own limit.
     seed : int
         Random seed for the compressors.
-    memories : ServerFeedbackState
+    feedback_state : ServerFeedbackState
         Protocol state for first moments, separate from that of the model. It uses no
         error feedback: first moments are sent as differences from the received means,
         which already reflects earlier compression error, and a residual would be stale
@@ -156,7 +156,7 @@ class MomentAverage:
     settings: Moments
     max_norm: float | None
     seed: int
-    memories: ServerFeedbackState = field(
+    feedback_state: ServerFeedbackState = field(
         default_factory=partial(ServerFeedbackState, Plain())
     )
     tensors: dict[str, Tensor] = field(default_factory=dict)
@@ -173,8 +173,8 @@ class MomentAverage:
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
         return {
-            "feedback": str(self.memories.feedback),
-            "memories": self.memories.state_dict(),
+            "feedback": str(self.feedback_state.feedback),
+            "memories": self.feedback_state.state_dict(),
             "tensors": self.tensors,
             "averaged": self.averaged,
             "trained": self.trained,
@@ -185,8 +185,8 @@ class MomentAverage:
 
         In runs started with release 0.3 or earlier, clients keep residuals of moments.
         """
-        feedback, fid = named(plain.get("feedback", EF.name)), self.memories.fid
-        self.memories = replace(
+        feedback, fid = named(plain.get("feedback", EF.name)), self.feedback_state.fid
+        self.feedback_state = replace(
             ServerFeedbackState.from_state_dict(feedback, plain["memories"]), fid=fid
         )
         self.tensors = plain["tensors"]
@@ -244,14 +244,14 @@ class MomentAverage:
             if way not in written:
                 written[way] = self._compress_means(*way, draws)
             means, codec = written[way], settings.up(self._round)
-            opened = self.memories.open_request(client, shared)
+            opened = self.feedback_state.open_request(client, shared)
             request = replace(
                 opened,
                 draws=draws.child(client).child(str(opened.ticket[1])).key,
                 codec=codec,
                 plugins=needs(codec),
                 personal=(*shared.personal, *stay),
-                weight=self.memories.client_weight(client, individually=True),
+                weight=self.feedback_state.client_weight(client, individually=True),
             )
             self._asked[client] = self._round, request, means
             data = MomentsMessage(request.pack(), means.layout, means.payload).pack()
@@ -333,12 +333,12 @@ class MomentAverage:
             try:
                 if isinstance(tensors, CompressionError):
                     raise tensors
-                self.memories.close_request(answer.client, answer.reply)
+                self.feedback_state.close_request(answer.client, answer.reply)
             except CompressionError as error:
                 self._log_discarded(answer.client, error)
                 continue
             turn = StagedUpdate(answer.client, answer.reply.turn, answer.weight)
-            self.memories.apply_updates([turn], self._round)
+            self.feedback_state.apply_updates([turn], self._round)
             for name, x in tensors.items():
                 sums[name].add_(x, alpha=answer.num_examples)
             total += answer.num_examples

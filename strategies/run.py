@@ -47,7 +47,7 @@ class Run:
 
     Attributes
     ----------
-    exchange : RunState
+    state : RunState
         The protocol state: error feedback, downlink, registry and ledger.
     progress : TrainingProgress
         The global model, the round number and the metrics.
@@ -64,7 +64,7 @@ class Run:
 
     def __init__(self, settings: Settings, strategy: Strategy | None) -> None:
         self.settings = settings
-        self.exchange = RunState(
+        self.state = RunState(
             settings.feedback,
             settings.uplink,
             NormLimit(settings.max_norm),
@@ -105,16 +105,16 @@ class Run:
             If the settings do not match each other or the model, or if the checkpoint
             has a different model, strategy or error-feedback method.
         """
-        settings, exchange, state = self.settings, self.exchange, self._checkpoint
-        feedback = exchange.feedback
-        if exchange.uplink is not None:
-            exchange.uplink, feedback = exchange.uplink.configure_for_model(
+        settings, run_state, state = self.settings, self.state, self._checkpoint
+        feedback = run_state.feedback
+        if run_state.uplink is not None:
+            run_state.uplink, feedback = run_state.uplink.configure_for_model(
                 feedback, initial
             )
         progress = TrainingProgress(initial, first=describe_layout(initial))
         if settings.resume is not None:
-            if state["feedback"] == str(exchange.feedback):  # saved before fitting
-                feedback = exchange.feedback
+            if state["feedback"] == str(run_state.feedback):  # saved before fitting
+                feedback = run_state.feedback
             if state["feedback"] != str(feedback):
                 msg = (
                     f"{settings.who}: {settings.resume} was written with feedback="
@@ -125,23 +125,25 @@ class Run:
             progress = read_progress(settings.who, settings.resume, state, initial)
             self._inner_state.load_state_dict(state["inner"])
         folder = settings.memory_dir
-        exchange.memories = create_server_state(feedback, folder, state.get("book"))
+        run_state.feedback_state = create_server_state(
+            feedback, folder, state.get("book")
+        )
         self._protect_client_vectors()
-        if exchange.uplink is not None:
-            exchange.downlink = downlinks.create_downlink(
+        if run_state.uplink is not None:
+            run_state.downlink = downlinks.create_downlink(
                 settings.downlink,
                 initial,
-                exchange.uplink.exact,
+                run_state.uplink.exact,
                 settings.seed,
                 state,
                 auto=settings.auto_downlink,
             )
-        exchange.begin(state)
-        if isinstance(exchange.downlink, Downlink):
-            self._model_number = exchange.downlink.number
+        run_state.begin(state)
+        if isinstance(run_state.downlink, Downlink):
+            self._model_number = run_state.downlink.number
         self.has_begun, self._checkpoint = True, {}
         if self._to_evict:
-            exchange.evict(self._to_evict)
+            run_state.evict(self._to_evict)
         return progress
 
     def record_initial_model(self, initial: ArrayRecord) -> None:
@@ -150,22 +152,24 @@ class Run:
 
     def log_settings(self) -> None:
         """Log the uplink compressor and the error-feedback method in one line."""
-        if self.exchange.uplink is not None:
-            about = self.exchange.uplink.codec, self.exchange.memories.feedback
+        if self.state.uplink is not None:
+            about = self.state.uplink.codec, self.state.feedback_state.feedback
             log(INFO, "%s: %s, feedback %s", self.settings.who, *about)
 
     @cpu_by_default()
     def save_checkpoint(self) -> None:
         """Replace the checkpoint atomically, if the settings name one."""
-        path, exchange = self.settings.checkpoint, self.exchange
+        path, run_state = self.settings.checkpoint, self.state
         if path is None or not self.has_begun:
             return
-        state = exchange.state_dict()
+        state = run_state.state_dict()
         state |= {
             "progress": self.progress.state_dict(),
             "inner": self._inner_state.state_dict(),
         }
-        if write_checkpoint(self.settings.who, path, exchange.memories.fid, state):
+        if write_checkpoint(
+            self.settings.who, path, run_state.feedback_state.fid, state
+        ):
             self._protect_client_vectors()
 
     @cpu_by_default()
@@ -174,7 +178,7 @@ class Run:
         if not self.has_begun:
             self._to_evict += (clients,) if isinstance(clients, str) else (*clients,)
         elif clients:
-            self.exchange.evict(clients)
+            self.state.evict(clients)
             self.save_checkpoint()
 
     def record_shared_model(self, messages: Sequence[Message]) -> ArrayRecord | None:
@@ -200,7 +204,7 @@ class Run:
         num_nodes: int,
     ) -> None:
         """Attach requests, and compress the ``model`` from `record_shared_model`."""
-        self.exchange.attach_requests(
+        self.state.attach_requests(
             messages, purpose, round_, model, num_nodes, self._model_number
         )
 
@@ -212,21 +216,23 @@ class Run:
 
         ``given_up`` holds the IDs of requests whose replies are no longer awaited.
         """
-        replies, exchange = list(replies), self.exchange
+        replies, run_state = list(replies), self.state
         if not self.has_begun:
             return replies
-        if exchange.uplink is not None:
-            return Inbox(exchange).decompress_replies(replies, given_up, round_)
+        if run_state.uplink is not None:
+            return Inbox(run_state).decompress_replies(replies, given_up, round_)
         # Without an uplink, the replies' bytes are only counted.
-        known = {m.message_id for m, _ in exchange.in_flight}
+        known = {m.message_id for m, _ in run_state.in_flight}
         ours = [m for m in replies if m.metadata.reply_to_message_id in known]
-        Inbox(exchange).match_replies(ours, given_up, round_)
+        Inbox(run_state).match_replies(ours, given_up, round_)
         return replies
 
     def _protect_client_vectors(self) -> None:
         """Keep the per-client vector files that the newest checkpoint refers to."""
-        memories = self.exchange.memories
-        if isinstance(memories, PerClientFeedbackState):
-            clients = memories.clients.items()
-            memories.files.protect_checkpoint_files({c: m.applied for c, m in clients})
-            memories.remove_stale_files()
+        feedback_state = self.state.feedback_state
+        if isinstance(feedback_state, PerClientFeedbackState):
+            clients = feedback_state.clients.items()
+            feedback_state.files.protect_checkpoint_files(
+                {c: m.applied for c, m in clients}
+            )
+            feedback_state.remove_stale_files()

@@ -419,7 +419,9 @@ class Downlink:
         if change is None or len(change.data) >= chain.num_bytes:
             self._start_chain(ReferenceChain(model), exact_fingerprints)
             return
-        uneven = {name for name, way in change.harmed.items() if way.why == "uneven"}
+        uneven = {
+            name for name, encoding in change.harmed.items() if encoding.why == "uneven"
+        }
         if change.harmed.keys() - uneven - self.lossless or uneven - self.uneven:
             self.lossless |= change.harmed.keys() - uneven
             self.uneven |= uneven

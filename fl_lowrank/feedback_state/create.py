@@ -65,6 +65,8 @@ def create_server_state(
         fid = new_run_id()
         return PerClientFeedbackState(feedback, fid, files=VectorFiles(folder, fid))
     files = VectorFiles(folder, bytes.fromhex(plain["fid"]))
-    memories = PerClientFeedbackState.from_state_dict(feedback, plain, files=files)
-    memories.reset_if_files_missing()
-    return memories
+    feedback_state = PerClientFeedbackState.from_state_dict(
+        feedback, plain, files=files
+    )
+    feedback_state.reset_if_files_missing()
+    return feedback_state

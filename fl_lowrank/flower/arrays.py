@@ -235,7 +235,7 @@ class SentModel(Model):
             raise WireError(msg)
         if not manifest.records and key:
             records = (replace(self.records[0], key=key), *self.records[1:])
-        ruled = {n for n, way in manifest.ways.items() if way.mode == "ruled"}
+        ruled = {n for n, encoding in manifest.ways.items() if encoding.mode == "ruled"}
         lossy, _ = split_lossy_and_exact(layout, self._patterns, ruled)
         lossy = {
             n: t for n, t in lossy.items() if manifest.encoding_of(n).mode != "exact"

@@ -161,7 +161,7 @@ class Calls:
             return ArrayRecord()
         record = to_record(parameters.tensors, parameters.tensor_type)
         if record is None:
-            self.run.exchange.advice.warn_once(_NOT_NUMERIC)
+            self.run.state.advice.warn_once(_NOT_NUMERIC)
             return ArrayRecord()
         return self.namer.name(record)
 
@@ -172,11 +172,11 @@ class Calls:
 
     def begin(self, model: ArrayRecord) -> None:
         """Begin the run with its initial model, whose indices the settings refer to."""
-        exchange = self.run.exchange
-        if (uplink := exchange.uplink) is not None:
+        run_state = self.run.state
+        if (uplink := run_state.uplink) is not None:
             exact = resolve_indices("exact", uplink.exact, model)
             personal = resolve_indices("personal", uplink.personal, model)
-            exchange.uplink = replace(uplink, exact=exact, personal=personal)
+            run_state.uplink = replace(uplink, exact=exact, personal=personal)
         self.run.begin(model)
         self.run.log_settings()
 
@@ -258,28 +258,28 @@ class Calls:
     def _attach_requests(
         self, calls: Sequence[Call], purpose: Purpose, clients: ClientManager | None
     ) -> None:
-        run, exchange = self.run, self.run.exchange
+        run, run_state = self.run, self.run.state
         messages = [call.message for call in calls]
         if not run.has_begun:
             self.begin(messages[0].content.array_records["arrays"])
         for message in messages:
             self._keep_appended_exact(message.content.array_records["arrays"])
         connected = [] if clients is None else list(clients.all().values())
-        if exchange.uplink is not None:
+        if run_state.uplink is not None:
             register_clients(run, (call.proxy for call in calls), connected)
         wrapped, plain = list[Message](), list[Message]()
         for message in messages:
-            is_wrapped = exchange.registry.is_registered(message.metadata.dst_node_id)
+            is_wrapped = run_state.registry.is_registered(message.metadata.dst_node_id)
             (wrapped if is_wrapped else plain).append(message)
         if purpose == "train":
-            exchange.evict_inactive(self._round - 1)
+            run_state.evict_inactive(self._round - 1)
         if wrapped:
             model, num_nodes = (
                 run.record_shared_model(wrapped),
                 max(len(connected), len(calls)),
             )
             run.compress(wrapped, purpose, self._round, model, num_nodes)
-        exchange.attach_requests(plain, purpose, self._round, compresses=False)
+        run_state.attach_requests(plain, purpose, self._round, compresses=False)
 
     def _keep_appended_exact(self, arrays: ArrayRecord) -> None:
         """Add the arrays that follow the global model's to ``exact``.
@@ -288,8 +288,8 @@ class Calls:
         Such a delta cannot be told from a new value. If it is compressed as one, the
         server's control variate drifts away from the mean of the clients' variates.
         """
-        exchange, count = self.run.exchange, self._num_model_arrays
-        if (uplink := exchange.uplink) is None or not 0 < count < len(arrays):
+        run_state, count = self.run.state, self._num_model_arrays
+        if (uplink := run_state.uplink) is None or not 0 < count < len(arrays):
             return
         # Other names are those of BatchNorm statistics, which are lossless already.
         names = {name for name in list(arrays)[count:] if name.isdigit()}
@@ -297,11 +297,11 @@ class Calls:
         self._appended |= names
         ruled = explicitly_matched(uplink.codecs[0].patterns, names)
         if added := index_patterns(names - ruled):
-            exchange.uplink = replace(uplink, exact=(*uplink.exact, *added))
-            if isinstance(exchange.downlink, Downlink):
-                exchange.downlink.exact = exchange.uplink.exact
+            run_state.uplink = replace(uplink, exact=(*uplink.exact, *added))
+            if isinstance(run_state.downlink, Downlink):
+                run_state.downlink.exact = run_state.uplink.exact
             if not uplink.is_lossless:
-                exchange.advice.warn_once(_APPENDED, count)
+                run_state.advice.warn_once(_APPENDED, count)
 
     def _instruction(self, call: Call, ins: Any, packed: dict[int, list[bytes]]) -> Any:
         """Return a copy of ``ins`` that carries the call's request, if it has one."""
@@ -312,9 +312,7 @@ class Calls:
         model = content.array_records["arrays"]
         if id(model) not in packed:
             packed[id(model)] = wire.pack_model(model)
-        client = self.run.exchange.registry.client_key(
-            call.message.metadata.dst_node_id
-        )
+        client = self.run.state.registry.client_key(call.message.metadata.dst_node_id)
         tensors = wire.pack_request(client, request, packed[id(model)])
         ins = copy(ins)
         ins.parameters = Parameters(tensors, wire.REQUEST_TYPE)

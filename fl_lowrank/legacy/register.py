@@ -49,7 +49,7 @@ def register_clients(
     run: Run, sampled: Iterable[ClientProxy], connected: Iterable[ClientProxy]
 ) -> None:
     """Register the sampled clients that are new; the others are not disturbed."""
-    exchange, registry = run.exchange, run.exchange.registry
+    run_state, registry = run.state, run.state.registry
     proxies = {node_id_of(proxy): proxy for proxy in sampled}
     new = [node for node in proxies if not registry.is_registered(node)]
     if not new:
@@ -62,13 +62,13 @@ def register_clients(
     _set_task_identity()
     grid = cast(Grid, _ProxyGrid(proxies, run.settings.registration))
     with suppress(ProtocolError):  # no client is wrapped, and the log has said so
-        registry.refresh(grid, exchange.memories.fid, run.settings.node_timeout)
-    if isinstance(exchange.downlink, Downlink):
+        registry.refresh(grid, run_state.feedback_state.fid, run.settings.node_timeout)
+    if isinstance(run_state.downlink, Downlink):
         # A client that reconnects may have restarted and lost its reference model. It
         # would reject the next request, and legacy strategies often fail on an empty
         # round.
         for node in new:
-            exchange.downlink.record_rejection(registry.client_key(node))
+            run_state.downlink.record_rejection(registry.client_key(node))
 
 
 @dataclass

@@ -73,7 +73,7 @@ class LegacyStrategy(Strategy):
             model = aggregated[0] if isinstance(aggregated, tuple) else aggregated
             run.progress.arrays = calls.read_model(model) or run.progress.arrays
             run.save_checkpoint()
-        log(INFO, "Compressed: %s", run.exchange.ledger.summary())
+        log(INFO, "Compressed: %s", run.state.ledger.summary())
         return aggregated
 
     def aggregate_evaluate(self, *args: Any, **kwargs: Any) -> Any:

@@ -97,7 +97,7 @@ def select_uplink_encodings(
     moves_out = chooses and not named(request.feedback).has_share
     adds = moves_out and request.unweighed and not request.zero_step
 
-    ways = dict[str, ArrayEncoding]()
+    encodings = dict[str, ArrayEncoding]()
     for name, t in lossy.items():
         old, new = arrays.before[name], arrays.after[name]
         is_change = adds and bases.get(name) == "zero"
@@ -107,39 +107,39 @@ def select_uplink_encodings(
             name in arrays.received or name not in ruled
         )
         if chooses and (is_new or kinds.is_infinite(old, new)):
-            way = ArrayEncoding("exact")
+            encoding = ArrayEncoding("exact")
         elif name in ruled:
-            travel: EncodingMode = "ruled" if is_exact(name, t.dtype) else "coded"
-            way = ArrayEncoding(
-                travel, why or ("ruled" if name in own else ""), is_change
+            mode: EncodingMode = "ruled" if is_exact(name, t.dtype) else "coded"
+            encoding = ArrayEncoding(
+                mode, why or ("ruled" if name in own else ""), is_change
             )
         elif is_change:  # zeros in a delta do not mean pruning
-            way = ArrayEncoding("coded", why, is_change)
+            encoding = ArrayEncoding("coded", why, is_change)
         elif bases.get(name) == "other":
-            way = ArrayEncoding("exact", "other")
+            encoding = ArrayEncoding("exact", "other")
         elif chooses and kinds.is_mask_or_pruned(old, new):
-            way = ArrayEncoding("exact")
+            encoding = ArrayEncoding("exact")
         elif name in own:
-            way = ArrayEncoding("exact" if moves_out else "lossless", "own")
+            encoding = ArrayEncoding("exact" if moves_out else "lossless", "own")
         elif f"positive/{name}" in state and kinds.is_positive(old):
-            way = ArrayEncoding("lossless", "positive")
+            encoding = ArrayEncoding("lossless", "positive")
         # Control variates start at zero, so it is not yet known how clients use them.
         elif name in arrays.beside and not old.any():
-            way = ArrayEncoding("lossless")
+            encoding = ArrayEncoding("lossless")
         else:
-            way = CODED
-        ways[name] = way
-    lossy = {name: t for name, t in lossy.items() if ways[name].mode != "exact"}
-    rest = [name for name in lossy if not ways[name].why]
+            encoding = CODED
+        encodings[name] = encoding
+    lossy = {name: t for name, t in lossy.items() if encodings[name].mode != "exact"}
+    rest = [name for name in lossy if not encodings[name].why]
     for name, why in kinds.find_covariances_and_moments(
         rest, arrays.before, arrays.after
     ).items():
         if name not in ruled:
-            ways[name] = ArrayEncoding("lossless", why)
-    for name in _using_shared_step(ways, codec):
+            encodings[name] = ArrayEncoding("lossless", why)
+    for name in _using_shared_step(encodings, codec):
         if f"uneven/{name}" in state:
-            ways[name] = _relative_encoding(ways[name], arrays.before[name])
-    return lossy, ways, notes
+            encodings[name] = _relative_encoding(encodings[name], arrays.before[name])
+    return lossy, encodings, notes
 
 
 def select_lossless_downlink_arrays(model: Arrays, *, is_first: bool) -> Iterator[str]:
@@ -160,14 +160,18 @@ class LosslessReports:
     _replaced: set[str] = field(default_factory=set)
     _num_replies: int = 0
 
-    def add(self, ways: Mapping[str, ArrayEncoding], known: Collection[str]) -> None:
+    def add(
+        self, encodings: Mapping[str, ArrayEncoding], known: Collection[str]
+    ) -> None:
         """Record a reply's encodings; ``known`` are the arrays of the global model."""
-        for name, way in ways.items():
-            if way.why == "own" and name in known:
+        for name, encoding in encodings.items():
+            if encoding.why == "own" and name in known:
                 # Detecting this takes several updates, so one report is enough.
                 self._replaced.add(name)
-            is_best = way.why == "other"  # the client picked one of several models
-            if way.why in _DOWNLINK_REASONS or (way.mode == "exact" and not is_best):
+            is_best = encoding.why == "other"  # the client picked one of several models
+            if encoding.why in _DOWNLINK_REASONS or (
+                encoding.mode == "exact" and not is_best
+            ):
                 self._counts[name] += 1
         self._num_replies += 1
 
@@ -181,7 +185,7 @@ class LosslessReports:
 
 def validate_uplink_reconstruction(
     arrays: TrainedArrays,
-    ways: Mapping[str, ArrayEncoding],
+    encodings: Mapping[str, ArrayEncoding],
     codec: ModelCodec,
     reconstruct: Callable[[str], NDArray[Any]],
     sample_residual: Callable[[str], Entries | None],
@@ -195,7 +199,7 @@ def validate_uplink_reconstruction(
 
     Parameters
     ----------
-    arrays, ways, codec
+    arrays, encodings, codec
         The arrays, and how they were encoded.
     reconstruct : callable
         Returns an array as the server would decode it.
@@ -203,21 +207,24 @@ def validate_uplink_reconstruction(
         Returns a `sample_entries` of an array's residual, or None if the client keeps
         none.
     """
-    ruled, harmed = explicitly_matched(codec.patterns, ways), dict[str, ArrayEncoding]()
-    stepped = _using_shared_step(ways, codec)
-    for name, way in ways.items():
+    ruled, harmed = (
+        explicitly_matched(codec.patterns, encodings),
+        dict[str, ArrayEncoding](),
+    )
+    stepped = _using_shared_step(encodings, codec)
+    for name, encoding in encodings.items():
         old, new = arrays.before[name], arrays.after[name]
         if name in ruled:
             may_fall = kinds.is_positive(old) or kinds.is_positive(new)
-            is_open = way.mode != "exact" and not way.why
+            is_open = encoding.mode != "exact" and not encoding.why
             if (
                 is_open
                 and may_fall
                 and kinds.violates_non_negativity(new, reconstruct(name))
             ):
-                harmed[name] = replace(way, why="ruled")
+                harmed[name] = replace(encoding, why="ruled")
         elif (
-            way == CODED
+            encoding == CODED
             and kinds.is_positive(old)
             and kinds.distorts_one_signed(new, reconstruct(name), _MAX_ERROR_UP)
         ):
@@ -227,12 +234,14 @@ def validate_uplink_reconstruction(
             and (residual := sample_residual(name)) is not None
             and kinds.loses_small_entries(sample_entries(new), residual)
         ):
-            harmed[name] = _relative_encoding(way, old)
-    ways = {**ways, **harmed}
+            harmed[name] = _relative_encoding(encoding, old)
+    encodings = {**encodings, **harmed}
     noted = (
-        f"{way.why}/{name}" for name, way in ways.items() if way.why in _STORED_REASONS
+        f"{encoding.why}/{name}"
+        for name, encoding in encodings.items()
+        if encoding.why in _STORED_REASONS
     )
-    return ways, dict.fromkeys(noted, torch.zeros(1))
+    return encodings, dict.fromkeys(noted, torch.zeros(1))
 
 
 def validate_downlink_reconstruction(
@@ -251,19 +260,21 @@ def validate_downlink_reconstruction(
 
 
 def _using_shared_step(
-    ways: Mapping[str, ArrayEncoding], codec: ModelCodec
+    encodings: Mapping[str, ArrayEncoding], codec: ModelCodec
 ) -> set[str]:
     """Return the arrays that may leave the shared step; none under a size limit."""
     if codec.common is None or codec.common.nmse is None:
         return set()
-    ruled = explicitly_matched(codec.patterns, ways)
-    return {n for n, way in ways.items() if way.mode == "coded"} - ruled
+    ruled = explicitly_matched(codec.patterns, encodings)
+    return {n for n, encoding in encodings.items() if encoding.mode == "coded"} - ruled
 
 
-def _relative_encoding(way: ArrayEncoding, before: NDArray[Any]) -> ArrayEncoding:
+def _relative_encoding(encoding: ArrayEncoding, before: NDArray[Any]) -> ArrayEncoding:
     """Return an encoding that quantizes each entry relative to its magnitude.
 
     An array that was received as zeros may be requested only once, as feature
     statistics are, so it is returned losslessly.
     """
-    return replace(way, mode="relative" if before.any() else "lossless", why="uneven")
+    return replace(
+        encoding, mode="relative" if before.any() else "lossless", why="uneven"
+    )

@@ -120,12 +120,12 @@ class Manifest:
         if not self:
             return b""
         lists, lossless = defaultdict[str, list[str]](list), dict[str, list[str]]()
-        for name, way in sorted(self.ways.items(), key=itemgetter(0)):
-            lists[way.mode].append(name)
-            if way.is_delta:
+        for name, encoding in sorted(self.ways.items(), key=itemgetter(0)):
+            lists[encoding.mode].append(name)
+            if encoding.is_delta:
                 lists["changes"].append(name)
-            if way.why:
-                lossless.setdefault(way.why, []).append(name)
+            if encoding.why:
+                lossless.setdefault(encoding.why, []).append(name)
         fields: dict[str, Any] = {
             "records": [[r.key, r.prefix, r.names] for r in self.records],
             "new": {
@@ -256,8 +256,8 @@ def _parse(plain: Mapping[str, Any]) -> Manifest:
     for name in (*reasons, *sorted(exact | changes | ruled)):
         why, is_change = reasons.get(name, ""), name in changes
         usual = _MODE_BY_REASON.get(why, "coded" if is_change else "lossless")
-        travel = "exact" if name in exact else "ruled" if name in ruled else usual
-        ways[name] = ArrayEncoding(travel, why, is_change)
+        mode = "exact" if name in exact else "ruled" if name in ruled else usual
+        ways[name] = ArrayEncoding(mode, why, is_change)
     zero_step = plain.get("alone", False) is True
     numbers = [plain.get(key, 0.0) for key in ("step", "overall", "nmse")]
     if not all(type(n) is float and 0.0 <= n < math.inf for n in numbers):

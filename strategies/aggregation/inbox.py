@@ -68,14 +68,14 @@ class Inbox:
 
     Attributes
     ----------
-    exchange : RunState
+    run_state : RunState
         The run's open requests and error-feedback state.
     rejected : list of Message
         Errors that replace the rejected replies. Custom loops receive them like any
         other error. Strategies do not, because some would skip the round.
     """
 
-    exchange: RunState
+    run_state: RunState
     rejected: list[Message] = field(default_factory=list, init=False)
 
     def match_replies(
@@ -102,40 +102,42 @@ class Inbox:
         purpose : str, optional
             The task of the replies, if clients have open requests for both tasks.
         """
-        exchange = self.exchange
+        run_state = self.run_state
         asked = {
             m.message_id: about
-            for m, about in exchange.in_flight
+            for m, about in run_state.in_flight
             if purpose in (None, about.purpose)
         }
         if round_ is not None:
             asked = {i: replace(about, round=round_) for i, about in asked.items()}
-        valid, errors = match_by_request_id(exchange.advice.who, asked, replies)
+        valid, errors = match_by_request_id(run_state.advice.who, asked, replies)
         over = asked if given_up is None else {*valid, *errors, *given_up}
-        exchange.in_flight = [
-            pair for pair in exchange.in_flight if pair[0].message_id not in over
+        run_state.in_flight = [
+            pair for pair in run_state.in_flight if pair[0].message_id not in over
         ]
         heard = [(asked[request], reply) for request, reply in valid.items()]
-        heard.sort(key=lambda pair: exchange.registry.sort_key(pair[0].client))
+        heard.sort(key=lambda pair: run_state.registry.sort_key(pair[0].client))
         for about, reply in heard:
             whole: Model = about.sent
             if about.request is NO_REQUEST:  # uncompressed in both directions
                 whole = Model(dict(reply.content.array_records.items()))
-            elif exchange.downlink is not None:
-                exchange.downlink.record_reply(about.client)
-            exchange.evaluates |= about.purpose == "evaluate"
-            exchange.ledger.note(reply, "up", about, whole.num_bytes)
-            if exchange.means is not None:
-                exchange.means.extract_moments(about, reply, exchange.ledger)
-        if exchange.downlink is not None:
+            elif run_state.downlink is not None:
+                run_state.downlink.record_reply(about.client)
+            run_state.evaluates |= about.purpose == "evaluate"
+            run_state.ledger.note(reply, "up", about, whole.num_bytes)
+            if run_state.means is not None:
+                run_state.means.extract_moments(about, reply, run_state.ledger)
+        if run_state.downlink is not None:
             refused = [
                 asked[request].client
                 for request, reply in errors.items()
                 if reply.error.code == ErrorCode.MOD_FAILED_PRECONDITION
             ]
-            exchange.num_behind = sum(map(exchange.downlink.record_rejection, refused))
+            run_state.num_behind = sum(
+                map(run_state.downlink.record_rejection, refused)
+            )
             if refused and purpose == "train":  # it may have overtaken an evaluation
-                exchange.pipeline_evaluation = False
+                run_state.pipeline_evaluation = False
         return heard, list(errors.values())
 
     def parse_replies(self, heard: Iterable[MatchedReply]) -> list[ParsedReply]:
@@ -149,7 +151,7 @@ class Inbox:
                 continue
             if answer.reply.manifest.records:  # its arrays differ from the request's
                 dense_bytes = num_bytes(answer.parts.layout)
-                self.exchange.ledger.correct(asked, dense_bytes)
+                self.run_state.ledger.correct(asked, dense_bytes)
             answers.append(answer)
         return answers
 
@@ -196,21 +198,21 @@ class Inbox:
         CompressionError
             If the reply has invalid values, or is late or repeated.
         """
-        memories, individually = (
-            self.exchange.memories,
+        feedback_state, individually = (
+            self.run_state.feedback_state,
             answer.asked.needs_individual_update,
         )
         zero_step = answer.asked.request.zero_step
         _check_exact_arrays(answer, others, individually=individually)
         if zero_step:
             check_zero_step(answer.reply)
-        memories.close_request(answer.asked.client, answer.reply)
+        feedback_state.close_request(answer.asked.client, answer.reply)
         if isinstance(update, ParsedUpdate):
             return
-        if isinstance(memories, PerClientFeedbackState) and not zero_step:
+        if isinstance(feedback_state, PerClientFeedbackState) and not zero_step:
             examples = 1.0 if individually else answer.num_examples / answer.weight
             turn = answer.reply.turn
-            update = memories.update_client_copy(
+            update = feedback_state.update_client_copy(
                 answer.asked.client, turn, update, examples
             )
             if not individually:
@@ -219,25 +221,25 @@ class Inbox:
 
     def record_accepted(self, answer: ParsedReply) -> None:
         """Record the statistics of an accepted reply, and log its warnings."""
-        exchange = self.exchange
+        run_state = self.run_state
         round_, reply = answer.asked.round, answer.reply
-        exchange.ledger.add_seconds(round_, "encode", reply.encode_seconds)
+        run_state.ledger.add_seconds(round_, "encode", reply.encode_seconds)
         for record in answer.message.content.metric_records.values():
             gradients = record.get(GRADIENTS_KEY)
             if isinstance(gradients, int) and gradients > 0:
-                exchange.ledger.add_gradients(round_, gradients)
+                run_state.ledger.add_gradients(round_, gradients)
         if reply.error_dropped:
-            log(WARNING, _DROPPED, exchange.advice.who, answer.asked.client)
-        exchange.advice.warn_of_lossless_arrays(answer)
-        exchange.advice.warn_of_error_floor(answer)
-        if isinstance(exchange.downlink, Downlink):
-            exchange.downlink.record_encodings(reply.manifest)
-        if exchange.uplink is not None and exchange.uplink.has_shared_step:
-            exchange.steering.record_reply(answer)
+            log(WARNING, _DROPPED, run_state.advice.who, answer.asked.client)
+        run_state.advice.warn_of_lossless_arrays(answer)
+        run_state.advice.warn_of_error_floor(answer)
+        if isinstance(run_state.downlink, Downlink):
+            run_state.downlink.record_encodings(reply.manifest)
+        if run_state.uplink is not None and run_state.uplink.has_shared_step:
+            run_state.steering.record_reply(answer)
             if reply.manifest.nmse:
-                exchange.ledger.add_error(round_, reply.manifest.nmse)
-        if exchange.means is not None:
-            exchange.means.accept_moments(answer, exchange.ledger)
+                run_state.ledger.add_error(round_, reply.manifest.nmse)
+        if run_state.means is not None:
+            run_state.means.accept_moments(answer, run_state.ledger)
 
     def decompress_replies(
         self, replies: Iterable[Message], given_up: Collection[str], round_: int
@@ -248,8 +250,8 @@ class Inbox:
         Replies to messages without a model pass through. See `match_replies` for the
         arguments.
         """
-        exchange, ours, restored = self.exchange, list[Message](), list[Message]()
-        known = {m.message_id: asked for m, asked in exchange.in_flight}
+        run_state, ours, restored = self.run_state, list[Message](), list[Message]()
+        known = {m.message_id: asked for m, asked in run_state.in_flight}
         for reply in replies:
             is_known = reply.metadata.reply_to_message_id in known
             (ours if is_known or is_from_mod(reply) else restored).append(reply)
@@ -275,24 +277,24 @@ class Inbox:
             answer.update = {}  # or the server would hold every model twice
             last = answer
         if last is not None:
-            exchange.recovery.record_success(None, last.lossy_names)
+            run_state.recovery.record_success(None, last.lossy_names)
         if turns:  # in one call, because each call lists all clients' files
-            exchange.memories.apply_updates(turns, round_)
+            run_state.feedback_state.apply_updates(turns, round_)
         if trained:
             seconds = time.perf_counter() - begin
-            exchange.ledger.add_seconds(round_, "decode", seconds)
+            run_state.ledger.add_seconds(round_, "decode", seconds)
         return restored + self.rejected
 
     def fall_back(
         self, errors: Sequence[Message], model: ArrayRecord
     ) -> ArrayRecord | None:
         """Handle the failure of all clients on ``model``; see `Recovery`."""
-        exchange = self.exchange
-        return exchange.recovery.record_failure(
-            exchange.advice.who,
+        run_state = self.run_state
+        return run_state.recovery.record_failure(
+            run_state.advice.who,
             errors,
-            lossy_names(exchange.downlink, model),
-            exchange.memories.feedback,
+            lossy_names(run_state.downlink, model),
+            run_state.feedback_state.feedback,
         )
 
     def restore_evaluation_replies(
@@ -312,9 +314,9 @@ class Inbox:
         what = "evaluation"
         if asked.purpose == "train":
             what = "reply"
-            self.exchange.ledger.add_dropped(asked.round)
+            self.run_state.ledger.add_dropped(asked.round)
         text = "%s: rejected the %s of %s: %s"
-        log(WARNING, text, self.exchange.advice.who, what, asked.client, error)
+        log(WARNING, text, self.run_state.advice.who, what, asked.client, error)
         self.rejected.append(error_reply(message, str(error)))
 
     def _update_norms(self, answer: ParsedReply, update: Decoded) -> list[UpdateNorm]:
@@ -333,7 +335,7 @@ class Inbox:
         asked = answer.asked
         return [
             UpdateNorm(
-                self.exchange.limit,
+                self.run_state.limit,
                 asked.client,
                 norm / answer.weight,
                 first=answer.reply.base == 0,
@@ -350,7 +352,7 @@ class Inbox:
         if sums is not None:
             return sums.parse_updates(messages)
         # Only an aggregated feedback state needs bit-identical decoding at both ends.
-        alone = not self.exchange.memories.feedback.has_share
+        alone = not self.run_state.feedback_state.feedback.has_share
         return map_in_threads(
             partial(_decode_or_error, alone=alone),
             messages,

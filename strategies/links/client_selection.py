@@ -25,7 +25,7 @@ class ClientSelectionGrid(ForwardingGrid):
     ----------
     grid : Grid
         Connection to the nodes.
-    exchange : RunState
+    run_state : RunState
         Server state of the run.
     round_ : int
         Number of the round.
@@ -38,13 +38,13 @@ class ClientSelectionGrid(ForwardingGrid):
     def __init__(
         self,
         grid: Grid,
-        exchange: RunState,
+        run_state: RunState,
         round_: int,
         arrays: ArrayRecord,
         number: int,
     ) -> None:
         super().__init__(grid)
-        self._exchange = exchange
+        self._run_state = run_state
         self._round = round_
         self._arrays = arrays
         self._number = number
@@ -53,13 +53,13 @@ class ClientSelectionGrid(ForwardingGrid):
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> Iterable[Message]:
         """Send messages and wait for their replies."""
-        messages, exchange = list(messages), self._exchange
+        messages, run_state = list(messages), self._run_state
         asked = [copy(m) if purpose_of(m) else m for m in messages]
         ours = [m for m in asked if purpose_of(m)]
         if not ours:
             return super().send_and_receive(messages, timeout=timeout)
         num_nodes = len(list(self.get_node_ids()))
-        exchange.attach_requests(
+        run_state.attach_requests(
             ours,
             "evaluate",
             self._round,
@@ -70,4 +70,4 @@ class ClientSelectionGrid(ForwardingGrid):
         )
         replies = super().send_and_receive(asked, timeout=timeout)
         ids = {m.metadata.message_id for m in ours}
-        return Inbox(exchange).decompress_replies(replies, ids, self._round)
+        return Inbox(run_state).decompress_replies(replies, ids, self._round)

@@ -78,7 +78,7 @@ class RunState:
         Logs warnings about the settings.
     registry : ClientRegistry
         The client keys of the nodes.
-    memories : ServerFeedbackState
+    feedback_state : ServerFeedbackState
         The server side of error feedback; set when the initial model is known.
     ledger : Ledger
         Counts the bytes of all messages.
@@ -125,7 +125,7 @@ class RunState:
     scale_key: str
     advice: Advice = field(default_factory=Advice)
     registry: ClientRegistry = field(default_factory=ClientRegistry)
-    memories: ServerFeedbackState = field(init=False, repr=False)
+    feedback_state: ServerFeedbackState = field(init=False, repr=False)
     ledger: Ledger = field(default_factory=Ledger)
     downlink: Downlink | ClientModelCache | None = None
     moments: Moments | None = None
@@ -154,8 +154,8 @@ class RunState:
         leader = self.downlink if isinstance(self.downlink, Downlink) else None
         self._average_moments()
         return {
-            "feedback": str(self.memories.feedback),
-            "book": self.memories.state_dict(),
+            "feedback": str(self.feedback_state.feedback),
+            "book": self.feedback_state.state_dict(),
             "ledger": self.ledger.plain(),
             "averages": self.averages,
             "downlink": None if leader is None else leader.state_dict(),
@@ -175,7 +175,7 @@ class RunState:
         return record_of_views({name: x.numpy() for name, x in means.items()})
 
     def begin(self, plain: Mapping[str, Any]) -> None:
-        """Start the run, once ``memories`` and ``downlink`` are set.
+        """Start the run, once ``feedback_state`` and ``downlink`` are set.
 
         ``plain`` is the state in the checkpoint, or empty for a new run. The downlink
         and the moments start from scratch if the checkpoint has none.
@@ -185,7 +185,7 @@ class RunState:
             limit = self.limit.factor
             self.means = MomentAverage(self.advice, self.moments, limit, self.seed)
             # One run ID for both, because clients store their state by run.
-            self.means.memories.fid = self.memories.fid
+            self.means.feedback_state.fid = self.feedback_state.fid
         if not plain:
             return
         self.ledger = Ledger.resumed(plain["ledger"])
@@ -386,7 +386,7 @@ class RunState:
         common : Request
             The fields that all requests share.
         """
-        uplink, memories, trains = self.uplink, self.memories, bool(rates)
+        uplink, feedback_state, trains = self.uplink, self.feedback_state, bool(rates)
         assert uplink is not None
         self.last_nonzero_lr = next(filter(None, rates), self.last_nonzero_lr)
         zero_step = trains and not any(rates)
@@ -413,15 +413,19 @@ class RunState:
         )
         requests = dict[str, Request]()
         for client, message in messages.items():
-            request = memories.open_request(client, round_request)
+            request = feedback_state.open_request(client, round_request)
             if self.recovery.exact_model:
                 request = replace(
                     request, feedback=strip_ahead_setting(request.feedback)
                 )
             if trains:
-                weight = memories.client_weight(client, individually=common.unweighed)
+                weight = feedback_state.client_weight(
+                    client, individually=common.unweighed
+                )
                 request = replace(request, weight=weight)
-            if trains and not memories.feedback.has_share:  # a sum needs one scale
+            if (
+                trains and not feedback_state.feedback.has_share
+            ):  # a sum needs one scale
                 rate = read_learning_rate(message, self.scale_key)
                 request = replace(request, scale=rate or self.last_nonzero_lr)
             requests[client] = replace(
@@ -439,18 +443,18 @@ class RunState:
         SettingError
             If a client has never participated in the run.
         """
-        known = self.memories.clients.keys() | self.ledger.clients
+        known = self.feedback_state.clients.keys() | self.ledger.clients
         clients = resolve_client_names(asked, known)
         for client in clients:
             log(WARNING, _REMOVED, self.advice.who, client)
-        self.memories.evict(clients)
+        self.feedback_state.evict(clients)
         if self.means is not None:
-            self.means.memories.evict(clients)
+            self.means.feedback_state.evict(clients)
 
     def evict_inactive(self, round_: int) -> None:
         """Evict the clients without an accepted update in ``evict_after`` rounds."""
-        if self.evict_after is not None and self.memories.feedback.has_share:
-            self.evict(self.memories.inactive_since(round_ - self.evict_after))
+        if self.evict_after is not None and self.feedback_state.feedback.has_share:
+            self.evict(self.feedback_state.inactive_since(round_ - self.evict_after))
 
 
 def _attach_request(message: Message, request: Request) -> None:

@@ -16,8 +16,8 @@ from fl_lowrank.wire.array_encoding import ArrayEncoding, EncodingMode
 UPLINK = "topk(k=1)"
 
 
-@pytest.mark.parametrize("travel", ["exact", "coded"])
-def test_a_lost_update_leaves_all_errors_as_they_were(travel: EncodingMode) -> None:
+@pytest.mark.parametrize("mode", ["exact", "coded"])
+def test_a_lost_update_leaves_all_errors_as_they_were(mode: EncodingMode) -> None:
     """Also those of an array that has travelled exactly, and therefore counts none."""
     errors = {"w": torch.tensor([0.5, 0.0, -3.0]), "b": torch.tensor([1.0, 2.0])}
     before = ClientState(REQUEST_TEMPLATE.fid, "ef", tensors=errors)
@@ -27,9 +27,9 @@ def test_a_lost_update_leaves_all_errors_as_they_were(travel: EncodingMode) -> N
 
     memory = commit_or_roll_back(before, request, layout)
     memory, to_send, _ = add_residual(
-        memory, request, update, {"b": ArrayEncoding(travel)}
+        memory, request, update, {"b": ArrayEncoding(mode)}
     )
-    counted = 0.0 if travel == "exact" else errors["b"]
+    counted = 0.0 if mode == "exact" else errors["b"]
     torch.testing.assert_close(to_send["b"], update["b"] + counted)
     memory, *_ = encode_update(memory, request, to_send, ModelCodec(UPLINK))
 

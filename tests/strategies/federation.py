@@ -204,10 +204,10 @@ def train(
     )
 
 
-def exchange_of(strategy: Compressed) -> RunState:
+def run_state_of(strategy: Compressed) -> RunState:
     """What the server knows of its clients, which no app has to look at."""
     assert strategy._current_run is not None
-    return strategy._current_run.exchange
+    return strategy._current_run.state
 
 
 def plain_and_compressed(

@@ -257,10 +257,10 @@ def test_trainings_that_began_with_error_feedback_go_on_with_it() -> None:
     means = MomentAverage("Compressed", COMPACT, None, 0)
     state = means.state_dict()
     means.load_state_dict(state)
-    assert means.memories.feedback == Plain()
+    assert means.feedback_state.feedback == Plain()
     del state["feedback"]
     means.load_state_dict(state)
-    assert means.memories.feedback == EF()
+    assert means.feedback_state.feedback == EF()
 
 
 @pytest.mark.slow

@@ -46,4 +46,6 @@ def test_wherever_a_text_may_stand() -> None:
     assert Consensus(metropolis(cycle(4)), compressor=chain).compressor is not None
     grid = LoopbackGrid(quadratic_app(), 1)
     assert str(Compressed(FedAvg(), chain).uplink.codec) == f"{chain}"
-    assert CompressedGrid(grid, uplink=chain)._exchange.uplink.codec.at(1) == f"{chain}"
+    assert (
+        CompressedGrid(grid, uplink=chain)._run_state.uplink.codec.at(1) == f"{chain}"
+    )

@@ -28,9 +28,9 @@ from tests.strategies.checkpoint.test_compressed import Killed, killing
 from tests.strategies.federation import (
     app_of,
     distance,
-    exchange_of,
     logged,
     record_of,
+    run_state_of,
     train,
 )
 from tests.strategies.test_upgrades import FirstRelease, ThirdRelease
@@ -236,7 +236,7 @@ def test_a_step_of_the_release_before_does_not_count_envelopes(
 
     def begin(round_: int, _: ArrayRecord) -> None:
         if round_ == 0:
-            exchange_of(strategy).steering.step = kind(0.5)
+            run_state_of(strategy).steering.step = kind(0.5)
 
     run(strategy, [CompressionMod()], num_rounds=1, evaluate_fn=begin)
     sent = strategy.ledger.rounds()[0]["bytes_up"]

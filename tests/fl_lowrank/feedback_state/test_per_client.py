@@ -20,11 +20,11 @@ from fl_lowrank.testing import LoopbackGrid
 from strategies import Compressed
 from tests.strategies.federation import (
     NUM_NODES,
-    exchange_of,
     fedavg_by_hand,
     logged,
     partition_of,
     quadratic_app,
+    run_state_of,
     train,
 )
 
@@ -39,7 +39,7 @@ def per_node(folder: Path, feedback: str = "ef21", **settings: object) -> Compre
 
 
 def read(strategy: Compressed, client: str) -> torch.Tensor:
-    memories = exchange_of(strategy).memories
+    memories = run_state_of(strategy).feedback_state
     assert isinstance(memories, PerClientFeedbackState)
     return memories.files.read(client, memories.clients[client].applied)["w"]
 
@@ -48,7 +48,7 @@ def total_of(strategy: Compressed) -> torch.Tensor:
     return sum(
         (
             read(strategy, client).double()
-            for client in exchange_of(strategy).memories.clients
+            for client in run_state_of(strategy).feedback_state.clients
         ),
         torch.zeros(()),
     )
@@ -69,7 +69,9 @@ def test_files_equal_the_clients_memories_bit_for_bit(
         assert torch.equal(found, memory.tensors["w"])
         assert bool(found.any())
     assert len(list(tmp_path.rglob("*-*"))) == NUM_NODES  # older ones are removed
-    drift = (exchange_of(strategy).memories.total["w"] - total_of(strategy)).norm()
+    drift = (
+        run_state_of(strategy).feedback_state.total["w"] - total_of(strategy)
+    ).norm()
     assert drift <= 1e-14 * total_of(strategy).norm()
 
 
@@ -79,7 +81,7 @@ def test_evicting_subtracts_one_client_exactly(tmp_path: Path) -> None:
     def evaluate(server_round: int, arrays: ArrayRecord) -> None:
         if server_round == 3:
             strategy.evict("partition-2")
-            found.append(exchange_of(strategy).memories.total["w"].clone())
+            found.append(run_state_of(strategy).feedback_state.total["w"].clone())
             wanted.append(total_of(strategy))
 
     found: list[torch.Tensor] = []
@@ -88,7 +90,7 @@ def test_evicting_subtracts_one_client_exactly(tmp_path: Path) -> None:
         train(strategy, num_rounds=5, evaluate_fn=evaluate)
     assert any("removed partition-2 from the feedback state" in line for line in lines)
     assert (found[0] - wanted[0]).norm() <= 1e-14 * wanted[0].norm()
-    memories = exchange_of(strategy).memories
+    memories = run_state_of(strategy).feedback_state
     assert memories.num_resets == 0
     assert set(memories.clients) == {f"partition-{i}" for i in range(NUM_NODES)}
     # It has started from zero, and the two ends are one again.
@@ -101,7 +103,7 @@ def test_evicting_from_a_sum_begins_a_new_epoch() -> None:
     epochs = []
 
     def evaluate(server_round: int, arrays: ArrayRecord) -> None:
-        epochs.append(exchange_of(strategy).memories.epoch)
+        epochs.append(run_state_of(strategy).feedback_state.epoch)
         if server_round == 2:
             strategy.evict("partition-0")
             with pytest.raises(SettingError, match="never seen; its clients are part"):
@@ -109,7 +111,7 @@ def test_evicting_from_a_sum_begins_a_new_epoch() -> None:
 
     train(strategy, num_rounds=4, evaluate_fn=evaluate)
     assert epochs[1] == epochs[2] != epochs[3] == epochs[4]
-    assert exchange_of(strategy).memories.num_resets == 1
+    assert run_state_of(strategy).feedback_state.num_resets == 1
 
 
 @pytest.mark.parametrize("last", [1, 2])
@@ -149,12 +151,12 @@ def test_inactive_clients_are_evicted(memory: str) -> None:
     members = []
 
     def evaluate(server_round: int, arrays: ArrayRecord) -> None:
-        members.append("partition-3" in exchange_of(strategy).memories.clients)
+        members.append("partition-3" in run_state_of(strategy).feedback_state.clients)
 
     train(strategy, app, num_rounds=7, evaluate_fn=evaluate)
     assert members == [False, True, True, True, True, False, False, False]
-    assert exchange_of(strategy).memories.num_resets == (memory == "sum")
-    assert len(exchange_of(strategy).memories.clients) == 3
+    assert run_state_of(strategy).feedback_state.num_resets == (memory == "sum")
+    assert len(run_state_of(strategy).feedback_state.clients) == 3
 
 
 @pytest.mark.slow
@@ -173,8 +175,10 @@ def test_damaged_files_begin_a_new_epoch(damage: str, tmp_path: Path) -> None:
     with logged() as lines:
         train(strategy, num_rounds=6, evaluate_fn=evaluate)
     assert sum("copy of the state of partition" in line for line in lines) == 4
-    assert exchange_of(strategy).memories.num_resets == 1
-    drift = (exchange_of(strategy).memories.total["w"] - total_of(strategy)).norm()
+    assert run_state_of(strategy).feedback_state.num_resets == 1
+    drift = (
+        run_state_of(strategy).feedback_state.total["w"] - total_of(strategy)
+    ).norm()
     assert drift <= 1e-14 * total_of(strategy).norm()
 
 

@@ -25,13 +25,13 @@ from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.testing import LoopbackGrid
 from fl_lowrank.wire.requests import REQUEST_KEY
 from strategies import Compressed
-from tests.strategies.federation import exchange_of
+from tests.strategies.federation import run_state_of
 
 Arrays = dict[str, np.ndarray]
 
 
 def downlink_of(strategy: Compressed) -> Downlink:
-    downlink = exchange_of(strategy).downlink
+    downlink = run_state_of(strategy).downlink
     assert isinstance(downlink, Downlink)
     return downlink
 

@@ -24,9 +24,9 @@ from fl_lowrank.testing import LOST, Fault, ScriptedFaults, late
 from strategies import Compressed
 from tests.strategies.federation import (
     NUM_NODES,
-    exchange_of,
     partition_of,
     quadratic_app,
+    run_state_of,
 )
 from tests.strategies.links.downlink_oracle import downlink_of
 from tests.strategies.links.federation import (
@@ -148,7 +148,7 @@ def test_references_agree_under_many_faults(where: str, tmp_path: Path) -> None:
 
     strategy = Compressed(inner(0.5), UPLINK, "ef(ahead=0)", downlink=DOWNLINK, seed=1)
     train_rounds(grid, strategy, 40)
-    fid.append(exchange_of(strategy).memories.fid)
+    fid.append(run_state_of(strategy).feedback_state.fid)
     assert oracle.check_clients(load if home else None) == NUM_NODES
     assert oracle.counts["links"] > 20
     assert oracle.counts["steps"] > 10

@@ -36,8 +36,8 @@ def _loss(settings: Settings, folder: Path, faults: Faults, *rounds: int) -> flo
     return fmean(r["loss"] for r in RunFolder(folder).read_rounds()[-5:])
 
 
-@pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.slow(minutes=5)
+@pytest.mark.timeout(1800)
 def test_faults_do_not_change_the_loss(tmp_path: Path) -> None:
     """Clients killed at work, replies lost, and the server restarted halfway."""
     settings = next(

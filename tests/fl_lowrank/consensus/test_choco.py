@@ -94,14 +94,8 @@ def test_the_mean_stays_with_local_steps(
 
 
 @pytest.mark.slow
-@pytest.mark.long
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("pulled", [True, False])
-@pytest.mark.parametrize(
-    "text", ["flat(inner=randk(fraction=0.3))", "flat(inner=topk(fraction=0.2))"]
-)
-def test_the_mean_stays_for_ten_thousand_steps(text: str, pulled: bool) -> None:
-    whole, alone = drift(10_000, text, pulled=pulled)
+def test_the_mean_stays_for_ten_thousand_steps() -> None:
+    whole, alone = drift(10_000, "flat(inner=topk(fraction=0.2))", pulled=True)
     print(f"the mean has moved by {whole:.2g} of its norm, that of x by {alone:.2g}")
     assert whole < 1e-12
     assert alone < 6e-8

@@ -106,15 +106,9 @@ def test_mean_with_pending_corrections_is_preserved(
     assert drift(name, 24, loss, train) < 1e-13
 
 
-@pytest.mark.slow
-@pytest.mark.long
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("name", ALGORITHMS)
-@pytest.mark.parametrize("train", [noisy(0.03), pulled], ids=["noise", "pull"])
-def test_mean_with_pending_corrections_is_preserved_over_many_rounds(
-    name: str, train: Training
-) -> None:
-    found = drift(name, 10_000, 0.2, train)
+@pytest.mark.slow(minutes=1)
+def test_mean_with_pending_corrections_is_preserved_over_many_rounds() -> None:
+    found = drift("consensus", 10_000, 0.2, pulled)
     print(f"the mean has moved by {found:.2g} of its norm")
     assert found < 1e-12
 

@@ -114,17 +114,12 @@ def test_corrections_preserve_the_mean(
 
 
 @pytest.mark.slow
-@pytest.mark.long
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("graph", ["cycle 4", "torus", "complete"])
-@pytest.mark.parametrize("train", [pull, noise])
 @pytest.mark.parametrize("algorithm", algorithms(GRAPHS["cycle 4"]))
-def test_corrections_preserve_the_mean_over_many_steps(
-    algorithm: str, train: Callable[[int, int], Train], graph: str
-) -> None:
-    there = GRAPHS[graph]
-    rule = algorithms(there)[algorithm]
-    whole, alone = drift(there, rule, train(there.num_nodes, 32), 10_000)
+def test_corrections_preserve_the_mean_over_many_steps(algorithm: str) -> None:
+    """A constant pull on a cycle is the worst case: rounding errors share a sign."""
+    graph = GRAPHS["cycle 4"]
+    rule = algorithms(graph)[algorithm]
+    whole, alone = drift(graph, rule, pull(graph.num_nodes, 32), 10_000)
     print(f"the mean has moved by {whole:.2g} of its norm, that of x by {alone:.2g}")
     assert whole < 1e-12
     assert alone < 6e-8

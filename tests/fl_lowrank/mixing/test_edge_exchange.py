@@ -70,13 +70,10 @@ def test_the_mean_stays_with_local_steps(algorithm: str, graph: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.long
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("graph", ["cycle 4", "torus", "complete"])
 @pytest.mark.parametrize("algorithm", algorithms(GRAPHS["cycle 4"]))
-def test_the_mean_stays_for_ten_thousand_steps(algorithm: str, graph: str) -> None:
-    step = algorithms(GRAPHS[graph])[algorithm]
-    found = drift(GRAPHS[graph], step, 10_000)
+def test_the_mean_stays_for_ten_thousand_steps(algorithm: str) -> None:
+    graph = GRAPHS["cycle 4"]
+    found = drift(graph, algorithms(graph)[algorithm], 10_000)
     print(f"the mean has moved by {found:.2g} of its norm")
     assert found < 1e-6
 

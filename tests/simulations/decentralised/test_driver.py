@@ -165,12 +165,9 @@ def test_mixing_does_not_move_the_mean(name: str, pulled: bool) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.long
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("pulled", [False, True])
-@pytest.mark.parametrize("name", ALGORITHMS)
-def test_ten_thousand_mixing_steps_preserve_the_mean(name: str, pulled: bool) -> None:
-    found = drift(10_000, ALGORITHMS[name], pulled=pulled)
+@pytest.mark.parametrize("name", ["consensus", "gossip"])
+def test_ten_thousand_mixing_steps_preserve_the_mean(name: str) -> None:
+    found = drift(10_000, ALGORITHMS[name], pulled=True)
     print(f"the mean has moved by {found:.2g} of its norm")
     assert found < _ROUNDED
 

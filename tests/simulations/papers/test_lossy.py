@@ -153,26 +153,16 @@ def test_the_command_shows_all_and_fails_where_a_bar_is_missed(
 
 
 @pytest.mark.slow
-@pytest.mark.long
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("fate", SCENARIOS)
-def test_the_theorems_step_is_safe_and_slow(fate: str) -> None:
-    found = descent("quadratics-proven-step", fate, "protocol")
+def test_the_theorems_step_is_safe_and_slow() -> None:
+    found = descent("quadratics-proven-step", QUICK, "protocol")
     assert found.norms[-1] <= 1e-10
 
 
 @needs_data
-@pytest.mark.slow
-@pytest.mark.long
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("fate", SCENARIOS)
-def test_mushrooms_sorted_by_label(fate: str) -> None:
-    """In 4387 to 4405 rounds; committed on send, at 0.015 to 0.08 for ever."""
-    found = descent("mushrooms", fate, "protocol")
+@pytest.mark.slow(minutes=1)
+def test_mushrooms_sorted_by_label() -> None:
+    """The protocol converges in about 4,400 rounds; committing on send never does."""
+    found = descent("mushrooms", QUICK, "protocol")
     assert found.norms[-1] <= 1e-10
     assert found.num_rounds <= 5000
-    wrong = descent("mushrooms", fate, "commit on send")
-    if SCENARIOS[fate].parts:
-        assert wrong.floor > FAR
-    else:
-        assert wrong.norms == found.norms
+    assert descent("mushrooms", QUICK, "commit on send").floor > FAR

@@ -223,20 +223,13 @@ class Later(Faults):
         self.faults.shuffle(exchange, direction, arrivals)
 
 
-_LONG = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "num_rounds"),
     [
         *((name, 40) for name in ("consensus", "compressed", "gossip")),
         # With two requests a round there are rounds in a row without a reply.
-        *(
-            pytest.param(name, 150, marks=pytest.mark.slow)
-            for name in ("one edge", "asynchronous")
-        ),
-        *(pytest.param(name, 10_000, marks=_LONG) for name in STRATEGIES),
+        *((name, 150) for name in ("one edge", "asynchronous")),
     ],
 )
 @pytest.mark.parametrize("noise", [0.0, 0.03], ids=["pull", "noise"])

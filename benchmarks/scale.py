@@ -72,12 +72,8 @@ def measure_on_ray(num_clients: int, variant: str) -> Measurement:
             *("--num-clients", str(num_clients), "--out", out, "--name", "run"),
             *("--fraction-train", str(CLIENTS_PER_ROUND / num_clients)),
         ]
-        folder, begin, first, peak = (
-            RunFolder(Path(out, "run")),
-            time.monotonic(),
-            0.0,
-            0,
-        )
+        folder = RunFolder(Path(out, "run"))
+        begin, first, peak = time.monotonic(), 0.0, 0
         with psutil.Popen(command, stdout=subprocess.DEVNULL) as process:
             while process.poll() is None:
                 time.sleep(_POLL_SECONDS)

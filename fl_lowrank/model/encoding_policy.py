@@ -207,10 +207,8 @@ def validate_uplink_reconstruction(
         Returns a `sample_entries` of an array's residual, or None if the client keeps
         none.
     """
-    ruled, harmed = (
-        explicitly_matched(codec.patterns, encodings),
-        dict[str, ArrayEncoding](),
-    )
+    ruled = explicitly_matched(codec.patterns, encodings)
+    harmed = dict[str, ArrayEncoding]()
     stepped = _using_shared_step(encodings, codec)
     for name, encoding in encodings.items():
         old, new = arrays.before[name], arrays.after[name]

@@ -147,7 +147,7 @@ def test_one_copy_at_once_and_one_late() -> None:
     assert ("1", 0, 1) not in seen(exchange(grid))
 
 
-def test_late_reply_waits_for_an_run_state_of_its_type() -> None:
+def test_late_reply_waits_for_an_exchange_of_its_type() -> None:
     grid = scripted(Fault(reply=late(1)))
     exchange(grid, "train")
     assert seen(exchange(grid, "evaluate")) == [("2", 0, 2), ("2", 1, 2)]

@@ -423,9 +423,8 @@ class RunState:
                     client, individually=common.unweighed
                 )
                 request = replace(request, weight=weight)
-            if (
-                trains and not feedback_state.feedback.has_share
-            ):  # a sum needs one scale
+            # An aggregated feedback state needs the same scale for all clients.
+            if trains and not feedback_state.feedback.has_share:
                 rate = read_learning_rate(message, self.scale_key)
                 request = replace(request, scale=rate or self.last_nonzero_lr)
             requests[client] = replace(

@@ -142,9 +142,7 @@ def test_flwr_run_on_ray_agrees_with_one_process(
 ) -> None:
     text = f"--model digits-cnn --max-steps 3 {options}"
     with LocalSuperLink(tmp_path / "superlink.log") as link:
-        *_, entry = decentralised_on_ray(
-            link, f"{COMMON} {text}", num_clients, tmp_path
-        )
+        (entry,) = decentralised_on_ray(link, f"{COMMON} {text}", num_clients, tmp_path)
     _, measured = in_one_process(text)
     same = measured.keys() - ROUNDED
     assert {k: entry[k] for k in same} == {k: measured[k] for k in same}

@@ -191,6 +191,7 @@ def _same_body(before: ClientState, after: ClientState) -> bool:
     return (
         _same_tensors(before.tensors, after.tensors)
         and _same_tensors(before.state, after.state)
+        and before.findings == after.findings
         and (
             after.pending is None
             or (

@@ -6,7 +6,7 @@ bytes   contents
 8       ``FLM1`` and the length n of the header, little-endian
 n       header: JSON with the protocol state and the sizes of the body's parts
 4       CRC-32 of the above, little-endian
-...     body: tensors in native byte order, each padded to 8 bytes; then the payload
+...     body: tensors in native byte order, each padded to 8 bytes; findings; payload
 4       CRC-32 of the body
 ======  ==========================================================================
 
@@ -99,8 +99,8 @@ def serialize_state(
             for tensor in tensors.values():
                 raw = tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8)
                 body += [raw.numpy().data, bytes(-raw.numel() % _ALIGNMENT)]
-        head["payload"] = len(payload)
-        body.append(payload)
+        head["findings"], head["payload"] = len(memory.findings), len(payload)
+        body += memory.findings, payload
         body.append(checksum(*body) if has_checksum else bytes(CHECKSUM_SIZE))
     text = json.dumps(head).encode()
     framed = FRAME.pack(_MAGIC, len(text)) + text
@@ -128,6 +128,8 @@ class Header:
         file.
     names : list of str
         Names of the tensors in that file.
+    findings_size : int
+        Number of bytes of `ClientState.findings` in the body.
     """
 
     ident: str
@@ -137,6 +139,7 @@ class Header:
     body_size: int
     earlier: str = ""
     names: list[str] = field(default_factory=list)
+    findings_size: int = 0
 
 
 def read_header(file: BufferedIOBase) -> Header:
@@ -189,10 +192,10 @@ def _parse_header(plain: Mapping[str, Any]) -> Header:
     if not isinstance(plain[_ERROR_DROPPED], bool):
         raise TypeError(f"expected true or false, found {plain[_ERROR_DROPPED]!r}")
     inc, seq = plain["seen"]
-    payload = plain.get("payload", 0)
+    findings, payload = plain.get("findings", 0), plain.get("payload", 0)
     numbers = [plain[name] for name in ("epoch", "base", "pending")]
     for number in chain(
-        numbers, (inc, seq, payload), *(shape for *_, shape in entries)
+        numbers, (inc, seq, findings, payload), *(shape for *_, shape in entries)
     ):
         if type(number) is not int or not 0 <= number < 2**64:
             raise ValueError(f"expected an unsigned 64-bit integer, found {number!r}")
@@ -215,9 +218,10 @@ def _parse_header(plain: Mapping[str, Any]) -> Header:
             error_dropped=plain[_ERROR_DROPPED],
         ),
         parts,
-        filled + payload + CHECKSUM_SIZE if "payload" in plain else 0,
+        filled + findings + payload + CHECKSUM_SIZE if "payload" in plain else 0,
         earlier,
         names,
+        findings,
     )
 
 
@@ -248,7 +252,8 @@ def read_body(
                 )
                 raise WireError(msg) from error
             place += flat.nbytes + -flat.nbytes % _ALIGNMENT
-    pending = head.memory.pending
+    pending, end = head.memory.pending, place + head.findings_size
     if pending is not None:
-        pending = (pending[0], bytes(body[place:-CHECKSUM_SIZE]))
-    return replace(head.memory, pending=pending, **parts)
+        pending = (pending[0], bytes(body[end:-CHECKSUM_SIZE]))
+    findings = bytes(body[place:end])
+    return replace(head.memory, pending=pending, findings=findings, **parts)

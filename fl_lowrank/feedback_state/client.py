@@ -53,6 +53,8 @@ class ClientState:
         reply that reports it.
     state : dict
         State of the compressors (warm starts, importance weights).
+    findings : bytes
+        What earlier updates have shown about the arrays; see `plan.findings`.
     """
 
     fid: bytes
@@ -65,6 +67,7 @@ class ClientState:
     before: Mapping[str, Tensor] | None = None
     error_dropped: bool = False
     state: dict[str, Tensor] = field(default_factory=dict)
+    findings: bytes = b""
 
 
 def new_update_id() -> int:

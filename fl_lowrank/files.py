@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import errno
 import os
-import tempfile
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+import secrets
+import shutil
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from .system import retry_while_in_use, sync_folder
@@ -40,8 +41,7 @@ def write_atomically(
     OSError
         If the file cannot be written; the old version is then unchanged.
     """
-    fd, name = tempfile.mkstemp(TEMPORARY, "", path.parent)  # mode 0600
-    temporary = Path(name)
+    fd, temporary = _create_temporary(path.parent)
     try:
         with open(fd, "wb", buffering=_BUFFER_BYTES) as file:
             file.writelines(parts)
@@ -68,6 +68,28 @@ def describe_write_error(
     """Describe a failed write: the path, the size of the contents and the reason."""
     size = sum(memoryview(part).nbytes for part in parts)
     return f"{path} of {size} bytes ({error.strerror or error})"
+
+
+@contextmanager
+def temporary_folder(parent: Path, prefix: str) -> Iterator[Path]:
+    """Create a folder for the length of a block; see `_create_temporary` for why."""
+    folder = parent / f"{prefix}{secrets.token_hex(8)}"
+    folder.mkdir()
+    try:
+        yield folder
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def _create_temporary(folder: Path) -> tuple[int, Path]:
+    """Create a private file with a random name; return its descriptor and its path.
+
+    On Windows with Python 3.11 and 3.12, ``tempfile.mkstemp`` retries for hours if the
+    folder is not writable (CPython issue 66305). This function tries one name.
+    """
+    path = folder / f"{secrets.token_hex(8)}{TEMPORARY}"
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | getattr(os, "O_BINARY", 0)
+    return os.open(path, flags, 0o600), path
 
 
 def _sync_file(fd: int) -> None:

@@ -21,6 +21,7 @@ from pathlib import Path
 
 from . import __version__
 from .errors import SettingError
+from .files import temporary_folder
 from .system import escape_unencodable_output
 
 PACKAGE = Path(__file__).parent
@@ -60,8 +61,8 @@ def vendor(app: Path) -> Path:
     if target.exists():
         _check_replaceable(target)
     # Build the copy in a temporary folder, and move it into place once it is complete.
-    with tempfile.TemporaryDirectory(prefix=".fl_lowrank-", dir=app) as folder:
-        copy = Path(folder, "fl_lowrank")
+    with temporary_folder(app, ".fl_lowrank-") as folder:
+        copy = folder / "fl_lowrank"
         for name, source in _source_files().items():
             (copy / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(source, copy / name)

@@ -5,11 +5,12 @@ from __future__ import annotations
 import errno
 import os
 import stat
+import tempfile
 from pathlib import Path
 
 import pytest
 
-from fl_lowrank.files import write_atomically
+from fl_lowrank.files import temporary_folder, write_atomically
 from tests.platforms import posix_only
 
 
@@ -65,3 +66,26 @@ def test_failed_fsync_raises_for_the_file_but_not_the_folder(
     failing[0] = stat.S_ISDIR
     write_atomically(path, [b"new"])
     assert path.read_bytes() == b"new"
+
+
+def test_a_folder_that_is_not_writable_is_tried_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On Windows, ``tempfile`` takes the error for a name in use, and tries another."""
+    attempts = []
+
+    def deny(path: object, *args: object) -> None:
+        attempts.append(path)
+        assert len(attempts) <= 2
+        raise PermissionError(errno.EACCES, "Access is denied")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("tempfile._os", type("Windows", (), vars(os) | {"name": "nt"}))
+        for module in os, tempfile._os:
+            patch.setattr(module, "open", deny)
+            patch.setattr(module, "mkdir", deny)
+        with pytest.raises(PermissionError):
+            write_atomically(tmp_path / "file", [b"a"])
+        with pytest.raises(PermissionError), temporary_folder(tmp_path, "a"):
+            pass
+    assert len(attempts) == 2

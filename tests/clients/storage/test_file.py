@@ -237,7 +237,7 @@ class Killed(BaseException):
 
 
 MAKE, SYNC, REPLACE, UNLINK = (
-    (fll_files.tempfile, "mkstemp"),
+    (fll_files, "_create_temporary"),
     (fll_files.os, "fsync"),
     (fll_files.Path, "replace"),
     (fll_files.Path, "unlink"),

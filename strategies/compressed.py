@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import fields, replace
+from functools import wraps
 from logging import INFO, WARNING
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
 from fl_lowrank.default_device import cpu_by_default, device_of_app
-from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK
+from fl_lowrank.defaults import AUTO
 from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.errors import ProtocolError, SettingError
 from fl_lowrank.feedback_state.create import MemoryMode, parse_memory_mode
@@ -33,8 +35,6 @@ from .inner import traits
 from .ledger import Ledger, Purpose
 from .links import downlink as downlinks
 from .links.client_selection import ClientSelectionGrid
-from .links.model_cache import ClientModelCache
-from .links.run_state import MAX_TIMEOUT_SECONDS
 from .loop import EvaluateFn, Patience, RunArguments, ShouldStop, run_rounds
 from .nodes.coalescing import with_coalescing
 from .nodes.nonblocking_grid import with_nonblocking_pull
@@ -46,14 +46,36 @@ from .settings import ArraySelection, Settings
 if TYPE_CHECKING:
     from flwr.server.strategy import Strategy as LegacyStrategy
 
-#: Settings that can be read and set as attributes of the wrapper.
+_Start = TypeVar("_Start", bound=Callable[..., Result])
+
+#: Names that return a setting, even if the inner strategy has such an attribute.
 _SETTINGS = frozenset(field.name for field in fields(Settings)) - {"who", "resume"}
+_CLASH = (
+    "Compressed: %(name)s is an attribute of both Compressed and %(inner)s. "
+    "strategy.%(name)s refers to that of %(owner)s; use strategy.inner.%(name)s for "
+    "the strategy's own, and the arguments of Compressed(...) for settings"
+)
+_SET_DURING_RUN = (
+    "Compressed: %s was set after the run had started, so it applies from the next run"
+)
 _START_IN_LOOP = (
     "Compressed: start() was called with the result of the previous start(), but each "
     "call begins a new run, and the first rounds of a run send the most bytes. To call "
     "start() in a loop, leave the strategy unwrapped and wrap the Grid before the "
     "loop: grid = CompressedGrid(grid)"
 )
+
+
+def _unless_inner_has_loop(start: _Start) -> _Start:
+    """Divert ``start`` to an inner strategy's own, which may take other arguments."""
+
+    @wraps(start)
+    def dispatch(self: Compressed, *args: Any, **kwargs: Any) -> Result:
+        if traits.overrides_start(self.inner):
+            return self._start_custom_loop(*args, **kwargs)
+        return start(self, *args, **kwargs)
+
+    return cast(_Start, dispatch)
 
 
 class Compressed(Strategy):
@@ -75,7 +97,11 @@ class Compressed(Strategy):
     All settings are made here; each request carries them to the client. `Compressed`
     must be the outermost wrapper, as in
     ``Compressed(DifferentialPrivacyServerSideFixedClipping(FedAvg(), ...))``. The
-    attributes of the inner strategy can be read and set on the wrapper.
+    attributes of the inner strategy can be read and set on the wrapper. So can the
+    settings: an assignment is validated at once, and applies from the next run. If the
+    inner strategy has an attribute with the name of a setting, the name refers to the
+    setting in the Message API and to that attribute in the legacy API, and the log
+    reports the clash. ``strategy.inner`` always is the inner strategy.
 
     Strategies that need only the weighted mean of the updates (FedAvg, FedAvgM,
     FedProx, FedAdam, FedYogi, FedAdagrad) receive one reply that holds this mean, which
@@ -92,9 +118,9 @@ class Compressed(Strategy):
         ``"topk(fraction=0.01)"``, rules by array name (see `fl_lowrank.ModelCodec`), or
         a compressor object. Its parameters may follow schedules, as in
         ``"topk(fraction=cosine(0.5, 0.01, rounds=100))"`` (see `fl_lowrank.schedules`).
-        The default targets 100x compression, and lets small messages grow to 7 kB to
+        ``"auto"`` targets 100x compression, and lets small messages grow to 7 kB to
         meet an error target. For a strategy with ``server_momentum``, which amplifies
-        compression error, the default targets 40x. ``"identity()"`` sends updates
+        compression error, ``"auto"`` targets 40x. ``"identity()"`` sends updates
         losslessly. ``None`` or ``"none"`` leaves all messages as in plain Flower, and
         only counts their bytes.
     feedback : str
@@ -130,13 +156,16 @@ class Compressed(Strategy):
     linear : bool, optional
         Whether ``inner`` uses only the weighted mean of the replies, and can be given
         that mean instead. By default this is true for the Flower strategies that do,
-        and false for custom aggregations. The legacy API ignores this setting.
+        and false for custom aggregations. In the legacy API the strategy always
+        receives individual results, and this setting only decides whether a result is
+        rejected if its shapes differ from those of most results.
     seed : int
         The seed of the compressors' random numbers, and of client sampling in the
         Message API.
     node_timeout : float
         Seconds to wait for enough nodes before the run ends with an error. In the
-        legacy API, seconds to wait for a client's registration.
+        legacy API, seconds to wait for a client's registration, unless the app's
+        ``round_timeout`` is shorter.
     checkpoint : str or Path, optional
         A file that is replaced after every round, and from which a run can resume. It
         is as large as the model plus the inner strategy's arrays. Downlink compression
@@ -218,7 +247,7 @@ class Compressed(Strategy):
     def __init__(
         self,
         inner: Strategy | LegacyStrategy,
-        uplink: str | Compressor | None = DEFAULT_UPLINK,
+        uplink: str | Compressor | None = AUTO,
         feedback: str | None = "ef",
         *,
         downlink: str | Compressor | bool | None = AUTO,
@@ -246,28 +275,19 @@ class Compressed(Strategy):
                 "Compressed(...) with all settings, as the outermost wrapper"
             )
             raise SettingError(msg)
-        if is_legacy := traits.is_legacy(inner):
+        if traits.is_legacy(inner):
+            # Only now is the API known: an app's subclass may create the inner strategy
+            # in its own __init__, so __new__ cannot choose the class.
             self.__class__ = _with_legacy_api(type(self))
-        self.inner = inner = cast(Strategy, inner)
-        if parse_memory_mode(memory) == "sum" and (
-            is_legacy or traits.overrides_start(inner)
-        ):
-            memory = "per-node"  # the strategy receives individual replies
-        linear = values.parse_optional(
-            values.parse_bool, "Compressed", "linear", linear
-        )
-        if is_legacy or linear is None:
-            linear = not is_legacy and traits.is_linear(inner)
-        self._run_settings = Settings.parse(
-            "Compressed",
-            inner,
+        self.inner = cast(Strategy, inner)
+        self._arguments: dict[str, Any] = {}
+        self._update_settings(
             uplink=uplink,
             feedback=feedback,
             downlink=downlink,
             exact=exact,
             personal=personal,
             scale_key=scale_key,
-            weight_key="num-examples" if is_legacy else traits.weight_key(inner),
             linear=linear,
             seed=seed,
             node_timeout=node_timeout,
@@ -280,20 +300,43 @@ class Compressed(Strategy):
             moments=moments,
             registration=registration,
         )
-        self._run_settings.check_strategy(inner)
         self._current_run: Run | None = None
         self._patience = Patience()
-        self._has_warned = False
-        if traits.overrides_start(inner):  # its start() may take other arguments
-            vars(self)["start"] = self._start_custom_loop
+        self._has_warned = self._is_running = False
+        self._reported_clashes: set[str] = set()
         self._is_initialized = True
 
     #: Whether `__init__` has finished; from then on `__setattr__` forwards assignments.
     _is_initialized = False
 
+    def _update_settings(self, **changes: Any) -> None:
+        """Parse the arguments with ``changes``; if they are invalid, change nothing."""
+        inner, is_legacy = self.inner, traits.is_legacy(self.inner)
+        arguments = self._arguments | {
+            name: tuple(value) if isinstance(value, Iterator) else value
+            for name, value in changes.items()
+        }
+        memory = parse_memory_mode(arguments["memory"])
+        if is_legacy or traits.overrides_start(inner):
+            memory = "per-node"  # the strategy receives individual replies
+        arguments["linear"] = linear = values.parse_optional(
+            values.parse_bool, "Compressed", "linear", arguments["linear"]
+        )
+        if is_legacy or linear is None:
+            linear = not is_legacy and traits.is_linear(inner)
+        settings = Settings.parse(
+            "Compressed",
+            inner,
+            weight_key="num-examples" if is_legacy else traits.weight_key(inner),
+            **arguments | {"memory": memory, "linear": linear},
+        )
+        settings.check_strategy(inner)
+        self._arguments, self._run_settings = arguments, settings
+
     @property
     def ledger(self) -> Ledger:
         """Byte counts and timings of the most recent run."""
+        self._report_clash("ledger", "Compressed")
         run = self._current_run
         return Ledger() if run is None else run.state.ledger
 
@@ -309,20 +352,22 @@ class Compressed(Strategy):
 
     def summary(self) -> None:
         """Log the compression settings, then the inner strategy's summary."""
-        codec = "uncompressed" if self.uplink is None else self.uplink.codec
+        settings = self._run_settings
+        codec = "uncompressed" if settings.uplink is None else settings.uplink.codec
         log(INFO, "\t├──> Uplink: %s", codec)
-        log(INFO, "\t├──> Feedback: %s", self.feedback)
-        downlink: object = self.downlink
-        if downlink is not None and self._run_settings.auto_downlink:
+        log(INFO, "\t├──> Feedback: %s", settings.feedback)
+        downlink: object = settings.downlink
+        if downlink is not None and settings.auto_downlink:
             downlink = AUTO  # it depends on the size of the model
         if self._current_run is not None:  # the run knows the model
             link = self._current_run.state.downlink
             downlink = link.codec if isinstance(link, Downlink) else None
         log(INFO, "\t├──> Downlink: %s", downlink or "uncompressed")
-        if self.moments is not None:
-            log(INFO, "\t├──> Moments: %s", self.moments)
+        if settings.moments is not None:
+            log(INFO, "\t├──> Moments: %s", settings.moments)
         self.inner.summary()
 
+    @_unless_inner_has_loop
     @cpu_by_default()
     def start(
         self,
@@ -379,7 +424,7 @@ class Compressed(Strategy):
             or if ``evict`` names an unknown client.
         """
         check_initial("Compressed", initial_arrays)
-        if self.uplink is not None and isinstance(grid, CompressedGrid):
+        if self._run_settings.uplink is not None and isinstance(grid, CompressedGrid):
             msg = (
                 "Compressed: the grid is compressed already; pass start() the Grid "
                 "that the ServerApp receives"
@@ -401,27 +446,17 @@ class Compressed(Strategy):
             and traits.can_defer_evaluation(self.inner)
             and type(self).aggregate_evaluate is Compressed.aggregate_evaluate
         )
-        run = Run(settings, self.inner)
+        is_single = num_rounds == 1 and not continues_run
+        run = Run(settings, self.inner, overlaps=overlaps, is_single_round=is_single)
         run_state = run.state
         # A client may have to evaluate before it trains.
-        run_state.timeout = min(timeout or MAX_TIMEOUT_SECONDS, MAX_TIMEOUT_SECONDS) * (
-            1 + overlaps
-        )
-        run_state.pipeline_evaluation = overlaps
-        # A single round has no later round that could deliver its residual.
-        is_single = num_rounds == 1 and not continues_run
-        if (
-            is_single
-            and settings.uplink is not None
-            and settings.uplink.has_error_target
-        ):
-            run_state.recovery.uncompressed = True
+        run.set_timeout(timeout and timeout * (1 + overlaps))
         run.progress = run.begin(initial_arrays)
         self._current_run = run
         # Subclasses need the fitted uplink to read replies.
         self._run_settings.uplink = uplink = run_state.uplink
-        if uplink is not None and run_state.downlink is None and is_deployed():
-            run_state.downlink = ClientModelCache(uplink.exact)
+        if is_deployed():
+            run.cache_models_on_clients()
         grid = with_nonblocking_pull(grid)
         plan = RunArguments(
             grid if uplink is None else with_coalescing(grid, run_state.registry),
@@ -438,7 +473,7 @@ class Compressed(Strategy):
         if evict:
             run_state.evict(evict)
         run.save_checkpoint()  # so that no request ID is ever used twice
-        with device_of_app():  # subclasses may override methods
+        with device_of_app(), self._running():  # subclasses may override methods
             about = self, plan, run.progress, run.save_checkpoint
             result = run_rounds(*about, overlaps=run_state.can_overlap_evaluation)
         log(INFO, "Compressed: %s", run_state.ledger.summary())
@@ -490,30 +525,67 @@ class Compressed(Strategy):
         given = dict(zip(given, every[len(args) :], strict=True))
         if grid is not None and isinstance(self.inner, FedBuff):
             given["progress"] = grid.lead()  # checkpoints need its versions
-        result = self.inner.start(*every[: len(args)], **given)
+        with self._running():
+            result = self.inner.start(*every[: len(args)], **given)
         if grid is not None and isinstance(result, Result):
             grid.save(result.arrays)
+        ledger = Ledger() if grid is None else grid.ledger
         if isinstance(self.inner, FedBuff):
             for number, metrics in result.train_metrics_clientapp.items():
-                metrics.update(self.ledger.round(number))
-        log(INFO, "Compressed: %s", self.ledger.summary())
+                metrics.update(ledger.round(number))
+        log(INFO, "Compressed: %s", ledger.summary())
         return result
+
+    @contextmanager
+    def _running(self) -> Iterator[None]:
+        self._is_running = True
+        try:
+            yield
+        finally:
+            self._is_running = False
 
     def __getattr__(self, name: str) -> Any:
         """Return a setting, or an attribute of the inner strategy."""
-        if name in ("inner", "_run_settings") or name.startswith("__"):
+        if name in ("inner", "_run_settings", "_arguments") or name.startswith("__"):
             raise AttributeError(name)
-        return getattr(self._run_settings if name in _SETTINGS else self.inner, name)
+        if name in _SETTINGS:
+            self._report_clash(name, "Compressed")
+            return getattr(self._run_settings, name)
+        if name in self._arguments and not hasattr(self.inner, name):
+            return self._arguments[name]
+        return getattr(self.inner, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Set a setting, an attribute of the inner strategy, or else the wrapper's."""
-        ours = name in vars(self) or hasattr(type(self), name)
-        if self._is_initialized and not ours and name in _SETTINGS:
-            setattr(self._run_settings, name, value)
-        elif self._is_initialized and not ours and hasattr(self.inner, name):
-            setattr(self.inner, name, value)
+        if not self._is_initialized or name in vars(self) or hasattr(type(self), name):
+            super().__setattr__(name, value)
+        elif name not in _SETTINGS and hasattr(self.inner, name):
+            self._set_on_inner(name, value)
+        elif name in self._arguments:
+            self._report_clash(name, "Compressed")
+            self._set_setting(name, value)
+        elif name in _SETTINGS:
+            msg = f"Compressed: {name} follows from the settings, and cannot be set"
+            raise AttributeError(msg)
         else:
             super().__setattr__(name, value)
+
+    def _set_setting(self, name: str, value: Any) -> None:
+        self._update_settings(**{name: value})
+        if self._is_running:
+            log(WARNING, _SET_DURING_RUN, name)
+
+    def _set_on_inner(self, name: str, value: Any) -> None:
+        if name in self._arguments:
+            self._report_clash(name, type(self.inner).__name__)
+        setattr(self.inner, name, value)
+
+    def _report_clash(self, name: str, owner: str) -> None:
+        """Warn once if the inner strategy has an attribute with one of our names."""
+        if name not in self._reported_clashes and hasattr(self.inner, name):
+            self._reported_clashes.add(name)
+            inner = type(self.inner).__name__
+            log(WARNING, "%s", _CLASH % {"name": name, "inner": inner, "owner": owner})
 
     @cpu_by_default()
     def configure_train(
@@ -600,7 +672,7 @@ class Compressed(Strategy):
         grid: Grid,
     ) -> list[Message]:
         run_state, inner = self._require_run().state, self.inner
-        trains = purpose == "train"
+        settings, trains = self._require_run().settings, purpose == "train"
         configure = inner.configure_train if trains else inner.configure_evaluate
         configure = device_of_app()(configure)
         if run_state.uplink is None:
@@ -612,17 +684,16 @@ class Compressed(Strategy):
             grid = ClientSelectionGrid(grid, run_state, round_, arrays, number)
         # Registration uses train messages even if a resumed run starts with an
         # evaluation, because the ClientApp may have no evaluate function.
-        seen = OrderedGrid(
-            grid, run_state.registry, run_state.feedback_state.fid, self.node_timeout
-        )
+        fid, wait = run_state.feedback_state.fid, settings.node_timeout
+        seen = OrderedGrid(grid, run_state.registry, fid, wait)
         messages = seen.configure_messages(
             lambda nodes: configure(round_, arrays, config, nodes),
-            stream(self.seed, purpose, round_),
+            stream(settings.seed, purpose, round_),
         )
         asked = run_state.attach_requests(
             messages, purpose, round_, arrays, seen.num_nodes, number
         )
-        if self.memory == "sum" and any(
+        if settings.memory == "sum" and any(
             about.needs_individual_update for about in asked
         ):
             name = type(self.inner).__name__

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
 from logging import INFO
 from typing import Any
 
@@ -29,14 +31,20 @@ from .checkpoint.files import (
 from .inner.state import InnerState
 from .ledger import Purpose
 from .links import downlink as downlinks
-from .links.run_state import MAX_TIMEOUT_SECONDS, RunState
+from .links.model_cache import ClientModelCache
+from .links.run_state import RunState
 from .loop import TrainingProgress
 from .nodes.registry import ClientRegistry
 from .settings import Settings
 
+#: Seconds after which a request expires if the app sets no timeout.
+DEFAULT_TIMEOUT = 86_400.0
+
 
 class Run:
     """The server state of one run, which all wrappers create in the same way.
+
+    The wrappers read `state` and call its methods, but only this class sets its fields.
 
     Parameters
     ----------
@@ -44,6 +52,11 @@ class Run:
         The validated settings.
     strategy : Strategy, optional
         The strategy whose state belongs in the checkpoint.
+    overlaps : bool
+        Whether a client may be sent a train message while it is still evaluating.
+    is_single_round : bool
+        Whether no later round could deliver a residual. An uplink with an error target
+        is then lossless.
 
     Attributes
     ----------
@@ -62,21 +75,31 @@ class Run:
         If the strategy's state cannot be saved.
     """
 
-    def __init__(self, settings: Settings, strategy: Strategy | None) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        strategy: Strategy | None,
+        *,
+        overlaps: bool = False,
+        is_single_round: bool = False,
+    ) -> None:
         self.settings = settings
         self.state = RunState(
             settings.feedback,
             settings.uplink,
             NormLimit(settings.max_norm),
             settings.seed,
-            MAX_TIMEOUT_SECONDS,
+            DEFAULT_TIMEOUT,
             settings.scale_key,
             Advice(settings.who),
             ClientRegistry(settings.who, asks=settings.registration),
             moments=settings.moments,
             linear=settings.linear,
             evict_after=settings.evict_after,
+            pipeline_evaluation=overlaps,
         )
+        if is_single_round and settings.uplink and settings.uplink.has_error_target:
+            self.state.recovery.uncompressed = True
         is_saved = settings.checkpoint is not None or settings.resume is not None
         self._inner_state = InnerState(strategy if is_saved else None)
         self.has_begun = False
@@ -145,6 +168,27 @@ class Run:
         if self._to_evict:
             run_state.evict(self._to_evict)
         return progress
+
+    def set_timeout(self, seconds: float | None) -> None:
+        """Set the time after which further requests expire; None selects a day."""
+        self.state.timeout = (
+            seconds if seconds and seconds < math.inf else DEFAULT_TIMEOUT
+        )
+
+    def cache_models_on_clients(self) -> None:
+        """Omit a model that a client already has, if the downlink is uncompressed."""
+        if self.state.uplink is not None and self.state.downlink is None:
+            self.state.downlink = ClientModelCache(self.state.uplink.exact)
+
+    def select_arrays(self, exact: Sequence[str], personal: Sequence[str]) -> None:
+        """Replace the patterns of the lossless and of the personalized arrays."""
+        run_state = self.state
+        assert run_state.uplink is not None
+        run_state.uplink = replace(
+            run_state.uplink, exact=tuple(exact), personal=tuple(personal)
+        )
+        if isinstance(run_state.downlink, Downlink):
+            run_state.downlink.exact = run_state.uplink.exact
 
     def record_initial_model(self, initial: ArrayRecord) -> None:
         """Record the initial model's form, which a run that resumes must match."""

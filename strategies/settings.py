@@ -75,9 +75,9 @@ class Settings:
         who: str,
         strategy: object,
         *,
-        uplink: str | Compressor | None,
-        feedback: str | None,
-        downlink: str | Compressor | bool | None,
+        uplink: str | Compressor | Uplink | None,
+        feedback: str | Feedback | None,
+        downlink: str | Compressor | Scheduled | bool | None,
         exact: ArraySelection,
         personal: ArraySelection,
         scale_key: str,
@@ -97,30 +97,39 @@ class Settings:
         """Parse the arguments of a wrapper. Numbers and flags may be strings.
 
         The default compressors depend on ``strategy``, which is None if unknown.
+        Values that were read from a wrapper's attributes are accepted too.
 
         Raises
         ------
         SpecError, SettingError
             If a setting is invalid.
         """
-        method, mode = feedbacks.named(feedback), parse_memory_mode(memory)
+        if not isinstance(feedback, Feedback):
+            feedback = feedbacks.named(feedback)
+        if isinstance(downlink, Scheduled):
+            downlink = str(downlink)
+        mode = parse_memory_mode(memory)
         file, folder = values.parse_path(checkpoint), values.parse_path(memory_dir)
-        if method.has_share or folder is not None:
+        if feedback.has_share or folder is not None:
             folder = choose_state_folder(mode, folder, file)
         max_norm = values.parse_optional(values.parse_float, who, "max_norm", max_norm)
         NormLimit(max_norm)  # validates the range
+        default_uplink = defaults.DEFAULT_UPLINK
         link, default_downlink = None, defaults.DOWNLINK_50X
         if traits.has_server_momentum(strategy):
+            default_uplink = defaults.MOMENTUM_UPLINK
             default_downlink = defaults.MOMENTUM_DOWNLINK
-            if uplink == defaults.DEFAULT_UPLINK:
-                uplink = defaults.MOMENTUM_UPLINK
-        if uplink is not None and not values.is_none(uplink, empty=False):
+        if downlinks.is_auto(uplink):
+            uplink = default_uplink
+        if isinstance(uplink, Uplink):
+            link = uplink
+        elif uplink is not None and not values.is_none(uplink, empty=False):
             patterns = _parse_patterns(exact), _parse_patterns(personal)
             link = Uplink(parse_scheduled(uplink), weight_key, *patterns)
         return cls(
             who=who,
             uplink=link,
-            feedback=method,
+            feedback=feedback,
             downlink=downlinks.parse_setting(downlink, link, default_downlink),
             auto_downlink=downlinks.is_auto(downlink),
             scale_key=scale_key,

@@ -12,10 +12,13 @@ from fl_lowrank.compressors import Waterfill
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.codec import ModelCodec, layout_of
-from fl_lowrank.model.encoding import Encoded, read_payloads
+from fl_lowrank.model.encoding import Encoded
+from fl_lowrank.model.lazy import defer
+from fl_lowrank.model.shards import exceeds_shard
 from fl_lowrank.parsing.names import find, format_choices
 from fl_lowrank.rng import Rng
 from fl_lowrank.types import State
+from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.requests import Request
 
 DEVICES = ("auto", "cpu", "cuda")
@@ -38,8 +41,8 @@ def parse_device(name: str) -> str:
 
 def is_faster_on_gpu(update: Mapping[str, Tensor]) -> bool:
     """Estimate whether a GPU encodes the update faster, including the transfer."""
-    numel = sum(x.numel() for x in update.values())
-    size = sum(x.nbytes for x in update.values())
+    layout = layout_of(update)
+    numel, size = sum(t.numel for t in layout.values()), num_bytes(layout)
     on_cores = _ENTRY_SECONDS * numel / torch.get_num_threads()
     return on_cores > size / _BUS_BYTES + _TENSOR_SECONDS * len(update)
 
@@ -107,17 +110,13 @@ class DeviceCodec(ModelCodec):
             takes_gpu = in_use and is_faster_on_gpu(update)
         if takes_gpu:
             try:
-                encoded = super().encode(
-                    _on_gpu(update), _on_gpu(state), rng, lossless, relative
+                return (
+                    super()
+                    .encode(
+                        _on_gpu(update), dict(_on_gpu(state)), rng, lossless, relative
+                    )
+                    .on_cpu()
                 )
-                data, after = encoded
-                after = {name: x.cpu() for name, x in after.items()}
-                groups = (group for group, _ in encoded.parts)
-                # Parse the bytes again to get payloads on the CPU.
-                read = read_payloads(data, layout_of(update))
-                payloads = (payload for _, payload in read)
-                parts = list(zip(groups, payloads, strict=True))
-                return Encoded(data, after, parts, encoded.tied)
             except RuntimeError as error:  # cuBLAS and others raise no specific class
                 text = (
                     "CompressionMod: compression failed on the GPU, using the CPU: %s"
@@ -126,5 +125,9 @@ class DeviceCodec(ModelCodec):
         return super().encode(update, state, rng, lossless, relative)
 
 
-def _on_gpu(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    return {name: x.to("cuda") for name, x in tensors.items()}
+def _on_gpu(tensors: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
+    """Copy tensors to the GPU; those of a large model only while they are in use."""
+    layout = layout_of(tensors)
+    device = torch.empty(0, device="cuda").device  # other threads have another default
+    copies = defer(layout, lambda name: tensors[name].to(device))
+    return copies if exceeds_shard(layout) else dict(copies)

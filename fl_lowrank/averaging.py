@@ -258,7 +258,7 @@ class CompressedMean:
         for error in failed.values():
             raise error
         sent, _ = alone.finalize()
-        return arrived, {
+        return dict(arrived), {
             name: x.to(self._work_devices[name], self.layout[name].dtype)
             for name, x in sent.items()
         }

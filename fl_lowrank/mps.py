@@ -38,6 +38,8 @@ def with_cpu_fallback(function: Callable[_P, _R]) -> Callable[_P, _R]:
 
 
 def _move_argument(value: Any) -> Any:
+    if isinstance(value, Mapping) and hasattr(value, "layout"):
+        return value  # a lazy mapping, whose tensors a look would load
     if isinstance(value, Mapping) and any(map(_is_on_mps, value.values())):
         return {name: _move_argument(item) for name, item in value.items()}
     if isinstance(value, list | tuple) and any(map(_is_on_mps, value)):

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 Entries: TypeAlias = NDArray[np.float64]
 Arrays: TypeAlias = Mapping[str, NDArray[Any]]
 
-_GOLDEN = (math.sqrt(5.0) - 1.0) / 2.0  # its multiples are equidistributed modulo 1
+GOLDEN = (math.sqrt(5.0) - 1.0) / 2.0  # its multiples are equidistributed modulo 1
 
 
 # Cached, because the same array sizes occur in every message.
@@ -26,7 +26,7 @@ def spread_indices(size: int, most: int) -> NDArray[np.int64]:
     """
     numbers = np.arange(min(size, most))
     strides = size / max(len(numbers), 1)
-    return ((numbers + numbers * _GOLDEN % 1.0) * strides).astype(np.int64)
+    return ((numbers + numbers * GOLDEN % 1.0) * strides).astype(np.int64)
 
 
 def sample_entries(x: NDArray[Any], most: int = 256) -> Entries:

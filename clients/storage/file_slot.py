@@ -7,7 +7,7 @@ import secrets
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from io import BufferedIOBase
 from logging import WARNING
 from pathlib import Path
@@ -16,8 +16,13 @@ from torch import Tensor
 
 from fl_lowrank.errors import WireError
 from fl_lowrank.feedback_state.client import ClientState
-from fl_lowrank.files import describe_write_error, write_atomically
+from fl_lowrank.files import write_atomically
 from fl_lowrank.flower.internals import log
+from fl_lowrank.model.lazy import LazyTensors, Source, select, sources_of
+from fl_lowrank.model.shards import shard_bytes
+from fl_lowrank.model.spill import read_tensor
+from fl_lowrank.wire.framing import CHECKSUM_SIZE, verify_file_checksum
+from fl_lowrank.wire.payloads import TensorLayout
 
 from . import locked_files, state_format
 from .base import VARIABLE, Slot
@@ -31,8 +36,12 @@ _SAVE_FAILED = (
 _logged_failures: set[tuple[Path, bytes]] = set()
 
 
-class _LazyTensors(Mapping[str, Tensor]):
-    """The tensors of a previous state file, read on first access.
+#: A file's first bytes include the random ID of its body.
+_IDENTIFYING_BYTES = 64
+
+
+class _PreviousTensors(LazyTensors):
+    """The tensors of a previous state file, which is opened on first access.
 
     Accessing a tensor raises `WireError` if the file is missing or corrupted.
     """
@@ -41,20 +50,47 @@ class _LazyTensors(Mapping[str, Tensor]):
         self._names, self._read = names, read
 
     @cached_property
-    def _tensors(self) -> dict[str, Tensor]:
+    def sources(self) -> Mapping[str, Source]:  # type: ignore[override]  # read-only
+        """The tensors of the file; see `LazyTensors`."""
         try:
-            return self._read().tensors
-        except OSError as error:
+            return sources_of(select(self._read().tensors, self._names))
+        except (OSError, KeyError) as error:
             raise WireError(f"memory: {error}") from error
-
-    def __getitem__(self, name: str) -> Tensor:
-        return self._tensors[name]
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._names)
 
     def __len__(self) -> int:
         return len(self._names)
+
+
+def _read_body(
+    path: Path, head: state_format.Header, file: BufferedIOBase, *, verify: bool = True
+) -> ClientState:
+    """Read the body of an open state file; a large one's tensors are read on access.
+
+    Each access opens the file again, because Windows cannot replace an open file.
+    """
+    if head.body_size <= shard_bytes():
+        return state_format.read_body(head, file)
+    if verify:
+        verify_file_checksum(file, head.body_size - CHECKSUM_SIZE, "memory")
+    begin = file.tell()
+    file.seek(0)
+    start = file.read(_IDENTIFYING_BYTES)
+    file.seek(begin)
+
+    def load(offset: int, layout: TensorLayout) -> Tensor:
+        try:
+            with locked_files.open_regular_file(path) as again:
+                if again.read(len(start)) != start:
+                    raise OSError("another request has replaced it")
+                again.seek(offset)
+                return read_tensor(again, layout)
+        except OSError as error:
+            raise WireError(f"memory: cannot read {path} again: {error}") from error
+
+    return state_format.index_body(head, file, load)
 
 
 class FileSlot(Slot):
@@ -97,7 +133,7 @@ class FileSlot(Slot):
             log(WARNING, msg, self._owner, self.path, error)
 
     def read(
-        self, *, with_body: bool = True
+        self, *, with_body: bool = True, verify: bool = True
     ) -> tuple[state_format.Header, ClientState | None]:
         """Read and validate the state, combined with the newest protocol state."""
         with locked_files.open_regular_file(self.path) as file:
@@ -111,10 +147,10 @@ class FileSlot(Slot):
                     head = replace(head, memory=newer.memory)
             if not with_body:
                 return head, None
-            memory = state_format.read_body(head, file)
+            memory = _read_body(self.path, head, file, verify=verify)
         if head.earlier:
-            before = _LazyTensors(head.names, lambda: self._read_previous(head.earlier))
-            memory = replace(memory, before=before)
+            read = partial(self._read_previous, head.earlier)
+            memory = replace(memory, before=_PreviousTensors(head.names, read))
         return head, memory
 
     def _read_previous(self, ident: str) -> ClientState:
@@ -123,7 +159,7 @@ class FileSlot(Slot):
             if head.ident != ident:
                 msg = f"memory: expected the file with id {ident}, found {head.ident}"
                 raise WireError(msg)
-            return state_format.read_body(head, file)
+            return _read_body(self._before_path, head, file)
 
     def save(self, memory: ClientState) -> None:
         """Write the complete state, or only the header if the body is unchanged."""
@@ -143,7 +179,9 @@ class FileSlot(Slot):
             place = self.path.parent.parent, self._fid
             if place not in _logged_failures:
                 _logged_failures.add(place)
-                refusal = describe_write_error(path, parts, error)
+                refusal = (
+                    f"{path} of {parts.num_bytes} bytes ({error.strerror or error})"
+                )
                 log(WARNING, _SAVE_FAILED, refusal, self._owner, VARIABLE)
             return
         if is_new:
@@ -153,6 +191,9 @@ class FileSlot(Slot):
                     self._before_path.unlink(missing_ok=True)
             self._earlier = earlier
         self.memory, self._ident = memory, ident
+        if is_new and isinstance(memory.tensors, LazyTensors):
+            with suppress(WireError, OSError):  # refer to the new file, not the old one
+                _, self.memory = self.read(verify=False)
 
     def _keep_rollback_file(self, before: Mapping[str, Tensor]) -> str:
         """Keep the file that holds these tensors, and return its id; "" if none does.
@@ -203,8 +244,9 @@ def _same_body(before: ClientState, after: ClientState) -> bool:
 
 
 def _same_tensors(a: Mapping[str, Tensor], b: Mapping[str, Tensor]) -> bool:
-    return list(a) == list(b) and all(value is b[name] for name, value in a.items())
+    return list(a) == list(b) and _is_subset(a, b)
 
 
 def _is_subset(tensors: Mapping[str, Tensor], others: Mapping[str, Tensor]) -> bool:
-    return all(others.get(name) is value for name, value in tensors.items())
+    known = sources_of(others)
+    return all(known.get(name) is x for name, x in sources_of(tensors).items())

@@ -14,6 +14,8 @@ A file with only a header holds a newer protocol state for the body with the sam
 ``ident``. Tensors that are in a previous file need not be written again: the header
 then lists their names and that file's ``ident``. Reading allocates no more memory than
 the size of the input. Truncated, corrupted or foreign data raise `WireError`.
+
+A body is written one tensor at a time, and a large one is also read that way.
 """
 
 from __future__ import annotations
@@ -22,8 +24,10 @@ import json
 import os
 import struct
 import sys
-from collections.abc import Mapping
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from io import BufferedIOBase
 from itertools import chain
 from math import prod
@@ -31,10 +35,21 @@ from typing import Any, TypeAlias
 
 import numpy as np
 import torch
+from torch import Tensor
 
 from fl_lowrank.errors import InputError, WireError
 from fl_lowrank.feedback_state.client import REFERENCE, ClientState
-from fl_lowrank.wire.framing import CHECKSUM_SIZE, DTYPES, checksum, verify_checksum
+from fl_lowrank.model.lazy import Deferred, Source, from_sources
+from fl_lowrank.model.spill import bytes_of, read_tensor
+from fl_lowrank.types import Tensors
+from fl_lowrank.wire.framing import (
+    CHECKSUM_SIZE,
+    DTYPES,
+    Buffer,
+    checksum,
+    verify_checksum,
+)
+from fl_lowrank.wire.payloads import TensorLayout, layout_of
 
 FRAME = struct.Struct("<4sI")
 _MAGIC = b"FLM1"
@@ -57,6 +72,46 @@ _EARLIER = "earlier"
 Entry: TypeAlias = tuple[str, torch.dtype, list[int]]
 
 
+@dataclass(frozen=True)
+class SerializedState:
+    """The buffers of a serialized state; iterating loads one tensor at a time."""
+
+    head: bytes
+    parts: Sequence[Tensors] = ()
+    #: The bytes after the tensors; None if there is no body.
+    tail: bytes | None = None
+    has_checksum: bool = True
+
+    @property
+    def num_bytes(self) -> int:
+        """The total size of the buffers."""
+        if self.tail is None:
+            return len(self.head)
+        sizes = (_padded_size(t) for x in self.parts for t in layout_of(x).values())
+        return len(self.head) + sum(sizes) + len(self.tail) + CHECKSUM_SIZE
+
+    def __iter__(self) -> Iterator[bytes | memoryview]:
+        yield self.head
+        if self.tail is None:
+            return
+        crc = 0
+        for buffer in chain(self._tensor_buffers(), [self.tail]):
+            crc = zlib.crc32(buffer, crc) if self.has_checksum else 0
+            yield buffer
+        yield crc.to_bytes(CHECKSUM_SIZE, "little")
+
+    def _tensor_buffers(self) -> Iterator[bytes | memoryview]:
+        for tensors in self.parts:
+            for x in tensors.values():
+                yield bytes_of(x)
+                yield bytes(-x.nbytes % _ALIGNMENT)
+
+
+def _padded_size(layout: TensorLayout) -> int:
+    size = layout.numel * layout.dtype.itemsize
+    return size + -size % _ALIGNMENT
+
+
 def serialize_state(
     memory: ClientState,
     *,
@@ -65,8 +120,8 @@ def serialize_state(
     with_body: bool = True,
     has_checksum: bool = True,
     earlier: str = "",
-) -> list[bytes | memoryview]:
-    """Serialize client state as a list of buffers, without copying its tensors.
+) -> SerializedState:
+    """Serialize client state as a sequence of buffers, without copying its tensors.
 
     ``has_checksum=False`` writes zeros in place of the body's checksum, which is
     sufficient where the transport has its own checksum. If another file already holds
@@ -81,7 +136,7 @@ def serialize_state(
     head |= {name: getattr(memory, name) for name in _STATE}
     head[_ERROR_DROPPED] = memory.error_dropped
     head["pending"], payload = memory.pending or (0, b"")
-    body: list[bytes | memoryview] = []
+    body = list[Tensors]()
     if with_body:
         head["order"] = sys.byteorder
         dtypes = _MODEL_DTYPES if memory.feedback == REFERENCE else _FLOATS
@@ -92,19 +147,17 @@ def serialize_state(
             if field == "before" and earlier:
                 head[_EARLIER] = earlier, [*tensors]
                 continue
-            if wrong := {t.dtype for t in tensors.values()} - names.keys():
+            layout = layout_of(tensors)
+            if wrong := {t.dtype for t in layout.values()} - names.keys():
                 msg = f"memory: expected tensors of {', '.join(dtypes)}, found {wrong}"
                 raise InputError(msg)
-            head[part] = [(k, names[t.dtype], [*t.shape]) for k, t in tensors.items()]
-            for tensor in tensors.values():
-                raw = tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8)
-                body += [raw.numpy().data, bytes(-raw.numel() % _ALIGNMENT)]
+            head[part] = [(k, names[t.dtype], [*t.shape]) for k, t in layout.items()]
+            body.append(tensors)
         head["findings"], head["payload"] = len(memory.findings), len(payload)
-        body += memory.findings, payload
-        body.append(checksum(*body) if has_checksum else bytes(CHECKSUM_SIZE))
     text = json.dumps(head).encode()
     framed = FRAME.pack(_MAGIC, len(text)) + text
-    return [framed + checksum(framed), *body]
+    tail = memory.findings + payload if with_body else None
+    return SerializedState(framed + checksum(framed), body, tail, has_checksum)
 
 
 @dataclass(frozen=True)
@@ -244,16 +297,47 @@ def read_body(
             flat = torch.empty(0, dtype=dtype)
             if count:
                 flat = torch.frombuffer(body, dtype=dtype, count=count, offset=place)
-            try:
-                parts[part][name] = flat.reshape(shape)
-            except (RuntimeError, TypeError) as error:
-                msg = (
-                    f"memory: expected a valid shape for tensor {name!r}, found {shape}"
-                )
-                raise WireError(msg) from error
+            parts[part][name] = _reshape(flat, name, shape)
             place += flat.nbytes + -flat.nbytes % _ALIGNMENT
-    pending, end = head.memory.pending, place + head.findings_size
+    return _with_tail(head, parts, body[place:])
+
+
+def index_body(
+    head: Header, file: BufferedIOBase, load: Callable[[int, TensorLayout], Tensor]
+) -> ClientState:
+    """Read a verified body except for its model-sized parts, which are deferred.
+
+    ``load`` reads a deferred tensor, given its offset in the file and its layout.
+    """
+    place, parts = file.tell(), dict[str, Any]()
+    for part, entries in head.parts.items():
+        sources = dict[str, Source]()
+        for name, dtype, shape in entries:
+            layout = TensorLayout(tuple(shape), dtype)
+            if not layout.numel:
+                sources[name] = _reshape(torch.empty(0, dtype=dtype), name, shape)
+            elif part == "state":
+                file.seek(place)
+                sources[name] = read_tensor(file, layout)
+            else:
+                sources[name] = Deferred(layout, partial(load, place, layout))
+            place += _padded_size(layout)
+        parts[part] = from_sources(sources)
+    file.seek(place)
+    return _with_tail(head, parts, file.read())
+
+
+def _with_tail(head: Header, parts: Mapping[str, Any], tail: Buffer) -> ClientState:
+    """Complete a state with its tensors, and with the bytes that follow them."""
+    pending, end = head.memory.pending, head.findings_size
     if pending is not None:
-        pending = (pending[0], bytes(body[end:-CHECKSUM_SIZE]))
-    findings = bytes(body[place:end])
-    return replace(head.memory, pending=pending, findings=findings, **parts)
+        pending = (pending[0], bytes(tail[end:-CHECKSUM_SIZE]))
+    return replace(head.memory, pending=pending, findings=bytes(tail[:end]), **parts)
+
+
+def _reshape(flat: Tensor, name: str, shape: list[int]) -> Tensor:
+    try:
+        return flat.reshape(shape)
+    except (RuntimeError, TypeError) as error:
+        msg = f"memory: expected a valid shape for tensor {name!r}, found {shape}"
+        raise WireError(msg) from error

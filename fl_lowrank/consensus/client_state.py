@@ -25,7 +25,7 @@ from ..feedback_state import client as memory_protocol
 from ..feedback_state.client import ClientState
 from ..model.codec import ModelCodec
 from ..rng import Rng
-from ..types import State
+from ..types import State, Tensors
 from ..wire.requests import Request
 from . import rounding_residual
 from .flat_model import Rows
@@ -130,7 +130,7 @@ def initialize_state(rows: Rows, model: Mapping[str, Tensor], *, tracks: bool) -
     return state
 
 
-def matches_layout(rows: Rows, state: State) -> bool:
+def matches_layout(rows: Rows, state: Tensors) -> bool:
     """Return whether ``state`` holds a model of this layout."""
     wanted = {_MODEL + n: (t.shape, torch.float64) for n, t in rows.others.items()}
     for name, tensor in rows.mixed.items():
@@ -140,12 +140,12 @@ def matches_layout(rows: Rows, state: State) -> bool:
     return wanted == {k: v for k, v in found.items() if not k.startswith(_PUBLIC)}
 
 
-def model_of(rows: Rows, state: State) -> dict[str, Tensor]:
+def model_of(rows: Rows, state: Tensors) -> dict[str, Tensor]:
     """Return the model, in its original dtypes."""
     return {n: state[_MODEL + n].to(t.dtype) for n, t in rows.layout.items()}
 
 
-def add_correction(state: State, flow: Mapping[str, Tensor]) -> State:
+def add_correction(state: Tensors, flow: Mapping[str, Tensor]) -> State:
     """Add a correction, clamping running variances that a late one makes negative."""
     after = dict(state)
     for name, x in flow.items():
@@ -157,7 +157,7 @@ def add_correction(state: State, flow: Mapping[str, Tensor]) -> State:
 
 
 def record_training(
-    state: State, before: Mapping[str, Tensor], after: Mapping[str, Tensor]
+    state: Tensors, before: Mapping[str, Tensor], after: Mapping[str, Tensor]
 ) -> State:
     """Replace the model ``before`` with the trained model ``after``.
 
@@ -179,7 +179,7 @@ def record_training(
 
 
 def encode_model(
-    rows: Rows, state: State, codec: ModelCodec, memory: State, rng: Rng
+    rows: Rows, state: Tensors, codec: ModelCodec, memory: State, rng: Rng
 ) -> tuple[bytes, bytes, State]:
     """Encode the model for the neighbors.
 
@@ -187,7 +187,7 @@ def encode_model(
     ----------
     rows : Rows
         Layout of the model.
-    state : State
+    state : Mapping
         The client's tensors.
     codec : ModelCodec
         Compresses the parameters, or their difference from the public copy.
@@ -210,7 +210,7 @@ def encode_model(
     return data, lossless_bytes(statistics), memory
 
 
-def commit_message(rows: Rows, state: State, data: bytes) -> State:
+def commit_message(rows: Rows, state: Tensors, data: bytes) -> Tensors:
     """Add a delivered message to the public copy."""
     if not any(_PUBLIC + name in state for name in rows.parameters):
         return state
@@ -230,7 +230,7 @@ def _integers_as_float64(name: str, x: Tensor) -> Tensor:
     return wide
 
 
-def _total(state: State, name: str) -> Tensor:
+def _total(state: Tensors, name: str) -> Tensor:
     return rounding_residual.total(state[_MODEL + name], state[_REST + name])
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from logging import WARNING
 
@@ -17,8 +17,10 @@ from torch import Tensor
 
 from ..errors import ProtocolError, WireError, log
 from ..feedback import Feedback, Tensors, named
-from ..model.codec import Layout, ModelCodec
-from ..model.encoding import Encoded
+from ..model.codec import Layout, layout_of
+from ..model.encoding import Encoded, iter_update
+from ..model.lazy import merge, select
+from ..model.spill import spill
 from ..wire.compatible_specs import strip_ahead_setting
 from ..wire.manifest import Manifest
 from ..wire.requests import Request, Ticket
@@ -38,10 +40,11 @@ class ClientState:
         ID of the run, state generation, and ID of the last request.
     base : int
         ID of the last committed update; 0 for none.
-    tensors : dict
+    tensors : Mapping
         State of the error-feedback method, such as the residual. The unit is a model
         delta divided by `Request.scale`, and multiplied by the client's weight if the
-        server keeps an aggregated feedback state.
+        server keeps an aggregated feedback state. The tensors of a large model are read
+        from disk on access, which is possible until the state is saved or unlocked.
     pending : tuple of int and bytes, optional
         ID and payload of the update that the server may or may not have applied. If the
         payload is empty, ``tensors`` already assumes that the update is applied.
@@ -62,7 +65,7 @@ class ClientState:
     epoch: int = 0
     seen: Ticket = (0, 0)
     base: int = 0
-    tensors: dict[str, Tensor] = field(default_factory=dict)
+    tensors: Tensors = field(default_factory=dict)
     pending: tuple[int, bytes] | None = None
     before: Mapping[str, Tensor] | None = None
     error_dropped: bool = False
@@ -150,8 +153,8 @@ def commit_or_roll_back(
             if data:
                 sent, payload = unpack_pending(data, layout)
                 alone = not feedback.has_share
-                update = ModelCodec.decode(payload, sent, alone=alone)
-                tensors = _tensors_after_commit(memory, feedback, update)
+                update = iter_update(payload, sent, alone=alone)
+                tensors = _tensors_after_commit(memory, feedback, sent, update)
         except WireError as error:
             log_state_lost("CompressionMod", error)
             return _restart_from_applied(memory, request, feedback)
@@ -162,7 +165,7 @@ def commit_or_roll_back(
     tensors = memory.tensors
     if memory.pending is not None and memory.before is not None:
         try:
-            tensors = {**memory.before}
+            tensors = merge(memory.before)
         except WireError as error:
             log_state_lost("CompressionMod", error)
             return _restart_from_applied(memory, request, feedback)
@@ -179,18 +182,27 @@ def mark_pending(
     """
     if feedback.has_share:
         return replace(memory, pending=(turn, pack_pending(layout, sent[0])))
-    tensors = _tensors_after_commit(
-        memory, feedback, sent.reconstruct(layout, alone=True)
-    )
+    update = sent.iter_tensors(layout, alone=True)
+    tensors = _tensors_after_commit(memory, feedback, layout, update)
     return replace(memory, tensors=tensors, pending=(turn, b""))
 
 
 def _tensors_after_commit(
-    memory: ClientState, feedback: Feedback, sent: Tensors
-) -> dict[str, Tensor]:
+    memory: ClientState,
+    feedback: Feedback,
+    layout: Layout,
+    sent: Iterable[tuple[str, Tensor]],
+) -> Tensors:
     """Return the state's tensors after an update has been applied."""
-    own = {key: memory.tensors[key] for key in feedback.keys(sent)}
-    return memory.tensors | feedback.after(own, sent)
+
+    def committed() -> Iterator[tuple[str, Tensor]]:
+        for name, x in sent:
+            own = {key: memory.tensors[key] for key in feedback.keys([name])}
+            yield from feedback.after(own, {name: x}).items()
+            del own, x  # before the next shard is decoded
+
+    changed = layout_of(select(memory.tensors, feedback.keys(layout)))
+    return merge(memory.tensors, spill(changed, committed()))
 
 
 def pack_pending(layout: Layout, payload: bytes) -> bytes:
@@ -237,11 +249,9 @@ def _has_other_shapes(memory: ClientState, feedback: Feedback, layout: Layout) -
     Arrays that occur in only one of the two are ignored.
     """
     shapes = {
-        key: tuple(t.shape)
-        for name, t in layout.items()
-        for key in feedback.keys([name])
+        key: t.shape for name, t in layout.items() for key in feedback.keys([name])
     }
     return any(
-        shapes.get(key, tuple(tensor.shape)) != tuple(tensor.shape)
-        for key, tensor in memory.tensors.items()
+        shapes.get(key, t.shape) != t.shape
+        for key, t in layout_of(memory.tensors).items()
     )

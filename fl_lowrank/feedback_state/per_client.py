@@ -111,7 +111,8 @@ class PerClientFeedbackState(ServerFeedbackState):
         moved |= self.feedback.moved(before, sent)
         self.files.write(client, turn, moved)
         _add(self._before, before, per_weight)
-        _add(self._arrived, sent, per_weight)
+        arrived = self._arrived = dict(self._arrived)
+        _add(arrived, sent, per_weight)
         _add(self._change, moved)
         _add(self._change, old, -1.0)
         if joins:

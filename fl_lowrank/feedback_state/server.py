@@ -20,7 +20,8 @@ import torch
 from torch import Tensor
 
 from ..errors import ProtocolError, log
-from ..feedback import Feedback
+from ..feedback import Feedback, Tensors
+from ..model.lazy import merge
 from ..wire.requests import TRAIN, Reply, Request, Ticket
 from .update_statistics import TypicalNumExamples
 
@@ -116,7 +117,7 @@ class ServerFeedbackState:
     staged: list[StagedUpdate] = field(default_factory=list)
     _seq: int = 0
     _open: dict[str, Ticket] = field(default_factory=dict)
-    _arrived: dict[str, Tensor] = field(default_factory=dict)
+    _arrived: Tensors = field(default_factory=dict)
     _release_buffer: Callable[[Tensor], None] = keep_buffer
     _reset: bool = False
 
@@ -223,7 +224,7 @@ class ServerFeedbackState:
     def stage_updates(
         self,
         staged: list[StagedUpdate],
-        arrived: dict[str, Tensor],
+        arrived: Tensors,
         release_buffer: Callable[[Tensor], None] = keep_buffer,
         *,
         weight: float = 0.0,
@@ -232,11 +233,11 @@ class ServerFeedbackState:
 
         ``weight`` is the total weight of the updates. ``release_buffer`` frees parts of
         the sum as `estimate_mean_update` consumes them, unless the sum is needed for
-        the
-        commit.
+        the commit.
         """
         self.divisor, self.staged = weight, staged
-        self._arrived |= arrived  # in addition to what was summed on arrival
+        # In addition to what was summed on arrival.
+        self._arrived = merge(self._arrived, arrived)
         self._release_buffer = (
             keep_buffer if self.feedback.has_share else release_buffer
         )
@@ -248,7 +249,7 @@ class ServerFeedbackState:
         the sum that the commit does not need are freed along the way.
         """
         if not self.feedback.has_share:
-            for part in torch.split(self._arrived.pop(name).reshape(-1), SLICE):
+            for part in torch.split(self._arrived[name].reshape(-1), SLICE):
                 yield part / self.divisor
                 self._release_buffer(part)
             return

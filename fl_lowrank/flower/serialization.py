@@ -2,16 +2,21 @@
 
 The supported ("plain") values are None, booleans, numbers, strings, lists, dicts with
 string or integer keys, NumPy arrays, tensors, and Flower's `ArrayRecord` and
-`MetricRecord`. Tuples are restored as lists. A tensor keeps its dtype, layout and
-``requires_grad``, remains an `nn.Parameter` if it was one, and returns to its device if
-the machine has that device. Unlike pickle, reading executes no code.
+`MetricRecord`. Tuples are restored as lists, and `LazyTensors` as dicts. A tensor
+keeps its dtype, layout and ``requires_grad``, remains an `nn.Parameter` if it was one,
+and returns to its device if the machine has that device.
+Unlike pickle, reading executes no code.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import struct
+import zlib
+from collections.abc import Iterator
 from contextlib import suppress
+from io import BufferedIOBase, BytesIO
 from math import prod
 from typing import Any, TypeAlias
 
@@ -20,9 +25,14 @@ import torch
 from flwr.app import Array, ArrayRecord, MetricRecord
 
 from ..errors import WireError
-from ..wire.framing import checksum, verify_checksum
+from ..model.lazy import Deferred, LazyTensors
+from ..model.spill import bytes_of
+from ..wire.framing import CHECKSUM_SIZE, Buffer, verify_file_checksum
+from ..wire.payloads import num_bytes
 
 Plain: TypeAlias = Any
+#: The bytes of an array, or a tensor that is loaded when its bytes are needed.
+_Blob: TypeAlias = Buffer | Deferred
 
 _MAGIC = b"FC"
 VERSION = 1
@@ -53,45 +63,82 @@ def is_serializable(value: Plain) -> bool:
 
 def pack(value: Plain) -> list[bytes]:
     """Serialize a plain value; the bytes are returned in pieces to avoid a copy."""
-    blobs: list[bytes] = []
-    head = json.dumps(_to_json(value, blobs)).encode()
-    parts = [_HEADER.pack(_MAGIC, VERSION, len(head)), head, *blobs]
-    return [*parts, checksum(*parts)]
+    return [bytes(piece) for piece in Packed(value)]
+
+
+class Packed:
+    """A serialized value, whose pieces are produced one array at a time.
+
+    Attributes
+    ----------
+    num_bytes : int
+        The total size of the pieces.
+    """
+
+    def __init__(self, value: Plain) -> None:
+        self._blobs: list[_Blob] = []
+        head = json.dumps(_to_json(value, self._blobs)).encode()
+        self._blobs.insert(0, _HEADER.pack(_MAGIC, VERSION, len(head)) + head)
+        self.num_bytes = CHECKSUM_SIZE + sum(
+            num_bytes({"": x.layout}) if isinstance(x, Deferred) else len(x)
+            for x in self._blobs
+        )
+
+    def __iter__(self) -> Iterator[Buffer]:
+        crc = 0
+        for blob in self._blobs:
+            piece = bytes_of(blob.load()) if isinstance(blob, Deferred) else blob
+            crc = zlib.crc32(piece, crc)
+            yield piece
+        yield crc.to_bytes(CHECKSUM_SIZE, "little")
 
 
 def unpack(data: bytes) -> Plain:
-    """Deserialize what `pack` wrote.
+    """Deserialize what `pack` wrote; see `unpack_file`."""
+    return unpack_file(BytesIO(data))
+
+
+def unpack_file(file: BufferedIOBase) -> Plain:
+    """Deserialize a file of what `pack` wrote, without a second copy in RAM.
 
     Raises
     ------
     WireError
         If the bytes are corrupted, or have another format.
     """
-    body = verify_checksum(data, "checkpoint")
-    if len(body) < _HEADER.size:
-        msg = f"checkpoint: expected a header, found only {len(body)} bytes"
+    size = file.seek(0, os.SEEK_END) - CHECKSUM_SIZE
+    file.seek(0)
+    verify_file_checksum(file, size, "checkpoint")
+    if size < _HEADER.size:
+        msg = f"checkpoint: expected a header, found only {size} bytes"
         raise WireError(msg)
-    magic, version, length = _HEADER.unpack_from(body)
+    magic, version, length = _HEADER.unpack(file.read(_HEADER.size))
     if (magic, version) != (_MAGIC, VERSION):
         msg = (
             f"checkpoint: expected version {VERSION}, found {version}; it was written "
             "by another version of fl-lowrank"
         )
         raise WireError(msg)
-    start = _HEADER.size + length
-    return _Reader(body[start:]).value(json.loads(bytes(body[_HEADER.size : start])))
+    reader = _Reader(file, size - _HEADER.size)
+    return reader.value(json.loads(reader.take(length)))
 
 
-def _to_json(value: Plain, blobs: list[bytes]) -> Any:
+def _to_json(value: Plain, blobs: list[_Blob]) -> Any:
     """Return the JSON form of a value, and append its arrays to ``blobs``."""
     match value:
         case np.generic():
             return value.item()
         case np.ndarray():
-            blobs.append(np.ascontiguousarray(value).tobytes())
+            blobs.append(np.ascontiguousarray(value).reshape(-1).view(np.uint8).data)
             return {_TYPE: "numpy", "dtype": value.dtype.str, "shape": value.shape}
         case torch.Tensor():
             return _tensor_to_json(value, blobs)
+        case Deferred():
+            blobs.append(value)
+            like = _tensor_to_json(torch.empty(0, dtype=value.layout.dtype), [])
+            return like | {"shape": value.layout.shape}
+        case LazyTensors():
+            return _to_json(dict(value.sources), blobs)
         case ArrayRecord():
             arrays = []
             for name, array in value.items():
@@ -110,7 +157,7 @@ def _to_json(value: Plain, blobs: list[bytes]) -> Any:
     return value
 
 
-def _tensor_to_json(tensor: torch.Tensor, blobs: list[bytes]) -> dict[str, Any]:
+def _tensor_to_json(tensor: torch.Tensor, blobs: list[_Blob]) -> dict[str, Any]:
     """Return the JSON form of a tensor, and append its bytes to ``blobs``."""
     values = tensor.detach().cpu().resolve_conj().resolve_neg()
     properties = {
@@ -139,8 +186,8 @@ def _name_in_torch(value: torch.dtype | torch.layout) -> str:
 class _Reader:
     """Rebuilds values, reading their arrays in the order in which they were written."""
 
-    def __init__(self, blobs: memoryview) -> None:
-        self._blobs = blobs
+    def __init__(self, file: BufferedIOBase, size: int) -> None:
+        self._file, self._left = file, size
 
     def value(self, found: Any) -> Plain:
         """Rebuild one value."""
@@ -156,7 +203,7 @@ class _Reader:
             case {"__type__": "arrays"}:
                 return ArrayRecord(
                     {
-                        name: Array(dtype, tuple(shape), stype, bytes(self._take(size)))
+                        name: Array(dtype, tuple(shape), stype, self.take(size))
                         for name, dtype, shape, stype, size in found["arrays"]
                     }
                 )
@@ -185,12 +232,14 @@ class _Reader:
             return torch.nn.Parameter(tensor, requires_grad)
         return tensor.requires_grad_(requires_grad)
 
-    def _take(self, size: int) -> memoryview:
-        taken, self._blobs = self._blobs[:size], self._blobs[size:]
-        return taken
+    def take(self, size: int) -> bytes:
+        """Read the next bytes, but none past the end."""
+        size = min(max(size, 0), self._left)
+        self._left -= size
+        return self._file.read(size)
 
     def _array(
         self, dtype: np.dtype[Any], shape: list[int]
     ) -> np.ndarray[Any, np.dtype[Any]]:
-        data = self._take(prod(shape) * dtype.itemsize)
+        data = self.take(prod(shape) * dtype.itemsize)
         return np.frombuffer(data, dtype).reshape(shape).copy()

@@ -8,7 +8,7 @@ from dataclasses import replace
 from ..compressors import Budget, Natural, Then, TopK
 from ..errors import InputError
 from ..types import Compressor
-from ..wire.payloads import pack
+from ..wire.framing import seal
 from ..wire.protocol_versions import WATERFILL
 from .encoding import Encoded, Group, UpdateWriter, raise_for_invalid_tensor
 
@@ -46,7 +46,8 @@ def encode_within_budget(
         names = [name for i in shared for name in groups[i].names]
         raise_for_invalid_tensor(budget.name, writer.update, names)
         raise
-    sizes = [len(pack(least.parts[i][1])) for i in shared]
+    parts = {group.names: part for group, (part, *_), _ in least.groups}
+    sizes = [len(seal(parts[groups[i].names].body)) for i in shared]
     numels = [groups[i].layout.numel for i in shared]
     free_bytes = budget.bytes - len(least[0])
     if free_bytes < 0:

@@ -4,6 +4,7 @@ An update is an ordered ``dict[str, Tensor]``. Rules map tensor names to compres
 the first matching rule wins. Each payload has about ten bytes of overhead, so the small
 tensors of a rule are concatenated into one vector if its compressor is elementwise.
 With `flat`, `waterfill` and `budget`, all tensors of a rule are encoded together.
+`waterfill` does so one shard at a time; see `shared_step`.
 
 See `encoding` for the byte format.
 """
@@ -45,13 +46,14 @@ from .encoding import (
     Group,
     UpdateWriter,
     concatenated_layout,
-    find_zero_tensors,
     read_payloads,
     read_sizes,
     read_update,
     regroup_special_tensors,
     split_groups_by_scale,
+    split_independent_groups,
 )
+from .survey import Survey
 from .tied import find_tied_tensors
 
 #: The patterns and compressors of the rules. A bare compressor has no patterns.
@@ -274,7 +276,8 @@ class ModelCodec:
         Parameters
         ----------
         update : Mapping[str, Tensor]
-            Tensors by name, in model order.
+            Tensors by name, in model order. They are read one shard at a time, so the
+            mapping may load or compute them on access.
         state : State
             Compressor state returned by the previous call, or ``{}``.
         rng : Rng
@@ -299,18 +302,19 @@ class ModelCodec:
         SpecError
             If no rule matches a tensor's name.
         """
-        special: dict[str, Compressor] = dict.fromkeys(
-            find_zero_tensors(update), ALL_ZERO
-        )
+        has_step = any(isinstance(c, Waterfill | BySize) for c in self.compressors)
+        survey = Survey.of(update, with_norms=has_step)
+        special: dict[str, Compressor] = dict.fromkeys(survey.zeros, ALL_ZERO)
         rules, tied = self.patterns, dict[str, str]()
         if self.reads >= TIED:  # send identical tensors once if they share a rule
+            probes = {n: x for n, x in survey.probes.items() if n not in special}
             tied = {
                 name: first
-                for name, first in find_tied_tensors(update, special).items()
+                for name, first in find_tied_tensors(update, probes).items()
                 if not rules or _first_match(name, rules) == _first_match(first, rules)
             }
         lossless = {tied.get(name, name) for name in lossless}
-        layout = layout_of({n: x for n, x in update.items() if n not in tied})
+        layout = {n: t for n, t in layout_of(update).items() if n not in tied}
         special = dict.fromkeys(layout.keys() & relative, Natural()) | special
         if lossless:
             exact = dict.fromkeys(
@@ -322,8 +326,9 @@ class ModelCodec:
             groups = regroup_special_tensors(groups, special, layout)
         groups = self._with_shared_step(groups)
         if self.common is not None and self.common.nmse is not None:
-            groups = [*split_groups_by_scale(groups, update)]
-        writer = UpdateWriter(update, state, rng, self.reads, tied)
+            groups = [*split_groups_by_scale(groups, layout, survey.norms)]
+        groups = [*split_independent_groups(groups, layout)]
+        writer = UpdateWriter(update, state, rng, self.reads, tied, survey.norms)
         for group in groups:
             if isinstance(group.compressor, Budget):
                 return encode_within_budget(group.compressor, groups, writer)

@@ -3,16 +3,20 @@
 Messages are read one at a time, and buffered until they occupy a fraction of the
 model's size. The buffered updates are then added together: sketches are summed before
 they are decoded, and low-rank factors are stacked into one matrix product.
+
+The updates of a large model are only validated at first. Each shard is summed when it
+is read, so the float64 sum of the whole model need never be in RAM.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from itertools import pairwise
-from typing import TypeAlias
+from typing import Self, TypeAlias
 
 import torch
 from torch import Tensor
@@ -22,11 +26,15 @@ from ..codecs.indices import decode_index_sets, decoded_size_bound
 from ..errors import CompressionError, WireError
 from ..numerics.partial_sums import Addend, Dense, Weighted, add_all, merge_addends
 from ..parallel import map_in_threads
-from ..types import Coding, Field, Payload
+from ..types import Coding, Field, Payload, Tensors
 from ..wire.framing import Buffer
 from ..wire.payloads import Later, Layout
-from .encoding import concatenated_layout, prefix_error_with_tensor_name, read_payloads
+from .encoding import concatenated_layout, read_parts, read_payloads
+from .lazy import defer
+from .parts import Part, naming_tensor, prefix_error_with_tensor_name
+from .progress import Progress
 from .releasable_buffer import ReleasableBuffer
+from .shards import exceeds_shard, shard_bytes
 
 #: Buffered updates may occupy this fraction of the model's float32 size, or this many
 #: bytes if that is more.
@@ -53,6 +61,40 @@ class ParsedUpdate:
     tied: Mapping[str, str]
 
 
+@dataclass(frozen=True)
+class _Postponed(Addend):
+    """A validated part of a large update, whose addend is built when it is added."""
+
+    build: Callable[[], Addend]
+    square: float
+
+    @property
+    def num_bytes(self) -> int:
+        """Return 0, since an early addition would take more RAM, not less."""
+        return 0
+
+    def squared_norm(self) -> float:
+        """See `Addend`."""
+        return self.square
+
+    def scaled(self, factor: float) -> _Postponed:
+        """See `Addend`."""
+        return _Postponed(lambda: self.build().scaled(factor), self.square * factor**2)
+
+    @classmethod
+    def add_many(cls, parts: Sequence[tuple[Self, float]], out: Tensor) -> None:
+        """Add the parts in batches of about a shard's size."""
+        batch, size = list[Weighted](), 0
+        built = map_in_threads(lambda pair: pair[0].build(), parts, out.nbytes)
+        for addend, (_, weight) in zip(built, parts, strict=True):
+            batch.append((addend, weight))
+            size += addend.num_bytes
+            if size > shard_bytes():
+                add_all(merge_addends(batch), out)
+                batch, size = [], 0
+        add_all(merge_addends(batch), out)
+
+
 #: The tensor names of a group, its payload, and its index sets that await decoding.
 _Body: TypeAlias = tuple[tuple[str, ...], Payload, tuple[Later, ...]]
 #: All groups of a message, and its tied tensors.
@@ -63,7 +105,9 @@ class UpdateSum:
     """Accumulates a weighted sum of encoded updates in float64.
 
     Memory use is the float64 sum, plus a quarter of the float32 model for buffered
-    updates, plus one dense update for compressors that can only be added densely.
+    updates, plus one dense update for compressors that can only be added densely. If
+    the model exceeds a shard, a part of the sum takes memory only between its first
+    access and `release_buffer`. Updates with sketches are the exception.
 
     Parameters
     ----------
@@ -106,6 +150,11 @@ class UpdateSum:
         self._failed: dict[str, WireError] = {}
         #: Tensors that were tied in all updates so far, and are summed only once.
         self._tied: Mapping[str, str] | None = None
+        self._is_large = exceeds_shard(layout)
+        #: The parts that are added on access, and their groups by tensor name.
+        self._postponed: dict[tuple[str, ...], list[Weighted]] = {}
+        self._groups_of: dict[str, list[tuple[str, ...]]] = {}
+        self._parsed_bytes = 0
 
     def parse_update(self, data: Buffer) -> ParsedUpdate:
         """Parse and validate one update, without adding it to the sum.
@@ -133,6 +182,9 @@ class UpdateSum:
         ParsedUpdate or CompressionError
             For each message, what `parse_update` would return or raise.
         """
+        if self._is_large:
+            yield from map(self._validate, messages)
+            return
         ahead: list[_Bodies | CompressionError] = []
         ahead_bytes = 0
         for bodies in map_in_threads(_parse_bodies, messages, self._dense_bytes):
@@ -144,6 +196,65 @@ class UpdateSum:
                 yield from self._finish_batch(ahead)
                 ahead, ahead_bytes = [], 0
         yield from self._finish_batch(ahead)
+
+    def _validate(
+        self, message: tuple[Buffer, Layout]
+    ) -> ParsedUpdate | CompressionError:
+        """Validate a large update shard by shard, and postpone its addends.
+
+        Payloads stay parsed while the buffer has room. Others are parsed again later.
+        """
+        addends = dict[tuple[str, ...], Addend]()
+        try:
+            parts, tied = read_parts(*message)
+            progress = Progress("validating", sum(p.layout.numel for p in parts))
+            for part, found in map_in_threads(self._inspect, parts, shard_bytes()):
+                size = part.payload().num_bytes
+                if self._parsed_bytes + size <= self._max_buffer_bytes:
+                    self._parsed_bytes += size
+                else:
+                    part = replace(part, parsed=None)
+                if isinstance(found, float):
+                    found = _Postponed(partial(self._addend_of_part, part), found)
+                addends[part.names] = found
+                progress.advance(part.layout.numel)
+        except CompressionError as error:
+            return error
+        norm = math.sqrt(sum(addend.squared_norm() for addend in addends.values()))
+        copies = [
+            ((name,), _Postponed(partial(self._piece, names, addend, first), 0.0))
+            for name, first in tied.items()
+            for names, addend in addends.items()
+            if first in names and isinstance(addend, _Postponed)
+        ]
+        in_sketches = {
+            n: first for n, first in tied.items() if (n,) not in dict(copies)
+        }
+        return ParsedUpdate((*addends.items(), *copies), norm, in_sketches)
+
+    def _inspect(self, part: Part) -> tuple[Part, Addend | float]:
+        """Return a parsed part with its squared norm; a sketch with its addend."""
+        with naming_tensor(part.names[0]):
+            part = replace(part, parsed=part.payload())
+            addend = self._addend_of_part(part)
+        return part, addend.squared_norm() if addend.has_known_norm else addend
+
+    def _addend_of_part(self, part: Part) -> Addend:
+        return self._addend_of(part.payload())
+
+    def _addend_of(self, payload: Payload) -> Addend:
+        addend = decoders.addend(payload)
+        dense = self._exact and not addend.exact
+        if dense or (self._norms and not addend.has_known_norm):
+            return Dense(decoders.decode(payload))
+        return addend
+
+    def _piece(self, names: tuple[str, ...], addend: _Postponed, name: str) -> Addend:
+        """Return the addend of one tensor of a group."""
+        if len(names) == 1:
+            return addend.build()
+        piece = self._sum_densely(names, [(addend, 1.0)])[name]
+        return Dense(piece.view(self._layout[name].shape))
 
     def _finish_batch(
         self, ahead: Sequence[_Bodies | CompressionError]
@@ -171,10 +282,7 @@ class UpdateSum:
                 for job in later:
                     if job.error is not None:
                         raise job.error
-                part = decoders.addend(payload)
-                dense = self._exact and not part.exact
-                if dense or (self._norms and not part.has_known_norm):
-                    part = Dense(decoders.decode(payload))
+                part = self._addend_of(payload)
             except CompressionError as error:
                 prefix_error_with_tensor_name(error, names[0])
                 return error
@@ -197,17 +305,24 @@ class UpdateSum:
         if self._buffer_bytes > self._max_buffer_bytes:
             self._flush()
 
-    def finalize(self) -> tuple[dict[str, Tensor], Mapping[str, WireError]]:
+    def finalize(self) -> tuple[Tensors, Mapping[str, WireError]]:
         """Return the sum, and the errors of the senders whose updates were not added.
 
         Only sketches can fail here, since they are decoded last.
         """
         self._untie()
-        total = {
-            name: self._flat[span].view(self._layout[name].shape)
-            for name, span in self._spans.items()
-        }
-        return total, self._failed
+        progress = Progress("summing the updates", len(self._flat))
+
+        def total_of(name: str) -> Tensor:
+            for names in self._groups_of.pop(name, ()):
+                if parts := self._postponed.pop(names, None):
+                    self._add(names, parts)
+            progress.advance(self._layout[name].numel)
+            return self._flat[self._spans[name]].view(self._layout[name].shape)
+
+        layout = {n: replace(t, dtype=torch.float64) for n, t in self._layout.items()}
+        total = defer(layout, total_of)
+        return total if self._is_large else dict(total), self._failed
 
     def _flush(self) -> None:
         """Add all buffered updates together, or one by one if a sketch sum fails."""
@@ -230,7 +345,12 @@ class UpdateSum:
                         self._flush()
                 return
         for names, parts in merged:
-            self._add(names, parts)
+            if later := [pair for pair in parts if isinstance(pair[0], _Postponed)]:
+                self._postponed.setdefault(names, []).extend(later)
+                for name in names:
+                    self._groups_of.setdefault(name, []).append(names)
+            if now := [pair for pair in parts if not isinstance(pair[0], _Postponed)]:
+                self._add(names, now)
 
     def _untie(self) -> None:
         """Copy each sum to the tensors that were tied to it, and stop sharing sums."""

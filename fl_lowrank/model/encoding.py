@@ -9,16 +9,21 @@ tensor, the table is::
     varint     G, or G + T + 1 if a list of tied tensors follows (see `tied`)
     bits       ceil(log2(G + 1)) bits per untied tensor: 0 if it is encoded alone,
                g if it is in group g
+
+A group that is larger than a shard is written as several groups, which any release can
+read.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from functools import cached_property, lru_cache
-from operator import truediv
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache, partial
+from itertools import chain
 from types import MappingProxyType
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -27,6 +32,7 @@ from torch import Tensor
 from .. import decoders
 from ..codecs.numbers import pack_mask, unpack_mask, write_varint
 from ..compressors.allocation.waterfill import STEP, Waterfill
+from ..compressors.combinators.then import sub_state
 from ..compressors.sparse.topk import TopK, empty_payload
 from ..default_device import cpu_by_default
 from ..errors import CompressionError, InputError, SettingError, WireError
@@ -41,23 +47,29 @@ from ..types import (
     State,
     check_input,
 )
-from ..wire.framing import Buffer, Reader, open_sealed, seal
+from ..wire.framing import CHECKSUM_SIZE, Buffer, Reader, open_sealed, seal
 from ..wire.payloads import (
     Later,
     Layout,
     TensorLayout,
     layout_of,
+    num_bytes,
     pack_body_parts,
     skip_body,
     unpack_body,
 )
+from .parts import Part, decode_parts, naming_tensor, prefix_error_with_tensor_name
+from .progress import Progress
+from .shards import exceeds_shard, split_into_shards
+from .shared_step import Shard, ShardedEncoder
 from .tied import read_tied, write_tied
 
 MAX_TENSORS = 1 << 16
 #: Marks a group of all-zero tensors, which gets an empty payload without being encoded.
 ALL_ZERO = TopK(k=1)
 _SCALE_GAP = 10.0  # ratio of root mean squares; typical networks have gaps of up to 4
-_ZERO_PROBE_ENTRIES = 64  # entries checked first when testing for an all-zero tensor
+#: A shard's payload stays parsed if it takes at most this fraction of the shard's size.
+_MAX_PARSED_FRACTION = 0.125
 
 
 @dataclass(frozen=True)
@@ -137,7 +149,7 @@ def regroup_special_tensors(
 
 
 def split_groups_by_scale(
-    groups: Iterable[Group], update: Mapping[str, Tensor]
+    groups: Iterable[Group], layout: Layout, norms: Mapping[str, float]
 ) -> Iterator[Group]:
     """Split groups with a shared step where the scales of their tensors have a gap.
 
@@ -146,14 +158,11 @@ def split_groups_by_scale(
     weights. A step suited to the larger values would round all the others to zero.
     """
     for group in groups:
-        names = [n for n in group.names if update[n].numel()]
+        names = [n for n in group.names if layout[n].numel and n in norms]
         if not group.is_common or len(names) < 2:
             yield group
             continue
-        norms = [torch.linalg.vector_norm(update[name]) for name in names]
-        counts = [update[name].numel() ** 0.5 for name in names]
-        norms = torch.stack(norms).tolist()  # a single device-to-host transfer
-        sizes = dict(zip(names, map(truediv, norms, counts), strict=True))
+        sizes = {name: norms[name] / layout[name].numel ** 0.5 for name in names}
         parts, last = list[set[str]](), 0.0
         for name in sorted(names, key=sizes.__getitem__):
             if not parts or sizes[name] > _SCALE_GAP * last:
@@ -164,7 +173,6 @@ def split_groups_by_scale(
         divided = []
         for part in parts:
             own = tuple(name for name in group.names if name in part)
-            layout = layout_of({name: update[name] for name in own})
             divided.append(
                 replace(group, names=own, layout=concatenated_layout(own, layout))
             )
@@ -180,18 +188,27 @@ def split_groups_by_scale(
             yield one
 
 
-def find_zero_tensors(update: Mapping[str, Tensor]) -> list[str]:
-    """Return the names of the floating-point tensors that are entirely zero."""
-    names = [n for n, x in update.items() if x.is_floating_point() and x.numel() > 0]
-    for most in (
-        _ZERO_PROBE_ENTRIES,
-        None,
-    ):  # the first few entries rule out most tensors
-        nonzero = [update[name].reshape(-1)[:most].any() for name in names]
-        # Transfer all flags at once, since each transfer synchronizes a GPU.
-        flags = torch.stack(nonzero).tolist() if nonzero else []
-        names = [name for name, flag in zip(names, flags, strict=True) if not flag]
-    return names
+def split_independent_groups(
+    groups: Iterable[Group], layout: Layout
+) -> Iterator[Group]:
+    """Split large groups into shards if their tensors need no common decision."""
+    for group in groups:
+        used = group.compressor
+        is_relative = isinstance(used, Waterfill) and used.relative is not None
+        if is_relative or used.elementwise or used is ALL_ZERO:
+            yield from _shards_of(group, layout)
+        else:
+            yield group
+
+
+def _shards_of(group: Group, layout: Layout) -> list[Group]:
+    """Return one group for each shard of a group's tensors."""
+    if len(group.names) == 1 or not exceeds_shard({"": group.layout}):
+        return [group]
+    return [
+        replace(group, names=names, layout=concatenated_layout(names, layout))
+        for names in split_into_shards(group.names, layout)
+    ]
 
 
 @dataclass(frozen=True)
@@ -216,30 +233,42 @@ class Distortion:
     step: float = 0.0
 
 
+class EncodedGroup(NamedTuple):
+    """A group with the parts of its shards, and the new state of its compressor."""
+
+    group: Group
+    parts: Sequence[Part]
+    state: State
+
+
 class Encoded(tuple[bytes, State]):
     """An encoded update: a tuple of its bytes and the compressors' new state.
 
     Attributes
     ----------
-    parts : sequence of tuple
-        Each group of tensors, including the compressor that was used, and its payload.
+    groups : sequence of EncodedGroup
+        Each group of tensors, including the compressor that was used.
     tied : Mapping
         Maps each tied tensor to the identical tensor that is sent in its place.
+    norms : Mapping
+        The norms of the tensors, if a `Waterfill` is among the compressors.
     """
 
-    parts: Sequence[tuple[Group, Payload]]
+    groups: Sequence[EncodedGroup]
     tied: Mapping[str, str]
+    norms: Mapping[str, float]
 
     def __new__(
         cls,
         data: bytes,
-        state: State,
-        parts: Sequence[tuple[Group, Payload]],
+        groups: Sequence[EncodedGroup],
         tied: Mapping[str, str],
+        norms: Mapping[str, float],
     ) -> Encoded:
         """Create the result from the output of `UpdateWriter`."""
+        state = {key: x for group in groups for key, x in group.state.items()}
         encoded = super().__new__(cls, (data, state))
-        encoded.parts, encoded.tied = parts, tied
+        encoded.groups, encoded.tied, encoded.norms = groups, tied, norms
         return encoded
 
     def __reduce__(self) -> tuple[type, tuple[tuple[bytes, State]]]:
@@ -247,36 +276,65 @@ class Encoded(tuple[bytes, State]):
         data, state = self
         return tuple, ((data, state),)
 
-    def reconstruct(self, layout: Layout, *, alone: bool = False) -> dict[str, Tensor]:
-        """Reconstruct the update as the receiver would, without parsing the bytes.
+    @property
+    def parts(self) -> list[tuple[Group, Payload]]:
+        """Each payload, with its tensors and the compressor that was used."""
+        return [
+            (replace(group, names=part.names, layout=part.layout), part.payload())
+            for group, parts, _ in self.groups
+            for part in parts
+        ]
 
-        See `read_update` for ``alone``. Do not modify the result in place: lossless
-        tensors may share memory with the encoded update.
+    def on_cpu(self) -> Encoded:
+        """Return the same update without any tensor on a GPU."""
+        groups = [
+            EncodedGroup(
+                group,
+                [replace(part, parsed=None) for part in parts],
+                {key: x.cpu() for key, x in state.items()},
+            )
+            for group, parts, state in self.groups
+        ]
+        return Encoded(self[0], groups, self.tied, self.norms)
+
+    def iter_tensors(
+        self, layout: Layout, *, alone: bool = False
+    ) -> Iterator[tuple[str, Tensor]]:
+        """Yield the update as the receiver would decode it; see `iter_update`.
+
+        Do not modify the tensors in place: lossless ones may share memory with the
+        encoded update.
         """
-        parts = ((group.names, payload) for group, payload in self.parts)
-        return _decode_groups(parts, layout, self.tied, alone)
+        parts = [part for group in self.groups for part in group.parts]
+        return _with_tied(decode_parts(parts, layout, alone=alone), self.tied)
 
-    def measure_distortion(self, update: Mapping[str, Tensor]) -> Distortion:
+    def reconstruct(self, layout: Layout, *, alone: bool = False) -> dict[str, Tensor]:
+        """Return all tensors of `iter_tensors`, in the order of the layout."""
+        tensors = dict(self.iter_tensors(layout, alone=alone))
+        return {name: tensors[name] for name in layout}
+
+    def measure_distortion(self, update: object = None) -> Distortion:
         """Measure the compression error and the step of the groups with a shared step.
 
         The reconstruction is nearly an orthogonal projection, so the squared error is
         computed as the difference of the squared norms.
         """
-        losses, (_, state) = list[tuple[int, Distortion]](), self
-        for group, payload in self.parts:
+        del update
+        losses = list[tuple[int, Distortion]]()
+        for group, parts, state in self.groups:
             if not group.is_common:
                 continue
-            norms = [torch.linalg.vector_norm(update[name]) for name in group.names]
-            whole = float(torch.stack(norms).to(torch.float64).square().sum())
+            norms = [self.norms[name] for name in group.names]
+            whole = float(torch.tensor(norms, dtype=torch.float64).square().sum())
             if 0.0 < whole < math.inf:
-                sent = decoders.addend(payload).squared_norm()
+                sent = sum(decoders.addend(p.payload()).squared_norm() for p in parts)
                 step = float(state.get(f"{group.names[0]}/{STEP}", 0.0))
-                overall = step / math.sqrt(whole / payload.numel)
+                overall = step / math.sqrt(whole / group.layout.numel)
                 used = group.compressor
                 is_found = isinstance(used, Waterfill) and used.searches
                 nmse = min(max(1.0 - sent / whole, 0.0), 1.0)
                 loss = Distortion(nmse, overall, step if is_found else 0.0)
-                losses.append((payload.numel, loss))
+                losses.append((group.layout.numel, loss))
         total = sum(numel for numel, _ in losses) or 1
         # Groups that used the server's step unchanged do not report a step.
         stepped = sum(numel for numel, own in losses if own.overall) or 1
@@ -287,14 +345,13 @@ class Encoded(tuple[bytes, State]):
         )
 
 
-@dataclass
 class UpdateWriter:
     """Encodes one update, caching each group so that retries can reuse it.
 
-    Attributes
+    Parameters
     ----------
     update : Mapping[str, Tensor]
-        Tensors by name, in model order.
+        Tensors by name, in model order. They are read one shard at a time.
     state : State
         State of the compressors.
     rng : Rng
@@ -303,76 +360,137 @@ class UpdateWriter:
         Protocol version of the receiver; see `ModelCodec`.
     tied : Mapping
         Maps each tied tensor to the identical tensor that is sent in its place.
+    norms : Mapping
+        The norms of the tensors that `Waterfill` compresses.
     """
 
-    update: Mapping[str, Tensor]
-    state: State
-    rng: Rng
-    protocol_version: int
-    tied: Mapping[str, str] = field(default_factory=dict)
-    _table_bytes: int = 0
-    _cache: dict[Group, tuple[list[bytes], State, Payload]] = field(
-        default_factory=dict
-    )
+    def __init__(
+        self,
+        update: Mapping[str, Tensor],
+        state: State,
+        rng: Rng,
+        protocol_version: int,
+        tied: Mapping[str, str],
+        norms: Mapping[str, float],
+    ) -> None:
+        self.update, self.protocol_version = update, protocol_version
+        self._state, self._rng, self._tied, self._norms = state, rng, tied, norms
+        self._layout = layout_of(update)
+        self._is_large = exceeds_shard(self._layout)
+        self._table_bytes = 0
+        self._cache = dict[Group, EncodedGroup]()
 
     def write(self, groups: Sequence[Group]) -> Encoded:
         """Encode the groups into one message, ordered by their first tensors."""
-        order = {name: i for i, name in enumerate(self.update)}
+        order = {name: i for i, name in enumerate(self._layout)}
         groups = sorted(groups, key=lambda group: order[group.names[0]])
-        largest = max((g.layout.numel for g in groups), default=0) * 8
-        written, after = (
-            [write_group_table(groups, list(self.update), self.tied)],
-            State(),
-        )
-        self._table_bytes = len(written[0])
-        parts, encoded = [], map_in_threads(self._encode, groups, largest)
-        for group, (body, state, payload) in zip(groups, encoded, strict=True):
-            written += body
-            after |= state
-            parts.append((group, payload))
-        return Encoded(seal(*written), after, parts, self.tied)
+        shards = {
+            group: _shards_of(group, self._layout)
+            if isinstance(group.compressor, Waterfill)
+            else [group]
+            for group in groups
+        }
+        every = sorted(chain(*shards.values()), key=lambda g: order[g.names[0]])
+        table = write_group_table(every, list(self._layout), self._tied)
+        self._table_bytes = len(table)
+        new = [group for group in groups if group not in self._cache]
+        progress = Progress("encoding", sum(group.layout.numel for group in new))
+        single = [group for group in new if len(shards[group]) == 1]
+        largest = max((g.layout.numel for g in single), default=0) * 8
+        for encoded in map_in_threads(self._encode, single, largest):
+            self._cache[encoded.group] = encoded
+            progress.advance(encoded.group.layout.numel)
+        for group in new:
+            if len(shards[group]) > 1:
+                self._cache[group] = self._encode_shards(group, shards[group], progress)
+        done = [self._cache[group] for group in groups]
+        bodies = {part.names: part.body for group in done for part in group.parts}
+        data = seal(table, *(bodies[shard.names] for shard in every))
+        return Encoded(data, done, self._tied, self._norms)
 
-    def _encode(self, group: Group) -> tuple[list[bytes], State, Payload]:
-        """Return a group's serialized parts, new compressor state and payload.
-
-        A group that was already encoded is returned from the cache.
-        """
-        if group in self._cache:
-            return self._cache[group]
+    def _encode(self, group: Group) -> EncodedGroup:
+        """Encode a group as one payload."""
         first, *_ = group.names
         if group.compressor is ALL_ZERO:
             payload = empty_payload(group.layout)
             # All-zero tensors keep their compressor state unchanged.
             after = {
                 key: x
-                for key, x in self.state.items()
+                for key, x in self._state.items()
                 if key.rpartition("/")[0] in group.names
             }
         else:
             # A schedule can change the compressor between rounds. Discard state that
             # belongs to another compressor, or has different shapes.
             places = {key: f"{first}/{key}" for key in group.state_shapes}
-            before = {k: self.state[v] for k, v in places.items() if v in self.state}
+            before = {k: self._state[v] for k, v in places.items() if v in self._state}
             if {k: tuple(x.shape) for k, x in before.items()} != group.state_shapes:
                 before = {}
-            tensors, rng = [self.update[n] for n in group.names], self.rng.child(first)
-            used = group.compressor
-            if isinstance(used, Waterfill) and used.searches and used.bytes:
-                # The size target applies to the entire message, including the table.
-                used = replace(used, bytes=max(used.bytes - self._table_bytes, 1))
-            try:
+            used, rng = self._net_of_table(group.compressor), self._rng.child(first)
+            tensors = self._load(group)
+            with self._naming_invalid_tensor(group):
                 payload, state = used.encode_all(tensors, before, rng)
-            except CompressionError as error:
-                if isinstance(error, InputError):
-                    raise_for_invalid_tensor(
-                        group.compressor.name, self.update, group.names
-                    )
-                prefix_error_with_tensor_name(error, first)
-                raise
             after = {f"{first}/{key}": x for key, x in state.items()}
-        parts = pack_body_parts(payload, self.protocol_version)
-        self._cache[group] = parts, after, payload
-        return self._cache[group]
+        return EncodedGroup(group, [self._serialize(group, payload)], after)
+
+    def _encode_shards(
+        self, group: Group, shards: Sequence[Group], progress: Progress
+    ) -> EncodedGroup:
+        """Encode a `Waterfill` group as one payload for each shard."""
+        used, prefix = self._net_of_table(group.compressor), f"{group.names[0]}/"
+        assert isinstance(used, Waterfill)
+        described = [
+            Shard(
+                partial(self._load, shard),
+                partial(self._serialize, shard),
+                shard.layout.numel,
+                num_bytes({"": shard.layout}),
+                sum(x * x for x in (self._norms.get(n, 0.0) for n in shard.names)),
+            )
+            for shard in shards
+        ]
+        encoder = ShardedEncoder(used, described, progress)
+        with self._naming_invalid_tensor(group):
+            parts, state = encoder.encode(sub_state(self._state, prefix))
+        return EncodedGroup(group, parts, {prefix + k: x for k, x in state.items()})
+
+    def _load(self, group: Group) -> list[Tensor]:
+        return [self.update[name] for name in group.names]
+
+    def _net_of_table(self, used: Compressor) -> Compressor:
+        """Deduct the table from a size target, which applies to the entire message."""
+        if isinstance(used, Waterfill) and used.searches and used.bytes:
+            return replace(used, bytes=max(used.bytes - self._table_bytes, 1))
+        return used
+
+    def _serialize(self, group: Group, payload: Payload) -> Part:
+        """Serialize a payload; a large model keeps only small ones on the CPU."""
+        body = b"".join(pack_body_parts(payload, self.protocol_version))
+        payload.written.clear()
+        most = _MAX_PARSED_FRACTION * num_bytes({"": group.layout})
+        is_kept = not self._is_large or (
+            payload.num_bytes <= most and _is_on_cpu(payload)
+        )
+        return Part(group.names, group.layout, body, payload if is_kept else None)
+
+    @contextmanager
+    def _naming_invalid_tensor(self, group: Group) -> Iterator[None]:
+        """Make errors name the invalid tensor of a group, or else its first one."""
+        try:
+            yield
+        except CompressionError as error:
+            if isinstance(error, InputError):
+                who = group.compressor.name
+                raise_for_invalid_tensor(who, self.update, group.names)
+            prefix_error_with_tensor_name(error, group.names[0])
+            raise
+
+
+def _is_on_cpu(payload: Payload) -> bool:
+    values = [field.value for field in payload.fields.values()]
+    return all(x.is_cpu for x in values if isinstance(x, Tensor)) and all(
+        _is_on_cpu(x) for x in values if isinstance(x, Payload)
+    )
 
 
 def raise_for_invalid_tensor(
@@ -383,11 +501,8 @@ def raise_for_invalid_tensor(
     Called only after a group has failed, since each check synchronizes a GPU.
     """
     for name in names:
-        try:
+        with naming_tensor(name):
             check_input(who, update[name])
-        except InputError as error:
-            prefix_error_with_tensor_name(error, name)
-            raise
 
 
 def read_payloads(
@@ -401,26 +516,44 @@ def read_payloads(
     If ``later`` is a list, index sets are appended to it for deferred decoding. If
     ``tied`` is a dict, it is filled with the tied tensors, which have no payload.
     """
+    reader, table, equal = _open_update(data, layout)
+    if tied is not None:
+        tied.update(equal)
+    for members in table:
+        expect = concatenated_layout(members, layout)
+        with naming_tensor(members[0]):
+            payload = unpack_body(reader, decoders.KINDS, expect, later=later)
+        yield members, payload
+    reader.finish()
+
+
+def read_parts(data: Buffer, layout: Layout) -> tuple[list[Part], dict[str, str]]:
+    """Split an encoded update into unparsed parts; also return its tied tensors."""
+    reader, table, tied = _open_update(data, layout)
+    parts, view = list[Part](), memoryview(data)[:-CHECKSUM_SIZE]
+    for members in table:
+        expect, begin = concatenated_layout(members, layout), len(view) - reader.left
+        with naming_tensor(members[0]):
+            skip_body(reader, decoders.KINDS, expect)
+        parts.append(Part(members, expect, view[begin : len(view) - reader.left]))
+    reader.finish()
+    return parts, tied
+
+
+def _open_update(
+    data: Buffer, layout: Layout
+) -> tuple[Reader, Sequence[tuple[str, ...]], dict[str, str]]:
+    """Return a reader of an update's payloads, its groups and its tied tensors."""
     reader = open_sealed(data)
-    table, equal = read_group_table(reader, tuple(layout))
-    for name, first in equal.items():
+    table, tied = read_group_table(reader, tuple(layout))
+    for name, first in tied.items():
         if layout[name] != layout[first]:
             msg = (
                 f"model: {name!r} cannot equal {first!r}, which has a different shape "
                 "or dtype"
             )
             raise WireError(msg)
-    if tied is not None:
-        tied.update(equal)
-    for members in table:
-        expect = concatenated_layout(members, layout)
-        try:
-            payload = unpack_body(reader, decoders.KINDS, expect, later=later)
-        except WireError as error:
-            prefix_error_with_tensor_name(error, members[0])
-            raise
-        yield members, payload
-    reader.finish()
+    return reader, table, tied
 
 
 def read_sizes(data: Buffer, names: Sequence[str]) -> dict[tuple[str, ...], int]:
@@ -487,29 +620,33 @@ def read_update(
     WireError
         If the bytes are not exactly one update of this layout.
     """
-    tied = dict[str, str]()
-    return _decode_groups(read_payloads(data, layout, tied=tied), layout, tied, alone)
+    tensors = dict(iter_update(data, layout, alone=alone))
+    return {name: tensors[name] for name in layout}
 
 
-def _decode_groups(
-    parts: Iterable[tuple[Sequence[str], Payload]],
-    layout: Layout,
-    tied: Mapping[str, str],
-    alone: bool,
-) -> dict[str, Tensor]:
-    """Decode payloads into named tensors; iterating ``parts`` may fill ``tied``."""
-    out: dict[str, Tensor] = dict.fromkeys(layout, torch.empty(0))
-    decode = decoders.decode_alone if alone else decoders.decode
-    for names, payload in parts:
-        try:
-            parts = decode(payload).reshape(-1)
-        except CompressionError as error:
-            prefix_error_with_tensor_name(error, names[0])
-            raise
-        sizes = [layout[name].numel for name in names]
-        for name, part in zip(names, torch.split(parts, sizes), strict=True):
-            out[name] = part.reshape(layout[name].shape)
-    return out | {name: out[first].clone() for name, first in tied.items()}
+def iter_update(
+    data: Buffer, layout: Layout, *, alone: bool = False
+) -> Iterator[tuple[str, Tensor]]:
+    """Decode an update one shard at a time, and yield each tensor with its name.
+
+    The order may differ from that of the layout. See `read_update` for the arguments.
+    """
+    parts, tied = read_parts(data, layout)
+    return _with_tied(decode_parts(parts, layout, alone=alone), tied)
+
+
+def _with_tied(
+    tensors: Iterable[tuple[str, Tensor]], tied: Mapping[str, str]
+) -> Iterator[tuple[str, Tensor]]:
+    """Yield tensors, each preceded by copies for the tensors that are tied to it."""
+    copies = dict[str, list[str]]()
+    for name, first in tied.items():
+        copies.setdefault(first, []).append(name)
+    for first, x in tensors:
+        for name in copies.get(first, ()):
+            yield name, x.clone()
+        yield first, x
+        del x  # before the next shard is decoded
 
 
 def write_group_table(
@@ -586,11 +723,3 @@ def _parse_group_flags(
         )
         raise WireError(msg)
     return tuple(map(tuple, order))
-
-
-def prefix_error_with_tensor_name(error: CompressionError, name: str) -> None:
-    """Prefix the message of an error with the name of a tensor.
-
-    The error is modified in place, to preserve any other attributes that it has.
-    """
-    error.args = (f"tensor {name!r}: {error}",)

@@ -6,8 +6,10 @@ Ties are detected by value in every update, so an app may untie tensors at any t
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from itertools import chain
+from typing import TypeAlias
 
 import torch
 from torch import Tensor
@@ -15,30 +17,45 @@ from torch import Tensor
 from ..codecs.numbers import write_varint
 from ..errors import WireError
 from ..wire.framing import Reader
-from ..wire.payloads import TensorLayout, layout_of
+from ..wire.payloads import Layout, TensorLayout, layout_of
 
 #: Smaller tensors are cheap enough to send twice.
 _MIN_ENTRIES = 256
 _SAMPLED = 32  # entries compared first; they rule out most pairs
 
 
-def find_tied_tensors(
-    update: Mapping[str, Tensor], excluded: Collection[str]
-) -> dict[str, str]:
-    """Map each tensor that equals an earlier one to that tensor's name."""
+#: A few entries of a tensor; tensors with different probes are not equal.
+Probe: TypeAlias = tuple[float, ...]
+
+
+def find_tie_candidates(layout: Layout) -> set[str]:
+    """Return the large tensors that have the shape and dtype of another one."""
+    counts = Counter(t for t in layout.values() if t.numel >= _MIN_ENTRIES)
+    return {name for name, t in layout.items() if counts[t] > 1}
+
+
+def probe_tensors(tensors: Mapping[str, Tensor]) -> dict[str, Probe]:
+    """Return the probe of each tensor, with one transfer from a GPU for each layout."""
     alike: dict[TensorLayout, list[str]] = {}
-    for name, t in layout_of(update).items():
-        if t.numel >= _MIN_ENTRIES and name not in excluded:
-            alike.setdefault(t, []).append(name)
-    ties = dict[str, str]()
+    for name, t in layout_of(tensors).items():
+        alike.setdefault(t, []).append(name)
+    probes = dict[str, Probe]()
     for names in alike.values():
-        if len(names) == 1:
-            continue
-        every = [update[name].reshape(-1) for name in names]
+        every = [tensors[name].reshape(-1) for name in names]
         parts = torch.stack([x[:: len(x) // _SAMPLED] for x in every])
-        firsts: dict[tuple[float, ...], list[str]] = {}
-        for name, part in zip(names, parts.tolist(), strict=True):  # one transfer
-            others = firsts.setdefault(tuple(part), [])
+        probes.update(zip(names, map(tuple, parts.tolist()), strict=True))
+    return probes
+
+
+def find_tied_tensors(
+    update: Mapping[str, Tensor], probes: Mapping[str, Probe]
+) -> dict[str, str]:
+    """Map each probed tensor that equals an earlier one to that tensor's name."""
+    firsts: dict[tuple[TensorLayout, Probe], list[str]] = {}
+    ties = dict[str, str]()
+    for name, t in layout_of(update).items():
+        if name in probes:
+            others = firsts.setdefault((t, probes[name]), [])
             equal = (o for o in others if torch.equal(update[o], update[name]))
             if (first := next(equal, None)) is None:
                 others.append(name)

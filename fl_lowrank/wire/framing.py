@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import zlib
+from io import BufferedIOBase
 from typing import TypeAlias
 
 import torch
@@ -19,6 +20,8 @@ from ..errors import InputError, VersionError, WireError
 MAGIC, VERSION = b"FL", 1
 #: Size of a checksum in bytes.
 CHECKSUM_SIZE = 4
+_MISMATCH = "{}: the checksum does not match; the data is truncated or corrupted"
+_CHUNK_BYTES = 1 << 20  # read at a time to verify a file
 
 #: Dtype codes of the wire format; never renumber them.
 DTYPES: dict[int, torch.dtype] = {
@@ -60,9 +63,22 @@ def verify_checksum(data: bytes | bytearray | memoryview, what: str) -> memoryvi
     """Verify and strip the trailing checksum; raise `WireError` on a mismatch."""
     body, found = memoryview(data)[:-CHECKSUM_SIZE], data[-CHECKSUM_SIZE:]
     if checksum(body) != bytes(found):
-        msg = f"{what}: the checksum does not match; the data is truncated or corrupted"
-        raise WireError(msg)
+        raise WireError(_MISMATCH.format(what))
     return body
+
+
+def verify_file_checksum(file: BufferedIOBase, size: int, what: str) -> None:
+    """Verify the checksum that follows a file's next ``size`` bytes, in constant RAM.
+
+    The file's position is unchanged afterwards. A mismatch raises `WireError`.
+    """
+    begin, crc = file.tell(), 0
+    chunk = memoryview(bytearray(min(max(size, 0), _CHUNK_BYTES)))
+    while size > 0 and (count := file.readinto(chunk[:size])):
+        size, crc = size - count, zlib.crc32(chunk[:count], crc)
+    if file.read(CHECKSUM_SIZE) != crc.to_bytes(CHECKSUM_SIZE, "little"):
+        raise WireError(_MISMATCH.format(what))
+    file.seek(begin)
 
 
 def seal(*body: Buffer, magic: bytes = MAGIC, version: int | None = None) -> bytes:

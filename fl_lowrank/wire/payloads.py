@@ -94,7 +94,12 @@ Layout: TypeAlias = Mapping[str, TensorLayout]
 
 
 def layout_of(tensors: Mapping[str, Tensor]) -> dict[str, TensorLayout]:
-    """Return the names, shapes and dtypes of a model's tensors, in order."""
+    """Return the names, shapes and dtypes of a model's tensors, in order.
+
+    A mapping that loads its tensors on access states them in its ``layout``.
+    """
+    if (known := getattr(tensors, "layout", None)) is not None:
+        return dict(known)
     return {k: TensorLayout(tuple(v.shape), v.dtype) for k, v in tensors.items()}
 
 
@@ -277,9 +282,11 @@ def unpack_body(
     return Payload(kind, shape, dtype, fields)
 
 
-def skip_body(reader: Reader, kinds: Mapping[int, Kind]) -> Kind:
+def skip_body(
+    reader: Reader, kinds: Mapping[int, Kind], expect: TensorLayout | None = None
+) -> Kind:
     """Skip one body without decoding it, and return its kind."""
-    *_, kind = _read_header(reader, kinds, None, MAX_ENTRIES)
+    *_, kind = _read_header(reader, kinds, expect, MAX_ENTRIES)
     for _ in kind.fields:
         reader.take(1)
         reader.take(reader.varint(reader.left, "a field's length"))

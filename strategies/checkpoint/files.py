@@ -10,9 +10,9 @@ from typing import Any
 from flwr.app import ArrayRecord
 
 from fl_lowrank.errors import ProtocolError, SettingError, WireError
-from fl_lowrank.files import describe_write_error, is_out_of_space, write_atomically
+from fl_lowrank.files import is_out_of_space, write_atomically
 from fl_lowrank.flower.internals import log
-from fl_lowrank.flower.serialization import pack, unpack
+from fl_lowrank.flower.serialization import Packed, unpack_file
 
 from ..loop import TrainingProgress
 
@@ -58,12 +58,12 @@ def write_checkpoint(
             "file name"
         )
         raise SettingError(msg)
-    parts = pack(state)
+    parts = Packed(state)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         write_atomically(path, parts)
     except OSError as error:
-        refusal = describe_write_error(path, parts, error)
+        refusal = f"{path} of {parts.num_bytes} bytes ({error.strerror or error})"
         if place not in _last_write_succeeded and not is_out_of_space(error):
             msg = f"{who}: cannot write the checkpoint {refusal}; {_ADVICE}"
             raise SettingError(msg) from error
@@ -96,7 +96,8 @@ def read_checkpoint(who: str, path: Path, part: str) -> dict[str, Any]:
         If another kind of strategy has written the checkpoint.
     """
     try:
-        state: dict[str, Any] = unpack(path.read_bytes())
+        with path.open("rb") as file:
+            state: dict[str, Any] = unpack_file(file)
     except FileNotFoundError as error:
         msg = f"{who}: there is no checkpoint {path}; start without resume="
         raise ProtocolError(msg) from error

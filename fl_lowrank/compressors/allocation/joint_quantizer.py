@@ -34,7 +34,8 @@ from ...types import Coding, Field, Payload, check_input
 from ...wire import payloads
 from ..combinators.induced import INDUCED
 from ..common import addend
-from ..quantization.sparse_dithering import LEVELS
+from ..quantization.rounding import PeakNormalized, nearest_levels
+from ..quantization.sparse_dithering import LEVELS, levels_payload
 from .joint_payload import JOINT
 from .matrix_components import (
     MAX_BATCHED_ENTRIES,
@@ -61,6 +62,7 @@ _MIN_RESIDUAL_THRESHOLD = 0.7
 _CORRECTIONS, _GROWTH = 2, 1.2
 _MIN_STEP = 2.0**-23  # relative to the largest entry, unless the dtype is coarser
 _ENTRY_THRESHOLD = 0.500001  # in steps; just above half, so that no sent level is zero
+_MIN_DENSITY = 1 / 3  # of nonzero levels in a payload without indices
 _LARGEST_FACTOR = 1e30  # largest factor that is safe to apply in float32
 _MIN_PEAK = 2.0**-30  # squares of such values, and of their steps, fit float32
 
@@ -75,6 +77,9 @@ class JointQuantizer:
     ----------
     tensors : sequence of Tensor
         One or more tensors.
+    may_be_dense : bool
+        Whether the payload may hold a level for every entry, without indices. If many
+        entries are sent, that takes a third of the time and an eighth of the RAM.
 
     Attributes
     ----------
@@ -89,7 +94,12 @@ class JointQuantizer:
         If an entry is not finite.
     """
 
-    def __init__(self, tensors: Sequence[Tensor]) -> None:
+    def __init__(
+        self, tensors: Sequence[Tensor], *, may_be_dense: bool = False
+    ) -> None:
+        self._tensors, self._may_be_dense = tensors, may_be_dense
+        #: The NMSE of each dense payload, by its scale.
+        self._dense_nmse = dict[float, float]()
         first, self._count = tensors[0], sum(x.numel() for x in tensors)
         self._shape = tuple(first.shape) if len(tensors) == 1 else (self._count,)
         self._dtype, self.num_bytes = first.dtype, self._count * first.itemsize
@@ -144,6 +154,8 @@ class JointQuantizer:
 
     def nmse_of(self, payload: Payload) -> float:
         """Return the normalized squared error (NMSE) of a payload for these tensors."""
+        if payload.kind == LEVELS:
+            return self._dense_nmse[float(payload.tensor("scale"))]
         factor = 1.0 / self._unit
         if math.isinf(factor):  # the tensors are subnormal
             return factor
@@ -172,6 +184,8 @@ class JointQuantizer:
         """
         step = self._internal_step(step)
         sent = [x for matrices in self._matrices for x in matrices.factors(step)]
+        if self._may_be_dense and not sent and self._density(step) > _MIN_DENSITY:
+            return self._dense_payload(step)
         sent.sort(key=lambda x: x.piece.begin)
         exact = torch.cat([self._empty, *(x.short.reshape(-1) for x in sent)])
         rounded = exact.round()
@@ -200,6 +214,24 @@ class JointQuantizer:
             for name, part in zip(INDUCED.fields, parts, strict=True)
         }
         return Payload(INDUCED, self._shape, self._dtype, fields)
+
+    def _density(self, step: float) -> float:
+        """Estimate the fraction of the entries whose level is not zero."""
+        sent = 0.0
+        for _, x in self._pieces:
+            is_sent = abs(sample_of(x.reshape(-1))) > _ENTRY_THRESHOLD * step
+            sent += x.numel() * int(is_sent.sum()) / max(len(is_sent), 1)
+        return sent / max(self._count, 1)
+
+    def _dense_payload(self, step: float) -> Payload:
+        """Quantize all entries, and build a payload of their levels."""
+        x = _concatenate([x.detach() for x in self._tensors]).view(self._shape)
+        step *= self._unit / self.peak
+        rounded = nearest_levels(PeakNormalized.of(x), step)
+        scale = min(step * rounded.gain, 1.0) * self.peak
+        payload = levels_payload(x, scale, rounded.levels)
+        self._dense_nmse[float(payload.tensor("scale"))] = rounded.nmse
+        return payload
 
     def _build_payload(
         self,

@@ -51,22 +51,22 @@ MAX_TOLERABLE_NMSE = 0.5
 #: Coarsest step in peaks; at 2 the largest entry would round to zero.
 _MAX_STEP_IN_PEAKS = 1.99
 #: Accepted and targeted fraction of the requested size.
-_SIZE_ACCEPTED, _SIZE_TARGET = 0.95, 0.975
+SIZE_ACCEPTED, SIZE_TARGET = 0.95, 0.975
 #: Accepted and targeted fraction of the requested error.
-_ERROR_ACCEPTED, _ERROR_TARGET = 0.8, 0.9
+ERROR_ACCEPTED, ERROR_TARGET = 0.8, 0.9
 _SIMILAR_RATIO = 1.1  # steps within this factor have nearly the same error
 _SIZE_SUFFICIENT = 0.75  # below this fraction of the requested size, restart the search
 _EQUAL_RATIO = 1.005  # steps or sizes within this factor are treated as equal
 _TRIALS = 10
 #: Finest step used to fill a size, in root mean squares. Its NMSE of 1e-9 matches the
 #: rounding error already present in a small update of a float32 model.
-_MIN_STEP_IN_RMS = 1e-4
+MIN_STEP_IN_RMS = 1e-4
 _MAX_SLOPE = -0.25  # cap on the slope of log size against log step, to limit jumps
 #: With both ``overall`` and ``bytes``: a message may be larger or smaller than
 #: requested by the first factor, so any two differ by less than 1.5 times. Otherwise
 #: the step is adjusted to aim for the second factor, in a few tries and by at most the
 #: last factor, since an update of rank 1 cannot fill a larger message at any step.
-_BAND, _BAND_TARGET, _BAND_TRIALS, _MAX_STEP_CHANGE = 1.2, 1.15, 4, 4.0
+BAND, _BAND_TARGET, _BAND_TRIALS, MAX_STEP_CHANGE = 1.2, 1.15, 4, 4.0
 #: Size estimates are trusted only if the entries take less than this fraction of the
 #: factors' bytes. The entries of an embedding cluster in rows, which halves their size.
 _MAX_ENTRY_SHARE = 0.25
@@ -130,7 +130,8 @@ class Waterfill(Compressor):
     With ``ratio``, ``bytes`` or ``nmse``, the encoder has to search for the step.
     `Compressed` and `CompressedGrid` instead choose one step on the server and send it
     to all clients as ``overall``, so messages meet the requested size or error on
-    average over clients and rounds.
+    average over clients and rounds. `ModelCodec` encodes a large model shard by shard,
+    and searches on a sample of the shards. Each shard takes at least 40 bytes.
 
     Examples
     --------
@@ -246,7 +247,12 @@ class Waterfill(Compressor):
         del rng
         if self.relative is not None:
             return relative_payload(tensors, self.relative), state
-        quantizer = JointQuantizer(tensors)
+        return self.encode_with(JointQuantizer(tensors), state)
+
+    def encode_with(
+        self, quantizer: JointQuantizer, state: State
+    ) -> tuple[Payload, State]:
+        """Encode the tensors of a quantizer, which reuses its singular components."""
         if self.step is not None:
             return quantizer.payload(self.step), state
         limit = self.asked_bytes(quantizer.num_bytes)
@@ -297,7 +303,7 @@ class Waterfill(Compressor):
         if size < _SIZE_SUFFICIENT * limit and step != finest:
             entries = partial(quantizer.estimated_bytes, low_rank=False)
             start = _solve_for_step(entries, limit, quantizer.peak, finest, coarsest)
-            aim = _SIZE_TARGET * limit
+            aim = SIZE_TARGET * limit
             start = _solve_for_step(
                 quantizer.estimated_bytes, aim, start, finest, coarsest
             )
@@ -330,7 +336,7 @@ def _step_state(step: float) -> State:
 
 def _finest_step(quantizer: JointQuantizer) -> float:
     """Return the finest step for filling a size; finer ones send rounding noise."""
-    return max(quantizer.step_range[0], _MIN_STEP_IN_RMS * quantizer.rms)
+    return max(quantizer.step_range[0], MIN_STEP_IN_RMS * quantizer.rms)
 
 
 def _encode_near_size(
@@ -344,7 +350,7 @@ def _encode_near_size(
     """
     best: tuple[float, Payload] | None = None
     largest = 0
-    room, fine, coarse = None, step / _MAX_STEP_CHANGE, step * _MAX_STEP_CHANGE
+    room, fine, coarse = None, step / MAX_STEP_CHANGE, step * MAX_STEP_CHANGE
     factor, more = 1.0, 0.0  # calibrated with the last actual message size
 
     def expected(step: float) -> float:
@@ -355,16 +361,16 @@ def _encode_near_size(
     for _ in range(_BAND_TRIALS):
         while trust_estimate:
             size = expected(step)
-            if not asked / _BAND <= size <= asked * _BAND:
+            if not asked / BAND <= size <= asked * BAND:
                 room = asked * _BAND_TARGET if size > asked else asked / _BAND_TARGET
                 step = _solve_for_step(expected, room, step, fine, coarse)
             # More components improve the estimate.
             trust_estimate = quantizer.ensure_components(step)
         payload = quantizer.payload(step, room=room)
         found, size = (step, payload), len(payloads.pack(payload))
-        if largest < size <= asked * _BAND:
+        if largest < size <= asked * BAND:
             largest, best = size, found
-        if asked / _BAND <= size <= asked * _BAND:
+        if asked / BAND <= size <= asked * BAND:
             break
         estimated = quantizer.estimated_bytes(step)
         is_short = min(size, estimated) < _SHORT_MESSAGE_BYTES
@@ -385,13 +391,13 @@ def _search_size(
     finest = fine = _finest_step(quantizer)
     coarse = quantizer.step_range[1]
     best: tuple[int, float, Payload | None] = 0, 0.0, None
-    aim = _SIZE_TARGET * limit
+    aim = SIZE_TARGET * limit
     for _ in range(_TRIALS):
         while quantizer.ensure_components(step):
             # With the new components, more may be worth sending, even at coarser steps.
             coarse = quantizer.step_range[1]
             step = _solve_for_step(quantizer.estimated_bytes, aim, step, fine, coarse)
-        payload = quantizer.payload(step, room=_SIZE_TARGET * limit)
+        payload = quantizer.payload(step, room=SIZE_TARGET * limit)
         size = len(payloads.pack(payload))
         if size > limit:
             fine = step
@@ -400,9 +406,9 @@ def _search_size(
         # The size jumps where many entries cross the threshold at once, as rounding
         # errors do.
         least = _SIMILAR_RATIO if best[0] < _SIZE_SUFFICIENT * limit else _EQUAL_RATIO
-        if _SIZE_ACCEPTED * limit <= size <= limit or coarse < least * fine:
+        if SIZE_ACCEPTED * limit <= size <= limit or coarse < least * fine:
             break
-        aim = _SIZE_TARGET * limit * quantizer.estimated_bytes(step) / size
+        aim = SIZE_TARGET * limit * quantizer.estimated_bytes(step) / size
         step = _solve_for_step(quantizer.estimated_bytes, aim, step, fine, coarse)
         is_between = best[0] and fine > finest
         if is_between and not _EQUAL_RATIO * fine < step < coarse / _EQUAL_RATIO:
@@ -433,12 +439,12 @@ def _encode_to_error(
             fine, best = step, (step, payload)
         del payload  # with its indices, it may be twice as large as the tensors
         # The error jumps when a matrix switches from entrywise to low-rank coding.
-        if _ERROR_ACCEPTED * nmse <= error <= nmse or (
+        if ERROR_ACCEPTED * nmse <= error <= nmse or (
             best and coarse < _SIMILAR_RATIO * fine
         ):
             break
         # The error is quadratic in a fine step, and grows more slowly for a coarse one.
-        step *= math.sqrt(_ERROR_TARGET * nmse / max(error, MIN_ERROR))
+        step *= math.sqrt(ERROR_TARGET * nmse / max(error, MIN_ERROR))
         if not fine < step < coarse:
             step = _geometric_mean(fine, coarse)
     return best or (fine, quantizer.payload(fine))

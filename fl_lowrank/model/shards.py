@@ -1,0 +1,57 @@
+"""Splits a model into shards: runs of arrays that are processed together.
+
+Encoding, decoding and summation work on one shard at a time, so the RAM that they need
+depends on the size of a shard and not on that of the model. A small model is a single
+shard. The two ends of a link need not use the same shard size.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+
+from ..errors import SettingError
+from ..wire.payloads import Layout, num_bytes
+
+#: Environment variable that overrides `DEFAULT_SHARD_BYTES`.
+SHARD_BYTES_VARIABLE = "FL_LOWRANK_SHARD_BYTES"
+#: Smaller shards cost more bytes, because each has its own entropy codes.
+DEFAULT_SHARD_BYTES = 2**24
+
+
+def shard_bytes() -> int:
+    """Return the largest uncompressed size of a shard of several arrays.
+
+    Raises
+    ------
+    SettingError
+        If the environment variable is not a positive integer.
+    """
+    text = os.environ.get(SHARD_BYTES_VARIABLE, "").strip()
+    if not text:
+        return DEFAULT_SHARD_BYTES
+    if not text.isdecimal() or not int(text):
+        msg = (
+            f"{SHARD_BYTES_VARIABLE}: expected a positive number of bytes, found "
+            f"{text!r}; unset it to use {DEFAULT_SHARD_BYTES}"
+        )
+        raise SettingError(msg)
+    return int(text)
+
+
+def exceeds_shard(layout: Layout) -> bool:
+    """Return whether the arrays together are larger than a shard."""
+    return num_bytes(layout) > shard_bytes()
+
+
+def split_into_shards(names: Iterable[str], layout: Layout) -> list[tuple[str, ...]]:
+    """Split names into consecutive shards; a larger array is a shard of its own."""
+    shards, size, most = list[list[str]](), 0, shard_bytes()
+    for name in names:
+        more = layout[name].numel * layout[name].dtype.itemsize
+        if not shards or (size and size + more > most):
+            shards.append([])
+            size = 0
+        shards[-1].append(name)
+        size += more
+    return [tuple(shard) for shard in shards]

@@ -1,0 +1,262 @@
+"""A model of many shards is encoded, decoded and summed one shard at a time."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import tempfile
+import weakref
+from collections import Counter
+from collections.abc import Iterator
+
+import pytest
+import torch
+from torch import Tensor
+
+from fl_lowrank import Waterfill
+from fl_lowrank.compressors.allocation.joint_quantizer import JointQuantizer
+from fl_lowrank.errors import InputError, SettingError, WireError
+from fl_lowrank.flower.serialization import Packed, pack, unpack
+from fl_lowrank.model import progress
+from fl_lowrank.model.codec import ModelCodec, layout_of, read_sizes
+from fl_lowrank.model.compressed_sum import UpdateSum
+from fl_lowrank.model.encoding import iter_update
+from fl_lowrank.model.lazy import LazyTensors, defer
+from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE, split_into_shards
+from fl_lowrank.model.spill import spill
+from fl_lowrank.rng import Rng
+from fl_lowrank.wire.framing import open_sealed, seal
+
+SHAPE, NUM_LAYERS = (160, 96), 12
+SHARD = 4 * (160 * 96 + 160)  # one layer
+
+
+@pytest.fixture(autouse=True)
+def _tiny_shards(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(SHARD_BYTES_VARIABLE, str(SHARD))
+
+
+def make_update(seed: int = 0, growth: float = 1.1) -> dict[str, Tensor]:
+    """Return low-rank layers plus noise, each ``growth`` times larger than the last."""
+    update, (m, n) = {}, SHAPE
+    for i in range(NUM_LAYERS):
+        rng = Rng(seed).child(i)
+        left = rng.child("left").normal(m, 16) / torch.arange(1, 17)
+        low_rank = left @ rng.child("right").normal(16, n)
+        update[f"{i}.weight"] = growth**i * (low_rank + 0.3 * rng.normal(m, n))
+        update[f"{i}.bias"] = growth**i * rng.child("bias").normal(m)
+    return update
+
+
+LAYOUT = layout_of(make_update())
+MODEL_BYTES = NUM_LAYERS * SHARD
+
+
+def nmse_of(data: bytes, update: dict[str, Tensor]) -> float:
+    decoded = ModelCodec.decode(data, layout_of(update))
+    errors = sum((decoded[n] - x).double().square().sum() for n, x in update.items())
+    return float(errors / sum(x.double().square().sum() for x in update.values()))
+
+
+def test_shards_are_consecutive_and_large_arrays_stay_whole() -> None:
+    sizes = {"a": 10, "b": 10, "large": SHARD, "c": SHARD // 8, "d": SHARD // 8, "e": 1}
+    layout = layout_of({name: torch.empty(size) for name, size in sizes.items()})
+    shards = split_into_shards(layout, layout)
+    assert shards == [("a", "b"), ("large",), ("c", "d"), ("e",)]
+
+
+@pytest.mark.parametrize("text", ["0", "-1", "16MB"])
+def test_invalid_shard_size(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
+    monkeypatch.setenv(SHARD_BYTES_VARIABLE, text)
+    with pytest.raises(SettingError, match="expected a positive number of bytes"):
+        ModelCodec("f16()").encode(make_update(), {}, Rng(0))
+
+
+@pytest.mark.parametrize("growth", [1.0, 1.1, 2.0])
+def test_size_target_holds_for_the_whole_message(
+    monkeypatch: pytest.MonkeyPatch, growth: float
+) -> None:
+    update, limit = make_update(growth=growth), 20_000
+    codec = ModelCodec(f"waterfill(bytes={limit})")
+    data, _ = codec.encode(update, {}, Rng(0))
+    assert len(read_sizes(data, list(update))) == NUM_LAYERS
+    assert 0.95 * limit <= len(data) <= limit
+    monkeypatch.delenv(SHARD_BYTES_VARIABLE)
+    whole, _ = ModelCodec(f"waterfill(bytes={len(data)})").encode(update, {}, Rng(0))
+    assert nmse_of(data, update) < 1.1 * nmse_of(whole, update)
+
+
+@pytest.mark.parametrize("growth", [1.0, 2.0])
+@pytest.mark.parametrize("nmse", [1e-4, 0.02, 0.3])
+def test_error_target_holds_for_the_whole_message(growth: float, nmse: float) -> None:
+    update = make_update(growth=growth)
+    for spec in (f"waterfill(nmse={nmse})", f"waterfill(bytes=1000, nmse={nmse})"):
+        data, _ = ModelCodec(spec).encode(update, {}, Rng(0))
+        assert 0.7 * nmse < nmse_of(data, update) <= nmse
+
+
+def test_message_grows_only_to_the_largest_size() -> None:
+    spec = "waterfill(bytes=5000, nmse=0.001, most=15000)"
+    data, _ = ModelCodec(spec).encode(make_update(), {}, Rng(0))
+    assert 0.95 * 15_000 <= len(data) <= 15_000
+
+
+@pytest.mark.parametrize("overall", [0.8, 1.5, 4.0])
+def test_step_of_the_server_is_adjusted_to_the_size(overall: float) -> None:
+    told, update = Waterfill(overall=overall), make_update()
+    codec = ModelCodec("waterfill(bytes=15000)", told=told, share=1.0)
+    encoded = codec.encode(update, {}, Rng(0))
+    assert 15_000 / 1.2 <= len(encoded[0]) <= 15_000 * 1.21
+    nmse = encoded.measure_distortion().nmse
+    assert nmse == pytest.approx(nmse_of(encoded[0], update), rel=0.1)
+
+
+def test_later_messages_encode_each_shard_about_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    calls, payload = Counter[int](), JointQuantizer.payload
+    codec, state = ModelCodec("waterfill(ratio=0.03, nmse=0.5)"), {}
+    for seed in range(3):
+        monkeypatch.setattr(
+            JointQuantizer,
+            "payload",
+            lambda *a, seed=seed, **k: calls.update([seed]) or payload(*a, **k),
+        )
+        _, state = codec.encode(make_update(seed), state, Rng(0))
+    assert calls[2] <= 2 * NUM_LAYERS
+
+
+@pytest.mark.parametrize("scale", [1e-30, 1e25])
+def test_extreme_magnitudes_keep_the_error_bound(scale: float) -> None:
+    update = {name: scale * x for name, x in make_update().items()}
+    data, _ = ModelCodec("waterfill(nmse=0.1)").encode(update, {}, Rng(0))
+    assert nmse_of(data, update) <= 0.1
+
+
+def test_invalid_tensor_is_named() -> None:
+    update = make_update()
+    update["7.bias"][3] = torch.nan
+    with pytest.raises(InputError, match=r"tensor '7.bias'"):
+        ModelCodec("waterfill(ratio=0.03)").encode(update, {}, Rng(0))
+
+
+def test_threads_do_not_change_the_message() -> None:
+    codec, update = ModelCodec("waterfill(ratio=0.03)"), make_update()
+    data, _ = codec.encode(update, {}, Rng(0))
+    decoded = ModelCodec.decode(data, LAYOUT)
+    torch.set_num_threads(2)
+    try:
+        assert codec.encode(update, {}, Rng(0))[0] == data
+        again = ModelCodec.decode(data, LAYOUT)
+    finally:
+        torch.set_num_threads(1)
+    assert all(torch.equal(x, again[name]) for name, x in decoded.items())
+
+
+@pytest.mark.parametrize(
+    "spec", ["waterfill(ratio=0.03)", "waterfill(nmse=0.001)", "ecsq(nmse=0.01)"]
+)
+def test_few_tensors_are_in_ram_at_a_time(spec: str) -> None:
+    update, alive, most = make_update(), weakref.WeakValueDictionary(), [0]
+
+    def track(x: Tensor) -> Tensor:
+        storage = x.untyped_storage()
+        alive[id(storage)] = storage
+        most[0] = max(most[0], sum(s.nbytes() for s in alive.values()))
+        return x
+
+    lazy = defer(LAYOUT, lambda name: track(update[name].clone()))
+    data, _ = ModelCodec(spec).encode(lazy, {}, Rng(0))
+    assert data == ModelCodec(spec).encode(update, {}, Rng(0))[0]
+    for _, x in iter_update(data, LAYOUT):
+        track(x)
+    assert SHARD / 2 < most[0] <= 3 * SHARD
+
+
+def test_sum_of_differently_sharded_updates(monkeypatch: pytest.MonkeyPatch) -> None:
+    specs = [
+        "waterfill(ratio=0.03)",
+        "waterfill(nmse=0.001)",
+        "powersgd(rank=2)",
+        "1*: sketch(fraction=0.01, capacity=0.1); *: waterfill(ratio=0.1)",
+    ]
+    messages = []
+    for i, spec in enumerate(2 * specs):
+        monkeypatch.setenv(SHARD_BYTES_VARIABLE, str(SHARD * (1, 3, 100)[i % 3]))
+        update = make_update(i)
+        update["9.weight"], update["11.weight"] = update["0.weight"], update["1.weight"]
+        update["5.weight"] = torch.zeros(SHAPE)
+        messages.append(ModelCodec(spec).encode(update, {}, Rng(0))[0])
+    monkeypatch.setenv(SHARD_BYTES_VARIABLE, str(SHARD))
+    sums = UpdateSum(LAYOUT)
+    for i, data in enumerate(messages):
+        sums.add_update(str(i), sums.parse_update(data), i + 1.0)
+    total, failed = sums.finalize()
+    assert isinstance(total, LazyTensors)
+    assert not failed
+    decoded = [ModelCodec.decode(data, LAYOUT) for data in messages]
+    for name in LAYOUT:
+        expected = sum((i + 1) * x[name].double() for i, x in enumerate(decoded))
+        torch.testing.assert_close(total[name], expected, rtol=1e-4, atol=1e-3)
+        sums.release_buffer(total[name].view(-1))
+
+
+def test_invalid_last_shard_is_rejected_before_summation() -> None:
+    data, _ = ModelCodec("waterfill(ratio=0.03)").encode(make_update(), {}, Rng(0))
+    body = open_sealed(data).take()
+    with pytest.raises(WireError, match=r"tensor '11.weight'"):
+        UpdateSum(LAYOUT).parse_update(seal(body[:-20] + b"\xff" * 20))
+
+
+def test_spilled_tensors_are_read_back_and_checkpointed() -> None:
+    tensors = make_update() | {
+        "half": torch.ones(3, dtype=torch.bfloat16),
+        "empty": torch.empty(0, 2),
+        "scalar": torch.tensor(7),
+    }
+    spilled = spill(layout_of(tensors), reversed(tensors.items()))
+    assert isinstance(spilled, LazyTensors)
+    data = b"".join(pack({"tensors": spilled}))
+    assert data == b"".join(pack({"tensors": tensors}))
+    assert len(data) == Packed({"tensors": spilled}).num_bytes
+    for found in (spilled, unpack(data)["tensors"]):
+        assert list(found) == list(tensors)
+        assert all(torch.equal(found[name], x) for name, x in tensors.items())
+
+
+def test_tensors_stay_in_ram_if_the_disk_fills(monkeypatch: pytest.MonkeyPatch) -> None:
+    create = tempfile.TemporaryFile
+
+    def small_file(**settings: object) -> object:
+        file = create(**settings)
+        write = file.write
+
+        def write_while_room(data: memoryview) -> int:
+            if file.tell() >= MODEL_BYTES // 2:
+                raise OSError(errno.ENOSPC, "No space left on device")
+            return write(data[:5000])
+
+        file.write = write_while_room
+        return file
+
+    monkeypatch.setattr(tempfile, "TemporaryFile", small_file)
+    update = make_update()
+    spilled = spill(LAYOUT, update.items())
+    assert all(torch.equal(spilled[name], x) for name, x in update.items())
+    assert 0 < sum(spilled[name] is x for name, x in update.items()) < len(update)
+
+
+def test_long_work_is_logged(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def clock() -> Iterator[float]:
+        yield from range(0, 10_000, 3)
+
+    codec = ModelCodec("waterfill(step=1.0)")
+    with caplog.at_level(logging.INFO, "flwr"):
+        codec.encode(make_update(), {}, Rng(0))
+        assert not caplog.messages
+        monkeypatch.setattr(progress, "monotonic", clock().__next__)
+        ModelCodec.decode(codec.encode(make_update(), {}, Rng(0))[0], LAYOUT)
+    actions = [message.split()[1] for message in caplog.messages]
+    assert actions == 3 * ["encoding,"] + 3 * ["decoding,"]

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import gc
 import logging
-import math
 import os
-import time
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -27,17 +25,6 @@ hypothesis.settings.load_profile("fixed")
 
 #: Prime, so that the cases differ in each of several parameters.
 SAMPLED = 7
-FIRST_SLOW = pytest.StashKey[float]()
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--slow-for",
-        type=float,
-        default=math.inf,
-        metavar="SECONDS",
-        help="start slow tests for so long; the others are skipped, by name",
-    )
 
 
 def pytest_ignore_collect(collection_path: Path) -> bool | None:
@@ -58,11 +45,10 @@ def pytest_collection() -> Iterator[None]:
 
 @pytest.hookimpl(tryfirst=True)  # before pytest leaves out what is slow
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Let slow tests come last, each file in its turn: time may end before they do.
+    """Mark all but one in `SAMPLED` cases of ``sampled`` tests as slow, and sort.
 
-    Behind them stand those that take minutes, as ``slow(minutes=5)`` says. Slow too are
-    the cases of a test marked ``sampled``, but for one in `SAMPLED`. These come first,
-    since each takes little time.
+    Tests marked as in ``slow(minutes=5)`` run first, so that no worker is still busy
+    with one when the others finish. The rest keep their order, and so share fixtures.
     """
     cases: Counter[tuple[pytest.Item | None, str]] = Counter()
     for item in items:
@@ -70,37 +56,22 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             if cases[item.parent, item.originalname] % SAMPLED:
                 item.add_marker(pytest.mark.slow)
             cases[item.parent, item.originalname] += 1
-    turns: Counter[Path] = Counter()
-
-    def turn(item: pytest.Item) -> tuple[float, int]:
-        if not item.get_closest_marker("slow"):
-            return 0.0, 0
-        if item.get_closest_marker("sampled"):
-            return 0.0, 1
-        turns[item.path] += 1
-        return _seconds(item), 1 + turns[item.path]
-
-    items.sort(key=turn)
+    items.sort(key=_minutes, reverse=True)
 
 
-def _seconds(item: pytest.Item) -> float:
-    """Give the time that a slow test is marked with; 0 if it takes seconds."""
+def _minutes(item: pytest.Item) -> float:
+    """Return the duration that a slow test is marked with; 0 if it takes seconds."""
     marks = item.iter_markers("slow")
-    return 60.0 * max(mark.kwargs.get("minutes", 0) for mark in marks)
+    return max((mark.kwargs.get("minutes", 0) for mark in marks), default=0)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Skip what needs a GPU that is not there, or time that is over."""
+    """Skip a test that needs a GPU if there is none."""
     if item.get_closest_marker("gpu"):
         import torch
 
         if not torch.cuda.is_available():
             pytest.skip("needs a CUDA device")
-    if item.get_closest_marker("slow"):
-        allowed = item.config.getoption("slow_for")
-        begin = item.config.stash.setdefault(FIRST_SLOW, time.monotonic())
-        if time.monotonic() - begin + _seconds(item) > allowed:
-            pytest.skip(f"no time left for {item.nodeid}")
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -155,17 +126,18 @@ def _sync_nothing() -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def _keep_ray_local(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Stop Ray from querying cloud metadata servers when a test starts a cluster.
+    """Protect the tests that start Ray themselves, instead of through the runner."""
+    from simulations.runner.local_ray import NO_REPORTS, THIS_MACHINE_ONLY, make_home
 
-    Ray does so even without usage statistics, unless the home folder holds a cluster
-    config. Tests therefore get a home with that file and links to the real entries.
-    """
-    home, config = tmp_path_factory.mktemp("home"), "ray_bootstrap_config.yaml"
-    (home / config).write_text("{}", encoding="utf-8")
+    home = tmp_path_factory.mktemp("ray") / "home"
+    make_home(home)
     with pytest.MonkeyPatch.context() as patch:
-        if os.name == "posix":  # the only systems on which tests start Ray
-            for entry in Path.home().glob("*"):
-                if entry.name != config:
-                    (home / entry.name).symlink_to(entry)
-            patch.setenv("HOME", str(home))
+        for name, value in {
+            "HOME": str(home),
+            **NO_REPORTS,
+            **THIS_MACHINE_ONLY,
+        }.items():
+            patch.setenv(name, value)
+        # At their usual low priority, Ray's workers starve beside other tests.
+        patch.setenv("RAY_worker_niceness", "0")
         yield

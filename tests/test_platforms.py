@@ -18,14 +18,14 @@ from .test_layers import ROOT, sources
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 
 
-@pytest.mark.parametrize(
-    "python", [pytest.param("3.11", marks=pytest.mark.slow), "3.14"]
-)
+@pytest.mark.slow
+@pytest.mark.network
+@pytest.mark.parametrize("python", ["3.11", "3.14"])
 @pytest.mark.parametrize(
     ("platform", "has_constriction"),
     [
         ("aarch64-manylinux_2_28", False),
-        pytest.param("x86_64-manylinux_2_28", True, marks=pytest.mark.slow),
+        ("x86_64-manylinux_2_28", True),
         ("aarch64-apple-darwin", True),
         ("x86_64-pc-windows-msvc", True),
     ],

@@ -14,7 +14,7 @@ from rich.console import Console
 from ..command import run_command
 from ..config import Settings, default_run_config
 from ..data import load_dataset
-from ..data.dataset import DATA_VARIABLE
+from ..data.dataset import DATA_VARIABLE, data_folder
 from ..errors import SimulationError
 from ..experiments import Run
 from ..report.main import write_report
@@ -37,8 +37,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _run(arguments: Arguments, console: Console) -> None:
     root = arguments.root
     # Flower runs the app in a different working directory, so resolve the path now.
-    if os.environ.get(DATA_VARIABLE):
-        os.environ[DATA_VARIABLE] = str(Path(os.environ[DATA_VARIABLE]).resolve())
+    if folder := data_folder():
+        os.environ[DATA_VARIABLE] = str(folder)
     # A single run writes directly into the folder, unless other runs are already there.
     alone = len(arguments.runs) == 1 and not any(root.glob("*/seed-*/config.json"))
     runs = [

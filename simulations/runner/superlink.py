@@ -26,6 +26,7 @@ from typing import Any
 from ..errors import SimulationError
 from .cluster import SHOW_GPUS, cluster_environment
 from .local import answers, command, free_port
+from .local_ray import NO_REPORTS, local_environment, make_home
 from .processes import MARK, stop_marked_processes
 
 CONNECTION = "fl-lowrank-local"
@@ -126,11 +127,10 @@ class LocalSuperLink:
         """Return the environment for the processes that belong to this SuperLink.
 
         It extends the caller's environment with a separate Flower home, and with the
-        mark that identifies these processes.
+        mark that identifies these processes. Ray contacts no other host than the
+        cluster at `ray_address`.
         """
         environment = dict(os.environ)
-        # With this variable, Ray would join a cluster that the user did not name.
-        environment.pop("RAY_ADDRESS", None)
         # The SuperLink starts its helpers by name, even outside an active environment.
         path = [str(Path(sys.executable).parent), environment.get("PATH", os.defpath)]
         environment |= {
@@ -140,7 +140,7 @@ class LocalSuperLink:
             "FLWR_HOME": str(self._home),
             "FLWR_TELEMETRY_ENABLED": "0",
             "FLWR_DISABLE_UPDATE_CHECK": "1",
-            "RAY_USAGE_STATS_ENABLED": "0",
+            **NO_REPORTS,
             **SHOW_GPUS,
         }
         if self._ray_address:
@@ -148,11 +148,12 @@ class LocalSuperLink:
         ray_folder = str(self._home / "ray")
         if len(ray_folder) <= _LONGEST_RAY_FOLDER:
             environment["RAY_TMPDIR"] = ray_folder
-        return environment
+        return local_environment(environment, self._home / "home")
 
     def _start(self) -> None:
         self.neutral_folder.mkdir()
         (self._home / "ray").mkdir()
+        make_home(self._home / "home")
         self.port = free_port()
         (self._home / "config.toml").write_text(
             f'[superlink.{CONNECTION}]\naddress = "127.0.0.1:{self.port}"\n'

@@ -21,6 +21,7 @@ from simulations.results import RunFolder
 from simulations.runner.arguments import read_arguments
 from simulations.runner.cluster import check_cluster
 from simulations.runner.local import command, free_port
+from simulations.runner.local_ray import NO_REPORTS, THIS_MACHINE_ONLY, make_home
 from simulations.runner.processes import MARK, stop_marked_processes
 from tests.simulations.runs import run
 
@@ -49,15 +50,14 @@ def cluster() -> Iterator[str]:
     start = [command("ray"), "start", f"--node-ip-address={HOST}"]
     try:
         for name, options in nodes.items():
-            (root / name).mkdir()
-            # Without this file in its home folder, Ray queries cloud metadata servers.
-            (root / name / "ray_bootstrap_config.yaml").write_text("{}")
-            environment = {k: v for k, v in os.environ.items() if k != VARIABLE}
+            make_home(root / name)
+            omitted = VARIABLE, *THIS_MACHINE_ONLY
+            environment = {k: v for k, v in os.environ.items() if k not in omitted}
             environment |= {
                 MARK: mark,
                 "HOME": str(root / name),
                 "TMPDIR": str(root / name),
-                "RAY_USAGE_STATS_ENABLED": "0",
+                **NO_REPORTS,
             }
             ports = ["--min-worker-port=0", "--max-worker-port=0"]
             ports.append(f"--dashboard-agent-listen-port={free_port()}")
@@ -100,7 +100,10 @@ def test_two_nodes_train_the_same_model_as_one(
     cluster: str,
     on_one_machine: list[tuple[object, ...]],
     has_folder: bool,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    for name in THIS_MACHINE_ONLY:
+        monkeypatch.delenv(name)
     shared = tmp_path / "shared"
     environment = {VARIABLE: str(shared) if has_folder else ""}
     ended = run(tmp_path, *SETTINGS, "--ray-address", cluster, environment=environment)

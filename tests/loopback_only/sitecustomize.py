@@ -1,0 +1,100 @@
+"""Refuse every host but this machine, in this process and in those that it starts.
+
+Python imports this module at startup when its folder is on ``PYTHONPATH``. An audit
+hook raises before a socket is used or a name is looked up, and appends the host to the
+file that `LOG_VARIABLE` names, because libraries often ignore the error. The hook is
+inactive while that variable is empty. Sockets of native code, such as gRPC's, raise no
+audit events and are not covered.
+
+Only the standard library is imported, since tests also start other environments.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib.machinery
+import importlib.util
+import ipaddress
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+LOG_VARIABLE = "FL_LOWRANK_REFUSED_HOSTS"
+FOLDER = os.path.dirname(os.path.abspath(__file__))
+
+_OWN_NAMES = {"", "localhost", socket.gethostname().lower()}
+#: The audit events that name a host, and the index of the host or address in each.
+_EVENTS = {
+    "socket.connect": 1,
+    "socket.sendto": 1,
+    "socket.sendmsg": 1,
+    "socket.getaddrinfo": 0,
+    "socket.gethostbyname": 0,
+    "socket.gethostbyaddr": 0,
+    "socket.getnameinfo": 0,
+}
+
+
+def guard_environment(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return a copy of an environment in which Python imports this module first."""
+    paths = filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))
+    return {
+        LOG_VARIABLE: os.environ.get(LOG_VARIABLE, ""),
+        **environment,
+        "PYTHONPATH": os.pathsep.join(dict.fromkeys([FOLDER, *paths])),
+    }
+
+
+def _is_own(host: str) -> bool:
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return host.lower() in _OWN_NAMES
+    address = getattr(address, "ipv4_mapped", None) or address
+    return address.is_loopback or address.is_unspecified
+
+
+def _refuse_other_hosts(event: str, arguments: tuple[Any, ...]) -> None:
+    if event not in _EVENTS or not (log := os.environ.get(LOG_VARIABLE)):
+        return
+    host = arguments[_EVENTS[event]]
+    if isinstance(host, tuple):
+        host = host[0]
+    elif _EVENTS[event]:  # the path of a Unix socket
+        return
+    if isinstance(host, bytes):
+        host = host.decode(errors="replace")
+    if not isinstance(host, str) or _is_own(host):
+        return
+    with open(log, "a", encoding="utf-8") as file:
+        print(f"{host} ({event} in {os.path.basename(sys.argv[0])})", file=file)
+    raise ConnectionRefusedError(f"tests may contact only this machine, found {host}")
+
+
+def _guard_subprocesses() -> None:
+    """Keep the guard in subprocesses that are given their own ``PYTHONPATH``."""
+    start = subprocess.Popen.__init__
+
+    @functools.wraps(start)
+    def start_guarded(*args: Any, env: Any = None, **kwargs: Any) -> None:
+        environment = guard_environment(os.environ if env is None else env)
+        start(*args, env=environment, **kwargs)
+
+    subprocess.Popen.__init__ = start_guarded
+
+
+def _run_hidden_module() -> None:
+    """Run the next ``sitecustomize`` on the path, which this one hides."""
+    paths = [os.path.abspath(path) for path in sys.path]
+    later = [path for path in paths[paths.index(FOLDER) :] if path != FOLDER]
+    if spec := importlib.machinery.PathFinder.find_spec(__name__, later):
+        spec.loader.exec_module(importlib.util.module_from_spec(spec))
+
+
+sys.addaudithook(_refuse_other_hosts)
+_guard_subprocesses()
+if __name__ == "sitecustomize":
+    _run_hidden_module()

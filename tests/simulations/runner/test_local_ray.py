@@ -1,0 +1,118 @@
+"""The runner keeps Ray on this machine, without changing the user's home folder."""
+
+from __future__ import annotations
+
+import json
+import os
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from clients.storage.base import VARIABLE
+from simulations.runner.local_ray import (
+    CLUSTER_CONFIG,
+    NO_REPORTS,
+    THIS_MACHINE_ONLY,
+    local_environment,
+    make_home,
+)
+from simulations.runner.superlink import LocalSuperLink
+from tests.loopback_only.sitecustomize import LOG_VARIABLE
+from tests.platforms import posix_only
+from tests.simulations.runs import REPOSITORY, run
+
+pytestmark = posix_only("symbolic links and HOME")
+
+#: Records what Ray's process sees when it decides whether to query cloud providers.
+WATCH = f"""
+import json, os, pathlib, sys
+
+def watch(event, arguments):
+    if event == "open" and str(arguments[0]).endswith("{CLUSTER_CONFIG}"):
+        if arguments[1] == "r":
+            seen = [os.path.isfile(arguments[0]), dict(os.environ)]
+            pathlib.Path(__file__).with_name("seen").write_text(json.dumps(seen))
+
+sys.addaudithook(watch)
+"""
+
+
+@pytest.fixture
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Be a user who has an empty home folder, and has set nothing for Ray."""
+    home = tmp_path / "user"
+    home.mkdir()
+    monkeypatch.setenv("HOME", str(home))
+    for name in (*NO_REPORTS, *THIS_MACHINE_ONLY, "XDG_CACHE_HOME", "XDG_STATE_HOME"):
+        monkeypatch.delenv(name, raising=False)
+    return home
+
+
+def test_the_home_of_ray_shows_the_files_of_the_user(
+    home: Path, tmp_path: Path
+) -> None:
+    (home / "labels.txt").write_text("cat")
+    (home / CLUSTER_CONFIG).write_text("max_workers: 2")
+    make_home(tmp_path / "ray")
+    assert (tmp_path / "ray" / "labels.txt").read_text() == "cat"
+    assert (tmp_path / "ray" / CLUSTER_CONFIG).read_text() == "{}"
+    assert (home / CLUSTER_CONFIG).read_text() == "max_workers: 2"
+
+
+def test_a_user_needs_no_home(home: Path, tmp_path: Path) -> None:
+    home.rmdir()
+    make_home(tmp_path / "ray")
+    assert os.listdir(tmp_path / "ray") == [CLUSTER_CONFIG]
+
+
+def test_caches_and_paths_stay_in_the_home_of_the_user(home: Path) -> None:
+    given = {"HF_HOME": "~/models", "XDG_STATE_HOME": "/state", "PROMPT": "~root"}
+    found = local_environment(given, Path("/temporary"))
+    assert found["HOME"] == "/temporary"
+    assert found["HF_HOME"] == str(home / "models")
+    assert found["XDG_CACHE_HOME"] == str(home / ".cache")
+    assert (found["XDG_STATE_HOME"], found["PROMPT"]) == ("/state", "~root")
+
+
+@pytest.mark.usefixtures("home")
+@pytest.mark.parametrize("address", ["", "127.0.0.2:6379"])
+def test_ray_joins_only_the_cluster_that_is_named(
+    address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Even where the temporary folder's path is too long for Ray, as on macOS."""
+    folder = tmp_path / ("long" * 10)
+    folder.mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(folder))
+    monkeypatch.setenv("RAY_ADDRESS", "127.0.0.3:6379")
+    found = LocalSuperLink(tmp_path / "log", ray_address=address).environment()
+    assert found["RAY_ADDRESS"] == (address or "local")
+    assert found["RAY_USAGE_STATS_REPORT_URL"] == "off"
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_a_run_contacts_no_other_host(home: Path, tmp_path: Path) -> None:
+    """The guard of all tests would refuse a request, and fail this test."""
+    with LocalSuperLink(tmp_path / "superlink.log") as link:  # does not start Ray
+        assert Path(link.environment()["HOME"], CLUSTER_CONFIG).is_file()
+        assert link.environment().items() >= NO_REPORTS.items()
+
+    hook = tmp_path / "hook"
+    hook.mkdir()
+    (hook / "sitecustomize.py").write_text(WATCH)
+    ended = run(
+        tmp_path,
+        *("--num-clients", "2", "--num-rounds", "2"),
+        *("--set", "train-samples=100", "--set", "checkpoint=~/run.ckpt"),
+        environment={"PYTHONPATH": f"{hook}:{REPOSITORY}", VARIABLE: "~/state"},
+    )
+    assert ended.exit_code == 0, ended
+    has_config, environment = json.loads((hook / "seen").read_text())
+    assert has_config
+    assert environment.items() >= (NO_REPORTS | THIS_MACHINE_ONLY).items()
+    assert environment[LOG_VARIABLE] == os.environ[LOG_VARIABLE]
+    assert not Path(environment["HOME"]).exists()
+    # Libraries such as matplotlib create their cache and settings folders.
+    assert set(os.listdir(home)) - {".cache", ".config"} == {"run.ckpt", "state"}
+    assert any(home.glob("state/*.memory"))

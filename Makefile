@@ -25,7 +25,8 @@ test: $(READY)
 
 # Tests that take too long to run after every change.
 slow: flowers
-	$(BIN)/python -m pytest --numprocesses 3 -m "slow and not gpu" $(ARGS)
+	$(BIN)/python -m pytest --numprocesses logical --maxprocesses 4 --dist worksteal \
+	-m "slow and not gpu" $(ARGS)
 
 flowers: $(FLOWERS)
 

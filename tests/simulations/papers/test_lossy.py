@@ -159,7 +159,7 @@ def test_the_theorems_step_is_safe_and_slow() -> None:
 
 
 @needs_data
-@pytest.mark.slow(minutes=1)
+@pytest.mark.slow(minutes=3)
 def test_mushrooms_sorted_by_label() -> None:
     """The protocol converges in about 4,400 rounds; committing on send never does."""
     found = descent("mushrooms", QUICK, "protocol")

@@ -55,6 +55,7 @@ LEGACY = (
 #: These compare with what Flower itself writes and reads.
 BESIDE_FLOWER = {
     "tests/test_hub.py",
+    "tests/releases/app.py",
     "tests/clients/storage/test_state_format.py",
     "tests/simulations/runner/test_flower.py",
     "tests/strategies/links/test_downlink.py",

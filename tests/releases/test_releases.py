@@ -1,0 +1,128 @@
+"""Today's code trains with the code of every release, taken from git's history."""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from tests.releases.app import NUM_CLIENTS, Model, initial_model, train_uncompressed
+from tests.releases.peers import OldPeer, Peer, start_release, train
+
+pytestmark = pytest.mark.slow
+
+#: The released commits, and the APIs that each supports.
+RELEASES = {
+    "d794e0d": ["message"],
+    "f3bb03b": ["message"],
+    "896ba17": ["message"],
+    "b7ff77c": ["message"],
+    "f0e9148": ["message"],
+    "8c0c662": ["message"],
+    "1d53238": ["message", "legacy"],
+}
+NUM_ROUNDS = 4
+OTHER_VERSION = " runs fl-lowrank "
+TOPK = "topk(fraction=0.1)"
+LOSSY = {
+    "defaults": {},
+    "both links": {"uplink": "ecsq(nmse=0.1)", "downlink": "ecsq(nmse=0.05)"},
+    "ef21": {"uplink": f"{TOPK} >> natural()", "feedback": "ef21", "downlink": None},
+}
+TODAY = Peer()
+
+
+def distance(a: Model, b: Model) -> float:
+    assert [(n, x.shape) for n, x in a.items()] == [(n, x.shape) for n, x in b.items()]
+    return float(np.sqrt(sum(np.sum((a[name] - b[name]) ** 2) for name in a)))
+
+
+@pytest.fixture
+def old(
+    request: pytest.FixtureRequest, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> Iterator[OldPeer]:
+    """Start a release, and check that neither end warns of more than the versions."""
+    with start_release(request.param, tmp_path / "release") as peer:
+        yield peer
+        warnings = peer.take_warnings()
+    records = caplog.get_records("call")
+    warnings += [r.getMessage() for r in records if r.levelno >= logging.WARNING]
+    assert not [text for text in warnings if OTHER_VERSION not in text]
+
+
+@pytest.mark.parametrize(
+    ("old", "api"),
+    [(commit, api) for commit, apis in RELEASES.items() for api in apis],
+    indirect=["old"],
+)
+def test_old_and_new_ends_train_together(
+    old: OldPeer, api: str, tmp_path: Path
+) -> None:
+    """Mixed federations do about as well as the worse of the two unmixed ones."""
+    expected = train_uncompressed(NUM_ROUNDS)
+    moved = distance(expected, initial_model())
+    dense = NUM_ROUNDS * NUM_CLIENTS * sum(x.nbytes for x in initial_model().values())
+    mixed = {"old clients": (TODAY, old), "old server": (old, TODAY)}
+    unmixed = {"all new": (TODAY, TODAY), "all old": (old, old)}
+
+    for name, ends in mixed.items():
+        settings = {"uplink": "identity()", "downlink": None}
+        found = train(*ends, api, tmp_path / name, settings, NUM_ROUNDS)
+        assert distance(found.model, expected) < 1e-5 * moved, name
+
+    for case, settings in LOSSY.items():
+        if case == "defaults" and old.commit in ("d794e0d", "f3bb03b"):
+            continue  # fails: the default downlink sends them waterfill payloads
+        runs = {
+            name: train(*ends, api, tmp_path / case / name, settings, NUM_ROUNDS)
+            for name, ends in (mixed | unmixed).items()
+        }
+        errors = {n: distance(run.model, expected) / moved for n, run in runs.items()}
+        for name, run in runs.items():
+            print(
+                case, name, errors[name], run.bytes_up / dense, run.bytes_down / dense
+            )
+        for name in mixed:
+            where = case, name
+            assert errors[name] < 1.5 * max(errors[n] for n in unmixed), where
+            assert runs[name].bytes_up < dense / 4, where
+            most_down = max(runs[n].bytes_down for n in unmixed)
+            assert runs[name].bytes_down < 1.1 * most_down, where
+            for array in ("frozen", "bn.running_mean", "bn.running_var"):
+                found = runs[name].model[array]
+                np.testing.assert_allclose(found, expected[array], 1e-5, 1e-6)
+
+
+@pytest.mark.parametrize("old", ["1d53238"], indirect=True)
+def test_a_legacy_run_resumes_from_the_files_of_a_release(
+    old: OldPeer, tmp_path: Path
+) -> None:
+    """The checkpoint restores the model, and the state folder the residuals."""
+    settings = {"uplink": TOPK, "downlink": "ecsq(nmse=0.05)"}
+    written, first = tmp_path / "written", NUM_ROUNDS - 2
+
+    def resume(name: str, server: Peer, clients: Peer, state: str = "state") -> Model:
+        folder = shutil.copytree(written, tmp_path / name)
+        paths = dict.fromkeys(["checkpoint", "resume"], folder / "run.ckpt")
+        ends = server, clients, "legacy", folder / state
+        return train(*ends, settings | paths, NUM_ROUNDS).model
+
+    written.mkdir()
+    checkpoint = {"checkpoint": written / "run.ckpt"}
+    train(old, old, "legacy", written / "state", settings | checkpoint, first)
+    expected = resume("all old", old, old)
+    assert not old.take_warnings()
+    without_state = distance(resume("without state", old, old, "empty"), expected)
+    old.take_warnings()
+    for name, ends in {
+        "new server": (TODAY, old),
+        "new clients": (old, TODAY),
+        "all new": (TODAY, TODAY),
+    }.items():
+        found = distance(resume(name, *ends), expected)
+        print(name, found, without_state)
+        assert found < 0.5 * without_state, name

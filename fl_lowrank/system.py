@@ -138,16 +138,6 @@ def allocate_pages(size: int) -> mmap.mmap:
     return pages
 
 
-def release_pages(pages: mmap.mmap, start: int, size: int) -> None:
-    """Return a page-aligned range of a mapping to the system, discarding its contents.
-
-    On Windows this does nothing, and the memory is freed with the whole mapping.
-    """
-    if sys.platform != "win32":
-        with suppress(OSError):  # a kernel may be built without madvise
-            pages.madvise(mmap.MADV_DONTNEED, start, size)
-
-
 def escape_unencodable_output() -> None:
     """Make standard output escape the characters that its encoding cannot represent.
 

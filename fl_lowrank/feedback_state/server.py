@@ -34,9 +34,9 @@ REQUEST_TEMPLATE = Request(TRAIN, bytes(16), 0, (0, 0), 0, 0, 1.0, math.inf)
 _MAX_WEIGHT_IMBALANCE = 4.0
 
 
-def keep_buffer(part: Tensor) -> None:
+def keep_buffer(name: str) -> None:
     """Do nothing; the default for ``release_buffer``."""
-    del part
+    del name
 
 
 def new_run_id() -> bytes:
@@ -118,7 +118,7 @@ class ServerFeedbackState:
     _seq: int = 0
     _open: dict[str, Ticket] = field(default_factory=dict)
     _arrived: Tensors = field(default_factory=dict)
-    _release_buffer: Callable[[Tensor], None] = keep_buffer
+    _release_buffer: Callable[[str], None] = keep_buffer
     _reset: bool = False
 
     def state_dict(self) -> dict[str, Any]:
@@ -225,15 +225,14 @@ class ServerFeedbackState:
         self,
         staged: list[StagedUpdate],
         arrived: Tensors,
-        release_buffer: Callable[[Tensor], None] = keep_buffer,
+        release_buffer: Callable[[str], None] = keep_buffer,
         *,
         weight: float = 0.0,
     ) -> None:
         """Stage the updates of this round, with their float64 sum ``arrived``.
 
-        ``weight`` is the total weight of the updates. ``release_buffer`` frees parts of
-        the sum as `estimate_mean_update` consumes them, unless the sum is needed for
-        the commit.
+        ``weight`` is the total weight of the updates. ``release_buffer`` frees tensors
+        of the sum as `estimate_mean_update` consumes them, unless a commit needs them.
         """
         self.divisor, self.staged = weight, staged
         # In addition to what was summed on arrival.
@@ -251,7 +250,7 @@ class ServerFeedbackState:
         if not self.feedback.has_share:
             for part in torch.split(self._arrived[name].reshape(-1), SLICE):
                 yield part / self.divisor
-                self._release_buffer(part)
+            self._release_buffer(name)
             return
         weights = {c: m.num_examples for c, m in self.clients.items() if m.applied}
         weights |= {s.client: s.weight for s in self.staged}

@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import pairwise
 from typing import Self, TypeAlias
 
 import torch
@@ -33,7 +32,7 @@ from .encoding import concatenated_layout, read_parts, read_payloads
 from .lazy import defer
 from .parts import Part, naming_tensor, prefix_error_with_tensor_name
 from .progress import Progress
-from .releasable_buffer import ReleasableBuffer
+from .shard_buffers import ShardBuffers
 from .shards import exceeds_shard, shard_bytes
 
 #: Buffered updates may occupy this fraction of the model's float32 size, or this many
@@ -125,7 +124,7 @@ class UpdateSum:
     Attributes
     ----------
     release_buffer : callable
-        Releases the memory of a slice of the sum; see `ReleasableBuffer.release`.
+        Declares that the sum of a tensor, given by name, will not be read again.
     """
 
     def __init__(
@@ -134,14 +133,10 @@ class UpdateSum:
         self._layout = layout
         self._exact = exact
         self._norms = norms
-        ends = torch.tensor([0] + [t.numel for t in layout.values()]).cumsum(0).tolist()
-        self._spans = {
-            name: slice(start, end)
-            for name, (start, end) in zip(layout, pairwise(ends), strict=True)
-        }
-        pages = ReleasableBuffer(ends[-1])
-        self._flat, self.release_buffer = pages.vector, pages.release
-        self._dense_bytes = 4 * ends[-1]
+        self._sums = ShardBuffers(layout)
+        self.release_buffer = self._sums.release
+        self._numel = sum(t.numel for t in layout.values())
+        self._dense_bytes = 4 * self._numel
         self._max_buffer_bytes = max(
             _MIN_BUFFER_BYTES, int(_BUFFER_FRACTION * self._dense_bytes)
         )
@@ -311,14 +306,14 @@ class UpdateSum:
         Only sketches can fail here, since they are decoded last.
         """
         self._untie()
-        progress = Progress("summing the updates", len(self._flat))
+        progress = Progress("summing the updates", self._numel)
 
         def total_of(name: str) -> Tensor:
             for names in self._groups_of.pop(name, ()):
                 if parts := self._postponed.pop(names, None):
                     self._add(names, parts)
             progress.advance(self._layout[name].numel)
-            return self._flat[self._spans[name]].view(self._layout[name].shape)
+            return self._sums[name].view(self._layout[name].shape)
 
         layout = {n: replace(t, dtype=torch.float64) for n, t in self._layout.items()}
         total = defer(layout, total_of)
@@ -356,7 +351,7 @@ class UpdateSum:
         """Copy each sum to the tensors that were tied to it, and stop sharing sums."""
         self._flush()
         for name, first in (self._tied or {}).items():
-            self._flat[self._spans[name]].copy_(self._flat[self._spans[first]])
+            self._sums[name].copy_(self._sums[first])
         self._tied = {}
 
     def _add_tied(self, message: ParsedUpdate, weight: float) -> None:
@@ -370,17 +365,14 @@ class UpdateSum:
                     else {}
                 )
                 for name, first in copies.items():
-                    self._flat[self._spans[name]].add_(pieces[first])
+                    self._sums[name].add_(pieces[first])
 
     def _add(self, names: tuple[str, ...], parts: Sequence[Weighted]) -> None:
-        spans = [self._spans[name] for name in names]
-        if len(names) == 1:
-            add_all(parts, self._flat[spans[0]].view(self._layout[names[0]].shape))
-        elif all(a.stop == b.start for a, b in pairwise(spans)):
-            add_all(parts, self._flat[spans[0].start : spans[-1].stop])
+        if (joint := self._sums.joint_view(names)) is not None:
+            add_all(parts, joint.view(concatenated_layout(names, self._layout).shape))
         else:
             for name, piece in self._sum_densely(names, parts).items():
-                self._flat[self._spans[name]].add_(piece)
+                self._sums[name].add_(piece)
 
     def _sum_densely(
         self, names: tuple[str, ...], parts: Sequence[Weighted]

@@ -198,7 +198,8 @@ def test_sum_of_differently_sharded_updates(monkeypatch: pytest.MonkeyPatch) -> 
     for name in LAYOUT:
         expected = sum((i + 1) * x[name].double() for i, x in enumerate(decoded))
         torch.testing.assert_close(total[name], expected, rtol=1e-4, atol=1e-3)
-        sums.release_buffer(total[name].view(-1))
+        sums.release_buffer(name)
+    assert not sums._sums._vectors
 
 
 def test_invalid_last_shard_is_rejected_before_summation() -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from flwr.app import Context
+
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.compatibility import missing_error
 
@@ -37,7 +39,8 @@ class CompressedClient(ClientWithMod):
     The wrapper is a ``Client``: pass it to ``start_client``, or return it from
     ``client_fn``. The server needs ``Compressed(strategy)``, which holds all
     compression settings; with a plain server the client works uncompressed. The wrapped
-    client gets and returns full models, and its attributes can be read on the wrapper.
+    client gets and returns full models, and its attributes can be read and set on the
+    wrapper.
 
     A ``ClientApp`` can use ``mods=[CompressionMod()]`` instead, and must do so if its
     other mods read the model, as those for differential privacy do.
@@ -50,6 +53,10 @@ class CompressedClient(ClientWithMod):
         A name that is unique among the clients, and stays the same after a restart. By
         default a client is known by its ``partition-id`` or node ID. ``start_client``
         has neither, so a restarted process without a name is a new client.
+    context : Context, optional
+        The argument of ``client_fn``, which identifies the client and holds its state.
+        By default it is looked up on the call stack, which fails if ``client_fn``
+        builds the wrapper in another thread.
     memory : str or Home
         Where the residual is stored; see `CompressionMod`. With an absolute path and a
         ``name``, the residual survives a restart of the process.
@@ -77,6 +84,7 @@ class CompressedClient(ClientWithMod):
         client: Any,
         *,
         name: str | int | None = None,
+        context: Context | None = None,
         memory: Home | str | None = "auto",
         **options: Any,
     ) -> None:
@@ -87,4 +95,5 @@ class CompressedClient(ClientWithMod):
                 f"characters, found {text!r:.120}; choose another name"
             )
             raise SettingError(msg)
-        super().__init__(client, CompressionMod(memory=memory, **options), text)
+        mod = CompressionMod(memory=memory, **options)
+        super().__init__(client, mod, text, context)

@@ -7,6 +7,7 @@ from collections.abc import MutableMapping
 from contextvars import ContextVar
 from itertools import takewhile
 from logging import INFO, WARNING
+from threading import get_ident
 from typing import Any, ClassVar
 
 from flwr.app import ConfigRecord, Context, Error, Message, MessageType, RecordDict
@@ -39,11 +40,13 @@ from .storage import Home, client_key, home_of
 #: Whether an outer mod is serving a request.
 _is_serving = ContextVar("_is_serving", default=False)
 _NO_REQUEST_WARNING = (
-    "{}: the server does not request compression, so models are sent uncompressed. If "
-    "that is not intended, wrap the server's strategy and do not set uplink=None: "
-    "Compressed(FedAvg()) for CompressionMod and CompressedClient, or Consensus(...) "
-    "for ConsensusMod"
+    "{}: so far the server does not request compression, so models are sent "
+    "uncompressed. If that is not intended, wrap the server's strategy and do not set "
+    "uplink=None: Compressed(FedAvg()) for CompressionMod and CompressedClient, or "
+    "Consensus(...) for ConsensusMod"
 )
+#: A legacy server may let a client train this often before its strategy starts the run.
+_WARM_UP_CALLS = 2
 #: Records by which the messages of Flower's legacy API are recognized.
 _LEGACY_RECORDS = frozenset(
     ("fitins.config", "evaluateins.config", "getpropertiesins.config")
@@ -82,7 +85,7 @@ class RequestMod(ABC):
         if not _LEGACY_RECORDS.isdisjoint(message.content):
             from fl_lowrank.legacy.mod import serve
 
-            return serve(self, self._handle_request, message, context, call_next)
+            return serve(self._handle_request, message, context, call_next)
         if not is_coalesced(message.content):
             return self._handle_request(message, context, call_next)
         try:
@@ -110,6 +113,9 @@ class RequestMod(ABC):
             request = Request.unpack(data if isinstance(data, bytes) else b"")
             if request.purpose == HELLO:
                 return self._register(message, context, request)
+            _mark_logged(
+                context, self._no_request_warning
+            )  # it may not have registered
             plugins.require(request.plugins)
             check_deadline(request)
             return self._serve(message, context, call_next, request)
@@ -132,7 +138,8 @@ class RequestMod(ABC):
             for name in record
         )
         trains = message.metadata.message_type.startswith(MessageType.TRAIN)
-        if trains and not is_asked and _has_weights(message):
+        lacks_request = trains and not is_asked and _has_weights(message)
+        if lacks_request and not _may_be_warm_up(message, context):
             log_once(context, WARNING, self._no_request_warning)
         return call_next(message, context)
 
@@ -215,6 +222,15 @@ def _has_weights(message: Message) -> bool:
         for record in message.content.array_records.values()
         for array in record.values()
     )
+
+
+def _may_be_warm_up(message: Message, context: Context) -> bool:
+    """Count a legacy client's calls without a request; return whether they are few."""
+    if _LEGACY_RECORDS.isdisjoint(message.content):
+        return False
+    # A client of start_client has the node ID -1, and a thread of its own.
+    client = get_ident() if context.node_id < 0 else context.node_id
+    return any(_mark_logged(context, f"{client} {i}") for i in range(_WARM_UP_CALLS))
 
 
 def log_once(context: Context, level: int, text: str) -> None:

@@ -479,10 +479,6 @@ class Compressed(Strategy):
         log(INFO, "Compressed: %s", run_state.ledger.summary())
         return result
 
-    def _new_run(self) -> Run:
-        """Create the state of a run; the legacy API calls this in place of `start`."""
-        return Run(self._run_settings, self.inner)
-
     def _is_called_in_loop(self, initial: ArrayRecord) -> bool:
         """Return whether `start` is being called in a loop, and warn about it once."""
         if self._current_run is None:
@@ -704,7 +700,7 @@ class Compressed(Strategy):
 def _with_legacy_api(cls: type[Compressed]) -> type[Compressed]:
     """Return a subclass of ``cls`` that is a strategy of Flower's legacy API."""
     try:
-        from fl_lowrank.legacy.strategy import add_legacy_api
+        from .legacy.strategy import add_legacy_api
     except ImportError as error:
         effect = "Compressed cannot wrap a strategy with aggregate_fit"
         raise missing_error("the legacy API", effect) from error

@@ -246,11 +246,21 @@ class Run:
         round_: int,
         model: ArrayRecord | None,
         num_nodes: int,
+        *,
+        is_shared: bool = True,
     ) -> None:
-        """Attach requests, and compress the ``model`` from `record_shared_model`."""
+        """Attach requests, and compress the ``model`` from `record_shared_model`.
+
+        Without ``is_shared``, other clients get another model in other calls.
+        """
+        about = model, num_nodes, self._model_number
         self.state.attach_requests(
-            messages, purpose, round_, model, num_nodes, self._model_number
+            messages, purpose, round_, *about, is_shared=is_shared
         )
+
+    def count(self, messages: Sequence[Message], purpose: Purpose, round_: int) -> None:
+        """Count messages that are sent unchanged, and later their replies."""
+        self.state.attach_requests(messages, purpose, round_, compresses=False)
 
     @cpu_by_default()
     def decompress(
@@ -261,11 +271,9 @@ class Run:
         ``given_up`` holds the IDs of requests whose replies are no longer awaited.
         """
         replies, run_state = list(replies), self.state
-        if not self.has_begun:
-            return replies
-        if run_state.uplink is not None:
+        if self.has_begun and run_state.uplink is not None:
             return Inbox(run_state).decompress_replies(replies, given_up, round_)
-        # Without an uplink, the replies' bytes are only counted.
+        # Without requests, the replies' bytes are only counted.
         known = {m.message_id for m, _ in run_state.in_flight}
         ours = [m for m in replies if m.metadata.reply_to_message_id in known]
         Inbox(run_state).match_replies(ours, given_up, round_)

@@ -32,8 +32,7 @@ PACKAGES: dict[str, set[str]] = {
 #: Folders that may import more than their package.
 FOLDERS = {
     "fl_lowrank/flower/": {"flwr"},
-    # `strategies` for type checking only, as tests/legacy/test_removal.py verifies.
-    "fl_lowrank/legacy/": {"flwr", "strategies"},
+    "fl_lowrank/legacy/": {"flwr"},
     "fl_lowrank/testing/": {"flwr", "pytest"},
 }
 

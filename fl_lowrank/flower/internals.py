@@ -11,11 +11,11 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import cache
 from importlib.metadata import distributions
 from pathlib import Path
-from types import SimpleNamespace
+from types import FrameType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from flwr.app import Context, Message
@@ -47,6 +47,7 @@ __all__ = [
     "Run",
     "TaskIdentity",
     "activation_times",
+    "calling_frames",
     "is_deployed",
     "is_http_grid_method",
     "is_undelivered",
@@ -54,7 +55,9 @@ __all__ = [
     "make_message",
     "message_from_proto",
     "message_to_proto",
+    "owner_of",
     "retry_invoker",
+    "running_context",
     "running_mods",
 ]
 
@@ -238,22 +241,45 @@ def is_undelivered(grid: Any, message_id: str) -> bool:
         return False
 
 
-def running_mods() -> Sequence[Mod]:
-    """Return the mods of the running ClientApp, outermost first; empty outside an app.
+def calling_frames() -> Iterator[FrameType]:
+    """Yield the frames of this thread's call stack, innermost first.
 
-    Flower passes a mod only the next callable, so the app is looked up on the stack.
+    Flower passes a mod only the next callable, and a legacy client not even its
+    Context, so the stack is the only way to find the running ClientApp. The app may be
+    missing there, as in a thread of its own. Every caller must then still be correct.
     """
     frame = inspect.currentframe()
     while frame is not None:
-        app = frame.f_locals.get("self")
-        if isinstance(app, ClientApp):
-            if hasattr(app, "_mods"):
-                return app._mods
-            effect = (
-                "The order of the mods is unknown, so messages are not coalesced and "
-                "take more HTTP requests"
-            )
-            warn_missing("ClientApp._mods", effect)
-            break
+        yield frame
         frame = frame.f_back
-    return ()
+
+
+def owner_of(frame: FrameType) -> object:
+    """Return the object whose method a frame runs; None for a function."""
+    is_method = frame.f_code.co_varnames[:1] == ("self",)
+    return frame.f_locals.get("self") if is_method else None
+
+
+def running_context() -> Context | None:
+    """Return the Context of the running ClientApp; see `calling_frames`."""
+    for frame in calling_frames():
+        if isinstance(owner_of(frame), ClientApp):
+            context = frame.f_locals.get("context")
+            return context if isinstance(context, Context) else None
+    return None
+
+
+def running_mods() -> Sequence[Mod]:
+    """Return the mods of the running ClientApp, outermost first; see `calling_frames`.
+
+    Without them, messages are merely not coalesced.
+    """
+    apps = map(owner_of, calling_frames())
+    app = next((app for app in apps if isinstance(app, ClientApp)), None)
+    if app is not None and not hasattr(app, "_mods"):
+        effect = (
+            "The order of the mods is unknown, so messages are not coalesced and take "
+            "more HTTP requests"
+        )
+        warn_missing("ClientApp._mods", effect)
+    return getattr(app, "_mods", ())

@@ -24,9 +24,8 @@ from flwr.common import (
 from flwr.compat.common import recorddict_compat as records
 
 from ..errors import SettingError
-from ..flower.internals import Mod, make_message
+from ..flower.internals import Mod, make_message, running_context
 from . import wire
-from .stack import calling_methods
 
 #: Most clients of one process whose state is kept outside a Context of Flower.
 _MAX_CLIENTS = 1024
@@ -43,10 +42,16 @@ class ClientWithMod(Client):
         The mod.
     name : str, optional
         Replaces the ``partition-id`` in the client key.
+    context : Context, optional
+        The argument of ``client_fn``.
     """
 
     def __init__(
-        self, client: Client | NumPyClient, mod: Mod, name: str | None
+        self,
+        client: Client | NumPyClient,
+        mod: Mod,
+        name: str | None,
+        context: Context | None = None,
     ) -> None:
         if isinstance(client, type) or not hasattr(client, "to_client"):
             found = f"the class {client.__name__}" if isinstance(client, type) else ""
@@ -56,14 +61,40 @@ class ClientWithMod(Client):
                 "CompressedClient(FlowerClient()), inside client_fn if the app has one"
             )
             raise SettingError(msg)
-        self.client, self._name = client, name
-        self._mod, self._node_id = mod, secrets.randbits(63)
+        if context is not None and not isinstance(context, Context):
+            msg = (
+                "CompressedClient: expected context to be a Context, found "
+                f"{type(context).__name__}; pass the argument of client_fn, or nothing"
+            )
+            raise SettingError(msg)
+        self._name, self._mod, self._node_id = name, mod, secrets.randbits(63)
+        self._flower_context = running_context() if context is None else context
+        self._follows_app = context is None
+        self.client = client  # last: from now on, assignments are forwarded
 
     def __getattr__(self, name: str) -> Any:
         """Return an attribute of the wrapped client."""
         if name == "client" or name.startswith("__"):
             raise AttributeError(name)
         return getattr(self.client, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Set an attribute of the wrapped client, whose methods may read it."""
+        if self._is_own(name):
+            super().__setattr__(name, value)
+        else:
+            setattr(self.client, name, value)
+
+    def __delattr__(self, name: str) -> None:
+        """Delete an attribute of the wrapped client."""
+        if self._is_own(name):
+            super().__delattr__(name)
+        else:
+            delattr(self.client, name)
+
+    def _is_own(self, name: str) -> bool:
+        own = vars(self)
+        return "client" not in own or name in own or hasattr(type(self), name)
 
     def get_parameters(self, ins: GetParametersIns) -> GetParametersRes:
         """Return the wrapped client's parameters, uncompressed."""
@@ -106,27 +137,36 @@ class ClientWithMod(Client):
         client identity: the client then registers under a random ID, and finds its
         state by the key in each request, even if ``client_fn`` has built a new object.
         """
-        context = _find_context_of_flower()
+        key = ""
+        if sent is not None and sent.tensor_type == wire.REQUEST_TYPE:
+            key = wire.read_client_key(sent.tensors)
+        context = self._find_flower_context()
+        if context is not None and sent is not None and not key:
+            return context  # a call without a request needs no identity
         if context is None or not (context.node_id > 0 or context.node_config):
-            key = f"node-{self._node_id}"
-            if sent is not None and sent.tensor_type == wire.REQUEST_TYPE:
-                key = wire.read_client_key(sent.tensors)
-            config = {} if sent is None else {"partition-id": key}
-            context = Context(0, self._node_id, dict(config), _state_of(key), {})
-        if self._name is None:
+            own = key or f"node-{self._node_id}"
+            config = {} if sent is None else {"partition-id": own}
+            context = Context(0, self._node_id, dict(config), _state_of(own), {})
+        if (name := self._name) is None:
             return context
-        named = {**context.node_config, "partition-id": self._name}
+        if key.startswith(f"partition-{name}@"):  # another client has this name
+            name = key.removeprefix("partition-")
+        named = {**context.node_config, "partition-id": name}
         about = context.run_id, context.node_id, named
         return Context(*about, context.state, context.run_config)
 
+    def _find_flower_context(self) -> Context | None:
+        """Return the Context that was given, or found when this object was built.
 
-def _find_context_of_flower() -> Context | None:
-    """Return the Context of the running ClientApp, which a Client is not given."""
-    for caller, variables in calling_methods():
-        context = variables.get("context")
-        if isinstance(caller, ClientApp) and isinstance(context, Context):
-            return context
-    return None
+        An app may also keep one object for many messages, each with a new Context.
+        Flower does not pass that Context, so it is looked up on the stack. Once that
+        fails, as in a thread, the state stays where it is for all further messages.
+        """
+        if self._follows_app:
+            current = running_context()
+            self._follows_app = current is not None
+            self._flower_context = current or self._flower_context
+        return self._flower_context
 
 
 @lru_cache(maxsize=_MAX_CLIENTS)

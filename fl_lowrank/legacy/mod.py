@@ -10,7 +10,6 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import copy
-from itertools import takewhile
 from logging import WARNING
 
 from flwr.app import (
@@ -22,30 +21,34 @@ from flwr.app import (
     MetricRecord,
     RecordDict,
 )
-from flwr.clientapp import ClientApp
 
 from ..errors import WireError
-from ..flower.internals import NUMPY, ClientAppCallable, Mod, log
-from ..wire.requests import REFUSAL_KEY, REQUEST_KEY
+from ..flower.internals import (
+    NUMPY,
+    ClientAppCallable,
+    Mod,
+    calling_frames,
+    log,
+    owner_of,
+)
+from ..wire.requests import REFUSAL_KEY, REQUEST_KEY, STYPE
 from . import wire
 from .arrays import to_record, to_tensors
-from .stack import calling_methods
+from .npy import read_array
 
 #: Flower's status codes: success, and those that reject ``fit`` and ``evaluate``.
 _OK, _FAILED = 0, {"fit": 3, "evaluate": 4}
 #: Modules of Flower's mods that read the model in a legacy message.
-_READS_MODEL = re.compile(r"flwr\..*(dp_mod|secagg)")
+_READS_MODEL = re.compile(r"flwr\.client\.mod\..*(dp_mod|secagg)")
 
 
 def serve(
-    mod: Mod, answer: Mod, message: Message, context: Context, app: ClientAppCallable
+    answer: Mod, message: Message, context: Context, app: ClientAppCallable
 ) -> Message:
     """Answer a legacy message; one without a request reaches the app unchanged.
 
     Parameters
     ----------
-    mod : callable
-        The mod, as it is listed in the ClientApp.
     answer : callable
         The mod's handler for messages of the Message API.
     message, context, app
@@ -53,19 +56,19 @@ def serve(
     """
     content = message.content
     if REQUEST_KEY in content.config_records.get("getpropertiesins.config", ()):
-        return _register(mod, answer, message, context, app)
+        return _register(answer, message, context, app)
     for task in _FAILED:
-        record = content.array_records.get(f"{task}ins.parameters", ArrayRecord())
-        if any(array.stype == wire.REQUEST_TYPE for array in record.values()):
+        record = content.array_records.get(f"{task}ins.parameters")
+        if record and wire.holds_request(to_tensors(record), _type_of(record)):
             return _serve_request(task, answer, message, context, app)
     return answer(message, context, app)
 
 
 def _register(
-    mod: Mod, answer: Mod, message: Message, context: Context, app: ClientAppCallable
+    answer: Mod, message: Message, context: Context, app: ClientAppCallable
 ) -> Message:
     """Return the mod's registration as the client's properties."""
-    if (blocker := _find_blocking_mod(mod)) is not None:
+    if (blocker := _find_blocking_mod()) is not None:
         reason = (
             f"{blocker} comes before the compression and cannot read compressed "
             "models; write ClientApp(client_fn, mods=[CompressionMod(), ...])"
@@ -84,13 +87,18 @@ def _register(
     return Message(content, reply_to=message)
 
 
-def _find_blocking_mod(mod: Mod) -> str | None:
-    """Name a privacy mod of Flower that would get the message before ``mod`` does."""
-    for caller, _ in calling_methods():
-        mods = getattr(caller, "_mods", ()) if isinstance(caller, ClientApp) else ()
-        for other in takewhile(lambda other: other is not mod, mods):
-            if _READS_MODEL.match(getattr(other, "__module__", "")):
-                return str(getattr(other, "__name__", type(other).__name__))
+def _find_blocking_mod() -> str | None:
+    """Name a privacy mod of Flower that has passed this message on to us.
+
+    This only saves a failed call. If such a mod is overlooked, it raises on the first
+    request, and the server repeats that call uncompressed.
+    """
+    for frame in calling_frames():
+        owner = type(owner_of(frame))
+        if any(_READS_MODEL.match(cls.__module__) for cls in owner.__mro__):
+            return owner.__name__
+        if _READS_MODEL.match(str(frame.f_globals.get("__name__"))):
+            return frame.f_code.co_name
     return None
 
 
@@ -100,8 +108,8 @@ def _serve_request(
     """Translate a request for the mod, and the mod's calls for the app."""
     ins, res, original = f"{task}ins", f"{task}res", message.content
     try:
-        tensors = to_tensors(original.array_records[f"{ins}.parameters"])
-        request, model = wire.unpack_request(tensors)
+        record = original.array_records[f"{ins}.parameters"]
+        request, model = wire.unpack_request(to_tensors(record), _type_of(record))
     except WireError as error:
         log(WARNING, "CompressionMod: %s", error)
         return _reject(task, message, str(error))
@@ -122,13 +130,17 @@ def _serve_request(
     config[REQUEST_KEY] = request
     content = RecordDict({"arrays": model, "config": config})
     reply = answer(_with_content(message, content), context, call_app)
-    if reply.has_error():
-        return reply
+    if reply.has_error():  # the app's own error, or else the mod's
+        is_of_app = results and reply is results[-1]
+        return reply if is_of_app else _reject(task, message, str(reply.error.reason))
     if REQUEST_KEY in reply.content.config_records:
-        return _reject(task, message, str(reply.content[REQUEST_KEY][REFUSAL_KEY]))
+        refusal = reply.content.config_records[REQUEST_KEY].get(REFUSAL_KEY)
+        return _reject(task, message, str(refusal or "it asks for no task"))
     for record in reply.content.array_records.values():
-        (array,) = record.values()
-        results[-1].content[f"{res}.parameters"] = _unnamed([array.data], array.stype)
+        if _type_of(record) == STYPE:
+            results[-1].content[f"{res}.parameters"] = _unnamed(
+                to_tensors(record), STYPE
+            )
     return results[-1]
 
 
@@ -148,11 +160,21 @@ def _translate_result(res: str, result: RecordDict, model: ArrayRecord) -> Recor
     examples = result.metric_records[f"{res}.num_examples"]["num_examples"]
     content = RecordDict({"metrics": MetricRecord({"num-examples": examples})})
     record = result.array_records.get(f"{res}.parameters")
-    if record and result.config_records[f"{res}.status"]["code"] == _OK:
-        tensor_type = next(iter(record.values())).stype
-        if trained := to_record(to_tensors(record), tensor_type, list(model)):
-            content["arrays"] = trained
+    is_ok = result.config_records[f"{res}.status"]["code"] == _OK
+    if record and is_ok and (trained := _read_trained(record, list(model))):
+        content["arrays"] = trained
     return content
+
+
+def _read_trained(record: ArrayRecord, names: list[str]) -> ArrayRecord | None:
+    """Return the app's arrays; None if they are damaged, which the server reports."""
+    tensors = to_tensors(record)
+    try:
+        for data in tensors:
+            read_array(data)
+    except WireError:
+        return None
+    return to_record(tensors, _type_of(record), names)
 
 
 def _reject(task: str, message: Message, reason: str) -> Message:
@@ -173,6 +195,11 @@ def _reject(task: str, message: Message, reason: str) -> Message:
     else:
         content[f"{res}.loss"] = MetricRecord({"loss": 0.0})
     return Message(content, reply_to=message)
+
+
+def _type_of(record: ArrayRecord) -> str:
+    """Return the ``tensor_type`` of the ``Parameters`` in a record."""
+    return next((array.stype for array in record.values()), "")
 
 
 def _status(code: int, text: str) -> ConfigRecord:

@@ -18,12 +18,16 @@ from flwr.app import Array, ArrayRecord
 
 from ..errors import WireError
 from ..flower import coalescing
+from ..flower.internals import NUMPY
+from ..wire.requests import Reply, Request
+from .npy import read_array
 
 #: The ``tensor_type`` of a request.
 REQUEST_TYPE = "fl-lowrank-request/1"
 REJECTED = "fl-lowrank rejected the request: "
 
 _LENGTHS = struct.Struct("<HH")
+_NUMERIC = "bool", "int", "uint", "float", "complex"
 
 
 def pack_model(model: ArrayRecord) -> list[bytes]:
@@ -36,7 +40,7 @@ def pack_model(model: ArrayRecord) -> list[bytes]:
     """
     small, large = ArrayRecord(), []
     for name, array in model.items():
-        if len(array.data) > coalescing.SMALL:
+        if not 0 < len(array.data) <= coalescing.SMALL:
             large.append(array.data)
             array = Array(array.dtype, array.shape, array.stype, b"")
         small[name] = array
@@ -54,6 +58,26 @@ def pack_request(client: str, request: bytes, model: Sequence[bytes]) -> list[by
     return [b"".join((head, key, request, model[0])), *model[1:]]
 
 
+def holds_request(tensors: Sequence[bytes], tensor_type: str) -> bool:
+    """Return whether tensors are a request, even of a newer or a damaged type."""
+    if tensor_type.startswith(REQUEST_TYPE.partition("/")[0]):
+        return True
+    try:
+        Request.unpack(_split_header(tensors)[0])
+    except WireError:
+        return False
+    return True
+
+
+def holds_reply(tensors: Sequence[bytes]) -> bool:
+    """Return whether tensors are a compressed reply, whatever their type says."""
+    try:
+        Reply.unpack(tensors[0] if tensors else b"")
+    except WireError:
+        return False
+    return True
+
+
 def read_client_key(tensors: Sequence[bytes]) -> str:
     """Return the key under which the server knows the recipient of a request."""
     first = tensors[0] if tensors else b""
@@ -61,21 +85,46 @@ def read_client_key(tensors: Sequence[bytes]) -> str:
     return first[_LENGTHS.size : _LENGTHS.size + length].decode(errors="replace")
 
 
-def unpack_request(tensors: Sequence[bytes]) -> tuple[bytes, ArrayRecord]:
+def unpack_request(
+    tensors: Sequence[bytes], tensor_type: str = REQUEST_TYPE
+) -> tuple[bytes, ArrayRecord]:
     """Return the packed `Request` and the model; `WireError` if they are corrupted."""
-    if not tensors or len(tensors[0]) < _LENGTHS.size:
-        msg = "request: expected a header, found none; the message was truncated"
+    if tensor_type != REQUEST_TYPE:
+        msg = (
+            f"request: expected the type {REQUEST_TYPE!r}, found {tensor_type!r:.50}; "
+            "install the server's release of fl-lowrank on this client"
+        )
         raise WireError(msg)
-    first, *large = tensors
-    key_length, length = _LENGTHS.unpack_from(first)
-    start = _LENGTHS.size + key_length
-    model = coalescing.unpack(first[start + length :])
+    request, start = _split_header(tensors)
+    model, large = coalescing.unpack(tensors[0][start:]), tensors[1:]
     missing = [name for name, array in model.items() if not array.data]
     if len(missing) != len(large):
         msg = f"request: expected {len(missing)} large arrays, found {len(large)}"
         raise WireError(msg)
     for name, data in zip(missing, large, strict=True):
-        model[name] = Array(
-            model[name].dtype, model[name].shape, model[name].stype, data
-        )
-    return first[start : start + length], model
+        listed = model[name]
+        model[name] = Array(listed.dtype, listed.shape, listed.stype, data)
+    for name, array in model.items():
+        _check_array(name, array)
+    return request, model
+
+
+def _split_header(tensors: Sequence[bytes]) -> tuple[bytes, int]:
+    """Return the packed `Request`, and where the model starts in the first tensor."""
+    if not tensors or len(tensors[0]) < _LENGTHS.size:
+        msg = "request: expected a header, found none; the message was truncated"
+        raise WireError(msg)
+    key_length, length = _LENGTHS.unpack_from(tensors[0])
+    start = _LENGTHS.size + key_length
+    return tensors[0][start : start + length], start + length
+
+
+def _check_array(name: str, array: Array) -> None:
+    """Raise `WireError` unless a numeric array has its listed dtype and shape."""
+    if array.stype == NUMPY and array.dtype.startswith(_NUMERIC):
+        x = read_array(array.data)
+        if x is None or (str(x.dtype), x.shape) != (array.dtype, tuple(array.shape)):
+            msg = (
+                f"request: array {name!r:.50} is not what its list says; it is damaged"
+            )
+            raise WireError(msg)

@@ -208,6 +208,7 @@ class RunState:
         *,
         reads_replies: bool = False,
         compresses: bool = True,
+        is_shared: bool = True,
     ) -> list[PendingRequest]:
         """Attach a request to each message, and record which replies are awaited.
 
@@ -233,6 +234,9 @@ class RunState:
             Whether the caller reads the arrays of evaluation replies.
         compresses : bool
             False leaves the messages unchanged, and only counts their bytes.
+        is_shared : bool
+            False if the messages hold a model that other clients do not get. The
+            downlink then leaves it unchanged; the reply is still compressed.
         """
         asked, trains = (
             self._describe_messages(messages, purpose, round_),
@@ -245,7 +249,11 @@ class RunState:
             differ = trains and (has_several or len({id(a.sent) for a in asked}) > 1)
             individually = differ or not self.linear
             by_client = {about.client: about for about in asked}
-            given = self._send_models(single, by_client, arrays, num_nodes, number)
+            given = None
+            if is_shared:
+                given = self._send_models(single, by_client, arrays, num_nodes, number)
+            elif self.downlink is not None:
+                self.advice.warn_of_uncompressed_models("own", asked)
             common = replace(
                 _NEWEST_REQUEST,
                 weight_key=self.uplink.weight_key,

@@ -15,7 +15,7 @@ import math
 import re
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
@@ -157,6 +157,52 @@ class ClientRegistry:
         parts = re.findall(r"\d+|\D+", key)
         return tuple((int(p), "") if p.isdecimal() else (-1, p) for p in parts)
 
+    def pack_request(self, fid: bytes, timeout: float) -> bytes:
+        """Return the request that a client answers with its registration."""
+        return replace(
+            REQUEST_TEMPLATE,
+            purpose=HELLO,
+            fid=fid,
+            deadline=time.time() + timeout,
+            initial=self.asks_initial,
+        ).pack()
+
+    def assume_registered(self, node: int) -> None:
+        """Accept a node as a client of this release, without asking it."""
+        self._keys[node] = self.client_key(node)
+        self._reads[node] = ClientCapabilities(protocol_versions.NEWEST, coalesced=True)
+
+    # The legacy API has no Grid, so it asks each node itself, with these three methods.
+
+    def mark_asked(self, node: int, connected: Set[int]) -> bool:
+        """Return whether a node is due for a request, and if so note it as asked."""
+
+        def is_held(key: str) -> bool:
+            return any(k == key and n in connected for n, k in self._keys.items())
+
+        if not self._is_due(node, is_held):
+            return False
+        self._asked_at[node] = time.monotonic()
+        self._tries[node] += 1
+        return True
+
+    def record_answer(
+        self, node: int, answer: Mapping[str, object], connected: Set[int]
+    ) -> bool:
+        """Register a node; return False if its answer is not a registration."""
+        if (registration := _parse_answer(answer)) is not None:
+            self._store_registrations({node: registration}, connected)
+        return registration is not None
+
+    def exclude(self, node: int, reason: str, *, permanently: bool = False) -> None:
+        """Leave a node unregistered until it is asked again; log each reason once."""
+        if reason not in self._without_mod.values():
+            log(WARNING, "%s: node %s: %.1000s", self._who, node, reason)
+        self._keys.pop(node, None)
+        self._without_mod[node] = reason
+        if permanently:
+            self._asked_at[node] = math.inf
+
     def refresh(
         self, grid: Grid, fid: bytes, timeout: float, message_type: str | None = None
     ) -> list[int]:
@@ -229,6 +275,7 @@ class ClientRegistry:
         if old_holders:
             self._drop_dead_holders(grid, old_holders, fid, timeout)
         self._store_registrations(registered, set(connected))
+        self._log_count()
         return errors
 
     def _sorted_registered(self, connected: Sequence[int]) -> list[int]:
@@ -385,10 +432,7 @@ class ClientRegistry:
     def _assume_registered(self, nodes: Set[int]) -> None:
         """Accept nodes without registration, and log what their apps require."""
         for node in nodes:
-            self._keys[node] = self.client_key(node)
-            self._reads[node] = ClientCapabilities(
-                protocol_versions.NEWEST, coalesced=True
-            )
+            self.assume_registered(node)
         if nodes:
             text = (
                 "%s: %s nodes participate without registration; each needs %s() of "
@@ -417,6 +461,10 @@ class ClientRegistry:
                 del self._claims[node]
             if due:
                 self._store_registrations(due, set(connected))
+                self._log_count()
+
+    def _log_count(self) -> None:
+        log(INFO, "%s: %s nodes registered", self._who, len(self._keys))
 
     def _nodes_to_ask(self, grid: Grid, connected: Sequence[int]) -> list[int]:
         """Return the unregistered nodes that are due for a registration request.
@@ -430,19 +478,19 @@ class ClientRegistry:
             if simulated and self._infer_registrations(simulated):
                 connected = select_representatives(simulated)
         held = {self._keys[n] for n in connected if n in self._keys}
-        for node in connected:
-            key, mark, _ = self._keys.get(node, "").rpartition(f"@{node}")
-            if mark and key not in held:
-                del self._keys[node], self._asked_at[node], self._tries[node]
-        now = time.monotonic()
-        return [
-            node
-            for node in connected
-            if node not in self._keys
+        return [node for node in connected if self._is_due(node, held.__contains__)]
+
+    def _is_due(self, node: int, is_held: Callable[[str], bool]) -> bool:
+        """Return whether to ask a node now; drop a substitute key that has served."""
+        key, mark, _ = self._keys.get(node, "").rpartition(f"@{node}")
+        if mark and not is_held(key):
+            del self._keys[node], self._asked_at[node], self._tries[node]
+        return (
+            node not in self._keys
             and node not in self._claims
-            and now - self._asked_at.get(node, -math.inf)
+            and time.monotonic() - self._asked_at.get(node, -math.inf)
             >= RETRY_SECONDS * 2.0 ** (self._tries[node] - 1)
-        ]
+        )
 
     def _infer_registrations(self, simulated: Sequence[int]) -> bool:
         """Register all nodes of a simulation like those that have replied, if any.
@@ -483,7 +531,7 @@ class ClientRegistry:
             if taken.setdefault(key, node) != node:
                 text = (
                     "%s: two nodes report the same client key %s; give each SuperNode "
-                    "a different partition-id"
+                    "a different partition-id, and each CompressedClient another name="
                 )
                 log(WARNING, text, self._who, key)
                 key = f"{key}@{node}"
@@ -496,7 +544,6 @@ class ClientRegistry:
                 log(WARNING, text, self._who, fl_lowrank.__version__, node, version)
             self._keys[node] = key
             self._reads[node] = reads
-        log(INFO, "%s: %s nodes registered", self._who, len(self._keys))
 
     def _request_and_wait(
         self, grid: Grid, nodes: Sequence[int], fid: bytes, timeout: float
@@ -516,14 +563,7 @@ class ClientRegistry:
         self, nodes: Sequence[int], fid: bytes, timeout: float
     ) -> list[Message]:
         """Return a registration request for each node."""
-        request = replace(
-            REQUEST_TEMPLATE,
-            purpose=HELLO,
-            fid=fid,
-            deadline=time.time() + timeout,
-            initial=self.asks_initial,
-        ).pack()
-        hellos = []
+        request, hellos = self.pack_request(fid, timeout), []
         for node in nodes:
             content = RecordDict({self._key: ConfigRecord({self._key: request})})
             ttl = max(timeout, _MIN_TTL_SECONDS)
@@ -557,7 +597,10 @@ class ClientRegistry:
 def _parse_registration(reply: Message) -> Registration | None:
     if reply.has_error():
         return None
-    record = reply.content.config_records.get(REQUEST_KEY, ConfigRecord())
+    return _parse_answer(reply.content.config_records.get(REQUEST_KEY, ConfigRecord()))
+
+
+def _parse_answer(record: Mapping[str, object]) -> Registration | None:
     key, version = record.get("client-key"), record.get("version")
     if not isinstance(key, str) or not 0 < len(key) <= _MAX_KEY:
         return None

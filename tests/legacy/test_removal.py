@@ -29,7 +29,7 @@ for wrap in (CompressedClient, Compressed):
 """
 AS_INSTALLED = """
 import sys
-import fl_lowrank.legacy.client, fl_lowrank.legacy.mod, fl_lowrank.legacy.strategy
+import fl_lowrank.legacy.client, fl_lowrank.legacy.mod
 assert not any(name.endswith(("clients", "strategies")) for name in sys.modules)
 """
 

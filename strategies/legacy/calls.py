@@ -1,0 +1,464 @@
+"""Compresses the instruction of a legacy call, and decompresses its result."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from copy import copy
+from dataclasses import dataclass
+from itertools import count
+from logging import WARNING
+from threading import RLock
+from typing import Any
+
+from flwr.app import (
+    DEFAULT_TTL,
+    Array,
+    ArrayRecord,
+    ConfigRecord,
+    Error,
+    Message,
+    Metadata,
+    MetricRecord,
+    RecordDict,
+)
+from flwr.common import Code, Parameters, Status
+
+from fl_lowrank.default_device import cpu_by_default
+from fl_lowrank.errors import WireError
+from fl_lowrank.flower.arrays import wrap_bytes_in_record
+from fl_lowrank.flower.internals import NUMPY, ErrorCode, log, make_message
+from fl_lowrank.legacy import wire
+from fl_lowrank.legacy.arrays import (
+    ModelNamer,
+    index_patterns,
+    resolve_indices,
+    to_record,
+    to_tensors,
+)
+from fl_lowrank.model.exact_arrays import explicitly_matched
+from fl_lowrank.wire.requests import REQUEST_KEY, STYPE
+
+from ..ledger import Purpose
+from ..run import DEFAULT_TIMEOUT, Run
+from . import checks
+from .shared_model import SharedModel, find_majority
+
+#: Starts the status of a result that the server has rejected.
+_REJECTED = "fl-lowrank rejected the result: "
+_NOT_NUMERIC = (
+    "%s: the parameters are not numeric NumPy arrays, so they are sent uncompressed"
+)
+_APPENDED = (
+    "%s: the server sends more arrays than the %s of the initial model. The additional "
+    "arrays may be control variates, so they are sent losslessly; to compress one, "
+    "name its index in a rule of uplink="
+)
+
+
+@dataclass(eq=False)
+class Call:
+    """One instruction to a client, until its result has been decompressed and checked.
+
+    Attributes
+    ----------
+    message : Message
+        The instruction, as the protocol knows it.
+    cid : str
+        The client's ID in Flower.
+    sent : Parameters
+        The model that the app has passed.
+    has_request : bool
+        Whether the client is asked to compress its result.
+    reply : Message, optional
+        The result or the error, as the protocol knows it; None while the call runs.
+    result : FitRes, EvaluateRes or GetParametersRes, optional
+        What the app receives.
+    returned, pending : Parameters, optional
+        The parameters of the result, and what stands for them until they are checked.
+    """
+
+    message: Message
+    cid: str
+    sent: Parameters
+    has_request: bool = False
+    reply: Message | None = None
+    result: Any = None
+    returned: Parameters | None = None
+    pending: Parameters | None = None
+
+    @property
+    def node(self) -> int:
+        """The ID of the client's node."""
+        return self.message.metadata.dst_node_id
+
+    @property
+    def trains(self) -> bool:
+        """Whether the client is asked to train."""
+        return self.message.metadata.message_type == "train"
+
+
+class _Pending(Parameters):
+    """The parameters of a result that waits for the other results of its round.
+
+    An update is judged against those of the other clients. A server that reads the
+    parameters earlier has the result judged at that moment.
+    """
+
+    def __init__(self, settle: Callable[[], None]) -> None:
+        self._settle = settle
+
+    def __getattr__(self, name: str) -> Any:
+        if name in ("tensors", "tensor_type"):
+            self._settle()
+        return object.__getattribute__(self, name)
+
+    def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
+        return Parameters, (self.tensors, self.tensor_type)
+
+
+class Calls:
+    """Translates the calls of one run to messages and replies, from any thread.
+
+    Parameters
+    ----------
+    run : Run
+        The server state.
+    needs_equal_shapes : bool
+        Whether the strategy can aggregate only results with the same shapes.
+
+    Attributes
+    ----------
+    round : int
+        The round that calls count for.
+    lock : RLock
+        Guards the state of the run; never held while a client works.
+    """
+
+    def __init__(self, run: Run, *, needs_equal_shapes: bool) -> None:
+        self.run, self.round, self.lock = run, max(run.progress.round, 1), RLock()
+        uplink = run.settings.uplink
+        is_lossy = uplink is not None and not uplink.is_lossless
+        self.namer = ModelNamer(keeps_dtypes=is_lossy)
+        self._needs_equal_shapes = needs_equal_shapes
+        self._num_model_arrays = 0  # in the initial model; 0 while that is unknown
+        self._appended: set[str] = set()
+        self._shared = SharedModel()
+        self._last_read = Parameters([], ""), ArrayRecord()
+        #: The models of the instructions that have yet to be sent, by node.
+        self._announced: dict[int, list[bytes]] = {}
+        self._num_announced = self._num_absent = 0
+        self._open: list[Call] = []
+        self._has_result = False  # whether a client has trained in this round
+        self._ids = count(1)
+
+    def read_model(self, parameters: Any) -> ArrayRecord:
+        """Return parameters as a named model; empty if they cannot be compressed."""
+        if not (parameters := copy_parameters(parameters)).tensors:
+            return ArrayRecord()
+        if parameters != self._last_read[0]:
+            record = to_record(parameters.tensors, parameters.tensor_type)
+            if record is None:
+                self.run.state.advice.warn_once(_NOT_NUMERIC)
+            model = ArrayRecord() if record is None else self.namer.name(record)
+            self._last_read = parameters, model
+        return self._last_read[1]
+
+    def note_global_model(self, parameters: Any) -> None:
+        """Note the global model, which the app may now send in calls of its own."""
+        tensors = copy_parameters(parameters).tensors
+        self._num_model_arrays = self._num_model_arrays or len(tensors)
+        self._shared.begin_phase("between rounds", tensors)
+
+    def begin(self, model: ArrayRecord) -> None:
+        """Begin the run with its initial model, whose indices the settings refer to."""
+        if (uplink := self.run.state.uplink) is not None:
+            self.run.select_arrays(
+                resolve_indices("exact", uplink.exact, model),
+                resolve_indices("personal", uplink.personal, model),
+            )
+        self.run.begin(model)
+        self.run.log_settings()
+
+    @cpu_by_default()
+    def announce(
+        self, purpose: Purpose, instructions: Mapping[int, Any], num_nodes: int
+    ) -> None:
+        """Note the strategy's instructions by node, which the app may still change."""
+        models = {n: copy_parameters(i.parameters) for n, i in instructions.items()}
+        with self.lock:
+            self.settle()  # a custom Server may never aggregate
+            self._give_up(call for call in self._open if call.reply is not None)
+            self._announced = {node: model.tensors for node, model in models.items()}
+            self._shared.begin_phase(purpose, find_majority(self._announced))
+            # A few clients may evaluate a model before many train it.
+            self._num_absent = max(num_nodes - max(len(models), self._num_announced), 0)
+            self._num_announced, self._has_result = len(models), False
+            if not self.run.has_begun and (
+                model := next(filter(None, map(self.read_model, models.values())), None)
+            ):
+                self.begin(model)
+            if purpose == "train" and self.run.has_begun:
+                self.run.state.evict_inactive(self.round - 1)
+
+    @cpu_by_default()
+    def can_compress(self, ins: Any) -> bool:
+        """Return whether an instruction could carry a request; if so, begin the run."""
+        with self.lock:
+            model = self.read_model(getattr(ins, "parameters", None))
+            if not self.run.has_begun and 0 < self._num_model_arrays <= len(model):
+                self.begin(model)
+            return bool(model and self.run.has_begun and self.run.state.uplink)
+
+    @cpu_by_default()
+    def open(
+        self, node: int, cid: str, purpose: Purpose, ins: Any, timeout: float | None
+    ) -> tuple[Call, Any]:
+        """Count an instruction; return its call, and the instruction to send."""
+        sent = copy_parameters(getattr(ins, "parameters", None))
+        with self.lock:
+            earlier = [c for c in self._open if c.node == node and c.reply is not None]
+            if earlier:  # the request acknowledges their updates
+                self.settle()
+                self._give_up(call for call in earlier if call in self._open)
+            announced = self._announced.pop(node, None) if sent.tensors else None
+            run, registry = self.run, self.run.state.registry
+            compresses = registry.is_registered(node) and self.can_compress(ins)
+            model = self.read_model(sent) if compresses else _as_bytes(sent)
+            call = Call(self._message(node, purpose, model, ins.config), cid, sent)
+            self._open.append(call)
+            if not compresses:
+                run.count([call.message], purpose, self.round)
+                return call, ins
+            self._keep_appended_exact(model)
+            # The transport enforces shorter timeouts, whatever the client's clock says.
+            run.set_timeout(max(timeout or 0.0, DEFAULT_TIMEOUT))
+            is_shared = self._shared.is_shared(sent.tensors, announced)
+            shared = run.record_shared_model([call.message]) if is_shared else None
+            about = self.round, shared, 1 + self._num_absent
+            run.compress([call.message], purpose, *about, is_shared=is_shared)
+            content = call.message.content
+            request = content.config_records["config"].get(REQUEST_KEY)
+            if not isinstance(request, bytes):  # the client is busy with another call
+                return call, ins
+            packed = wire.pack_model(content.array_records["arrays"])
+            tensors = wire.pack_request(registry.client_key(node), request, packed)
+            call.has_request, call.message.content, ins = True, RecordDict(), copy(ins)
+            ins.parameters = Parameters(tensors, wire.REQUEST_TYPE)
+            return call, ins
+
+    def close(self, call: Call, result: Any) -> Any:
+        """Take the result of a call; return the result for the app."""
+        with self.lock:
+            call.result = result = copy(result)
+            if isinstance(getattr(result, "parameters", None), Parameters):
+                call.returned = result.parameters
+                result.parameters = call.pending = _Pending(self.settle)
+            call.reply = _to_reply(call)
+            self._settle_if_last(call)
+            return result
+
+    def fail(self, call: Call, error: Error) -> None:
+        """End a call that has no result."""
+        with self.lock:
+            call.reply = _reply_to(call, error=error)
+            self._settle_if_last(call)
+
+    def end_round(self, purpose: Purpose) -> None:
+        """Settle the results before they are aggregated.
+
+        Only now is it known whether all clients have failed, which compression may have
+        caused; until now, the app could repeat a call.
+        """
+        with self.lock:
+            self.settle()
+            failed = [call for call in self._open if call.reply is not None]
+            self._give_up(failed, reports_errors=not self._has_result)
+            self._announced, self._has_result = {}, False
+            self._shared.begin_phase(f"after {purpose}", None)
+
+    def settle(self) -> None:
+        """Decompress and check all results that have arrived, together."""
+        with self.lock:
+            self._settle([call for call in self._open if call.result is not None])
+
+    def _settle_if_last(self, call: Call) -> None:
+        """Settle an evaluation at once, and training when no other call is due."""
+        if not call.trains:
+            if call.result is None:
+                self._give_up([call])
+            else:
+                self._settle([call])
+        elif not self._announced and all(c.reply is not None for c in self._open):
+            self.settle()
+
+    def _give_up(self, calls: Iterable[Call], *, reports_errors: bool = False) -> None:
+        calls = list(calls)
+        self._decompress(calls, calls if reports_errors else ())
+
+    @cpu_by_default()
+    def _decompress(
+        self, calls: Sequence[Call], answered: Sequence[Call]
+    ) -> dict[Call, Message]:
+        """Close calls, and pass the replies of those ``answered`` through `Inbox`."""
+        by_id = {call.message.metadata.message_id: call for call in calls}
+        if not by_id:
+            return {}
+        self._open = [
+            call for call in self._open if call.message.metadata.message_id not in by_id
+        ]
+        replies = [call.reply for call in answered if call.reply is not None]
+        restored = self.run.decompress(replies, by_id.keys(), self.round)
+        return {by_id[m.metadata.reply_to_message_id]: m for m in restored}
+
+    def _settle(self, calls: Sequence[Call]) -> None:
+        usable, plain = list[Call](), set[Call]()
+        restored = self._decompress(calls, calls)
+        for call in calls:
+            if call.result.status.code != Code.OK:
+                continue
+            if (reply := restored.get(call)) is None:
+                _mark_rejected(call, "its request has expired")
+                continue
+            if reply.has_error():
+                _mark_rejected(call, str(reply.error.reason))
+                continue
+            if (
+                call.has_request
+                and call.returned
+                and call.returned.tensor_type == STYPE
+            ):
+                records = reply.content.array_records.values()
+                tensors = [data for record in records for data in to_tensors(record)]
+                call.returned = Parameters(tensors, NUMPY)
+            else:
+                plain.add(call)
+            usable.append(call)
+        if self.run.state.uplink is not None:
+            self._check(usable, plain)
+        for call in calls:
+            _release_parameters(call)
+        self._has_result |= any(call.trains for call in usable)
+
+    def _check(self, calls: Sequence[Call], plain: set[Call]) -> None:
+        """Reject the results that would end or spoil the run."""
+        for call in calls:
+            try:
+                checks.check_num_examples(getattr(call.result, "num_examples", 0))
+                if call.returned is not None:
+                    is_requested = call.has_request and call in plain
+                    checks.check_tensors(call.returned, is_requested=is_requested)
+            except WireError as error:
+                self._reject(call, error)
+        finders = [checks.find_degenerate] if plain else []
+        finders += [checks.find_inconsistent] if self._needs_equal_shapes else []
+        for find in finders:
+            calls = [c for c in calls if c.trains and c.result.status.code == Code.OK]
+            for i, found in find([(c.sent, c.returned or c.sent) for c in calls]):
+                self._reject(calls[i], found)
+
+    def _reject(self, call: Call, error: WireError) -> None:
+        run_state = self.run.state
+        if call.trains:
+            run_state.ledger.add_dropped(self.round)
+        client = run_state.registry.client_key(call.node)
+        log(WARNING, "Compressed: rejected the reply of %s: %s", client, error)
+        _mark_rejected(call, str(error))
+
+    def _message(
+        self, node: int, purpose: Purpose, model: ArrayRecord, config: Any
+    ) -> Message:
+        """Return an instruction as a message; of its config only the rate matters."""
+        key, rates = self.run.settings.scale_key, ConfigRecord()
+        for name in (key, "learning_rate", "learning-rate") if key == "lr" else (key,):
+            with suppress(KeyError, TypeError, ValueError):
+                rates.setdefault(key, float(config[name]))
+        ids = str(next(self._ids)), 0, node, "", ""
+        metadata = Metadata(0, *ids, time.time(), DEFAULT_TTL, purpose)
+        content = RecordDict({"arrays": model, "config": rates})
+        return make_message(metadata=metadata, content=content)
+
+    def _keep_appended_exact(self, arrays: ArrayRecord) -> None:
+        """Add the arrays that follow the global model's to ``exact``.
+
+        SCAFFOLD appends its control variate, and clients return a delta in its place.
+        Such a delta cannot be told from a new value. If it is compressed as one, the
+        server's control variate drifts away from the mean of the clients' variates.
+        """
+        run_state, count = self.run.state, self._num_model_arrays
+        if (uplink := run_state.uplink) is None or not 0 < count < len(arrays):
+            return
+        # Other names are those of BatchNorm statistics, which are lossless already.
+        names = {name for name in list(arrays)[count:] if name.isdigit()}
+        names -= self._appended
+        self._appended |= names
+        ruled = explicitly_matched(uplink.codecs[0].patterns, names)
+        if added := index_patterns(names - ruled):
+            self.run.select_arrays((*uplink.exact, *added), uplink.personal)
+            if not uplink.is_lossless:
+                run_state.advice.warn_once(_APPENDED, count)
+
+
+def copy_parameters(parameters: Any) -> Parameters:
+    """Return parameters that share only their bytes; empty for any other object."""
+    if not isinstance(parameters, Parameters):
+        return Parameters([], NUMPY)
+    return Parameters(list(parameters.tensors), parameters.tensor_type)
+
+
+def is_rejected(pair: Any) -> bool:
+    """Return whether the server has rejected the result in a (proxy, result) pair."""
+    status = getattr(pair[-1], "status", None) if type(pair) is tuple else None
+    return isinstance(status, Status) and status.message.startswith(_REJECTED)
+
+
+def _as_bytes(parameters: Parameters) -> ArrayRecord:
+    """Return tensors of any kind as a record that the ledger can count."""
+    arrays = (Array("uint8", (len(t),), "bytes", bytes(t)) for t in parameters.tensors)
+    return ArrayRecord({str(i): array for i, array in enumerate(arrays)})
+
+
+def _to_reply(call: Call) -> Message:
+    """Return the result of a call as a reply."""
+    status, returned = call.result.status, call.returned
+    if status.code != Code.OK and status.message.startswith(wire.REJECTED):
+        log(WARNING, "Compressed: client %s: %.1000s", call.cid, status.message)
+        error = Error(ErrorCode.MOD_FAILED_PRECONDITION, status.message)
+        return _reply_to(call, error=error)
+    examples = float(getattr(call.result, "num_examples", 0))
+    content = RecordDict({"metrics": MetricRecord({"num-examples": examples})})
+    if call.has_request and returned and returned.tensor_type == STYPE:
+        content["arrays"] = wrap_bytes_in_record(b"".join(returned.tensors))
+    elif returned is not None:
+        content["arrays"] = _as_bytes(returned)
+    return _reply_to(call, content=content)
+
+
+def _reply_to(call: Call, **body: Any) -> Message:
+    """Build a reply; Flower's constructor fails outside a task, or after the TTL."""
+    asked = call.message.metadata
+    ids = "", call.node, 0, asked.message_id, ""
+    metadata = Metadata(0, *ids, time.time(), DEFAULT_TTL, asked.message_type)
+    return make_message(metadata=metadata, **body)
+
+
+def _release_parameters(call: Call) -> None:
+    """Give a result its final parameters, also where the app holds the pending ones."""
+    if call.pending is not None and call.returned is not None:
+        vars(call.pending).update(vars(call.returned))
+        if call.result.parameters is call.pending:
+            call.result.parameters = call.returned
+
+
+def _mark_rejected(call: Call, reason: str) -> None:
+    """Turn a result into a failure.
+
+    A server that has already taken it for a success finds the model that it sent, with
+    a weight of zero.
+    """
+    code = Code.FIT_NOT_IMPLEMENTED if call.trains else Code.EVALUATE_NOT_IMPLEMENTED
+    call.result.status = Status(code, _REJECTED + reason)  # Flower has no other
+    call.result.num_examples = 0
+    if call.returned is not None:
+        call.returned = call.sent

@@ -1,0 +1,135 @@
+"""Intercepts the calls of a legacy server where they leave it.
+
+Flower offers no hook there, and an app can call any proxy of its ``ClientManager`` at
+any time. The methods of the real proxies are therefore wrapped in place, as Flower
+itself wraps those of the manager. Workflows bypass the proxies and send messages over
+the proxies' Grid, so its methods are wrapped too.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+from functools import partial, update_wrapper
+from logging import WARNING
+from typing import Any
+from weakref import ref
+
+from flwr.serverapp import Grid
+
+from fl_lowrank.flower.internals import ErrorCode, log
+
+from . import workflows
+from .transport import Transport, argument, node_id_of
+
+#: A run with at most this many rounds may be one pass of a loop.
+_SHORT_RUN = 3
+_RESTARTED = (
+    "Compressed: a new run begins, although the previous one with these clients ended "
+    "after round %s, and the first rounds of a run send the most bytes. To call "
+    "Server.fit in a loop, keep one wrapper, and let initialize_parameters return the "
+    "last global model unchanged"
+)
+
+
+class _Hook:
+    """Replaces a method by ``handler(transport, method, ...)``, while its run exists.
+
+    A copy of the method's object gets the original method.
+
+    Attributes
+    ----------
+    round : int
+        The round of the last call.
+    """
+
+    def __init__(
+        self, transport: Transport, method: Any, handler: Callable[..., Any]
+    ) -> None:
+        self.transport, self.method, self.handler = ref(transport), method, handler
+        self.round = 0
+        update_wrapper(self, method, updated=())
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        if (transport := self.transport()) is None:
+            return self.method(*args, **kwargs)
+        self.round = transport.calls.round
+        return self.handler(transport, self.method, *args, **kwargs)
+
+    def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
+        return _identity, (self.method,)
+
+
+def _identity(value: object) -> object:
+    return value
+
+
+def watch(transport: Transport, manager: Any, others: Iterable[Any] = ()) -> None:
+    """Intercept the calls of a manager's present and future proxies, and of others."""
+    proxies = list(others)
+    if hasattr(manager, "all"):
+        _hook(transport, manager, "register", _on_register)
+        proxies = [*manager.all().values(), *proxies]
+        transport.proxies = {node_id_of(proxy): proxy for proxy in proxies}
+    ended = max((_watch_proxy(transport, proxy) for proxy in proxies), default=0)
+    if 0 < ended <= _SHORT_RUN:
+        log(WARNING, _RESTARTED, ended)
+
+
+def _watch_proxy(transport: Transport, proxy: Any) -> int:
+    """Intercept a proxy's calls; return the last round of another run that used it."""
+    node = node_id_of(proxy)
+    transport.proxies[node] = proxy
+    rounds = [
+        _hook(transport, proxy, task, partial(_on_call, node, task))
+        for task in ("fit", "evaluate", "get_parameters")
+    ]
+    if isinstance(grid := getattr(proxy, "grid", None), Grid):
+        rounds += [_hook(transport, grid, *pair) for pair in workflows.HANDLERS.items()]
+    return max(rounds)
+
+
+def _hook(
+    transport: Transport, owner: Any, name: str, handler: Callable[..., Any]
+) -> int:
+    """Wrap a method once; return the last round of another run that had wrapped it."""
+    hook, ended = vars(owner).get(name), 0
+    if not isinstance(hook, _Hook):
+        if callable(method := getattr(owner, name, None)):
+            vars(owner)[name] = _Hook(transport, method, handler)
+    elif hook.transport() is not transport:
+        hook.transport, hook.round, ended = ref(transport), 0, hook.round
+    return ended
+
+
+def _on_register(transport: Transport, method: Any, *args: Any, **kwargs: Any) -> Any:
+    """Intercept the calls of a client that connects."""
+    _watch_proxy(transport, argument(args, kwargs, 0, "client"))
+    return method(*args, **kwargs)
+
+
+def _on_call(
+    node: int, task: str, transport: Transport, method: Any, *args: Any, **kwargs: Any
+) -> Any:
+    """Compress a call of ``fit``, ``evaluate`` or ``get_parameters``, and count it."""
+    ins, timeout = (
+        argument(args, kwargs, 0, "ins"),
+        argument(args, kwargs, 1, "timeout"),
+    )
+    if not transport.accepts(task, ins, argument(args, kwargs, 2, "group_id")):
+        return method(*args, **kwargs)
+    kwargs.pop("ins", None)
+    while True:
+        call, sent = transport.open(node, task, ins, timeout)
+        begin = time.monotonic()
+        try:
+            with transport.sending():
+                result = method(sent, *args[1:], **kwargs)
+        except BaseException as error:
+            code = ErrorCode.CLIENT_APP_RAISED_EXCEPTION
+            if timeout and time.monotonic() - begin >= timeout:
+                code = ErrorCode.MESSAGE_UNAVAILABLE
+            if not transport.fail(call, code, repr(error)):
+                raise
+        else:
+            return transport.close(call, result)

@@ -1,0 +1,114 @@
+"""Registers legacy clients, through ``get_properties``.
+
+A client answers with its client key and protocol version, as in the Message API. One
+that does not is not wrapped, and takes part uncompressed.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Mapping
+from contextlib import AbstractContextManager, suppress
+from logging import INFO, WARNING
+from queue import Empty, SimpleQueue
+from threading import TIMEOUT_MAX, Thread
+from typing import Any
+
+from flwr.common import GetPropertiesIns
+
+from fl_lowrank.downlink.server import Downlink
+from fl_lowrank.flower.internals import log
+from fl_lowrank.wire.requests import REFUSAL_KEY, REQUEST_KEY
+
+from ..run import Run
+
+#: Most clients that are asked at the same time, as in Flower's ``Server``.
+_MAX_THREADS = 32
+_NOT_WRAPPED = (
+    "the client is not wrapped, so it takes part uncompressed. On the client, write "
+    "client = CompressedClient(client), or ClientApp(client_fn, "
+    "mods=[CompressionMod()]). If that line is there, connect the wrapper: a method "
+    "of the client that calls start_client must pass CompressedClient(self), not self"
+)
+_FAILED = (
+    "Compressed: client %s: registration failed, so it takes part uncompressed: %s"
+)
+
+
+def register_clients(
+    run: Run,
+    lock: AbstractContextManager[Any],
+    nodes: Iterable[int],
+    connected: Mapping[int, Any],
+    timeout: float | None,
+) -> None:
+    """Register those of the nodes that are new; the others are not disturbed.
+
+    Parameters
+    ----------
+    run, lock
+        The server state, and the lock that guards it.
+    nodes : iterable of int
+        The nodes that are about to be sent a model.
+    connected : Mapping
+        The proxies of all connected nodes.
+    timeout : float, optional
+        The timeout of the app's call; ``node_timeout`` applies if it is shorter.
+    """
+    run_state, registry, present = run.state, run.state.registry, connected.keys()
+    seconds = min(timeout or TIMEOUT_MAX, run.settings.node_timeout, TIMEOUT_MAX)
+    with lock:
+        new = {n: connected.get(n) for n in nodes if registry.mark_asked(n, present)}
+        if not new:
+            return
+        request = registry.pack_request(run_state.feedback_state.fid, seconds)
+    answers = _ask(new, request, seconds) if run.settings.registration else {}
+    with lock:
+        for node, proxy in new.items():
+            answer = answers.get(node, f"no answer within {seconds:g} s")
+            if not run.settings.registration:
+                registry.assume_registered(node)
+            elif isinstance(answer, str):
+                log(WARNING, _FAILED, getattr(proxy, "cid", node), answer)
+            elif not registry.record_answer(node, answer, present):
+                registry.exclude(node, str(answer.get(REFUSAL_KEY, _NOT_WRAPPED)))
+            # A client that reconnects may have restarted and lost its reference model.
+            # It would reject the request, and strategies often fail on an empty round.
+            if isinstance(run_state.downlink, Downlink):
+                run_state.downlink.record_rejection(registry.client_key(node))
+    if count := sum(map(registry.is_registered, new)):
+        log(INFO, "Compressed: %s new clients registered", count)
+
+
+def _ask(
+    proxies: Mapping[int, Any], request: bytes, seconds: float
+) -> dict[int, Mapping[str, Any] | str]:
+    """Return each client's properties or error, until none has come for ``seconds``.
+
+    The time counts from the last answer, because simulated clients take turns. A proxy
+    may ignore its timeout: from Flower 1.43 on, no error reply arrives when a message
+    expires. Such a call stays behind in its thread.
+    """
+    unasked = deque(proxies.items())
+    arrived = SimpleQueue[tuple[int, Mapping[str, Any] | str]]()
+
+    def work() -> None:
+        with suppress(IndexError):
+            while True:
+                node, proxy = unasked.popleft()
+                try:
+                    ins = GetPropertiesIns({REQUEST_KEY: request})
+                    answer = dict(proxy.get_properties(ins, seconds, 0).properties)
+                except Exception as error:  # each transport has its own exceptions
+                    arrived.put((node, repr(error)[:1000]))
+                else:
+                    arrived.put((node, answer))
+
+    for _ in range(min(len(proxies), _MAX_THREADS)):
+        Thread(target=work, daemon=True).start()
+    answers: dict[int, Mapping[str, Any] | str] = {}
+    with suppress(Empty):
+        while len(answers) < len(proxies):
+            answers.update([arrived.get(timeout=seconds)])
+    unasked.clear()
+    return answers

@@ -1,0 +1,44 @@
+"""Decides which model the downlink follows, when calls arrive one at a time."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+
+@dataclass
+class SharedModel:
+    """The model that most clients receive; the downlink compresses only this one.
+
+    A strategy's instructions show that model in advance. An app may also send a model
+    that no instruction has announced, for example an edited one. The first such model
+    in a phase of a round is taken to be shared, unless the same phase had several of
+    them in the previous round.
+    """
+
+    _tensors: list[bytes] | None = None
+    _unannounced: list[bytes] | None = None  # the last such model
+    _phase: str = ""
+    _num_unannounced: Counter[str] = field(default_factory=Counter)  # by phase
+    _had_several: bool = False
+
+    def begin_phase(self, phase: str, tensors: list[bytes] | None) -> None:
+        """Begin a phase of a round, whose shared model is ``tensors`` if known."""
+        self._phase, self._tensors, self._unannounced = phase, tensors, None
+        self._had_several = self._num_unannounced.pop(phase, 0) > 1
+
+    def is_shared(self, tensors: list[bytes], announced: list[bytes] | None) -> bool:
+        """Return whether a call's model is shared, given the one announced for it."""
+        if tensors not in (self._tensors, announced, self._unannounced):
+            self._unannounced = tensors
+            self._num_unannounced[self._phase] += 1
+            if self._num_unannounced[self._phase] == 1 and not self._had_several:
+                self._tensors = tensors
+        return tensors == self._tensors
+
+
+def find_majority(models: Mapping[int, list[bytes]]) -> list[bytes] | None:
+    """Return the model that more than half of the nodes receive, if there is one."""
+    counts = Counter(map(tuple, models.values()))
+    return next((list(m) for m, n in counts.items() if 2 * n > len(models)), None)

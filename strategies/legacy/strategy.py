@@ -1,0 +1,285 @@
+"""The legacy ``Strategy`` methods of `Compressed`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache
+from logging import INFO
+from typing import Any, NoReturn
+
+from flwr.common import Parameters
+from flwr.server.strategy import Strategy
+
+from fl_lowrank.errors import SettingError
+from fl_lowrank.flower.internals import NUMPY, log
+from fl_lowrank.legacy.arrays import to_tensors
+
+from ..ledger import Purpose
+from ..run import Run
+from ..settings import Settings
+from .calls import Calls, copy_parameters, is_rejected
+from .checks import uses_flower_aggregation
+from .hooks import watch
+from .transport import Transport, argument, node_id_of
+
+#: Members of `Compressed` that yield to an inner strategy's attribute of the same name.
+_SHARED_NAMES = frozenset(("evict", "ledger", "start", "summary"))
+_OF_A_RUN = "_transport", "_current_run", "_last_model"
+
+
+class LegacyStrategy(Strategy):
+    """A mixin that makes `Compressed` a strategy of the legacy API.
+
+    The methods follow the rounds, and leave instructions and results as they are;
+    `Transport` compresses the calls. Each method passes its arguments on exactly as it
+    got them, because custom strategies and servers rename arguments and add others.
+    """
+
+    inner: Any
+    #: The arguments of `add_legacy_api` that have created the class.
+    _origin: tuple[type, type]
+    _arguments: Mapping[str, Any]
+    _run_settings: Settings
+    _current_run: Run | None
+    _is_running: bool
+    _set_setting: Callable[[str, Any], None]
+    _set_on_inner: Callable[[str, Any], None]
+    _transport: Transport | None = None
+    #: The last round in the checkpoint from which the run has resumed.
+    _resumed_round = 0
+    #: The last round that has been aggregated or skipped, and its global model.
+    _last_round = 0
+    _last_model: Parameters | None = None
+
+    def initialize_parameters(self, *args: Any, **kwargs: Any) -> Any:
+        """Start a run; return the initial model, or the one in the checkpoint.
+
+        If the initial model is the last one of the previous ``Server.fit``, the app
+        calls that method in a loop, and the run continues.
+        """
+        manager = argument(args, kwargs, 0, "client_manager")
+        is_first = self._transport is None
+        transport = self._enter(manager)
+        initial = self.inner.initialize_parameters(*args, **kwargs)
+        if not is_first:
+            has_same_settings = transport.calls.run.settings is self._run_settings
+            if has_same_settings and copy_parameters(initial) == self._last_model:
+                transport.rounds_before = self._last_round
+                return initial
+            self._transport = None
+            transport = self._enter(manager)
+        self._set_initial_model(transport.calls, initial)
+        saved = transport.calls.run.progress.arrays
+        if not self._resumed_round or not saved:
+            return initial
+        resumed = Parameters(to_tensors(saved), NUMPY)
+        layer = self.inner
+        while layer is not None:  # FedAvgM keeps the current model in this attribute
+            if isinstance(getattr(layer, "initial_parameters", None), Parameters):
+                layer.initial_parameters = resumed
+            layer = getattr(layer, "strategy", None)
+        return resumed
+
+    def configure_fit(self, *args: Any, **kwargs: Any) -> Any:
+        """Let the inner strategy sample clients, and note its instructions."""
+        return self._configure("train", self.inner.configure_fit, args, kwargs)
+
+    def configure_evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        """Let the inner strategy sample clients, and note its instructions."""
+        return self._configure("evaluate", self.inner.configure_evaluate, args, kwargs)
+
+    def aggregate_fit(self, *args: Any, **kwargs: Any) -> Any:
+        """Let the inner strategy aggregate the usable results; write the checkpoint."""
+        transport = self._end_round("train", args, kwargs)
+        aggregated = self.inner.aggregate_fit(*args, **kwargs)
+        calls, run = transport.calls, transport.calls.run
+        model = aggregated[0] if isinstance(aggregated, tuple) else aggregated
+        if isinstance(model, Parameters):
+            self._last_model = copy_parameters(model)
+        with calls.lock:
+            run.progress.round = self._last_round = self._round_of(args, kwargs)
+            if run.settings.checkpoint is not None:
+                run.progress.arrays = calls.read_model(model) or run.progress.arrays
+                run.save_checkpoint()
+        log(INFO, "Compressed: %s", run.state.ledger.summary())
+        transport.is_idle = True
+        return aggregated
+
+    def aggregate_evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        """Let the inner strategy aggregate the clients' evaluations."""
+        transport = self._end_round("evaluate", args, kwargs)
+        aggregated = self.inner.aggregate_evaluate(*args, **kwargs)
+        transport.is_idle = True
+        return aggregated
+
+    def evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        """Let the inner strategy evaluate the global model on the server."""
+        parameters = argument(args, kwargs, 1, "parameters")
+        if self._transport is not None:  # the initial model may come from a client
+            self._transport.calls.note_global_model(parameters)
+            self._last_model = copy_parameters(parameters)
+        if self._is_done("evaluate", self._round_of(args, kwargs)):
+            return None
+        return self.inner.evaluate(*args, **kwargs)
+
+    def start(self, *args: Any, **kwargs: Any) -> NoReturn:
+        """Raise `SettingError`: only strategies of the Message API have ``start``."""
+        msg = (
+            "Compressed: start() needs a strategy from flwr.serverapp.strategy, found "
+            f"the legacy strategy {type(self.inner).__name__}; pass this strategy to "
+            "start_server, start_simulation or ServerAppComponents instead"
+        )
+        raise SettingError(msg)
+
+    def _enter(self, manager: Any = None) -> Transport:
+        """Return the transport of the run, which starts here if there is none."""
+        if (transport := self._transport) is None:
+            self._current_run = run = Run(self._run_settings, self.inner)
+            linear = self._arguments["linear"]
+            averages = uses_flower_aggregation(self.inner) if linear is None else linear
+            calls = Calls(run, needs_equal_shapes=averages)
+            self._transport = transport = Transport(calls)
+            self._resumed_round, self._is_running = run.progress.round, True
+            self._last_round, self._last_model = 0, None
+        if (error := transport.error) is not None:
+            transport.error = None
+            raise error
+        transport.is_idle = transport.is_replaced = False
+        watch(transport, manager)
+        return transport
+
+    def _set_initial_model(self, calls: Calls, initial: Any) -> None:
+        """Restore the checkpoint if there is one, or else note the initial model."""
+        run = calls.run
+        calls.note_global_model(initial)
+        model, saved = calls.read_model(initial), run.progress.arrays
+        # A new run begins with its first instruction, which may hold further arrays.
+        if saved and not run.has_begun:
+            calls.namer.remember(saved)
+            calls.begin(model or saved)
+        elif model:
+            run.record_initial_model(model)
+        if self._resumed_round:
+            text = "Compressed: resuming; rounds 1 to %s are skipped"
+            log(INFO, text, self._resumed_round)
+        run.save_checkpoint()  # so that no request ID is ever used twice
+
+    def _round_of(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> int:
+        """Return the round of the run that a method of the strategy is called for."""
+        before = 0 if self._transport is None else self._transport.rounds_before
+        return before + int(argument(args, kwargs, 0, "server_round") or 0)
+
+    def _is_done(self, purpose: Purpose, round_: int) -> bool:
+        """Return whether the checkpoint covers a step; Flower always starts at 1."""
+        return 0 < self._resumed_round >= round_ + (purpose == "evaluate")
+
+    def _configure(
+        self,
+        purpose: Purpose,
+        configure: Callable[..., Any],
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+    ) -> Any:
+        parameters = argument(args, kwargs, 1, "parameters")
+        manager = argument(args, kwargs, 2, "client_manager")
+        is_first = self._transport is None
+        transport = self._enter(manager)
+        calls = transport.calls
+        if is_first:  # a custom Server has its own initial model
+            self._set_initial_model(calls, parameters)
+        round_ = self._round_of(args, kwargs)
+        if (
+            purpose == "train"
+            and round_ == transport.rounds_before + 1 <= self._last_round
+        ):
+            transport.rounds_before = self._last_round  # a custom Server starts again
+            round_ = self._last_round + 1
+        if self._is_done(purpose, round_):
+            self._last_round = round_
+            return []
+        calls.round = round_
+        instructions = configure(*args, **kwargs)
+        if isinstance(instructions, Iterator):
+            instructions = list(instructions)
+        if not instructions:
+            transport.is_idle = True
+            return instructions
+        watch(transport, manager, (proxy for proxy, _ in instructions))
+        by_node = {node_id_of(proxy): ins for proxy, ins in instructions}
+        transport.sampled = list(by_node)
+        calls.announce(purpose, by_node, len(transport.proxies))
+        if calls.run.settings.checkpoint is not None:  # for a round without a result
+            calls.run.progress.arrays = calls.read_model(parameters)
+        return instructions
+
+    def _end_round(
+        self, purpose: Purpose, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Transport:
+        """Move the results that were rejected after their calls to the failures."""
+        is_first = self._transport is None
+        transport = self._enter()
+        if is_first:
+            self._set_initial_model(transport.calls, None)
+        transport.calls.end_round(purpose)
+        results = argument(args, kwargs, 1, "results")
+        failures = argument(args, kwargs, 2, "failures")
+        if isinstance(results, list):
+            if isinstance(failures, list):
+                failures += filter(is_rejected, results)
+            results[:] = [pair for pair in results if not is_rejected(pair)]
+        return transport
+
+    # The wrapper stands in for the inner strategy wherever an app looks at it.
+
+    @property  # type: ignore[misc]  # read-only
+    def __class__(self) -> type:
+        # Custom servers choose their code path with isinstance(self.strategy, ...), and
+        # would silently take another one. Only this property can answer that test.
+        return self.inner.__class__ if "inner" in vars(self) else type(self)
+
+    def __getattribute__(self, name: str) -> Any:
+        if name in _SHARED_NAMES and hasattr(self.inner, name):
+            return getattr(self.inner, name)
+        return object.__getattribute__(self, name)
+
+    def __getattr__(self, name: str) -> Any:
+        """Return an attribute of the inner strategy, or else a setting."""
+        if name != "inner" and not name.startswith("__") and hasattr(self.inner, name):
+            return getattr(self.inner, name)
+        return super().__getattr__(name)  # type: ignore[misc]  # that of Compressed
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Set a setting, or an attribute of the inner strategy, which may read it."""
+        is_own = name in vars(self) or hasattr(type(self), name)
+        is_own = is_own and name not in _SHARED_NAMES
+        if is_own or not vars(self).get("_is_initialized"):
+            object.__setattr__(self, name, value)
+        elif name in self._arguments and not hasattr(self.inner, name):
+            self._set_setting(name, value)
+        else:
+            self._set_on_inner(name, value)
+
+    def __repr__(self) -> str:
+        return f"Compressed({self.inner!r})"
+
+    def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
+        """Pickle the settings without the run, as Ray does with a closure."""
+        state = vars(self) | dict.fromkeys(_OF_A_RUN) | {"_is_running": False}
+        return _new_wrapper, self._origin, state
+
+
+@cache
+def add_legacy_api(cls: type, compressed: type) -> type:
+    """Return a subclass of ``cls``, which is `Compressed` or an app's subclass of it.
+
+    The legacy methods replace those of ``compressed``, but not the app's own.
+    """
+    bases: tuple[type, type] = LegacyStrategy, cls
+    if cls is not compressed:
+        bases = cls, add_legacy_api(compressed, compressed)
+    members = {"__module__": cls.__module__, "_origin": (cls, compressed)}
+    return type(cls.__name__, bases, members)
+
+
+def _new_wrapper(cls: type, compressed: type) -> object:
+    return object.__new__(add_legacy_api(cls, compressed))

@@ -1,0 +1,149 @@
+"""`Transport`: the steps of every legacy call, whether a proxy or a Grid sends it."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from threading import Lock, local
+from typing import Any
+
+from flwr.app import Error, Message
+
+from fl_lowrank.legacy import wire
+
+from ..ledger import Purpose
+from .calls import Call, Calls
+from .register import register_clients
+
+_READ_TOO_EARLY = (
+    "code that runs before the compression cannot read compressed models, so the "
+    "client takes part uncompressed; write ClientApp(client_fn, "
+    "mods=[CompressionMod(), ...])"
+)
+
+
+def node_id_of(proxy: Any) -> int:
+    """Return a proxy's node ID; gRPC proxies have only a ``cid``, which is hashed."""
+    node_id = getattr(proxy, "node_id", None)
+    if isinstance(node_id, int):
+        return node_id
+    digest = hashlib.blake2b(str(proxy.cid).encode(), digest_size=6).digest()
+    return int.from_bytes(digest, "little")
+
+
+def argument(args: Sequence[Any], kwargs: Mapping[str, Any], i: int, name: str) -> Any:
+    """Return the argument at position ``i`` or with this name; None if it is absent."""
+    return args[i] if i < len(args) else kwargs.get(name)
+
+
+class Transport:
+    """Registers the clients of one run, and passes their calls through `Calls`.
+
+    Attributes
+    ----------
+    calls : Calls
+        Translates the calls.
+    proxies : dict
+        The proxies of the connected nodes, by node ID.
+    sampled : list of int
+        The nodes of the latest instructions, which the first call registers together.
+    pushed : dict
+        The call and the original of each message that a Grid has sent, by message ID.
+    rounds_before : int
+        The rounds of the run before the app last started to count from 1.
+    is_idle, is_replaced : bool
+        Whether the strategy is between two rounds, and whether another strategy has
+        taken over its clients.
+    error : Exception, optional
+        An error of this library in a call. Flower takes it for a failure of the client,
+        so the strategy raises it again.
+    """
+
+    def __init__(self, calls: Calls) -> None:
+        self.calls = calls
+        self.proxies: dict[int, Any] = {}
+        self.sampled: list[int] = []
+        self.pushed: dict[str, tuple[Call, Message]] = {}
+        self.rounds_before, self.is_idle, self.is_replaced = 0, False, False
+        self.error: Exception | None = None
+        self._thread, self._registering = local(), Lock()
+        self._has_trained: set[int] = set()  # nodes that have answered a request
+
+    @property
+    def is_sending(self) -> bool:
+        """Whether an outer hook is sending a call in this thread."""
+        return getattr(self._thread, "is_sending", False)
+
+    def accepts(self, task: str, ins: Any, group_id: object) -> bool:
+        """Return whether a call belongs to this run, and no outer hook has taken it.
+
+        Flower does not tell a strategy that its run has ended, or that a custom Server
+        has begun a round without it. The round number of a call shows both.
+        """
+        tensor_type = getattr(getattr(ins, "parameters", None), "tensor_type", None)
+        if self.is_sending or tensor_type == wire.REQUEST_TYPE:
+            return False
+        if task == "fit" and self.is_idle and not self.is_replaced:
+            number = self.calls.round - self.rounds_before
+            self.is_replaced = str(group_id) == "1" and number > 1
+            if str(group_id) == str(number + 1):
+                self.calls.round, self.is_idle = self.calls.round + 1, False
+        return hasattr(ins, "config") and not self.is_replaced
+
+    @contextmanager
+    def sending(self) -> Iterator[None]:
+        """Let this thread's calls pass the inner hooks, such as those of a Grid."""
+        before, self._thread.is_sending = self.is_sending, True
+        try:
+            yield
+        finally:
+            self._thread.is_sending = before
+
+    def open(
+        self, node: int, task: str, ins: Any, timeout: float | None
+    ) -> tuple[Call, Any]:
+        """Begin a call of the method ``task``; return it with the instruction to send.
+
+        Clients register here, because only a call shows the app's timeout.
+        """
+        calls = self.calls
+        purpose: Purpose = "train" if task == "fit" else "evaluate"
+        with self._keeping_errors():
+            if calls.can_compress(ins):
+                with self._registering:
+                    nodes, self.sampled = [*self.sampled, node], []
+                    register_clients(
+                        calls.run, calls.lock, nodes, self.proxies, timeout
+                    )
+            cid = getattr(self.proxies.get(node), "cid", node)
+            return calls.open(node, str(cid), purpose, ins, timeout)
+
+    def close(self, call: Call, result: Any) -> Any:
+        """End a call with a result; return the result for the app."""
+        if call.has_request and call.trains:
+            self._has_trained.add(call.node)
+        with self._keeping_errors():
+            return self.calls.close(call, result)
+
+    def fail(self, call: Call, code: int, reason: str) -> bool:
+        """End a call with an error; return whether to repeat it uncompressed.
+
+        That helps if a mod of the client has taken our tensors for ``.npy`` data, which
+        NumPy reports as pickled data. Such a mod cannot be recognized in advance.
+        """
+        is_unread = call.has_request and call.node not in self._has_trained
+        with self.calls.lock, self._keeping_errors():
+            if repeats := is_unread and "pickled" in reason:
+                registry = self.calls.run.state.registry
+                registry.exclude(call.node, _READ_TOO_EARLY, permanently=True)
+            self.calls.fail(call, Error(code, reason[:1000]))
+        return repeats
+
+    @contextmanager
+    def _keeping_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            self.error = error
+            raise

@@ -1,0 +1,206 @@
+"""Compresses the legacy calls that a workflow sends as messages over a Grid."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from copy import copy
+from functools import partial
+from logging import WARNING
+from typing import Any, NamedTuple
+
+from flwr.app import Error, Message, RecordDict
+from flwr.compat.common import recorddict_compat as records
+
+from fl_lowrank.errors import SettingError
+from fl_lowrank.flower.internals import ErrorCode, log, make_message
+
+from ..matching import is_compressed
+from .calls import Call
+from .transport import Transport
+
+#: Seconds after a message has expired in which Flower's own error reply may arrive.
+_GRACE_SECONDS = 10.0
+#: The record in every message of a secure aggregation.
+_SECURE_KEY = "secaggplus_configs"
+_SECURE_AGGREGATION = (
+    "Compressed: SecAgg and SecAgg+ are not supported, because masked updates can only "
+    "be summed uncompressed; remove either Compressed(...) or the SecAgg workflow"
+)
+
+
+class _Task(NamedTuple):
+    """A method of a legacy client, with Flower's converters for its records."""
+
+    name: str
+    read_instruction: Callable[[RecordDict], Any]
+    read_result: Callable[[RecordDict], Any]
+    write_result: Callable[[Any], RecordDict]
+
+
+_TASKS = (
+    _Task(
+        "fit",
+        partial(records.recorddict_to_fitins, keep_input=True),
+        partial(records.recorddict_to_fitres, keep_input=True),
+        partial(records.fitres_to_recorddict, keep_input=True),
+    ),
+    _Task(
+        "evaluate",
+        partial(records.recorddict_to_evaluateins, keep_input=True),
+        records.recorddict_to_evaluateres,
+        records.evaluateres_to_recorddict,
+    ),
+    _Task(
+        "getparameters",
+        records.recorddict_to_getparametersins,
+        partial(records.recorddict_to_getparametersres, keep_input=True),
+        partial(records.getparametersres_to_recorddict, keep_input=True),
+    ),
+)
+
+
+def _on_send_and_receive(
+    transport: Transport,
+    method: Any,
+    messages: Iterable[Message],
+    *,
+    timeout: float | None = None,
+) -> list[Message]:
+    """Send messages, and wait for their replies, but not beyond their time-to-live.
+
+    From Flower 1.43 on, no error reply arrives when a message expires.
+    """
+    messages, replies = list(messages), list[Message]()
+    is_legacy = [any(key.endswith("ins.config") for key in m.content) for m in messages]
+    wait = timeout
+    if timeout is None and messages and all(is_legacy):
+        wait = max(message.metadata.ttl for message in messages) + _GRACE_SECONDS
+    while True:
+        send = partial(method, timeout=wait)
+        arrived, ids = _send(transport, send, messages, timeout)
+        arrived, messages = _receive(transport, arrived, ids)
+        replies += arrived
+        if not messages:
+            return replies
+
+
+def _on_push(
+    transport: Transport, method: Any, messages: Iterable[Message]
+) -> list[str]:
+    return _send(transport, method, list(messages), None)[0]
+
+
+def _on_pull(transport: Transport, method: Any, *args: Any, **kwargs: Any) -> Any:
+    return _receive(transport, list(method(*args, **kwargs)), ())[0]
+
+
+#: What replaces each method of a Grid.
+HANDLERS: dict[str, Callable[..., Any]] = {
+    "send_and_receive": _on_send_and_receive,
+    "push_messages": _on_push,
+    "pull_messages": _on_pull,
+}
+
+
+def _send(
+    transport: Transport, send: Any, messages: list[Message], timeout: float | None
+) -> tuple[list[Any], set[str]]:
+    """Pass compressed messages to ``send``; return its output, and the calls' IDs."""
+    opened = [_open(transport, message, timeout) for message in messages]
+    ids = set[str]()
+    try:
+        with transport.sending():
+            output = list(send([message for message, _ in opened]))
+    finally:
+        for original, (message, call) in zip(messages, opened, strict=True):
+            if call is not None and (id_ := message.metadata.message_id):
+                transport.pushed[id_] = call, original
+                ids.add(id_)
+            elif call is not None:
+                transport.fail(call, ErrorCode.NODE_UNAVAILABLE, "it was not sent")
+    return output, ids
+
+
+def _open(
+    transport: Transport, message: Message, timeout: float | None
+) -> tuple[Message, Call | None]:
+    """Return the message to send, and its call if it has one."""
+    about = message.metadata
+    if _SECURE_KEY in message.content and not transport.is_idle:
+        raise SettingError(_SECURE_AGGREGATION)
+    if (task := _find_task(message)) is None:
+        return message, None
+    ins = task.read_instruction(message.content)
+    if not transport.accepts(task.name, ins, about.group_id):
+        return message, None
+    seconds = min(timeout or about.ttl, about.ttl)
+    call, ins = transport.open(about.dst_node_id, task.name, ins, seconds)
+    if call.has_request:
+        record = records.parameters_to_arrayrecord(ins.parameters, keep_input=True)
+        message = _with_records(message, {f"{task.name}ins.parameters": record})
+    return message, call
+
+
+def _receive(
+    transport: Transport, replies: list[Message], awaited: Collection[str]
+) -> tuple[list[Message], list[Message]]:
+    """Return the restored replies, and the messages that must be sent again.
+
+    The calls whose IDs are ``awaited`` end here, with or without a reply.
+    """
+    if transport.is_sending:
+        return replies, []
+    kept, again = list[tuple[Message, Callable[[], RecordDict] | None]](), []
+    for reply in replies:
+        id_ = reply.metadata.reply_to_message_id
+        call, message = transport.pushed.pop(id_, (None, reply))
+        if call is None or (task := _find_task(message)) is None:
+            if reply.has_error() or not _holds_compressed_result(reply):
+                kept.append((reply, None))
+            else:
+                log(WARNING, "Compressed: discarded a late or repeated reply")
+            continue
+        if not reply.has_error():
+            try:
+                result = task.read_result(reply.content)
+            except (KeyError, TypeError, ValueError) as error:
+                reason = f"Compressed: the reply is not a legacy result: {error!r}"
+                failure = Error(ErrorCode.UNKNOWN, reason)
+                reply = make_message(metadata=reply.metadata, error=failure)
+            else:
+                result = transport.close(call, result)
+                kept.append((reply, partial(task.write_result, result)))
+                continue
+        repeats = transport.fail(call, reply.error.code, str(reply.error.reason))
+        if repeats and id_ in awaited:
+            again.append(_renew(message))
+        else:
+            kept.append((reply, None))
+    for id_ in transport.pushed.keys() & awaited:
+        call, _ = transport.pushed.pop(id_)
+        transport.fail(call, ErrorCode.MESSAGE_UNAVAILABLE, "no reply")
+    if any(write for _, write in kept):
+        transport.calls.settle()
+    return [_with_records(m, write()) if write else m for m, write in kept], again
+
+
+def _find_task(message: Message) -> _Task | None:
+    return next((t for t in _TASKS if f"{t.name}ins.config" in message.content), None)
+
+
+def _holds_compressed_result(reply: Message) -> bool:
+    return "fitres.parameters" in reply.content and is_compressed(reply)
+
+
+def _with_records(message: Message, changes: Mapping[str, Any]) -> Message:
+    """Return a copy of a message with other records; both share their metadata."""
+    other = copy(message)
+    other.content = RecordDict({**message.content, **changes})
+    return other
+
+
+def _renew(message: Message) -> Message:
+    """Return a message that can be sent again."""
+    about = message.metadata
+    options: dict[str, Any] = {"ttl": about.ttl, "group_id": about.group_id}
+    return Message(message.content, about.dst_node_id, about.message_type, **options)

@@ -218,7 +218,8 @@ def _has_weights(message: Message) -> bool:
     """Return whether a message holds an array that could be compressed."""
     return any(
         array.dtype.startswith(("float", "complex"))
-        or (not array.dtype and array.stype == NUMPY)  # as in the legacy API
+        # The legacy API names no dtype, and wraps an empty list as an empty array.
+        or (not array.dtype and array.stype == NUMPY and array.data)
         for record in message.content.array_records.values()
         for array in record.values()
     )

@@ -246,21 +246,15 @@ class Run:
         round_: int,
         model: ArrayRecord | None,
         num_nodes: int,
-        *,
-        is_shared: bool = True,
+        **options: Any,
     ) -> None:
         """Attach requests, and compress the ``model`` from `record_shared_model`.
 
-        Without ``is_shared``, other clients get another model in other calls.
+        See `RunState.attach_requests` for the ``options``.
         """
-        about = model, num_nodes, self._model_number
         self.state.attach_requests(
-            messages, purpose, round_, *about, is_shared=is_shared
+            messages, purpose, round_, model, num_nodes, self._model_number, **options
         )
-
-    def count(self, messages: Sequence[Message], purpose: Purpose, round_: int) -> None:
-        """Count messages that are sent unchanged, and later their replies."""
-        self.state.attach_requests(messages, purpose, round_, compresses=False)
 
     @cpu_by_default()
     def decompress(

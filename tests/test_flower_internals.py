@@ -47,6 +47,7 @@ PUBLIC = {
 }
 #: These use the legacy API, and go when Flower removes it.
 LEGACY = (
+    "strategies/legacy/",
     "fl_lowrank/legacy/",
     "tests/legacy/",
     "examples/numpy-client/",

@@ -51,7 +51,7 @@ class ClientWithMod(Client):
         client: Client | NumPyClient,
         mod: Mod,
         name: str | None,
-        context: Context | None = None,
+        context: object = None,
     ) -> None:
         if isinstance(client, type) or not hasattr(client, "to_client"):
             found = f"the class {client.__name__}" if isinstance(client, type) else ""
@@ -61,7 +61,7 @@ class ClientWithMod(Client):
                 "CompressedClient(FlowerClient()), inside client_fn if the app has one"
             )
             raise SettingError(msg)
-        if context is not None and not isinstance(context, Context):
+        if not isinstance(context, Context | None):
             msg = (
                 "CompressedClient: expected context to be a Context, found "
                 f"{type(context).__name__}; pass the argument of client_fn, or nothing"

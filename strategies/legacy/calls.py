@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from logging import WARNING
 from threading import RLock
@@ -228,16 +229,23 @@ class Calls:
             model = self.read_model(sent) if compresses else _as_bytes(sent)
             call = Call(self._message(node, purpose, model, ins.config), cid, sent)
             self._open.append(call)
+            # The evaluation's bytes are those that the strategy has configured.
+            send = partial(
+                run.compress,
+                [call.message],
+                purpose,
+                self.round,
+                counts_as="train" if sent.tensors and announced is None else None,
+            )
             if not compresses:
-                run.count([call.message], purpose, self.round)
+                send(None, 0, compresses=False)
                 return call, ins
             self._keep_appended_exact(model)
             # The transport enforces shorter timeouts, whatever the client's clock says.
             run.set_timeout(max(timeout or 0.0, DEFAULT_TIMEOUT))
             is_shared = self._shared.is_shared(sent.tensors, announced)
             shared = run.record_shared_model([call.message]) if is_shared else None
-            about = self.round, shared, 1 + self._num_absent
-            run.compress([call.message], purpose, *about, is_shared=is_shared)
+            send(shared, 1 + self._num_absent, is_shared=is_shared)
             content = call.message.content
             request = content.config_records["config"].get(REQUEST_KEY)
             if not isinstance(request, bytes):  # the client is busy with another call

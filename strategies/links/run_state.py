@@ -209,6 +209,7 @@ class RunState:
         reads_replies: bool = False,
         compresses: bool = True,
         is_shared: bool = True,
+        counts_as: Purpose | None = None,
     ) -> list[PendingRequest]:
         """Attach a request to each message, and record which replies are awaited.
 
@@ -237,6 +238,8 @@ class RunState:
         is_shared : bool
             False if the messages hold a model that other clients do not get. The
             downlink then leaves it unchanged; the reply is still compressed.
+        counts_as : str, optional
+            The purpose under which the ledger counts the messages, if not ``purpose``.
         """
         asked, trains = (
             self._describe_messages(messages, purpose, round_),
@@ -283,7 +286,8 @@ class RunState:
                 for about in asked
             ]
         for message, about in zip(messages, asked, strict=True):
-            self.ledger.note(message, "down", about, about.sent.num_bytes)
+            counted = replace(about, purpose=counts_as) if counts_as else about
+            self.ledger.note(message, "down", counted, about.sent.num_bytes)
             if about.request is NO_REQUEST:
                 about = replace(about, sent=_NO_MODEL)
             self.in_flight.append((message.metadata, about))

@@ -72,19 +72,45 @@ def fedavg(**changes: Any) -> FedAvg:
     return FedAvg(**options(**changes))
 
 
+class Counting(FedAvg):
+    """Records the numbers of results and failures of each round."""
+
+    def __init__(self, **changes):
+        super().__init__(**options(on_fit_config_fn=lambda r: {"round": r}, **changes))
+        self.counts = []
+
+    def aggregate_fit(self, server_round, results, failures):
+        self.counts.append((len(results), len(failures)))
+        return super().aggregate_fit(server_round, results, failures)
+
+
 class LocalProxy(ClientProxy):
-    """Calls a client through Flower's protobuf messages, and counts their bytes."""
+    """Calls a client through Flower's protobuf messages, and counts their bytes.
+
+    ``on_instruction`` and ``on_result`` may change a message on its way.
+    """
 
     def __init__(self, cid: str, make: Callable[[], Client]) -> None:
         super().__init__(cid)
         self.make = make
-        self.bytes_up = self.bytes_down = 0
+        self.bytes_up = self.bytes_down = self.tensor_bytes = 0
+
+    def on_instruction(self, name: str, ins: Any) -> None:
+        pass
+
+    def on_result(self, name: str, res: Any) -> None:
+        pass
 
     def _call(self, name: str, ins: Any) -> Any:
         proto = getattr(serde, f"{name}_ins_to_proto")(ins)
         self.bytes_down += proto.ByteSize()
         ins = getattr(serde, f"{name}_ins_from_proto")(proto)
+        self.on_instruction(name, ins)
         res = getattr(self.make(), name)(ins)
+        self.on_result(name, res)
+        for message in ins, res:
+            if hasattr(message, "parameters"):
+                self.tensor_bytes += sum(map(len, message.parameters.tensors))
         proto = getattr(serde, f"{name}_res_to_proto")(res)
         self.bytes_up += proto.ByteSize()
         return getattr(serde, f"{name}_res_from_proto")(proto)

@@ -66,11 +66,11 @@ num-rounds = {num_rounds}
 """
 
 
-def run_server_app(strategy, app, num_rounds=3, workflow=None):
+def run_server_app(strategy, app, num_rounds=3, workflow=None, **options):
     """Run ``server_fn``, or a workflow, on a loopback grid; return the last model."""
     models = []
     strategy.inner.evaluate = lambda _, parameters: models.append(parameters)
-    grid, config = LoopbackGrid(app, NUM_CLIENTS), ServerConfig(num_rounds)
+    grid, config = LoopbackGrid(app, NUM_CLIENTS, **options), ServerConfig(num_rounds)
     if workflow is None:
         components = ServerAppComponents(strategy=strategy, config=config)
         grid.run_app(ServerApp(server_fn=lambda context: components))

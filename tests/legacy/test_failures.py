@@ -8,7 +8,6 @@ from flwr.client import NumPyClient
 from flwr.common import ndarrays_to_parameters
 from flwr.server import Server, SimpleClientManager
 from flwr.server.server import fit_clients
-from flwr.server.strategy import FedAvg
 from flwr.server.strategy.aggregate import aggregate_inplace
 
 from clients import CompressedClient
@@ -18,6 +17,7 @@ from fl_lowrank.legacy.arrays import to_record
 from strategies import Compressed
 from tests.legacy.federation import (
     NUM_CLIENTS,
+    Counting,
     LocalProxy,
     Quadratic,
     distance,
@@ -29,18 +29,6 @@ from tests.legacy.federation import (
     train,
     wrapped,
 )
-
-
-class Counting(FedAvg):
-    """Records the numbers of results and failures of each round."""
-
-    def __init__(self, **changes):
-        super().__init__(**options(on_fit_config_fn=lambda r: {"round": r}, **changes))
-        self.counts = []
-
-    def aggregate_fit(self, server_round, results, failures):
-        self.counts.append((len(results), len(failures)))
-        return super().aggregate_fit(server_round, results, failures)
 
 
 def assert_converged(model):
@@ -159,12 +147,20 @@ def test_a_client_that_reconnects_misses_no_round(name, restarts, tmp_path):
     assert_converged(model)
 
 
-def test_clients_with_the_same_name_stay_apart(caplog):
-    clients = [CompressedClient(Quadratic(i), name="a") for i in range(NUM_CLIENTS)]
-    strategy = Compressed(Counting())
-    train(strategy, proxies_of(clients), 3)
-    assert strategy.counts == [(3, 0)] * 3
-    assert "same client key" in caplog.text
+def test_clients_with_the_same_name_stay_apart_in_one_folder(caplog, tmp_path):
+    def run(names):
+        folder = str(tmp_path / names)
+        clients = [
+            CompressedClient(Quadratic(i), name=name, memory=folder)
+            for i, name in enumerate(names)
+        ]
+        strategy = Compressed(Counting(), "topk(fraction=0.05)", downlink=True)
+        model, _ = train(strategy, proxies_of(clients), 3)
+        assert strategy.counts == [(3, 0)] * 3
+        return model
+
+    assert distance(run("aac"), run("abc")) < 1e-5
+    assert caplog.text.count("another name=") == 1
 
 
 @pytest.mark.slow
@@ -175,7 +171,8 @@ def test_unwrapped_clients_take_part_uncompressed(num_wrapped, caplog):
     model, _ = train(strategy, proxies, 10)
     assert strategy.counts == [(3, 0)] * 10
     assert_converged(model)
-    assert "client = CompressedClient(client)" in caplog.text
+    assert caplog.text.count("client = CompressedClient(client)") == 1
+    assert "must pass CompressedClient(self)" in caplog.text
     assert strategy.ledger.round(10)["num_replies"] == NUM_CLIENTS
 
 

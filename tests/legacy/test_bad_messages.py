@@ -1,0 +1,257 @@
+"""Bad results and requests cost one call, as they do in the Message API."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from flwr.app import ArrayRecord, RecordDict
+from flwr.client import NumPyClient
+from flwr.common import (
+    Code,
+    GetParametersIns,
+    Parameters,
+    ndarrays_to_parameters,
+    parameters_to_ndarrays,
+)
+from flwr.server import Server
+from flwr.server.strategy import FedAvg
+from flwr.server.strategy.aggregate import aggregate_inplace
+from flwr.server.workflow import DefaultWorkflow
+
+from clients import CompressedClient
+from fl_lowrank.legacy import wire
+from fl_lowrank.testing import RandomFaults
+from fl_lowrank.wire.requests import REQUEST_KEY
+from strategies import Compressed
+from tests.legacy import programs
+from tests.legacy.federation import (
+    Counting,
+    Quadratic,
+    distance,
+    fedavg,
+    initial_model,
+    options,
+    plain,
+    proxies_of,
+    train,
+    wrapped,
+)
+from tests.legacy.test_entry_points import run_server_app
+from tests.strategies import federation as message_api
+from tests.strategies.test_compressed_hostile import ATTACKS, put
+
+LOSSLESS = "identity()"
+#: A legacy result has a single list of tensors, and an integer number of examples.
+OF_RECORDS = {"many arrays", "an empty record more", "a record of another name"}
+OF_METRICS = {"1e300 examples", "NaN examples"}
+
+
+def on_fit(change):
+    return lambda name, message: name == "fit" and change(message)
+
+
+def npy(shape, data=b""):
+    text = f"{{'descr': '<f4', 'fortran_order': False, 'shape': {shape}}}\n".encode()
+    return b"\x93NUMPY\1\0" + len(text).to_bytes(2, "little") + text + data
+
+
+class Walking(NumPyClient):
+    """The client of the Message API's tests."""
+
+    def __init__(self, index):
+        self.index = index
+
+    def fit(self, parameters, config):
+        trained = message_api.local_steps(parameters[0], self.index).astype("f")
+        return [trained], message_api.num_examples(self.index), {}
+
+
+@pytest.mark.parametrize("name", sorted(ATTACKS.keys() - OF_RECORDS - OF_METRICS))
+def test_the_bad_replies_of_the_message_api_are_left_out(name, caplog):
+    def change(res):
+        content = RecordDict({"arrays": ArrayRecord()})
+        reply = SimpleNamespace(content=content)
+        put(reply, res.parameters.tensors[0])
+        ATTACKS[name][0](reply)
+        array = content.get("arrays", {}).get(REQUEST_KEY)
+        res.parameters.tensors[:] = [array.data] if array else []
+        res.parameters.tensor_type = array.stype if array else "numpy.ndarray"
+
+    proxies = wrapped(Walking, 4)
+    proxies[1].on_result = on_fit(change)
+    initial = ndarrays_to_parameters([np.zeros(message_api.DIM, "f")])
+    inner = Counting(num_clients=4, initial_parameters=initial, fraction_evaluate=0.0)
+    (model,), _ = train(strategy := Compressed(inner, LOSSLESS), proxies, 2)
+    expected = message_api.fedavg_by_hand(2, [0, 2, 3])
+    np.testing.assert_allclose(model, expected, rtol=1e-4)
+    assert caplog.text.count("rejected the reply of partition-1") == 2
+    assert [row["dropped"] for row in strategy.ledger.rounds()] == [1, 1]
+
+
+def replace_tensor(change):
+    def apply(message):
+        tensors = message.parameters.tensors
+        tensors[1] = change(tensors[1])
+
+    return apply
+
+
+def replace_model(change):
+    def apply(res):
+        res.parameters = ndarrays_to_parameters(change(initial_model()))
+
+    return apply
+
+
+DAMAGE = {
+    "truncated": replace_tensor(lambda data: data[:-1]),
+    "emptied": replace_tensor(lambda data: b""),
+    "no magic": replace_tensor(lambda data: b"?" + data[1:]),
+    "other version": replace_tensor(lambda data: data[:6] + b"\x09" + data[7:]),
+    "huge shape": replace_tensor(lambda data: npy((10**12,), bytes(256))),
+    "negative shape": replace_tensor(lambda data: npy((-1,), bytes(256))),
+    "deep header": replace_tensor(lambda data: npy(f"({'-' * 9000}1,)")),
+    "wrong shape": replace_tensor(lambda data: npy((63,), bytes(252))),
+    "one tensor less": lambda message: message.parameters.tensors.pop(),
+    "one tensor more": lambda message: message.parameters.tensors.append(npy((0,))),
+    "no tensors": lambda message: message.parameters.tensors.clear(),
+    "other type": lambda message: setattr(message.parameters, "tensor_type", "other"),
+}
+BAD_RESULTS = DAMAGE | {
+    "NaN": replace_model(lambda model: [x * np.nan for x in model]),
+    "huge values": replace_model(lambda model: [x * 1e30 for x in model]),
+    "negative examples": lambda res: setattr(res, "num_examples", -30),
+}
+
+
+def assert_left_out(proxies, server_class=Server):
+    strategy = Compressed(Counting(fraction_evaluate=0.0), LOSSLESS)
+    model, _ = train(strategy, proxies, 1, server_class)
+    assert distance(model, train(fedavg(num_clients=2), plain()[1:], 1)[0]) < 1e-5
+    return strategy
+
+
+@pytest.mark.parametrize("name", BAD_RESULTS)
+def test_a_bad_result_of_an_unwrapped_client_is_left_out(name):
+    proxies = plain()[:1] + wrapped()[1:]
+    proxies[0].on_result = on_fit(BAD_RESULTS[name])
+    assert assert_left_out(proxies).counts == [(2, 1)]
+
+
+def test_an_uncompressed_result_of_a_wrapped_client_is_left_out():
+    proxies = wrapped()
+    proxies[0].on_result = on_fit(replace_model(lambda m: [x * 1e9 for x in m]))
+    assert assert_left_out(proxies).counts == [(2, 1)]
+
+
+class Odd(Quadratic):
+    """Client 0 returns a shorter vector."""
+
+    def fit(self, parameters, config):
+        model, *others = super().fit(parameters, config)
+        return [model[0], model[1][: 63 + bool(self.index)], model[2]], *others
+
+
+class OwnMean(Server):
+    def fit_round(self, server_round, timeout):
+        about = server_round, self.parameters, self._client_manager
+        pairs = self.strategy.configure_fit(*about)
+        results = [(p, p.fit(ins, timeout, server_round)) for p, ins in pairs]
+        return ndarrays_to_parameters(aggregate_inplace(results)), {}, (results, [])
+
+
+@pytest.mark.parametrize("server_class", [Server, OwnMean])
+def test_a_wrong_shape_of_a_wrapped_client_is_left_out(server_class):
+    assert_left_out(wrapped(Odd), server_class)
+
+
+def test_a_custom_aggregation_receives_any_shapes():
+    class Own(FedAvg):
+        def aggregate_fit(self, server_round, results, failures):
+            models = (parameters_to_ndarrays(res.parameters) for _, res in results)
+            self.sizes = sorted(model[1].size for model in models)
+            return None, {}
+
+    for linear, sizes in (None, [63, 64, 64]), (True, [64, 64]):
+        strategy = Compressed(Own(**options()), LOSSLESS, linear=linear)
+        train(strategy, wrapped(Odd), 1)
+        assert strategy.sizes == sizes
+
+
+def test_a_bad_evaluation_or_initial_model_is_a_failure():
+    def change(name, res):
+        if name == "evaluate":
+            res.num_examples = -20
+        elif name == "get_parameters":
+            DAMAGE["huge shape"](res)
+
+    proxies, strategy = wrapped(), Compressed(fedavg(), LOSSLESS)
+    proxies[0].on_result = change
+    _, history = train(strategy, proxies, 1)
+    assert 0.0 < history.losses_distributed[0][1] < 2.0
+    res = proxies[0].get_parameters(GetParametersIns({}), None, 1)
+    assert (res.status.code != Code.OK, res.parameters.tensors) == (True, [])
+
+
+def flip_bit(ins):
+    first = bytearray(ins.parameters.tensors[0])
+    first[40] ^= 1
+    ins.parameters.tensors[0] = bytes(first)
+
+
+BAD_REQUESTS = DAMAGE | {
+    "flipped bit": flip_bit,
+    "newer type": lambda i: setattr(
+        i.parameters, "tensor_type", "fl-lowrank-request/2"
+    ),
+}
+
+
+@pytest.mark.parametrize("task", ["fit", "evaluate"])
+@pytest.mark.parametrize("name", BAD_REQUESTS)
+def test_a_client_answers_a_bad_request_with_a_failure(name, task):
+    class Echo(NumPyClient):
+        def fit(self, parameters, config):
+            return parameters, 1, {}
+
+        def evaluate(self, parameters, config):
+            return 0.0, 1, {}
+
+    (proxy,), statuses = proxies_of([CompressedClient(Echo())]), {}
+    proxy.on_instruction = lambda called, i: called == task and BAD_REQUESTS[name](i)
+    proxy.on_result = lambda called, res: statuses.update({called: res.status})
+    initial = ndarrays_to_parameters([np.arange(20_000, dtype="f")])
+    inner = fedavg(num_clients=1, initial_parameters=initial)
+    train(Compressed(inner, LOSSLESS), [proxy], 1)
+    assert statuses[task].code != Code.OK
+    assert statuses[task].message.startswith(wire.REJECTED)
+
+
+@pytest.mark.parametrize("workflow", [None, DefaultWorkflow()], ids=["fn", "workflow"])
+def test_training_survives_the_faults_of_the_message_api(workflow):
+    rates = ("lose_request", "lose_reply", "duplicate_reply", "delay", "lose_memory")
+    rates += "crash_before_save", "crash_after_reply", "damage_request", "damage_reply"
+    faults = RandomFaults(0, begin=4, **dict.fromkeys(rates, 0.03))
+    inner = Counting(fraction_evaluate=0.0)
+    strategy = Compressed(inner, "topk(fraction=0.3)", downlink="topk(fraction=0.5)")
+    model = run_server_app(strategy, programs.modded_app, 14, workflow, faults=faults)
+    expected, _ = train(fedavg(fraction_evaluate=0.0), plain(), 14)
+    assert min(inner.counts)[0] < 3
+    assert distance(model, expected) < 0.5 * distance(initial_model(), expected)
+
+
+def test_parameters_of_the_apps_own_type_pass_unchanged():
+    own = Parameters([b"\x93NUMPY, but not really", b""], "ciphertext")
+
+    class First(FedAvg):
+        def aggregate_fit(self, server_round, results, failures):
+            self.seen = [res.parameters for _, res in results]
+            return None, {}
+
+    proxies, strategy = wrapped(), Compressed(First(**options()), LOSSLESS)
+    for proxy in proxies:
+        proxy.on_result = on_fit(lambda res: setattr(res, "parameters", own))
+    train(strategy, proxies, 1)
+    assert strategy.seen == [own] * 3

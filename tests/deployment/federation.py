@@ -14,16 +14,14 @@ from simulations.results import RunFolder
 from simulations.runner.flower import to_toml
 from simulations.runner.superlink import CONNECTION, LocalSuperLink
 from tests.deployment.node import PATIENCE_SECONDS, Node, wait_for
+from tests.simulations.runs import copy_app
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-PACKAGES = ("clients", "fl_lowrank", "simulations", "strategies")
 
 
 def make_app(folder: Path) -> Path:
     """Copy the project as an app whose clients run the mod of ``watched.py``."""
-    for name in PACKAGES:
-        ignored = shutil.ignore_patterns("__pycache__")
-        shutil.copytree(REPOSITORY / name, folder / name, ignore=ignored)
+    copy_app(folder)
     shutil.copy(Path(__file__).with_name("watched.py"), folder / "watched.py")
     text = (REPOSITORY / "pyproject.toml").read_text("utf-8")
     text = text.replace('"simulations.client_app:app"', '"watched:app"')

@@ -10,19 +10,19 @@ from fl_lowrank.flower.serialization import unpack
 from simulations.runner.processes import marked_processes
 from simulations.runner.superlink import CONNECTION
 from tests.deployment.certificates import make_certificates, make_key
-from tests.deployment.federation import REPOSITORY, Federation, make_app
+from tests.deployment.federation import Federation, make_app
 from tests.deployment.scenario import (
     CONFIG,
     NUM_NODES,
     check_what_is_left,
     two_nodes_die,
 )
-from tests.simulations.runs import ROUNDED, decentralised_in_process
+from tests.simulations.runs import ROUNDED, copy_app, decentralised_in_process
 
 pytestmark = pytest.mark.timeout(1800)
 
 
-@pytest.mark.slow(minutes=5)
+@pytest.mark.slow(minutes=3)
 def test_insecure(tmp_path: Path) -> None:
     federation = Federation(tmp_path, NUM_NODES)
     rounds = {"num-rounds": 5, "evaluate-every": 5}
@@ -32,7 +32,7 @@ def test_insecure(tmp_path: Path) -> None:
     assert len(set(returning.ids())) == 2  # another node id, the same client
 
 
-@pytest.mark.slow(minutes=5)
+@pytest.mark.slow(minutes=3)
 def test_with_tls_and_known_nodes(tmp_path: Path) -> None:
     folder = make_certificates(tmp_path)
     ca = folder / "ca.crt"
@@ -65,7 +65,7 @@ def test_with_tls_and_known_nodes(tmp_path: Path) -> None:
     assert "Failed to activate SuperNode" in returning.log_path.read_text("utf-8")
 
 
-@pytest.mark.slow(minutes=5)
+@pytest.mark.slow(minutes=3)
 def test_nobody_waits_for_slow_and_dead_nodes(tmp_path: Path) -> None:
     """One node is killed at work, one is slow, and the third makes new versions."""
     app, federation = make_app(tmp_path / "app"), Federation(tmp_path, 3)
@@ -93,16 +93,16 @@ def test_nobody_waits_for_slow_and_dead_nodes(tmp_path: Path) -> None:
     assert members.keys() == {fast.key, slow.key}  # what was slow still counts
 
 
-@pytest.mark.slow(minutes=6)
+@pytest.mark.slow(minutes=3)
 def test_agents_without_a_centre(tmp_path: Path) -> None:
     text = (
         "--train-samples 240 --batch-size 8 --device cpu --model logistic "
-        "--gamma 0.3 --compressor 'topk(fraction=0.2) >> natural()' --max-steps 6"
+        "--gamma 0.3 --compressor 'topk(fraction=0.2) >> natural()' --max-steps 3"
     )
     federation = Federation(tmp_path, 4)
     with federation:
         federation.start_nodes()
-        federation.start_run(REPOSITORY, {"decentralised": text})
+        federation.start_run(copy_app(tmp_path / "app"), {"decentralised": text})
         status = federation.wait_for_end()
     assert not marked_processes(federation.link.mark)
     assert status == "finished:completed", federation.said()

@@ -25,9 +25,9 @@ def check_estimate(case: Case, found: Exchange) -> None:
         assert estimate - numbers == added, (case, way)
 
 
-@pytest.mark.slow(minutes=8)
+@pytest.mark.slow(minutes=3)
 def test_models_of_few_and_of_many_arrays(tmp_path: Path) -> None:
-    cases = [Case(), *(replace(WAYS["default"], num_arrays=n) for n in (2, 20, 400))]
+    cases = [Case(), *(replace(WAYS["default"], num_arrays=n) for n in (2, 400))]
     cases += [replace(way, num_arrays=20) for way in WAYS.values()]
     measured = list(measure(cases, tmp_path))
     for case, found in zip(cases, measured, strict=True):

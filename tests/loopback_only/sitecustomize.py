@@ -11,7 +11,9 @@ Only the standard library is imported, since tests also start other environments
 
 from __future__ import annotations
 
+import atexit
 import functools
+import gc
 import importlib.machinery
 import importlib.util
 import ipaddress
@@ -26,6 +28,7 @@ LOG_VARIABLE = "FL_LOWRANK_REFUSED_HOSTS"
 FOLDER = os.path.dirname(os.path.abspath(__file__))
 
 _OWN_NAMES = {"", "localhost", socket.gethostname().lower()}
+_FLOWER_AND_RAY = ("flwr", "flower-", "default_worker.py")
 #: The audit events that name a host, and the index of the host or address in each.
 _EVENTS = {
     "socket.connect": 1,
@@ -86,6 +89,17 @@ def _guard_subprocesses() -> None:
     subprocess.Popen.__init__ = start_guarded
 
 
+def _collect_garbage_rarely() -> None:
+    """Save a quarter of the CPU time of Flower's and Ray's short-lived processes.
+
+    Other processes keep the usual collector, because some tests measure their memory.
+    """
+    programs = (os.path.basename(argument) for argument in sys.orig_argv[1:3])
+    if any(name.startswith(_FLOWER_AND_RAY) for name in programs):
+        gc.set_threshold(100_000)
+        atexit.register(gc.freeze)
+
+
 def _run_hidden_module() -> None:
     """Run the next ``sitecustomize`` on the path, which this one hides."""
     paths = [os.path.abspath(path) for path in sys.path]
@@ -97,4 +111,5 @@ def _run_hidden_module() -> None:
 sys.addaudithook(_refuse_other_hosts)
 _guard_subprocesses()
 if __name__ == "sitecustomize":
+    _collect_garbage_rarely()
     _run_hidden_module()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -22,6 +23,8 @@ from simulations.runner.flower import to_toml
 from simulations.runner.superlink import CONNECTION, LocalSuperLink
 
 REPOSITORY = Path(__file__).resolve().parents[2]
+#: Ray starts one worker instead of one per core; each spends seconds on imports.
+ONE_WORKER = {"RAY_OVERRIDE_RESOURCES": '{"CPU": 1}'}
 _MARK = "FL_LOWRANK_TEST_MARK"
 #: Metrics of a decentralised run that depend on the order of sums, and so on threads.
 ROUNDED = {"loss", "consensus_distance"}
@@ -118,6 +121,15 @@ def marked(mark: str) -> list[psutil.Process]:
     return found
 
 
+def copy_app(folder: Path) -> Path:
+    """Copy the project's app without ``.venv``, which ``flwr run`` would search."""
+    ignored = shutil.ignore_patterns("__pycache__")
+    for name in ("clients", "fl_lowrank", "simulations", "strategies"):
+        shutil.copytree(REPOSITORY / name, folder / name, ignore=ignored)
+    shutil.copy(REPOSITORY / "pyproject.toml", folder)
+    return folder
+
+
 def decentralised_in_process(text: str) -> LocalTraining:
     """Do what ``python -m simulations.decentralised`` would, to the last step."""
     training = LocalTraining(parse_run_arguments(text, ""))
@@ -131,7 +143,13 @@ def decentralised_on_ray(
 ) -> list[Round]:
     """Run what ``python -m simulations.decentralised`` would, through ``flwr run``."""
     process = link.start_flwr(
-        *("run", str(REPOSITORY), CONNECTION, "--stream", "--federation-config"),
+        *(
+            "run",
+            str(copy_app(folder / "app")),
+            CONNECTION,
+            "--stream",
+            "--federation-config",
+        ),
         f"num-supernodes={num_agents} client-resources-num-cpus=1",
         "--run-config",
         to_toml({"decentralised": text, "out": str(folder / "out")}),

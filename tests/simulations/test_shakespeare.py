@@ -36,13 +36,15 @@ def _loss(settings: Settings, folder: Path, faults: Faults, *rounds: int) -> flo
     return fmean(r["loss"] for r in RunFolder(folder).read_rounds()[-5:])
 
 
-@pytest.mark.slow(minutes=5)
+@pytest.mark.slow(minutes=2)
 @pytest.mark.timeout(1800)
 def test_faults_do_not_change_the_loss(tmp_path: Path) -> None:
     """Clients killed at work, replies lost, and the server restarted halfway."""
     settings = next(
         run.settings
-        for run in EXPERIMENTS["shakespeare"].runs({"evaluate-every": 1}, None)
+        for run in EXPERIMENTS["shakespeare"].runs(
+            {"evaluate-every": 1, "model": "transformer"}, None
+        )
         if run.setting == "compressed"
     )
     faults = RandomFaults(seed=0, lose_reply=0.05, crash_before_save=0.05)

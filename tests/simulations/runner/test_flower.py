@@ -14,7 +14,7 @@ from simulations.errors import SimulationError
 from simulations.results import RunFolder
 from simulations.runner.flower import to_toml
 from simulations.runner.superlink import CONNECTION, LocalSuperLink
-from tests.simulations.runs import REPOSITORY, Started, run
+from tests.simulations.runs import ONE_WORKER, REPOSITORY, Started, run
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -66,7 +66,7 @@ def test_flower_and_loopback_agree_to_the_last_bit(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_killed_server_app(tmp_path: Path) -> None:
-    started = Started(tmp_path, *SMALL, "--num-rounds", "500", environment=None)
+    started = Started(tmp_path, *SMALL, "--num-rounds", "500", environment=ONE_WORKER)
     started.wait_for(tmp_path / "runs" / "run" / "rounds.jsonl")
     started.find("flwr-simulation").kill()
     ended = started.wait()
@@ -105,7 +105,7 @@ sys.meta_path.insert(0, Late())
 """
 
 
-@pytest.mark.slow(minutes=3)
+@pytest.mark.slow(minutes=1)
 @pytest.mark.parametrize("times", [1, 2])
 def test_ray_may_be_late_once(tmp_path: Path, times: int) -> None:
     hook = tmp_path / "hook"
@@ -113,16 +113,22 @@ def test_ray_may_be_late_once(tmp_path: Path, times: int) -> None:
     (hook / "sitecustomize.py").write_text(LATE)
     (hook / "left").write_text(str(times))
     path = f"{hook}{os.pathsep}{REPOSITORY}"
-    ended = run(tmp_path, *SMALL, "--num-rounds", "1", environment={"PYTHONPATH": path})
+    ended = run(
+        tmp_path,
+        *SMALL,
+        "--num-rounds",
+        "1",
+        environment=ONE_WORKER | {"PYTHONPATH": path},
+    )
     assert (hook / "left").read_text() == "0"
     assert ended.exit_code == times - 1, ended
     assert ("its limit of 30 s, in two attempts" in ended.stderr) == (times == 2)
     assert not ended.processes_left()
 
 
-@pytest.mark.slow(minutes=2)
+@pytest.mark.slow(minutes=1)
 def test_a_failure_inside_the_run(tmp_path: Path) -> None:
-    ended = run(tmp_path, *SMALL, "--set", "lr=1e9")
+    ended = run(tmp_path, *SMALL, "--set", "lr=1e9", environment=ONE_WORKER)
     assert ended.exit_code == 1
     assert "lower the learning rate" in ended.stderr
     assert len(ended.stderr.splitlines()) == 1
@@ -131,7 +137,7 @@ def test_a_failure_inside_the_run(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_an_interrupt_stops_everything(tmp_path: Path) -> None:
-    started = Started(tmp_path, *SMALL, "--num-rounds", "500", environment=None)
+    started = Started(tmp_path, *SMALL, "--num-rounds", "500", environment=ONE_WORKER)
     started.wait_for(tmp_path / "runs" / "run" / "rounds.jsonl")
     started.process.send_signal(signal.SIGINT)
     ended = started.wait()

@@ -20,7 +20,7 @@ from simulations.runner.local_ray import (
 from simulations.runner.superlink import LocalSuperLink
 from tests.loopback_only.sitecustomize import LOG_VARIABLE
 from tests.platforms import posix_only
-from tests.simulations.runs import REPOSITORY, run
+from tests.simulations.runs import ONE_WORKER, REPOSITORY, run
 
 pytestmark = posix_only("symbolic links and HOME")
 
@@ -90,7 +90,7 @@ def test_ray_joins_only_the_cluster_that_is_named(
     assert found["RAY_USAGE_STATS_REPORT_URL"] == "off"
 
 
-@pytest.mark.slow
+@pytest.mark.slow(minutes=1)
 @pytest.mark.timeout(600)
 def test_a_run_contacts_no_other_host(home: Path, tmp_path: Path) -> None:
     """The guard of all tests would refuse a request, and fail this test."""
@@ -105,7 +105,8 @@ def test_a_run_contacts_no_other_host(home: Path, tmp_path: Path) -> None:
         tmp_path,
         *("--num-clients", "2", "--num-rounds", "2"),
         *("--set", "train-samples=100", "--set", "checkpoint=~/run.ckpt"),
-        environment={"PYTHONPATH": f"{hook}:{REPOSITORY}", VARIABLE: "~/state"},
+        environment=ONE_WORKER
+        | {"PYTHONPATH": f"{hook}:{REPOSITORY}", VARIABLE: "~/state"},
     )
     assert ended.exit_code == 0, ended
     has_config, environment = json.loads((hook / "seen").read_text())

@@ -13,10 +13,15 @@ from tests.deployment.left_behind import LeftBehind
 from tests.deployment.traffic import Traffic, check_traffic
 
 NUM_NODES = 3
+#: Each message starts a process. This task needs neither scikit-learn nor
+#: flwr-datasets, whose imports would take half of that process's time.
 CONFIG = {
-    "train-samples": 300,
+    "dataset": "dialogues",
+    "partition": "natural",
+    "model": "transformer",
+    "local-steps": 2,
+    "batch-size": 4,
     "num-rounds": 3,
-    "local-epochs": 1,
     "fraction-evaluate": 0.0,
     "evaluate-every": 3,
 }

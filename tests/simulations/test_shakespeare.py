@@ -38,13 +38,15 @@ def _loss(settings: Settings, folder: Path, faults: Faults, *rounds: int) -> flo
 
 @pytest.mark.slow(minutes=2)
 @pytest.mark.timeout(1800)
-def test_faults_do_not_change_the_loss(tmp_path: Path) -> None:
+def test_faults_do_not_change_the_loss(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Clients killed at work, replies lost, and the server restarted halfway."""
+    # An evaluation takes longer than a round, and only the last five are needed.
+    monkeypatch.setattr(Settings, "evaluates_after", lambda self, number: number > 25)
     settings = next(
         run.settings
-        for run in EXPERIMENTS["shakespeare"].runs(
-            {"evaluate-every": 1, "model": "transformer"}, None
-        )
+        for run in EXPERIMENTS["shakespeare"].runs({"model": "transformer"}, None)
         if run.setting == "compressed"
     )
     faults = RandomFaults(seed=0, lose_reply=0.05, crash_before_save=0.05)

@@ -160,6 +160,7 @@ def test_the_theorems_step_is_safe_and_slow() -> None:
 
 @needs_data
 @pytest.mark.slow(minutes=3)
+@pytest.mark.timeout(900)
 def test_mushrooms_sorted_by_label() -> None:
     """The protocol converges in about 4,400 rounds; committing on send never does."""
     found = descent("mushrooms", QUICK, "protocol")

@@ -160,6 +160,7 @@ def test_a_chat_model_learns_the_answers_alone(
 
 
 @pytest.mark.network
+@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("model", [{}, {"model": "distilbert/distilgpt2"}], ids=str)
 def test_a_model_is_downloaded_and_fine_tuned(
     model: dict[str, str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path

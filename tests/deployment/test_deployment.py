@@ -11,6 +11,7 @@ from simulations.runner.processes import marked_processes
 from simulations.runner.superlink import CONNECTION
 from tests.deployment.certificates import make_certificates, make_key
 from tests.deployment.federation import Federation, make_app
+from tests.deployment.node import wait_for
 from tests.deployment.scenario import (
     CONFIG,
     NUM_NODES,
@@ -82,6 +83,9 @@ def test_nobody_waits_for_slow_and_dead_nodes(tmp_path: Path) -> None:
         before = len(federation.results.read_rounds())
         federation.wait_for_round(before + 1)  # two versions more
         slow.go_on()
+        # A second reply could arrive together with the last one, and be left over.
+        wait_for(lambda: any(slow.records_folder.glob("*.npz")), "the reply is saved")
+        slow.stop_at("trained")
         status = federation.wait_for_end()
     assert not marked_processes(federation.link.mark)
     assert status == "finished:completed", federation.said()

@@ -681,7 +681,7 @@ class Compressed(Strategy):
         # Registration uses train messages even if a resumed run starts with an
         # evaluation, because the ClientApp may have no evaluate function.
         fid, wait = run_state.feedback_state.fid, settings.node_timeout
-        seen = OrderedGrid(grid, run_state.registry, fid, wait)
+        seen = OrderedGrid(grid, run_state.registry, fid, wait, run_state.timeout)
         messages = seen.configure_messages(
             lambda nodes: configure(round_, arrays, config, nodes),
             stream(settings.seed, purpose, round_),

@@ -147,8 +147,8 @@ class Calls:
         self._appended: set[str] = set()
         self._shared = SharedModel()
         self._last_read = Parameters([], ""), ArrayRecord()
-        #: The models of the instructions that have yet to be sent, by node.
-        self._announced: dict[int, list[bytes]] = {}
+        #: The models of the instructions that have yet to be sent.
+        self._announced: dict[tuple[int, Purpose], list[bytes]] = {}
         self._num_announced = self._num_absent = 0
         self._open: list[Call] = []
         self._has_result = False  # whether a client has trained in this round
@@ -191,8 +191,10 @@ class Calls:
         with self.lock:
             self.settle()  # a custom Server may never aggregate
             self._give_up(call for call in self._open if call.reply is not None)
-            self._announced = {node: model.tensors for node, model in models.items()}
-            self._shared.begin_phase(purpose, find_majority(self._announced))
+            self._announced = {
+                (n, purpose): model.tensors for n, model in models.items()
+            }
+            self._shared.begin_phase(purpose, find_majority(self._announced.values()))
             # A few clients may evaluate a model before many train it.
             self._num_absent = max(num_nodes - max(len(models), self._num_announced), 0)
             self._num_announced, self._has_result = len(models), False
@@ -223,7 +225,9 @@ class Calls:
             if earlier:  # the request acknowledges their updates
                 self.settle()
                 self._give_up(call for call in earlier if call in self._open)
-            announced = self._announced.pop(node, None) if sent.tensors else None
+            announced = None
+            if hasattr(ins, "parameters"):
+                announced = self._announced.pop((node, purpose), None)
             run, registry = self.run, self.run.state.registry
             compresses = registry.is_registered(node) and self.can_compress(ins)
             model = self.read_model(sent) if compresses else _as_bytes(sent)

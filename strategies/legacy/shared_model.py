@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection
 from dataclasses import dataclass, field
 
 
@@ -38,7 +38,7 @@ class SharedModel:
         return tensors == self._tensors
 
 
-def find_majority(models: Mapping[int, list[bytes]]) -> list[bytes] | None:
-    """Return the model that more than half of the nodes receive, if there is one."""
-    counts = Counter(map(tuple, models.values()))
+def find_majority(models: Collection[list[bytes]]) -> list[bytes] | None:
+    """Return the model that makes up more than half of the models, if there is one."""
+    counts = Counter(map(tuple, models))
     return next((list(m) for m, n in counts.items() if 2 * n > len(models)), None)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
 from logging import INFO
+from numbers import Integral
 from typing import Any, NoReturn
 
 from flwr.common import Parameters
@@ -115,9 +116,13 @@ class LegacyStrategy(Strategy):
     def evaluate(self, *args: Any, **kwargs: Any) -> Any:
         """Let the inner strategy evaluate the global model on the server."""
         parameters = argument(args, kwargs, 1, "parameters")
-        if self._transport is not None:  # the initial model may come from a client
-            self._transport.calls.note_global_model(parameters)
-            self._last_model = copy_parameters(parameters)
+        if (transport := self._transport) is not None:
+            transport.calls.note_global_model(parameters)  # perhaps from a client
+            if argument(args, kwargs, 0, "server_round") == 0:  # Server.fit has begun
+                transport.rounds_before = self._last_round
+            # A custom Server may aggregate the results itself.
+            self._last_round = max(self._last_round, self._round_of(args, kwargs))
+            self._last_model, transport.is_idle = copy_parameters(parameters), True
         if self._is_done("evaluate", self._round_of(args, kwargs)):
             return None
         return self.inner.evaluate(*args, **kwargs)
@@ -167,7 +172,8 @@ class LegacyStrategy(Strategy):
     def _round_of(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> int:
         """Return the round of the run that a method of the strategy is called for."""
         before = 0 if self._transport is None else self._transport.rounds_before
-        return before + int(argument(args, kwargs, 0, "server_round") or 0)
+        number = argument(args, kwargs, 0, "server_round")
+        return before + (int(number) if isinstance(number, Integral) else 0)
 
     def _is_done(self, purpose: Purpose, round_: int) -> bool:
         """Return whether the checkpoint covers a step; Flower always starts at 1."""
@@ -188,12 +194,6 @@ class LegacyStrategy(Strategy):
         if is_first:  # a custom Server has its own initial model
             self._set_initial_model(calls, parameters)
         round_ = self._round_of(args, kwargs)
-        if (
-            purpose == "train"
-            and round_ == transport.rounds_before + 1 <= self._last_round
-        ):
-            transport.rounds_before = self._last_round  # a custom Server starts again
-            round_ = self._last_round + 1
         if self._is_done(purpose, round_):
             self._last_round = round_
             return []

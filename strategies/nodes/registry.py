@@ -204,7 +204,13 @@ class ClientRegistry:
             self._asked_at[node] = math.inf
 
     def refresh(
-        self, grid: Grid, fid: bytes, timeout: float, message_type: str | None = None
+        self,
+        grid: Grid,
+        fid: bytes,
+        timeout: float,
+        message_type: str | None = None,
+        *,
+        round_timeout: float | None = None,
     ) -> list[int]:
         """Register new nodes; return all registered nodes, ordered by client key.
 
@@ -223,6 +229,9 @@ class ClientRegistry:
             Type of the messages that will be sent. Flower calls an app's mods only for
             the types that the app handles. Once a node has registered, its type is used
             for all nodes, because they run the same app.
+        round_timeout : float, optional
+            The app's own timeout. It limits the wait where one silent node would use it
+            up, which is not so in a deployment.
 
         Raises
         ------
@@ -238,6 +247,7 @@ class ClientRegistry:
             self._without_mod.clear()
         if needs_liveness_polling(grid):
             return self._refresh_deployed(grid, fid, timeout)
+        timeout = min(timeout, round_timeout or timeout)
         self._collect_late_replies(grid, connected)
         new = self._nodes_to_ask(grid, connected)
         errors = self._register(grid, new, connected, fid, timeout)

@@ -45,6 +45,8 @@ class OrderedGrid(ForwardingGrid):
         ID of the run.
     wait : float
         Maximum number of seconds to wait for nodes.
+    round_timeout : float, optional
+        The app's timeout, which also applies to a registration.
 
     Attributes
     ----------
@@ -58,11 +60,12 @@ class OrderedGrid(ForwardingGrid):
         registry: ClientRegistry,
         fid: bytes,
         wait: float,
+        round_timeout: float | None = None,
     ) -> None:
         super().__init__(grid)
         self._registry = registry
         self._fid = fid
-        self._wait = wait
+        self._wait, self._round_timeout = wait, round_timeout
         self._message_type = MessageType.TRAIN
         self._deadline = time.monotonic() + wait
         #: Set if no node has registered. All connected nodes are then listed.
@@ -78,7 +81,11 @@ class OrderedGrid(ForwardingGrid):
             wait = min(self._wait / 4, seconds)
             try:
                 nodes = self._registry.refresh(
-                    self._grid, self._fid, wait, self._message_type
+                    self._grid,
+                    self._fid,
+                    wait,
+                    self._message_type,
+                    round_timeout=self._round_timeout,
                 )
             except ProtocolError as error:
                 self._registration_error = error

@@ -18,6 +18,7 @@ from flwr.common import parameters_to_ndarrays
 from flwr.server import LegacyContext, ServerAppComponents, ServerConfig
 from flwr.server.strategy import DifferentialPrivacyClientSideFixedClipping
 from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
+from flwr.server.workflow.default_workflows import default_fit_workflow
 from flwr.serverapp import ServerApp
 
 from clients import CompressionMod
@@ -105,6 +106,32 @@ def test_client_side_clipping_needs_the_mod_first(is_first, caplog):
     first = strategy.ledger.round(1)
     assert (first["bytes_up"] < first["bytes_up_dense"] / 4) == is_first
     assert ("fixedclipping_mod comes before" in caplog.text) != is_first
+
+
+@pytest.mark.parametrize("workflow", [None, DefaultWorkflow()], ids=["fn", "workflow"])
+def test_an_initial_model_from_a_client_is_counted_once(workflow):
+    strategy = Compressed(fedavg(initial_parameters=None))
+    run_server_app(strategy, APPS["mod"], 1, workflow)
+    size = sum(map(len, fedavg().initial_parameters.tensors))
+    assert strategy.ledger.round(1)["bytes_up_evaluate"] == size
+
+
+def test_a_workflow_may_push_and_pull():
+    class Pushing:
+        def __init__(self, grid):
+            self.grid = grid
+
+        def send_and_receive(self, messages):
+            return self.grid.pull_messages(self.grid.push_messages(messages))
+
+    def fit(grid, context):
+        default_fit_workflow(Pushing(grid), context)
+
+    strategy = Compressed(fedavg())
+    model = run_server_app(strategy, APPS["mod"], 2, DefaultWorkflow(fit))
+    expected, _ = train(Compressed(fedavg()), wrapped(), 2)
+    assert distance(model, expected) < 1e-3
+    assert strategy.ledger.round(2)["bytes_up"] < 10_000
 
 
 def test_an_app_finds_its_state_empty_in_the_first_round():

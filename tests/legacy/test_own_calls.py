@@ -202,9 +202,17 @@ def test_a_registration_that_never_returns_is_given_up(round_timeout, node_timeo
     assert (timeouts, strategy.counts) == ([1.0], [(3, 0)] * 2)
 
 
-def test_fit_in_a_loop_is_one_run(caplog):
+class Continuing(Server):
+    def _get_initial_parameters(self, server_round, timeout):
+        if self.parameters.tensors:
+            return self.parameters
+        return super()._get_initial_parameters(server_round, timeout)
+
+
+@pytest.mark.parametrize("server_class", [Server, Continuing])
+def test_fit_in_a_loop_is_one_run(server_class, caplog):
     expected, _ = train(once := compress(fedavg()), wrapped(), 4)
-    server = build(strategy := compress(fedavg()), wrapped())
+    server = build(strategy := compress(fedavg()), wrapped(), server_class)
     for _ in range(4):
         server.fit(1, None)
         strategy.initial_parameters = server.parameters

@@ -96,6 +96,23 @@ def test_a_timeout_of_two_days_is_kept(make):
     assert lifetimes[-1] == pytest.approx(172_800, abs=60)
 
 
+@pytest.mark.parametrize("wraps_grid", [False, True])
+def test_registration_waits_no_longer_than_a_round(wraps_grid):
+    timeouts = []
+
+    class Noting(LoopbackGrid):
+        def send_and_receive(self, messages, *, timeout=None):
+            timeouts.append(timeout)
+            return super().send_and_receive(messages)
+
+    grid, inner = Noting(quadratic_app(), 2), FedAvg(fraction_evaluate=0.0)
+    if wraps_grid:
+        train(inner, grid=CompressedGrid(grid), timeout=30)
+    else:
+        train(Compressed(inner), grid=grid, timeout=30)
+    assert set(timeouts) == {30}
+
+
 def test_a_subclass_can_override_start_around_a_custom_loop():
     class Noting(Compressed):
         def start(self, *args, **kwargs):

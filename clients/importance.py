@@ -108,7 +108,9 @@ class ImportanceUpdater:
         if not due:
             return state
         others = {n: x for n, x in trained.arrays.after.items() if n not in to_send}
-        at = copy_to_tensors({**trained.arrays.sent, **trained.arrays.before, **others})
+        at = copy_to_tensors(
+            {**trained.arrays.received, **trained.arrays.before, **others}
+        )
         factor = trained.factor
         for name, value in to_send.items():
             at[name] = at[name] + known.get(name, 0.0) / factor

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
-from fnmatch import fnmatchcase
 from typing import Any
 
 import numpy as np
@@ -12,68 +12,89 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fl_lowrank import feedback as feedbacks
 from fl_lowrank.errors import InputError
 from fl_lowrank.flower.arrays import Model, check_same_model, layout_of_views
-from fl_lowrank.model.array_kinds import violates_non_negativity
-from fl_lowrank.model.codec import Layout
-from fl_lowrank.model.encoding_policy import TrainedArrays, select_uplink_encodings
+from fl_lowrank.model.codec import Layout, ModelCodec, layout_of
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.model.precision import undo_rounding
-from fl_lowrank.types import State, all_finite
+from fl_lowrank.numerics.entries import working_dtype
+from fl_lowrank.plan import relations
+from fl_lowrank.plan.facts import NameFacts, Patterns, matches
+from fl_lowrank.plan.findings import Findings
+from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason, plan_by_name
+from fl_lowrank.plan.uplink import TrainedArrays, UplinkPlanner, UplinkSettings
+from fl_lowrank.plan.values import violates_non_negativity
+from fl_lowrank.sampling import Arrays
+from fl_lowrank.types import all_finite
 from fl_lowrank.wire import protocol_versions
-from fl_lowrank.wire.array_encoding import ArrayEncoding
 from fl_lowrank.wire.payloads import TensorLayout
-from fl_lowrank.wire.requests import Request
+from fl_lowrank.wire.requests import Request, UpdateNorms
 
 _NUMPY = {torch.float32: np.float32, torch.float64: np.float64}
+_MAX_FLOAT32 = float(np.finfo(np.float32).max)
 
 
 @dataclass(frozen=True)
 class TrainingResult:
-    """A model before and after local training, with the encoding of each array.
+    """A model before and after local training, with the plan of each array.
 
     Attributes
     ----------
     arrays : TrainedArrays
-        The arrays' values.
-    lossy : Mapping
-        Layouts of the compressed updates; all other arrays are sent exactly.
-    encodings : dict
-        Encoding of each array, except those that the request requires to be exact.
+        The arrays' values, by flat name.
+    layout : Mapping
+        Their layouts.
+    renamed : Mapping
+        See `Manifest.renamed`.
+    planner : UplinkPlanner
+        Holds the plans, which may change after a first encoding.
     factor : float
         Factor by which the model's delta is multiplied to give the update.
-    findings : dict
-        Findings about the arrays, to be stored for the next update.
     """
 
     arrays: TrainedArrays
-    lossy: Layout
-    encodings: dict[str, ArrayEncoding]
+    layout: Layout
+    renamed: Mapping[str, str]
+    planner: UplinkPlanner
     factor: float
-    findings: State
+
+    @property
+    def plans(self) -> Mapping[str, ArrayPlan]:
+        """The plan of each array."""
+        return self.planner.plans
+
+    @property
+    def lossy(self) -> Layout:
+        """Layouts of the arrays that are sent as updates; all others are exact."""
+        return {
+            name: TensorLayout(t.shape, working_dtype(t.dtype))
+            for name, t in self.layout.items()
+            if self.plans[name].mode is not Mode.EXACT
+        }
 
 
 def compute_update(
-    received: Model, model: Model, request: Request, state: State, weight: float = 1.0
+    received: Model, model: Model, request: Request, last: Findings, weight: float = 1.0
 ) -> tuple[TrainingResult, dict[str, Tensor]]:
-    """Compute the update, and select an encoding for each array.
+    """Plan each array of a reply, and compute the update.
 
     Parameters
     ----------
     received, model : Model
         Arrays of the request and of the reply.
     request : Request
-        Its patterns name the exact arrays and the personalized arrays.
-    state : State
-        Holds the findings of earlier updates about the arrays.
+        Its settings select arrays by name, and limit what the plans may do.
+    last : Mapping
+        The valid findings of the client's last update.
     weight : float
         The client's weight.
 
     Returns
     -------
-    tuple of Trained and dict
-        The dict holds the updates of the compressed arrays: their delta times the
-        weight, divided by `Request.unit`.
+    tuple of TrainingResult and dict
+        The dict holds the updates of all arrays that are not exact: their delta times
+        the weight, divided by `Request.unit`.
 
     Raises
     ------
@@ -82,38 +103,127 @@ def compute_update(
     InputError
         If training has produced non-finite values.
     """
-    after = _align_arrays(received, model, request)
-    layout = layout_of_views(after)
+    settings = _read_settings(request)
+    arrays, renamed = _match_arrays(received, model, request, settings)
+    layout = layout_of_views(arrays.after)
     # Older servers require the layout that was sent.
-    if request.reads < protocol_versions.OWN_WAYS:
+    if not settings.allows_exact:
         both = received.layout.keys() & layout.keys()
         names = both if request.reads >= protocol_versions.MANIFESTS else None
         check_same_model(received.layout, layout, names)
-    forms = received.layout | layout
-    sent = {n: x for n, x in received.views.items() if forms[n] == received.layout[n]}
-    before = {n: sent[n] if n in sent else _zeros_like(x) for n, x in after.items()}
-    compressed, _ = split_lossy_and_exact(layout, request.exact)
-    after |= undo_rounding(sent, after, [name for name in compressed if name in sent])
+    planner, factor = UplinkPlanner(arrays, settings, last), weight / request.unit
+    trained = TrainingResult(arrays, layout, renamed, planner, factor)
+    before, after = dict(arrays.before), arrays.after
+    for name, plan in trained.plans.items():
+        if plan.reason is Reason.RECOMPUTED and plan.mode is Mode.EXACT:
+            t = replace(layout[name], dtype=torch.float64)
+            weighted_update(before, after, {name: t}, 1.0)  # raises for NaN
+        elif plan.base is None:
+            before[name] = _zeros_like(after[name])
+    return trained, weighted_update(before, after, trained.lossy, factor)
 
-    beside = {r.prefix + name for r in received.records[1:] for name in r.names}
-    arrays = TrainedArrays(layout, before, after, sent, received.arrays.keys(), beside)
 
-    lossy, encodings, notes = select_uplink_encodings(arrays, request, state)
-    for name in (
-        name
-        for name, encoding in encodings.items()
-        if encoding == ArrayEncoding("exact", "own")
-    ):
-        t = replace(layout[name], dtype=torch.float64)
-        weighted_update(before, after, {name: t}, 1.0)  # raises for NaN
-    zeros = {
-        n: _zeros_like(after[n])
-        for n, encoding in encodings.items()
-        if encoding.is_delta
+def _read_settings(request: Request) -> UplinkSettings:
+    """Return what a request allows the plans of its reply to do."""
+    codec = ModelCodec(request.codec)
+    allows_exact = request.reads >= protocol_versions.OWN_WAYS
+    has_share = feedbacks.named(request.feedback).has_share
+    return UplinkSettings(
+        Patterns(request.exact, request.personal, codec.patterns, request.rules),
+        has_error_target=codec.common is not None and codec.common.nmse is not None,
+        allows_exact=allows_exact,
+        keeps_updates=has_share,
+        # A strategy that does not weight the replies itself gets the mean model.
+        allows_deltas=allows_exact
+        and request.unweighed
+        and not (has_share or request.zero_step),
+    )
+
+
+def _match_arrays(
+    received: Model, model: Model, request: Request, settings: UplinkSettings
+) -> tuple[TrainedArrays, dict[str, str]]:
+    """Pair each returned array with the received array that it derives from.
+
+    The app may have changed the order, the names and the precision of the arrays.
+    Also returns `Manifest.renamed`.
+    """
+    sent, returned, renamed = received.views, model.views, dict[str, str]()
+    old, new = relations.sample_floats(sent), relations.sample_floats(returned)
+    # If a setting selects a new array, the array keeps that name.
+    sources = {
+        name: found
+        for name, found in relations.find_sources(old, new).items()
+        if name in sent
+        or plan_by_name(NameFacts(name, True, settings.patterns)).reason
+        is Reason.DEFAULT
     }
-    factor = weight / request.unit
-    update = weighted_update(before | zeros, after, lossy, factor)
-    return TrainingResult(arrays, lossy, encodings, factor, notes), update
+    if request.reads >= protocol_versions.PLANS and not settings.keeps_updates:
+        personal = [name for name in returned if matches(name, request.personal)]
+        renamed = relations.name_by_source(sources, returned, personal)
+    flat = {name: renamed.get(name, name) for name in returned}
+    copies = {flat[n] for n, found in sources.items() if flat[n] not in found}
+    masked = relations.find_masked(old, {flat[name]: x for name, x in new.items()})
+    after = _restore_dtypes(sent, {flat[n]: x for n, x in returned.items()}, masked)
+    for name in after:
+        if matches(name, request.personal):
+            after[name] = sent.get(name, _zeros_like(after[name]))
+    matched = [
+        name
+        for name, x in after.items()
+        if name in sent and (sent[name].shape, sent[name].dtype) == (x.shape, x.dtype)
+    ]
+    before = {name: _zeros_like(x) for name, x in after.items()}
+    before |= {name: sent[name] for name in matched}
+    compressed, _ = split_lossy_and_exact(received.layout, request.exact)
+    after |= undo_rounding(sent, after, [n for n in matched if n in compressed])
+    auxiliary = {r.prefix + name for r in received.records[1:] for name in r.names}
+    arrays = TrainedArrays(sent, before, after, set(matched), auxiliary, copies, masked)
+    if has_request_layout(arrays, renamed, model):  # the server assumes its own order
+        arrays = replace(arrays, after={name: after[name] for name in sent})
+    return arrays, renamed
+
+
+def has_request_layout(
+    arrays: TrainedArrays, renamed: Mapping[str, str], model: Model
+) -> bool:
+    """Return whether a reply needs no list of its arrays: they are the request's."""
+    is_same = len(arrays.matched) == len(arrays.after) == len(arrays.received)
+    return is_same and len(model.records) == 1 and not renamed
+
+
+def _restore_dtypes(
+    sent: Arrays, returned: Arrays, masked: Collection[str]
+) -> dict[str, NDArray[Any]]:
+    """Convert the returned arrays to the precision that they were received in.
+
+    Masked arrays are not rounded, because their masks would no longer cancel.
+    """
+    restored = dict(returned)
+    for name in (returned.keys() & sent.keys()).difference(masked):
+        if sent[name].dtype.kind == returned[name].dtype.kind == "f":
+            with np.errstate(over="ignore"):  # infinite values are rejected later
+                restored[name] = returned[name].astype(sent[name].dtype, copy=False)
+    return restored
+
+
+def measure_norms(
+    trained: TrainingResult, update: Mapping[str, Tensor]
+) -> UpdateNorms | None:
+    """Return the norms of a client's change to the model; None if one is not finite."""
+    encoded = absolute = exact = 0.0
+    for x in update.values():
+        wide = x.to(torch.float64)
+        encoded += (float(torch.linalg.vector_norm(wide)) / trained.factor) ** 2
+        absolute += float(torch.linalg.vector_norm(wide, 1)) / trained.factor
+    before, after = trained.arrays.before, trained.arrays.after
+    for name in after.keys() - update.keys():
+        if trained.plans[name].reason not in (Reason.OPAQUE, Reason.INFINITE):
+            with np.errstate(invalid="ignore", over="ignore"):
+                change = np.subtract(after[name], before[name], dtype=np.float64)
+                exact += float(np.vdot(change, change))
+    norms = UpdateNorms(math.sqrt(encoded), math.sqrt(encoded + exact), absolute)
+    return norms if all(norm < _MAX_FLOAT32 for norm in norms) else None
 
 
 def drop_residual_if_negative(
@@ -125,26 +235,9 @@ def drop_residual_if_negative(
         after[name], before[name] + (with_residual / factor).numpy()
     ):
         return with_residual
-    return weighted_update(before, after, {name: trained.lossy[name]}, factor)[name]
-
-
-def _align_arrays(
-    received: Model, model: Model, request: Request
-) -> dict[str, NDArray[Any]]:
-    """Return the trained arrays in the order and precision of the received ones.
-
-    The app may have changed either.
-    """
-    sent, returned, after = received.views, model.views, dict[str, NDArray[Any]]()
-    for name in dict.fromkeys([*(n for n in sent if n in returned), *returned]):
-        new, old = returned[name], sent.get(name)
-        if any(fnmatchcase(name, pattern) for pattern in request.personal):
-            new = _zeros_like(new) if old is None else old
-        elif old is not None and old.dtype.kind == new.dtype.kind == "f":
-            with np.errstate(over="ignore"):  # infinite values are rejected later
-                new = new.astype(old.dtype, copy=False)
-        after[name] = new
-    return after
+    return weighted_update(before, after, layout_of({name: with_residual}), factor)[
+        name
+    ]
 
 
 def _zeros_like(view: NDArray[Any]) -> NDArray[Any]:

@@ -18,9 +18,10 @@ from fl_lowrank.downlink.reference_model import fingerprint
 from fl_lowrank.flower.arrays import (
     as_complex,
     check_initial,
+    copy_to_tensors,
     layout_of_views,
     record_of_views,
-    record_to_tensors,
+    views_of,
 )
 from fl_lowrank.wire.manifest import Record
 from fl_lowrank.wire.requests import REQUEST_KEY, STYPE, Request
@@ -37,7 +38,7 @@ _COMPLEX = "complex/"
 def fingerprint_initial_arrays(initial: InitialFn, context: Context) -> bytes:
     """Return the fingerprints of the initial arrays that the client already has."""
     arrays = _load_initial_arrays(initial, context)
-    each = (record_to_tensors(ArrayRecord({name: arrays[name]})) for name in arrays)
+    each = (copy_to_tensors(views_of({name: arrays[name]})) for name in arrays)
     return b"".join(fingerprint(tensor).to_bytes(8, "little") for tensor in each)
 
 
@@ -76,12 +77,12 @@ def restore_model(
             slot.memory,
             request,
             sent,
-            record_to_tensors(record),
+            copy_to_tensors(views_of(record)),
             notes,
             lambda: (
                 {}
                 if initial is None
-                else record_to_tensors(_load_initial_arrays(initial, context))
+                else copy_to_tensors(views_of(_load_initial_arrays(initial, context)))
             ),
         )
         if memory is not slot.memory:

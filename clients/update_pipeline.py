@@ -7,8 +7,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
+from copy import copy
 from dataclasses import dataclass, replace
 from functools import cache
 from typing import Any
@@ -20,25 +21,47 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fl_lowrank import feedback as feedbacks
-from fl_lowrank.feedback import Tensors
+from fl_lowrank.compat.plans import convert_findings, downgrade_plans
+from fl_lowrank.compressors import Waterfill
+from fl_lowrank.compressors.quantization.sparse_dithering import MIN_ERROR
+from fl_lowrank.feedback import Feedback, Tensors
 from fl_lowrank.feedback_state import client as protocol
 from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.flower.arrays import Model, build_array, copy_to_tensors
-from fl_lowrank.model.array_kinds import all_entries_satisfy
+from fl_lowrank.flower.coalescing import NPY_HEADER_BYTES
 from fl_lowrank.model.codec import Layout, ModelCodec, layout_of
 from fl_lowrank.model.encoding import Encoded
-from fl_lowrank.model.encoding_policy import validate_uplink_reconstruction
+from fl_lowrank.model.exact_arrays import is_exact
 from fl_lowrank.model.exact_coding import encode_exact
+from fl_lowrank.model.lazy import select
 from fl_lowrank.model.ranges import UNBOUNDED, detect_clamp_range
+from fl_lowrank.plan.findings import (
+    Findings,
+    pack_findings,
+    select_valid,
+    unpack_findings,
+)
+from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
+from fl_lowrank.plan.values import (
+    MAX_MODEL_NMSE,
+    all_entries_satisfy,
+    compute_finer_nmse,
+    compute_squared_norm,
+)
 from fl_lowrank.rng import Rng
 from fl_lowrank.sampling import Entries, sample_entries
 from fl_lowrank.wire import protocol_versions
-from fl_lowrank.wire.array_encoding import CODED, ArrayEncoding
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.requests import Reply, Request
 
 from .importance import ImportanceUpdater
-from .model_delta import TrainingResult, compute_update, drop_residual_if_negative
+from .model_delta import (
+    TrainingResult,
+    compute_update,
+    drop_residual_if_negative,
+    has_request_layout,
+    measure_norms,
+)
 from .storage.base import Home, Slot, StateKind
 
 
@@ -80,6 +103,27 @@ class ArrayGroup:
             )
 
 
+def _recall_findings(
+    memory: ClientState, received: Model, request: Request
+) -> tuple[ClientState, Findings]:
+    """Return the state and its findings, without those about arrays that have moved.
+
+    If an index now names another array, its residual belongs to that array too.
+    """
+    stored = unpack_findings(memory.findings)
+    stored = stored or convert_findings(memory.state, received, request)
+    valid, feedback = (
+        select_valid(stored, received.identities),
+        feedbacks.named(request.feedback),
+    )
+    moved = (stored.keys() & received.identities.keys()) - valid.keys()
+    if moved and not feedback.has_share:
+        memory = replace(
+            memory, tensors=_drop_residuals(memory.tensors, feedback, moved)
+        )
+    return memory, valid
+
+
 def apply_step_ahead(group: ArrayGroup, received: Model, message: Message) -> Model:
     """Apply step-ahead error feedback to the received model, before local training.
 
@@ -98,6 +142,7 @@ def apply_step_ahead(group: ArrayGroup, received: Model, message: Message) -> Mo
         return received
     with group.open_state() as slot:
         memory = protocol.commit_or_roll_back(slot.memory, request, group.layout)
+    memory, last = _recall_findings(memory, received, request)
     views, model = received.views, {*received.records[0].names}
     residuals = {
         name: x
@@ -105,7 +150,7 @@ def apply_step_ahead(group: ArrayGroup, received: Model, message: Message) -> Mo
         if name in group.layout
         and name in model  # not in other records, such as control variates
         and views[name].shape == x.shape
-        and f"changes/{name}" not in memory.state
+        and not (name in last and last[name].is_delta)
     }
     factor, moved = request.unit / (request.weight or 1.0), dict[str, Array]()
     for name, part in feedback.begin(residuals).items():
@@ -156,21 +201,23 @@ def compress_update(
     begin, request = time.perf_counter(), group.request
     with group.open_state() as slot:
         memory = kept = protocol.commit_or_roll_back(slot.memory, request, group.layout)
-        trained, update = compute_update(received, model, request, memory.state, weight)
+        memory, last = _recall_findings(memory, received, request)
+        trained, update = compute_update(received, model, request, last, weight)
+        reports_norms = request.reads >= protocol_versions.PLANS
+        norms = measure_norms(trained, update) if reports_norms else None
         if request.zero_step:  # learning rate 0: the residual is not sent or changed
             request = replace(request, feedback=feedbacks.Plain.name)
             memory = replace(memory, state={})
-        memory, to_send, known = add_residual(
-            memory, request, update, trained.encodings
-        )
+        memory, to_send, known = add_residual(memory, request, update, trained.plans)
         if weighing is not None and not request.zero_step:
             state = weighing.refresh_weights(trained, memory.state, to_send, known)
             memory = replace(memory, state=state)
         del update  # free a model's worth of RAM before encoding
-        trained, memory, reply, changes = _encode_with_fallback(
+        memory, reply, changes = _encode_and_review(
             trained, memory, request, to_send, known, codec
         )
-        memory = replace(memory, state=memory.state | trained.findings)
+        findings = pack_findings(trained.planner.collect_findings())
+        memory = replace(memory, findings=findings)
         exact, manifest = encode_exact_and_manifest(trained, model, request)
         if codec.common is not None and not request.zero_step:
             loss = changes.measure_distortion(to_send)
@@ -178,63 +225,109 @@ def compress_update(
             manifest = replace(manifest, step=step, overall=overall, nmse=loss.nmse)
         seconds = time.perf_counter() - begin
         slot.save(kept if request.zero_step else memory)
-    return replace(reply, exact=exact, manifest=manifest, encode_seconds=seconds)
+    return replace(
+        reply, exact=exact, manifest=manifest, encode_seconds=seconds, norms=norms
+    )
 
 
-def _encode_with_fallback(
+def _encode_and_review(
     trained: TrainingResult,
     memory: ClientState,
     request: Request,
-    to_send: Tensors,
+    tensors: Tensors,
     known: Tensors,
     codec: ModelCodec,
-) -> tuple[TrainingResult, ClientState, Reply, Encoded]:
-    """Encode an update, and encode it again if compression has harmed an array.
+) -> tuple[ClientState, Reply, Encoded]:
+    """Encode an update, plan again with the result, and encode again if a plan changes.
 
     ``known`` is the part of the update that the server already has in its aggregated
     feedback state, as with EF21. Nothing can be removed from that state.
     """
-    first, factor, to_send = trained.encodings, trained.factor, dict(to_send)
+    first, factor, to_send = dict(trained.plans), trained.factor, dict(tensors)
+    feedback, settings = feedbacks.named(request.feedback), trained.planner.settings
 
-    def encode(
-        encodings: Mapping[str, ArrayEncoding],
-    ) -> tuple[ClientState, Reply, Encoded]:
+    def encode() -> tuple[ClientState, Reply, Encoded]:
         for name in to_send:
-            if encodings[name].mode == "lossless" and not known:
+            if trained.plans[name].mode is Mode.LOSSLESS and not known:
                 to_send[name] = drop_residual_if_negative(trained, name, to_send[name])
-        return encode_update(memory, request, to_send, codec, encodings)
+        return encode_update(memory, request, to_send, codec, trained.plans)
 
-    pending, reply, changes = encode(first)
-    kept = () if known else feedbacks.named(request.feedback).keys(to_send)
-    residuals = {name: pending.tensors[name] for name in kept}
+    pending, reply, changes = encode()
+    residuals = {
+        n: pending.tensors[n] for n in (() if known else feedback.keys(to_send))
+    }
     decoded = cache(lambda: changes.reconstruct(trained.lossy, alone=True))
 
-    def reconstruct(name: str) -> NDArray[Any]:
+    def compute_error(name: str) -> Tensor:
         # A residual that is stored in full precision saves decoding the payload.
-        is_kept = name in residuals and residuals[name].dtype == to_send[name].dtype
-        change = to_send[name] - residuals[name] if is_kept else decoded()[name]
-        change = (change + known.get(name, 0.0)) / factor
+        if name in residuals and residuals[name].dtype == to_send[name].dtype:
+            return residuals[name]
+        return to_send[name] - decoded()[name]
+
+    def decode(name: str) -> NDArray[Any]:
+        change = (to_send[name] - compute_error(name) + known.get(name, 0.0)) / factor
         return np.asarray(trained.arrays.before[name] + change.numpy())
 
-    def sample_residual(name: str) -> Entries | None:
+    def sample_error(name: str) -> Entries | None:
         if name not in residuals:
             return None
         return sample_entries(residuals[name].to(torch.float32).numpy()) / factor
 
-    encodings, notes = validate_uplink_reconstruction(
-        trained.arrays, first, codec, reconstruct, sample_residual
+    finer = None
+    if settings.has_error_target:
+        finer = _find_finer_compressor(trained, to_send, compute_error)
+    plain_size = sum(trained.arrays.after[n].nbytes + NPY_HEADER_BYTES for n in to_send)
+    may_leave = settings.allows_exact and not settings.keeps_updates
+    trained.planner.review(
+        decode,
+        sample_error,
+        exceeds_error_limit=finer is not None,
+        exceeds_plain_size=may_leave and 0 < plain_size < len(reply.lossy),
     )
-    if any(encoding.mode != first[name].mode for name, encoding in encodings.items()):
-        pending, reply, changes = encode(encodings)
-    trained = replace(trained, encodings=encodings, findings=trained.findings | notes)
-    return trained, pending, reply, changes
+    if finer is None and all(p.mode is first[n].mode for n, p in trained.plans.items()):
+        return pending, reply, changes
+    if finer is not None:
+        codec = copy(codec)
+        codec.told, codec.share = finer, 0.0
+    exact = to_send.keys() - trained.lossy.keys()
+    to_send = {name: x for name, x in to_send.items() if name not in exact}
+    memory = replace(memory, tensors=_drop_residuals(memory.tensors, feedback, exact))
+    return encode()
+
+
+def _find_finer_compressor(
+    trained: TrainingResult, to_send: Tensors, compute_error: Callable[[str], Tensor]
+) -> Waterfill | None:
+    """Return a compressor that keeps the error small relative to the model.
+
+    Returns None if the error is small enough already, or if the model is zero.
+    """
+    reasons = Reason.DEFAULT, Reason.DELTA
+    names = [name for name in to_send if trained.plans[name].reason in reasons]
+    size = compute_squared_norm(trained.arrays.before[name] for name in names)
+    size *= trained.factor**2
+    error = compute_squared_norm(compute_error(name).numpy() for name in names)
+    if not 0.0 < MAX_MODEL_NMSE * size < error:
+        return None
+    signal = compute_squared_norm(to_send[name].numpy() for name in names)
+    return Waterfill(
+        nmse=max(compute_finer_nmse(error / size, signal / size), MIN_ERROR)
+    )
+
+
+def _drop_residuals(
+    stored: Tensors, feedback: Feedback, names: Iterable[str]
+) -> Tensors:
+    """Return the stored tensors without those of the named arrays."""
+    dropped = {*feedback.keys(names)}
+    return select(stored, (key for key in stored if key not in dropped))
 
 
 def add_residual(
     memory: ClientState,
     request: Request,
     update: Tensors,
-    encodings: Mapping[str, ArrayEncoding] = {},
+    plans: Mapping[str, ArrayPlan] = {},
 ) -> tuple[ClientState, dict[str, Tensor], Tensors]:
     """Add the stored residuals to an update.
 
@@ -244,13 +337,11 @@ def add_residual(
     has changed its shape starts from zero.
     """
     feedback = feedbacks.named(request.feedback)
-    stored = dict(memory.tensors)
-    if feedback.has_share:  # nothing can be removed from an aggregated state
-        encodings = {}
-    for key in feedback.keys(
-        n for n, encoding in encodings.items() if encoding.mode == "exact"
-    ):
-        stored.pop(key, None)
+    # Nothing can be removed from an aggregated feedback state.
+    exact = (
+        n for n, p in plans.items() if p.mode is Mode.EXACT and not feedback.has_share
+    )
+    stored = dict(_drop_residuals(memory.tensors, feedback, exact))
     errors = dict[str, Tensor]()
     for name, value in update.items():
         keys = feedback.keys([name])
@@ -271,16 +362,14 @@ def encode_update(
     request: Request,
     to_send: Tensors,
     codec: ModelCodec,
-    encodings: Mapping[str, ArrayEncoding] = {},
+    plans: Mapping[str, ArrayPlan] = {},
 ) -> tuple[ClientState, Reply, Encoded]:
     """Compress the tensors into a reply, and record the update as pending."""
     turn, rng = protocol.new_update_id(), Rng(request.draws)
-    lossless = [
-        name for name in to_send if encodings.get(name, CODED).mode == "lossless"
-    ]
-    relative = [
-        name for name in to_send if encodings.get(name, CODED).mode == "relative"
-    ]
+    lossless, relative = (
+        [name for name in to_send if name in plans and plans[name].mode is mode]
+        for mode in (Mode.LOSSLESS, Mode.RELATIVE)
+    )
     changes = codec.encode(to_send, memory.state, rng, lossless, relative)
     payload, state = changes
     memory = replace(memory, state=state)
@@ -306,46 +395,47 @@ def encode_exact_and_manifest(
     Parameters
     ----------
     trained : TrainingResult
-        The trained arrays and their encodings.
+        The trained arrays and their plans.
     model : Model
         Arrays and records as the app has returned them.
     request : Request
         The request to answer.
     """
-    sent, after, lossy = trained.arrays.sent, trained.arrays.after, trained.lossy
-    exact = {n: t for n, t in trained.arrays.layout.items() if n not in lossy}
+    arrays, lossy = trained.arrays, trained.lossy
+    before, after = arrays.before, arrays.after
+    exact = {n: t for n, t in trained.layout.items() if n not in lossy}
     unchanged = frozenset(
         name
         for name in exact
         if request.reads >= protocol_versions.MANIFESTS  # only a manifest can list them
-        and name in sent
-        and np.array_equal(after[name], sent[name], equal_nan=True)
+        and name in arrays.matched
+        and np.array_equal(after[name], before[name], equal_nan=True)
     )
     kept = {name: after[name] for name in exact if name not in unchanged}
     data, bits = encode_exact(copy_to_tensors(kept), request.reads)
     if request.reads < protocol_versions.MANIFESTS:
         return data, Manifest()
-    as_sent = len(model.records) == 1 and after.keys() == sent.keys()
-    new = {n: t for n, t in {**lossy, **exact}.items() if n not in sent}
-    encodings = trained.encodings
+    new = {n: t for n, t in {**lossy, **exact}.items() if n not in arrays.matched}
     # Report ranges even for arrays that are sent exactly in this update.
-    models = [name for name in sorted(encodings) if not encodings[name].is_delta]
-    kept_in = {
-        n: detect_clamp_range(after[n], trained.arrays.before[n]) for n in models
+    ranges = {
+        name: detect_clamp_range(after[name], before[name])
+        for name in sorted(trained.planner.list_models())
     }
+    is_listed = not has_request_layout(arrays, trained.renamed, model)
     return data, Manifest(
-        records=() if as_sent else model.records,
+        records=model.records if is_listed else (),
         new=new,
         unchanged=unchanged,
-        ways={
-            name: encoding
-            for name, encoding in encodings.items()
-            if encoding.why or encoding.is_delta or encoding.mode in ("exact", "ruled")
-        },
+        plans=downgrade_plans(trained.planner.list_unexpected(), request.reads),
         bits=bits,
         zero_step=request.zero_step,
         complex=frozenset(
-            name for name in new if model.arrays[name].dtype.startswith("complex")
+            flat
+            for name, array in model.arrays.items()
+            if (flat := trained.renamed.get(name, name)) in new
+            and array.dtype.startswith("complex")
         ),
-        ranges={name: ends for name, ends in kept_in.items() if ends != UNBOUNDED},
+        ranges={name: ends for name, ends in ranges.items() if ends != UNBOUNDED},
+        ruled=frozenset(n for n, t in lossy.items() if is_exact(n, t.dtype)),
+        renamed=trained.renamed,
     )

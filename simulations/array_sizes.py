@@ -12,6 +12,7 @@ from fl_lowrank.errors import CompressionError
 from fl_lowrank.flower.arrays import SentModel
 from fl_lowrank.flower.coalescing import find_tied_arrays
 from fl_lowrank.model.codec import read_sizes
+from fl_lowrank.plan.facts import Patterns
 from fl_lowrank.wire.requests import STYPE, Reply
 
 
@@ -25,7 +26,7 @@ def array_sizes(
     counted. `exact` lists name patterns of additional arrays that are sent losslessly.
     The keys of the result are those of `merge_groups`.
     """
-    model = SentModel({"arrays": sent}, exact)
+    model = SentModel({"arrays": sent}, Patterns(tuple(exact)))
     total: Counter[tuple[str, ...]] = Counter()
     for message in replies:
         if not message.has_error():
@@ -64,7 +65,7 @@ def _sizes_in(message: Message, model: SentModel) -> dict[tuple[str, ...], int]:
                 sizes[name,] = len(array.data)
                 continue
             reply = Reply.unpack(array.data)
-            parts = model.reply_layout(reply.manifest)
+            parts = model.reply_layout(reply)
             sizes |= read_sizes(reply.lossy, tuple(parts.lossy))
             sizes |= read_sizes(reply.exact, tuple(parts.exact))
     return sizes

@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from logging import WARNING
+from logging import INFO, WARNING
+from typing import Any
 
 from fl_lowrank.feedback import EF, named
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.codec import ModelCodec
+from fl_lowrank.plan.rules import REASONS, Reason
 
 from .error_floor import WINDOW, ErrorFloorDetector
-from .matching import PendingRequest
+from .ledger import Direction, Ledger, format_size
 from .replies import ParsedReply
 
-_SEVERAL = (
-    "%s: %s receives several models at once, which are therefore sent uncompressed; to "
-    "compress them, send them in one message"
-)
 #: With a larger NMSE per update, the first rounds learn noticeably less.
 _HIGH_NMSE = 0.4
 _SMALL_BUDGET = (
@@ -33,79 +31,24 @@ _ERROR_FLOOR = (
 )
 #: An update with a smaller NMSE is practically lossless, and causes no error floor.
 _NEGLIGIBLE_NMSE = 1e-4
-#: Arrays below this number of entries, or this fraction of the model, are not reported.
-_MIN_ENTRIES, _MIN_FRACTION = 100, 0.01
-#: Warnings about models that the downlink does not compress, by reason. Each names the
-#: arrays, because other messages of the same run may well be compressed.
-_UNCOMPRESSED = {
-    "own": (
-        "%s: clients receive different models, or different parts of one, in the same "
-        "round. The downlink compresses only a model that most clients share, so the "
-        "other models (%s) are sent uncompressed"
-    ),
-    "turns": (
-        "%s: clients receive several models in turn. The downlink compresses the "
-        "deltas of one model, so the other models (%s) are sent uncompressed"
-    ),
-    "lossless": (
-        "%s: messages with %s are sent to clients uncompressed, because most of their "
-        "bytes must be lossless, or come from clients losslessly. Messages with other "
-        "arrays are still compressed lossily, unless exact=[...] lists those arrays"
-    ),
-}
-#: Uncompressed models below this total size in bytes are not reported.
-_SMALL_MODEL = 1 << 14
-#: Warnings about arrays with a special encoding, by the reason that the client reports.
-_LOSSLESS = {
-    "own": (
-        "%s: what %s returns in %s does not depend on the model that it received, so "
-        "these arrays are sent losslessly. If every client keeps its own copy, "
-        "personal=[...] saves their bytes; if the server uses them, change nothing"
-    ),
-    "changes": (
-        "%s: %s returns deltas instead of new values in %s; these arrays are "
-        "compressed as deltas"
-    ),
-    "other": (
-        "%s: %s derived %s from received arrays with other names, so these arrays are "
-        "sent losslessly; to save their bytes, return each array under the name that "
-        "it was received with"
-    ),
-    "new": (
-        "%s: %s returns %s losslessly, because it did not receive such arrays. If the "
-        "server sums them, as it does deltas of control variates, a rule in uplink= "
-        "for their names, each followed by *, saves their bytes; otherwise change "
-        "nothing"
-    ),
-    "symmetric": (
-        "%s: %s sends %s losslessly, because these matrices are symmetric; compressed "
-        "covariance matrices might not stay positive definite"
-    ),
-    "positive": (
-        "%s: %s sends %s losslessly, because all their values are positive and "
-        "compression would distort some of them badly; a variance could become "
-        "negative. If that is harmless, a rule for their names in uplink= saves their "
-        "bytes"
-    ),
-    "uneven": (
-        "%s: %s quantizes each entry of %s relative to its own magnitude, because a "
-        "shared quantization step would round most entries to zero. Standardizing the "
-        "input features would save bytes"
-    ),
-    "moments": (
-        "%s: %s sends %s losslessly, because they look like an optimizer's second "
-        "moments, which must not be zero where the first moments are nonzero"
-    ),
-    "squares": (
-        "%s: %s sends %s losslessly, because they look like means and mean squares, "
-        "from which a variance is computed as a small difference"
-    ),
-    "ruled": (
-        "%s: on %s, the rule in uplink= for %s does harm: these arrays do not depend "
-        "on the received model, or become negative when compressed; exact=[...] with "
-        "these names sends them losslessly"
-    ),
-}
+_HARMFUL_RULE = "%s: on %s, %s %s; %s"
+_CLIPPED = (
+    "%s: several clients' updates have the same norm, %.4g, so they seem to be "
+    "clipped, as for differential privacy. Error feedback can make a decoded update "
+    "longer, so such updates are scaled down to that bound%s. For a guarantee, use "
+    'feedback="plain" and uplink="*: topk(fraction=0.3)". If updates are not clipped, '
+    "max_norm=None turns the scaling off"
+)
+_NOT_IN_SUMS = ", except where the server keeps only the sum of a feedback state"
+_LOW_RATIO = "%s: %s. These arrays cost most; ledger.arrays() lists all of them.\n%s"
+#: A direction with a lower compression ratio is explained, from the second round on.
+_MIN_RATIO = 5.0
+_LINKS: dict[Direction, str] = {"up": "uplink", "down": "downlink"}
+_NUM_ROWS = 5  # for each direction
+#: An unexpected reason with this share of the bytes makes the table a warning.
+_WARNING_SHARE = 0.1
+_MIN_BYTES = 1 << 14  # a smaller cost is below Flower's own overhead for two messages
+_MAX_NAME = 60
 
 
 @dataclass
@@ -121,16 +64,15 @@ class Advice:
     who: str = "Compressed"
     _logged: set[str] = field(default_factory=set)
     _floor: ErrorFloorDetector = field(default_factory=ErrorFloorDetector)
+    #: The level at which each direction was explained, and the last round examined.
+    _levels: dict[Direction, int] = field(default_factory=dict)
+    _explained_round: int = 1
 
     def warn_once(self, text: str, *about: object) -> None:
         """Log a warning, unless the same template has been logged before."""
         if text not in self._logged:
             self._logged.add(text)
             log(WARNING, text, self.who, *about)
-
-    def warn_of_several_models(self, client: str) -> None:
-        """Warn that a client receives several models at once, all uncompressed."""
-        self.warn_once(_SEVERAL, client)
 
     def warn_of_small_budget(self, codec: ModelCodec, error: float) -> None:
         """Warn if the byte budget is so small that it slows down training."""
@@ -153,40 +95,63 @@ class Advice:
         if nmse > _NEGLIGIBLE_NMSE if reports_nmse else answer.lossy_names:
             self.warn_once(_ERROR_FLOOR, WINDOW, 100.0 * jitter)
 
-    def warn_of_uncompressed_models(
-        self, reason: str, asked: Collection[PendingRequest]
-    ) -> None:
-        """Warn that the downlink sends large models uncompressed, and why.
+    def warn_of_harmful_rules(self, answer: ParsedReply) -> None:
+        """Warn that a rule of the spec string compresses arrays that need all bits."""
+        plans, reason = answer.reply.manifest.plans, Reason.HARMFUL_RULE
+        if names := [name for name, plan in plans.items() if plan.reason is reason]:
+            texts = format_array_names(names), reason.rule.message, reason.rule.setting
+            self.warn_once(_HARMFUL_RULE, answer.asked.client, *texts)
 
-        The first occurrence is ignored, because it may be an exception, such as a
-        return to an earlier, better model.
+    def warn_of_clipping(self, bound: float, *, has_share: bool) -> None:
+        """Warn that clients clip their updates, and say what becomes of the bound."""
+        self.warn_once(_CLIPPED, bound, _NOT_IN_SUMS if has_share else "")
+
+    def explain_low_ratios(self, ledger: Ledger, round_: int) -> None:
+        """Log once which arrays keep a direction's compression ratio low, and why.
+
+        The table is a warning if it shows a cost that the user has not chosen. Such a
+        warning may follow an earlier table that showed only expected costs.
         """
-        size = sum(about.sent.num_bytes for about in asked)
-        is_first = reason not in self._logged
-        self._logged.add(reason)
-        if size >= _SMALL_MODEL and not is_first:
-            self.warn_once(
-                _UNCOMPRESSED[reason],
-                format_array_names([*next(iter(asked)).sent.arrays]),
+        low = [way for way in _LINKS if ledger.compute_ratio(way) < _MIN_RATIO]
+        if round_ <= self._explained_round or not low:
+            return
+        self._explained_round, level = round_, INFO
+        every, shown = ledger.arrays(), dict[Direction, list[dict[str, Any]]]()
+        for way in (way for way in low if self._levels.get(way) != WARNING):
+            rows = [row for row in every if row["direction"] == way and row["bytes"]]
+            unexpected = [r for r in rows if not REASONS[r["reason"]].rule.is_expected]
+            costs, total = (sum(r["bytes"] for r in x) for x in (unexpected, rows))
+            own = WARNING if costs > max(_WARNING_SHARE * total, _MIN_BYTES) else INFO
+            if rows and own > self._levels.get(way, 0):
+                first = unexpected[:1] if own == WARNING else []
+                top = [row for row in rows[:_NUM_ROWS] if row not in first]
+                shown[way] = sorted([*top, *first], key=lambda row: -row["bytes"])
+                self._levels[way], level = own, max(level, own)
+        if shown:
+            ratios = (
+                f"the {_LINKS[way]}'s compression ratio is only "
+                f"{ledger.compute_ratio(way):.1f}x"
+                for way in shown
             )
+            table = _format_table([row for rows in shown.values() for row in rows])
+            log(level, _LOW_RATIO, self.who, ", and ".join(ratios), table)
 
-    def warn_of_lossless_arrays(self, answer: ParsedReply) -> None:
-        """Warn about a reply's large arrays that are sent losslessly, and say why."""
-        layout = answer.parts.layout
-        least = _MIN_FRACTION * sum(t.numel for t in layout.values())
-        by_reason = dict[str, list[str]]()
-        for name, t in layout.items():
-            encoding = answer.reply.manifest.encoding_of(name)
-            is_new = encoding.mode == "exact" and name not in answer.asked.sent.arrays
-            reason = "new" if is_new else encoding.why
-            is_large = t.numel >= max(_MIN_ENTRIES, least)
-            if name not in self._logged and (is_large or reason == "ruled"):
-                by_reason.setdefault(reason, []).append(name)
-        for reason, names in by_reason.items():
-            if reason in _LOSSLESS:
-                self._logged.update(names)
-                about = answer.asked.client, format_array_names(names)
-                log(WARNING, _LOSSLESS[reason], self.who, *about)
+
+def _format_table(rows: Sequence[Mapping[str, Any]]) -> str:
+    """Format rows of `Ledger.arrays`, followed by what each of their reasons means."""
+    cells = [("link", "array", "sent", "instead of", "mode", "reason")]
+    for row in rows:
+        name = repr(row["array"][:_MAX_NAME]) if row["array"] else "-"
+        sizes = (format_size(row[key]) for key in ("bytes", "bytes_dense"))
+        cells.append(
+            (_LINKS[row["direction"]], name, *sizes, row["mode"], row["reason"])
+        )
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in cells]
+    for reason in dict.fromkeys(REASONS[row["reason"]] for row in rows):
+        setting = f" To change that: {reason.rule.setting}." * bool(reason.rule.setting)
+        lines.append(f"{reason}: {reason.rule.message}.{setting}")
+    return "\n".join(f"\t{line}" for line in lines)
 
 
 def format_array_names(names: Sequence[str]) -> str:

@@ -19,7 +19,7 @@ from fl_lowrank.defaults import AUTO
 from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.errors import ProtocolError, SettingError
 from fl_lowrank.feedback_state.create import MemoryMode, parse_memory_mode
-from fl_lowrank.flower.arrays import check_initial
+from fl_lowrank.flower.arrays import Model, check_initial
 from fl_lowrank.flower.compatibility import missing_error
 from fl_lowrank.flower.internals import is_deployed, log
 from fl_lowrank.moments.settings import Moments
@@ -361,7 +361,10 @@ class Compressed(Strategy):
             downlink = AUTO  # it depends on the size of the model
         if self._current_run is not None:  # the run knows the model
             link = self._current_run.state.downlink
-            downlink = link.codec if isinstance(link, Downlink) else None
+            size = Model({"": self._current_run.progress.arrays}).num_bytes
+            downlink = None
+            if isinstance(link, Downlink) and size >= link.min_bytes:
+                downlink = link.codec
         log(INFO, "\t├──> Downlink: %s", downlink or "uncompressed")
         if settings.moments is not None:
             log(INFO, "\t├──> Moments: %s", settings.moments)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple, TypeAlias, get_args
 
@@ -11,6 +12,8 @@ import numpy as np
 from flwr.app import Message, MetricRecord
 
 from fl_lowrank.flower.coalescing import estimate_socket_bytes, unique_array_data
+from fl_lowrank.plan.costs import ArrayCost
+from fl_lowrank.plan.rules import REASONS, Mode, Reason
 
 from .nodes.capabilities import ClientCapabilities
 
@@ -20,6 +23,10 @@ _DIRECTIONS: tuple[Direction, ...] = get_args(Direction)
 _PURPOSES: tuple[Purpose, ...] = get_args(Purpose)
 #: Round, direction and purpose: the key under which message sizes are summed.
 Kind: TypeAlias = tuple[int, Direction, Purpose]
+#: Direction, name, mode and reason: the key under which an array's bytes are summed.
+ArrayKind: TypeAlias = tuple[Direction, str, Mode, Reason]
+#: Clients choose the names of new arrays, so further ones count as overhead.
+_MAX_ARRAY_ROWS = 1 << 17
 _MOMENTS = tuple(way + more for way in _DIRECTIONS for more in ("", "_dense"))
 
 
@@ -55,7 +62,8 @@ class MessageContext:
     round : int
         Round of the request.
     purpose : str
-        The client's task, ``"train"`` or ``"evaluate"``.
+        The client's task, ``"train"`` or ``"evaluate"``. The latter includes all
+        messages that are not part of training, such as queries and late replies.
     reads : ClientCapabilities
         The client's capabilities, which determine whether its messages are coalesced.
     """
@@ -86,7 +94,7 @@ class Ledger:
     """Communication cost of a run, by round, client, direction and purpose.
 
     Use `round` or `rounds` for the metrics of each round, and `summary` for the totals
-    and compression ratios of the run.
+    and compression ratios of the run. `arrays` tells how each array was sent, and why.
 
     Sizes are the measured sizes of the arrays in the messages, including fl-lowrank's
     headers. Flower's overhead is estimated separately.
@@ -122,12 +130,24 @@ class Ledger:
     errors: dict[int, tuple[float, int]] = field(default_factory=dict)
     totals: dict[Kind, Totals] = field(default_factory=dict)
     clients: dict[str, None] = field(default_factory=dict)
+    #: Bytes sent and uncompressed bytes, of each array and of each direction.
+    _arrays: dict[ArrayKind, tuple[int, int]] = field(default_factory=dict, init=False)
+    _sent: Counter[Direction] = field(default_factory=Counter, init=False, repr=False)
+    _dense: Counter[Direction] = field(default_factory=Counter, init=False, repr=False)
     #: Index in ``entries`` of the last reply, by client and purpose.
     _last: dict[tuple[str, Purpose], int] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
 
     def __post_init__(self) -> None:
+        for (_, direction, _), sums in self.totals.items():
+            self._sent[direction] += sums.size_bytes
+            self._dense[direction] += sums.dense_bytes
+        for direction in _DIRECTIONS:
+            moments = (
+                sizes.get(f"{direction}_dense", 0) for sizes in self.moments.values()
+            )
+            self._dense[direction] += sum(moments)
         given, self.entries = self.entries, []
         for entry in given:
             self.add(entry)
@@ -142,6 +162,8 @@ class Ledger:
         old = self.totals.get(kind, _ZERO_TOTALS)
         # A reply without arrays would also be empty without compression.
         dense = entry.dense_bytes if entry.size_bytes else 0
+        self._sent[entry.direction] += entry.size_bytes
+        self._dense[entry.direction] += dense
         self.totals[kind] = Totals(
             old.num_messages + 1,
             old.size_bytes + entry.size_bytes,
@@ -164,6 +186,9 @@ class Ledger:
             "tables": json.dumps(
                 {name: list(getattr(self, name).items()) for name in _TABLES}
             ),
+            "arrays": json.dumps(
+                [(*kind, *sums) for kind, sums in self._arrays.items()]
+            ),
         }
 
     @classmethod
@@ -182,7 +207,11 @@ class Ledger:
             }
         found = json.loads(plain["tables"]) if "tables" in plain else plain
         tables = {name: dict(found.get(name, ())) for name in _TABLES}
-        return cls(entries, totals=totals, clients=dict.fromkeys(clients), **tables)
+        ledger = cls(entries, totals=totals, clients=dict.fromkeys(clients), **tables)
+        for way, name, mode, text, *sizes in json.loads(plain.get("arrays", "[]")):
+            reason = REASONS.get(text, Reason.UNREPORTED)
+            ledger.add_arrays(way, [ArrayCost(name, Mode(mode), reason, *sizes)])
+        return ledger
 
     def note(
         self,
@@ -224,6 +253,15 @@ class Ledger:
         sums = self.totals[kind]
         dense = sums.dense_bytes + dense_bytes - entry.dense_bytes
         self.totals[kind] = sums._replace(dense_bytes=dense)
+        self._dense[entry.direction] += dense - sums.dense_bytes
+
+    def add_arrays(self, direction: Direction, costs: Iterable[ArrayCost]) -> None:
+        """Attribute the bytes of a message that `note` has counted to its arrays."""
+        for name, mode, reason, size, dense in costs:
+            kind = direction, name, mode, reason
+            if kind in self._arrays or len(self._arrays) < _MAX_ARRAY_ROWS:
+                old_size, old_dense = self._arrays.get(kind, (0, 0))
+                self._arrays[kind] = old_size + size, old_dense + dense
 
     def add_seconds(self, round_: int, what: str, seconds: float) -> None:
         """Add encoding time (summed over all clients) or decoding time to a round."""
@@ -253,6 +291,7 @@ class Ledger:
         include.
         """
         sizes = self.moments.setdefault(round_, {})
+        self._dense[direction] += dense
         for what, number in ((direction, size), (f"{direction}_dense", dense)):
             sizes[what] = sizes.get(what, 0) + number
 
@@ -288,11 +327,12 @@ class Ledger:
         bytes_up : int
             Bytes of the arrays in training replies (client to server).
         bytes_down : int
-            Bytes of the arrays in training messages (server to client).
+            Bytes of the arrays in training messages (server to client), and in calls
+            that a legacy app makes itself.
         bytes_down_evaluate : int
-            Bytes of the arrays in evaluation messages.
+            Bytes of the arrays in evaluation messages, and in others such as queries.
         bytes_up_evaluate : int
-            Bytes of the arrays in evaluation replies.
+            Bytes of the arrays in evaluation replies, and in other and late replies.
         bytes_up_dense : int
             Uncompressed size of the training replies.
         bytes_down_dense : int
@@ -357,16 +397,68 @@ class Ledger:
         """Return the metrics of every round, in order; see `round`."""
         return [self.round(r) for r in sorted({round_ for round_, _, _ in self.totals})]
 
+    def arrays(self) -> list[dict[str, Any]]:
+        """Return how each array was sent in each direction, and why; costliest first.
+
+        An array has one row for each plan that it had during the run. Arrays that are
+        coded jointly share their bytes in proportion to their sizes. The rows of a
+        direction add up to its total.
+
+        Returns
+        -------
+        array : str
+            Name of the array; its index in the legacy API. Empty in the row of the
+            headers and other overhead.
+        direction : str
+            ``"up"`` or ``"down"``.
+        bytes : int
+            Bytes that were sent for the array, over all rounds and clients.
+        bytes_dense : int
+            Uncompressed size of the array in the same messages.
+        mode : str
+            How the array was sent, such as ``"compressed"`` or ``"exact"``.
+        reason : str
+            The rule that chose the mode, such as ``"pruned"``.
+        explanation : str
+            What that rule has found, in words.
+        setting : str
+            What would change the mode; empty if nothing would.
+        """
+        rows, overhead = dict(self._arrays), self._sent.copy()
+        for (direction, *_), (size, _) in rows.items():
+            overhead[direction] -= size
+        for direction, size in overhead.items():
+            rows[direction, "", Mode.EXACT, Reason.OVERHEAD] = size, 0
+        by_cost = sorted(rows.items(), key=lambda row: -row[1][0])
+        return [
+            {
+                "array": name,
+                "direction": direction,
+                "bytes": size,
+                "bytes_dense": dense,
+                "mode": str(mode),
+                "reason": str(reason),
+                "explanation": reason.rule.message,
+                "setting": reason.rule.setting,
+            }
+            for (direction, name, mode, reason), (size, dense) in by_cost
+        ]
+
+    def count_savings(self, direction: Direction) -> int:
+        """Return the bytes that compression has saved in one direction."""
+        return self._dense[direction] - self._sent[direction]
+
+    def compute_ratio(self, direction: Direction) -> float:
+        """Return the compression ratio of one direction; 1 without any traffic."""
+        return self._dense[direction] / sent if (sent := self._sent[direction]) else 1.0
+
     def summary(self) -> str:
         """Return one line with the traffic and the compression ratios of the run."""
-        sent, dense = [], []
-        for way in _DIRECTIONS:
-            sums = [t for (_, w, _), t in self.totals.items() if w == way]
-            moments = (sizes.get(f"{way}_dense", 0) for sizes in self.moments.values())
-            sent.append(sum(t.size_bytes for t in sums))
-            dense.append(sum(t.dense_bytes for t in sums) + sum(moments))
+        sent, dense = (
+            [sums[way] for way in _DIRECTIONS] for sums in (self._sent, self._dense)
+        )
         text = (
-            f"{way} {_format_size(size)} instead of {_format_size(whole)} "
+            f"{way} {format_size(size)} instead of {format_size(whole)} "
             f"({_format_ratio(size, whole)})"
             for way, size, whole in zip(("sent", "received"), sent, dense, strict=True)
         )
@@ -375,8 +467,8 @@ class Ledger:
         return (
             f"Clients {' and '.join(text)}; overall compression ratio "
             f"{_format_ratio(sum(sent), sum(dense))}. Estimated traffic including "
-            f"Flower's overhead: {_format_size(socket_up)} up, "
-            f"{_format_size(socket_down)} down"
+            f"Flower's overhead: {format_size(socket_up)} up, "
+            f"{format_size(socket_down)} down"
         )
 
 
@@ -388,7 +480,7 @@ def select_logged_metrics(metrics: Mapping[str, Any]) -> MetricRecord:
     return MetricRecord({k: v for k, v in metrics.items() if k not in _UNLOGGED_KEYS})
 
 
-def _format_size(size: int) -> str:
+def format_size(size: int) -> str:
     """Format a number of bytes with three significant digits."""
     if size < 1000:
         return f"{size} B"

@@ -21,13 +21,17 @@ from fl_lowrank.errors import WireError
 from fl_lowrank.feedback_state.server import SLICE, StagedUpdate
 from fl_lowrank.feedback_state.update_statistics import read_num_examples
 from fl_lowrank.flower.arrays import ReplyLayout, SentModel, build_array
-from fl_lowrank.model.codec import ModelCodec
+from fl_lowrank.flower.opaque import unwrap_opaque
+from fl_lowrank.model.codec import ModelCodec, read_sizes
 from fl_lowrank.model.exact_coding import decode_exact
 from fl_lowrank.model.ranges import UNBOUNDED, enclosing_range
+from fl_lowrank.plan.costs import ArrayCost, divide_group_sizes
+from fl_lowrank.plan.rules import Mode, Reason
+from fl_lowrank.plan.values import is_opaque
 from fl_lowrank.wire.requests import Reply
 
 from .aggregation.lazy_record import LazyArrayRecord
-from .matching import PendingRequest, is_compressed, reply_bytes
+from .matching import PendingRequest, reply_bytes
 
 #: No genuine array has entries of this magnitude, unless it had them before.
 _MAX_PLAUSIBLE = 1e18
@@ -77,6 +81,8 @@ class ParsedReply:
         Factor by which the client multiplied its update.
     update : Mapping
         The decoded update; empty if only the sum of all updates is needed.
+    scale : float
+        Factor that keeps the decoded update within the clients' clipping bound.
     """
 
     asked: PendingRequest
@@ -86,6 +92,7 @@ class ParsedReply:
     num_examples: float
     weight: float
     update: Mapping[str, Tensor] = field(default_factory=dict)
+    scale: float = 1.0
 
     @classmethod
     def parse(cls, asked: PendingRequest, message: Message) -> Self:
@@ -104,7 +111,7 @@ class ParsedReply:
         if not weight or not (number or optional):
             raise WireError(_NO_EXAMPLES)
         (key,) = message.content.array_records
-        parts = asked.sent.reply_layout(reply.manifest, key)
+        parts = asked.sent.reply_layout(reply, key)
         return cls(asked, message, reply, parts, number, weight)
 
     @property
@@ -116,9 +123,7 @@ class ParsedReply:
     def lossy_names(self) -> list[str]:
         """Names of the arrays that were compressed lossily."""
         names = ModelCodec(self.asked.request.codec).lossy_names(self.parts.lossy)
-        return [
-            n for n in names if self.reply.manifest.encoding_of(n).mode != "lossless"
-        ]
+        return [name for name in names if self.parts.plans[name].is_lossy]
 
     def decode_exact_arrays(self) -> dict[str, Tensor]:
         """Decode the changed exact arrays; raise `WireError` if they are corrupted."""
@@ -169,22 +174,44 @@ class ParsedReply:
     def reconstruct_message(self) -> Message:
         """Return the reply as the client's app wrote it, up to compression error."""
         updates = {name: [x.reshape(-1)] for name, x in self.update.items()}
-        sent, factor = self.asked.sent, self.asked.request.unit / self.weight
+        sent = self.asked.sent
+        factor = self.scale * self.asked.request.unit / self.weight
         records = reconstruct_records(
             sent, self.parts, self.decode_exact_arrays(), updates, factor, [self]
         )
         return replace_reply_records(self.message, records)
 
 
-def restore_evaluation_reply(reply: Message, sent: SentModel) -> Message:
-    """Restore the arrays of a reply to an evaluation."""
-    if not is_compressed(reply):
-        return reply
+def list_costs(
+    reply: Reply, parts: ReplyLayout, bypass: Reason | None
+) -> list[ArrayCost]:
+    """Attribute the bytes of a valid reply to its arrays, with their plans.
+
+    ``bypass`` is the reason why the arrays are not compressed, if there is one for all.
+    """
+    dense = {name: t.numel * t.dtype.itemsize for name, t in parts.layout.items()}
+    payloads = (reply.lossy, parts.lossy), (reply.exact, parts.exact)
+    groups = (read_sizes(data, [*names]).items() for data, names in payloads if names)
+    sizes = divide_group_sizes(chain.from_iterable(groups), dense)
+    costs = []
+    for name, plan in parts.plans.items():
+        mode, reason = plan.mode, plan.reason
+        if bypass and (plan.is_lossy or bypass is Reason.OTHER_MESSAGE):
+            mode, reason = Mode.LOSSLESS if plan.is_lossy else mode, bypass
+        costs.append(ArrayCost(name, mode, reason, sizes[name], dense[name]))
+    return costs
+
+
+def restore_evaluation_reply(
+    reply: Message, sent: SentModel
+) -> tuple[Message, list[ArrayCost]]:
+    """Restore the arrays of a compressed reply to an evaluation; add their costs."""
     answer = Reply.unpack(reply_bytes(reply))
     (key,) = reply.content.array_records
-    parts = sent.reply_layout(answer.manifest, key)
+    parts = sent.reply_layout(answer, key)
     changed = decode_exact(answer.exact, parts.exact, answer.manifest.bits)
-    return replace_reply_records(reply, reconstruct_records(sent, parts, changed))
+    restored = replace_reply_records(reply, reconstruct_records(sent, parts, changed))
+    return restored, list_costs(answer, parts, Reason.OTHER_MESSAGE)
 
 
 def reconstruct_records(
@@ -211,21 +238,26 @@ def reconstruct_records(
             arrays[name] = before
             continue
         if name in exactly:
+            if (opaque := unwrap_opaque(exactly[name].numpy())) is not None:
+                arrays[name] = opaque
+                continue
             values: Iterable[Tensor] = [exactly[name].reshape(-1)]
         else:
-            is_change = parts.manifest.encoding_of(name).is_delta
-            base = None if is_change else sent.views.get(name)
+            source = parts.plans[name].base
+            base = None if source is None else sent.views.get(source)
             values = _add_update(base, updates[name], factor)
             ranges = [a.reply.manifest.ranges.get(name, UNBOUNDED) for a in answers]
             if UNBOUNDED not in ranges:
                 low, high = enclosing_range(ranges)
                 values = (part.clamp_(low, high) for part in values)
-        if before is not None and sent.layout[name] == layout:
+        is_same = before is not None and sent.layout[name] == layout
+        if before is not None and is_same and not is_opaque(sent.views[name]):
             arrays[name] = build_array(values, before.dtype, before.shape)
         else:
             arrays[name] = build_array(values, *parts.dtype_and_shape(name))
+    flat_name = parts.manifest.flat_name
     return {
-        record.key: ArrayRecord({n: arrays[record.prefix + n] for n in record.names})
+        record.key: ArrayRecord({n: arrays[flat_name(record, n)] for n in record.names})
         for record in parts.records
     }
 

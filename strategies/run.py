@@ -187,8 +187,6 @@ class Run:
         run_state.uplink = replace(
             run_state.uplink, exact=tuple(exact), personal=tuple(personal)
         )
-        if isinstance(run_state.downlink, Downlink):
-            run_state.downlink.exact = run_state.uplink.exact
 
     def record_initial_model(self, initial: ArrayRecord) -> None:
         """Record the initial model's form, which a run that resumes must match."""

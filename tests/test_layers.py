@@ -41,7 +41,7 @@ TIERS: tuple[tuple[str, ...], ...] = (
     ("system",),
     ("default_device", "errors", "files", "mps", "parallel", "sampling"),
     ("extras",),
-    ("rng", "codecs"),
+    ("rng", "codecs", "plan"),
     ("numerics",),
     ("types",),
     ("bounds", "topology", "schedules"),

@@ -25,8 +25,8 @@ def interpolate_to_client_model(downlink: Downlink, sent: SentModel) -> SentMode
     assert downlink.chain is not None  # a model has been sent
     given = downlink.chain.tensors
     layout, _ = split_lossy_and_exact(layout_of(given), downlink.exact)
-    if downlink.rest:
-        given = apply_delta(given, downlink.rest, layout)
+    if downlink.current.rest:
+        given = apply_delta(given, downlink.current.rest, layout)
     found = copy(sent)
     found.arrays = {**sent.arrays}
     found.__dict__.pop("views", None)  # cached views of the old arrays

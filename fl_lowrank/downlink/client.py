@@ -88,7 +88,8 @@ def apply_broadcast(
     else:
         model |= _advance_reference(before, sent, lossy, whole if begins else None)
         same, bits = sent.manifest.unchanged, sent.manifest.bits
-        changed = {n: t for n, t in exact.items() if n not in same}
+        resized = sent.manifest.resized
+        changed = {n: resized.get(n, t) for n, t in exact.items() if n not in same}
         model |= decode_exact(sent.exact, changed, bits)
     reconstructed = model | apply_delta(model, sent.rest, lossy) if sent.rest else model
     is_new = sent.is_uncompressed or begins

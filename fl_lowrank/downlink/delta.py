@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
 from functools import lru_cache
 
 import torch
@@ -12,17 +12,11 @@ from torch import Tensor
 from ..compressors.allocation.waterfill import Waterfill
 from ..compressors.quantization.sparse_dithering import MIN_ERROR
 from ..model.codec import Layout, ModelCodec
-from ..model.encoding_policy import validate_downlink_reconstruction
-from ..model.exact_arrays import explicitly_matched
+from ..plan.values import MAX_MODEL_NMSE, compute_finer_nmse
 from ..rng import Rng
 from ..types import State, Tensors, all_finite
-from ..wire.array_encoding import ArrayEncoding
 from ..wire.payloads import TensorLayout, num_bytes
 
-#: Largest normalized squared error (NMSE) of the model that a client receives; ordinary
-#: networks stay below 0.01. A delta that would exceed it is encoded again with more
-#: bytes. This happens, for example, with adapters that are initialized to zero.
-_MAX_MODEL_NMSE = 0.015
 #: Decoded deltas are cached for small models, where decoding takes as long as training.
 _MAX_CACHED_MODEL_BYTES, _NUM_CACHED_DELTAS = 1_000_000, 8
 
@@ -79,14 +73,11 @@ class CompressedDelta:
         State of the compressors after encoding.
     model : dict
         The reference plus the decoded delta.
-    harmed : Mapping
-        Arrays whose reconstruction is unacceptable, each with a safer encoding.
     """
 
     data: bytes
     state: State
     model: dict[str, Tensor]
-    harmed: Mapping[str, ArrayEncoding] = field(default_factory=dict)
 
 
 def compress_delta(
@@ -99,12 +90,9 @@ def compress_delta(
     lossless: Collection[str] = (),
     relative: Collection[str] = (),
     *,
-    checks: bool = True,
+    limits_error: bool = True,
 ) -> CompressedDelta | None:
     """Compress the delta from a reference to a model.
-
-    An array that a per-layer rule names explicitly is compressed as the rule says, even
-    if its reconstruction is unacceptable.
 
     Parameters
     ----------
@@ -116,22 +104,21 @@ def compress_delta(
         Compresses all arrays except the ``lossless`` ones.
     state, rng, lossless, relative
         See `ModelCodec.encode`.
-    checks : bool
-        Whether to validate the reconstruction, and to encode again if its error is too
-        large.
+    limits_error : bool
+        Whether to encode again if the error exceeds `MAX_MODEL_NMSE`. This happens, for
+        example, with adapters that are initialized to zero.
 
     Returns
     -------
-    Change or None
+    CompressedDelta or None
         None if the delta is not finite, that is, if an infinite or NaN entry changed.
     """
     change = difference(model, reference, layout)
     if not all(map(all_finite, change.values())):
         return None
-    others = layout.keys() - lossless - explicitly_matched(codec.patterns, layout)
     data, after = codec.encode(change, state, rng, lossless, relative)
     decoded = apply_delta(reference, data, layout)
-    if not checks:
+    if not limits_error:
         return CompressedDelta(data, after, decoded)
     size = 0.0 if codec.common is None else _squared_norm(model[n] for n in layout)
 
@@ -140,19 +127,13 @@ def compress_delta(
         return _squared_norm(errors) / size if size else 0.0
 
     error = nmse_of(decoded)
-    if error > _MAX_MODEL_NMSE:
-        # A far larger error means that most of the model is new in every round, as in
-        # matrix factorization, so later deltas do not correct the error. The new target
-        # is therefore below the limit by the same factor as the error was above it.
-        nmse = _MAX_MODEL_NMSE**2 / error / nmse_of(reference)
-        finer = Waterfill(nmse=min(max(nmse, MIN_ERROR), 0.9))
+    if error > MAX_MODEL_NMSE:
+        nmse = compute_finer_nmse(error, nmse_of(reference))
+        finer = Waterfill(nmse=max(nmse, MIN_ERROR))
         codec = ModelCodec(finer, reads=codec.reads)
         data, after = codec.encode(change, state, rng, lossless, relative)
         decoded = apply_delta(reference, data, layout)
-    arrays = ({name: x[name].numpy() for name in others} for x in (model, decoded))
-    return CompressedDelta(
-        data, after, decoded, validate_downlink_reconstruction(*arrays)
-    )
+    return CompressedDelta(data, after, decoded)
 
 
 def _squared_norm(tensors: Iterable[Tensor]) -> float:

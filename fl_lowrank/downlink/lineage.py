@@ -9,29 +9,40 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
+from operator import itemgetter
 
 import numpy as np
+from numpy.typing import NDArray
 
-from ..model.codec import layout_of
-from ..sampling import Entries, sample_entries
-from ..types import Tensors
-from ..wire.payloads import TensorLayout
+from ..plan.relations import Samples, sample_floats
+from ..sampling import Arrays
 
 #: Number of recent models that are remembered.
 _HISTORY_LENGTH = 16
-#: A model descends from an earlier one if its squared distance to that model is below
-#: this fraction of its squared distance to the tracked model. Training that oscillates
+#: An array descends from an earlier one if its squared distance to that array is below
+#: this fraction of its squared distance to the tracked one. Training that oscillates
 #: around a minimum stays above this threshold.
 _DESCENT_THRESHOLD = 0.1
+#: Changed arrays with fewer entries in total are hyperparameters, not another model.
+_MIN_ENTRIES = 100
 
 
 @dataclass(frozen=True)
 class _Sent:
     """Sampled entries of a sent model, and whether the reference tracked it."""
 
-    layout: list[tuple[str, TensorLayout]]
-    entries: Entries
+    samples: Samples
     is_followed: bool
+
+    def measure_distances(self, other: Samples) -> NDArray[np.float64] | None:
+        """Return each array's mean squared distance; None if the layouts differ."""
+        own = self.samples
+        if [*own] != [*other] or any(own[n].shape != other[n].shape for n in own):
+            return None
+        with np.errstate(over="ignore"):
+            return np.array(
+                [np.mean((own[n].entries - other[n].entries) ** 2) for n in own]
+            )
 
 
 @dataclass
@@ -53,18 +64,27 @@ class Lineage:
         default_factory=lambda: deque(maxlen=_HISTORY_LENGTH)
     )
 
-    def add(self, model: Tensors) -> None:
-        """Record a model that is about to be sent, and decide whether to track it."""
-        layout = [*layout_of(model).items()]
-        parts = [sample_entries(x.numpy()) for x in model.values()]
-        entries = np.nan_to_num(np.concatenate([np.empty(0), *parts]))
-        comparable = [sent for sent in self._history if sent.layout == layout]
+    def add(self, model: Arrays) -> None:
+        """Record a model that is about to be sent, and decide whether to track it.
+
+        The model descends from an earlier one if most of its changed entries do.
+        """
+        samples = sample_floats(model)
+        sizes = np.array([sample.size for sample in samples.values()])
         reference = next((s for s in reversed(self._history) if s.is_followed), None)
+        tracked = None if reference is None else reference.measure_distances(samples)
+        if tracked is None:
+            tracked = np.full(len(sizes), np.inf)
+        least = max(sizes[tracked > 0.0].sum() / 2, min(_MIN_ENTRIES, sizes.sum() / 2))
+        ancestors = list[tuple[float, _Sent]]()
+        for sent in reversed(self._history):
+            distances = sent.measure_distances(samples)
+            if distances is not None:
+                is_near = distances < _DESCENT_THRESHOLD * tracked
+                if sizes[is_near].sum() > least:
+                    ancestors.append((distances @ sizes, sent))
         self.is_followed, self.is_new = True, False
-        if comparable:
-            squares = {id(s): np.sum((s.entries - entries) ** 2) for s in comparable}
-            nearest = min(reversed(comparable), key=lambda sent: squares[id(sent)])
-            least = squares[id(nearest)]
-            if _DESCENT_THRESHOLD * squares.get(id(reference), np.inf) > least:
-                self.is_followed = self.is_new = nearest is self._history[-1]
-        self._history.append(_Sent(layout, entries, self.is_followed))
+        if ancestors:
+            _, nearest = min(ancestors, key=itemgetter(0))
+            self.is_followed = self.is_new = nearest is self._history[-1]
+        self._history.append(_Sent(samples, self.is_followed))

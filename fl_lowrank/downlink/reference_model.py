@@ -15,20 +15,20 @@ every machine. If references diverge nevertheless, `fingerprint` detects it.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
 
 from ..errors import ProtocolError
-from ..model.array_kinds import has_one_sign
 from ..model.codec import Layout, ModelCodec
-from ..model.encoding_policy import select_lossless_downlink_arrays
+from ..plan.downlink import plan_initial_arrays
+from ..plan.rules import ArrayPlan
 from ..rng import Rng
 from ..types import Tensors
 from ..wire.payloads import layout_of, num_bytes
-from .delta import apply_delta, compress_delta
+from .delta import CompressedDelta, apply_delta, compress_delta
 from .message import MAX_LINKS, Link
 
 #: Fingerprint that stands for an all-zero reference, which need not be sent.
@@ -129,40 +129,51 @@ class ReferenceChain:
         The most recent deltas; in total at most as large as the reference.
     end : int
         Fingerprint of the reference.
+    untracked : frozenset of str
+        Arrays that the reference does not follow, because they are sent losslessly.
+    constant : dict
+        Fingerprints of the exact arrays that have not changed since the chain began.
+        All clients already have these arrays.
+    form : int, optional
+        Hash of the layout of the chain's models, including their exact arrays.
     """
 
     tensors: dict[str, Tensor]
     links: list[Link] = field(default_factory=list)
     end: int = field(init=False)
+    untracked: frozenset[str] = frozenset()
+    constant: dict[str, int] = field(default_factory=dict)
+    form: int | None = None
 
     def __post_init__(self) -> None:
         self.end = fingerprint(self.tensors)
 
     @classmethod
     def approximating(
-        cls, model: dict[str, Tensor], layout: Layout, reads: int
-    ) -> ReferenceChain:
+        cls, model: Tensors, layout: Layout, reads: int
+    ) -> ReferenceChain | None:
         """Start a chain with a delta from zero that approximates the model.
 
-        The delta takes about a fifth of the model's bytes. The model itself becomes the
-        reference if it is small (see `MIN_MODEL_BYTES`) or has non-finite values. For
-        ``reads``, see `ModelCodec`.
+        The delta takes about a fifth of the model's bytes. Returns None if the model is
+        small (see `MIN_MODEL_BYTES`) or has non-finite values. For ``reads``, see
+        `ModelCodec`.
         """
         if num_bytes(layout_of(model)) < MIN_MODEL_BYTES:
-            return cls(model)
+            return None
         zeros = {name: torch.zeros_like(x) for name, x in model.items()}
         arrays = {name: model[name].numpy() for name in layout}
-        lossless = list(select_lossless_downlink_arrays(arrays, is_first=True))
-        codec = ModelCodec(START, reads=reads)
-        change = compress_delta(model, zeros, layout, codec, {}, Rng(0), lossless)
+        codec, plans = ModelCodec(START, reads=reads), plan_initial_arrays(arrays)
+
+        def compress(plans: Mapping[str, ArrayPlan]) -> CompressedDelta | None:
+            lossless = [name for name, plan in plans.items() if not plan.is_lossy]
+            return compress_delta(model, zeros, layout, codec, {}, Rng(0), lossless)
+
+        if (change := compress(plans)) is not None:
+            decoded = {name: x.numpy() for name, x in change.model.items()}
+            if (reviewed := plan_initial_arrays(arrays, decoded)) != plans:
+                change = compress(reviewed)
         if change is None:
-            return cls(model)
-        # Clients would report an array that lost its other sign as clamped at zero.
-        signed = [name for name in arrays if not has_one_sign(arrays[name])]
-        if lost := [n for n in signed if has_one_sign(change.model[n].numpy())]:
-            lossless += lost
-            change = compress_delta(model, zeros, layout, codec, {}, Rng(0), lossless)
-            assert change is not None  # the same finite values as before
+            return None
         return cls(change.model, [Link(ZERO_MODEL, change.data)])
 
     @property

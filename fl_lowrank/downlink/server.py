@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+import zlib
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from logging import INFO
+from functools import cached_property
 from types import MappingProxyType
 from typing import Any
 
@@ -12,31 +14,31 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ..errors import WireError, log
-from ..model.codec import Layout, ModelCodec, layout_of
-from ..model.encoding_policy import LosslessReports, select_lossless_downlink_arrays
-from ..model.exact_arrays import explicitly_matched, split_lossy_and_exact
+from ..errors import WireError
+from ..flower.arrays import Model, copy_to_tensors
+from ..model.codec import Layout, ModelCodec, layout_of, read_sizes
+from ..model.exact_arrays import split_lossy_and_exact
 from ..model.exact_coding import encode_exact
 from ..parsing.scheduled import Scheduled
+from ..plan.costs import ArrayCost, divide_group_sizes
+from ..plan.downlink import DownlinkPlanner, review_plans
+from ..plan.facts import IMPLIED_PATTERNS, MessageFacts, Patterns
+from ..plan.rules import ArrayPlan, Mode, Reason, plan_message
 from ..rng import Rng, stream
 from ..types import State, Tensors, all_finite
 from ..wire import protocol_versions
+from ..wire.compatible_specs import downgrade_downlink_spec
 from ..wire.framing import open_sealed
-from ..wire.manifest import Manifest, Record
-from ..wire.payloads import TensorLayout, num_bytes
-from .delta import compress_delta, difference
+from ..wire.manifest import Manifest
+from ..wire.payloads import TensorLayout
+from .clients import MAX_REFUSALS, ClientReferences
+from .delta import CompressedDelta, compress_delta, difference
 from .initial import InitialModel
 from .lineage import Lineage
 from .message import Broadcast, Link
 from .reference_model import ZERO_MODEL, ReferenceChain, fingerprints
 
-#: The reference advances only if the catch-up traffic for absent clients is at most
-#: this fraction of the traffic since it last advanced. Advancing less often saves
-#: bytes, but makes the deltas, and thus their compression errors, larger.
-CATCH_UP_RATIO = 0.5
 _EXACT = ModelCodec("*: identity()")
-#: A client that rejects this many messages in a row only gets uncompressed models.
-MAX_REFUSALS = 3
 
 
 @dataclass(frozen=True)
@@ -47,20 +49,61 @@ class ModelMessage:
     ----------
     data : bytes
         A packed `Broadcast`.
-    reference : int
-        Fingerprint of the reference that a client holds after this message.
     uncompressed_arrays : Mapping
         Uncompressed arrays that accompany ``data``: the complete model for clients
         without a usable reference, or the arrays that differ from the client's own
         initial arrays.
-    is_uncompressed : bool
-        Whether ``beside`` is the complete model.
+    costs : sequence of ArrayCost
+        The bytes of each array.
     """
 
     data: bytes
-    reference: int
-    uncompressed_arrays: Tensors = field(default_factory=dict)
-    is_uncompressed: bool = False
+    uncompressed_arrays: Tensors
+    costs: Sequence[ArrayCost]
+
+
+@dataclass
+class CurrentModel:
+    """The global model that was planned last, and what has been encoded of it.
+
+    Attributes
+    ----------
+    digest : int
+        Hash of the model; 0 if unknown.
+    number : int
+        Number of rounds that produced the model; -1 while it is not encoded.
+    plans : dict
+        The plan of each array.
+    bypass : Reason, optional
+        Why the model bypasses the reference and is sent uncompressed, if it does.
+    rest : bytes
+        Compressed delta from the reference to the model; empty if they are the same.
+    messages : dict
+        The messages that have been built, by what their recipients hold.
+    """
+
+    digest: int = 0
+    number: int = -1
+    plans: dict[str, ArrayPlan] = field(default_factory=dict)
+    bypass: Reason | None = None
+    rest: bytes = b""
+    messages: dict[object, ModelMessage] = field(default_factory=dict)
+
+
+class _Arrays:
+    """A model's arrays as tensors, which are copied only if they are needed."""
+
+    def __init__(self, model: Model, patterns: Sequence[str]) -> None:
+        self.model = model
+        self.lossy, self.exact = split_lossy_and_exact(model.layout, patterns)
+
+    @cached_property
+    def lossy_tensors(self) -> dict[str, Tensor]:
+        return copy_to_tensors({name: self.model.views[name] for name in self.lossy})
+
+    @cached_property
+    def exact_tensors(self) -> dict[str, Tensor]:
+        return copy_to_tensors({name: self.model.views[name] for name in self.exact})
 
 
 @dataclass
@@ -71,14 +114,13 @@ class Downlink:
     model x, the difference from the reference w is compressed once. This delta either
     advances w, in which case every client will eventually need it, or is used for this
     model only. With full participation the reference advances in every round. With
-    partial participation it advances less often (see `CATCH_UP_RATIO`), because an
-    absent client must later be sent all deltas that it missed.
+    partial participation it advances less often, because an absent client must later be
+    sent all deltas that it missed.
 
     A client receives the deltas since the reference of its last reply. It receives the
     uncompressed reference if its own is unknown, or so old that the deltas would be
-    larger. Replies need not identify the reference, because a client can only reply
-    after it has applied the message. A client that already has the initial model holds
-    a reference from the start.
+    larger. A client that already has the initial model holds a reference from the
+    start.
 
     The server keeps one model, deltas of at most the same total size, O(1) state per
     client, and one message for each reference that clients hold.
@@ -91,113 +133,74 @@ class Downlink:
         Patterns of the arrays that are sent losslessly, as values, in every message.
     seed : int
         Random seed of the compressors.
+    min_bytes : int
+        Smaller models are sent uncompressed.
     chain : ReferenceChain, optional
         The reference and its recent deltas; None before the first message.
-    rest : bytes
-        Compressed delta from the reference to the last model sent; empty if the two are
-        the same.
-    number : int
-        Number of rounds that produced that model; -1 before the first message.
-    model : int
-        Hash of that model; 0 if unknown.
-    checks : bool
-        Whether arrays that must be lossless are detected from the model's values and
-        from clients' replies. False in runs resumed from a release without this
-        detection.
+    clients : ClientReferences
+        The reference that each client holds.
+    planner : DownlinkPlanner
+        Decides how each array is sent.
+    lineage : Lineage
+        Tells whether a model descends from the reference.
+    current : CurrentModel
+        The last model, with its plans and messages.
+    initial : InitialModel
+        Fingerprints of the initial model, for clients that already have it.
+    state : dict
+        State of the compressors (warm starts).
+    reads : int
+        Lowest protocol version of all recipients so far; see `ModelCodec`.
     slopes : Mapping
         Only used in runs that started with release 0.5; see
         `compat.model_interpolation`.
-    why_uncompressed : str
-        Why the last model bypasses the reference and is sent uncompressed: ``"turns"``
-        if it does not descend from the previous model, ``"lossless"`` if most of its
-        bytes must be lossless. Empty if the model is compressed.
-    lossless : set of str
-        Arrays that must be lossless, judging by their values or by clients' reports.
-        They are zero in the reference and are included in every message.
-    uneven : set of str
-        Arrays that are quantized with a bounded relative error per entry; see
-        `model.encoding_policy`.
-    asked : int
-        Number of messages sent since the reference last advanced.
-    last_asked : int
-        Number of recipients of the last broadcast.
-    held : dict
-        Fingerprint of each client's reference, by client key.
-    refusals : dict
-        Number of consecutive messages that a client could not apply, by client key.
-    state : dict
-        State of the compressors (warm starts).
-    constant : dict
-        Fingerprints of the exact arrays that have not changed since the reference was
-        created. All clients already have these arrays.
-    reads : int
-        Lowest protocol version of all recipients so far; see `ModelCodec`.
-    force_lossless : bool
-        Whether models are currently sent losslessly, regardless of the compressor.
-    records : tuple of Record
-        The message's ArrayRecords, if there are several.
-    pairs : frozenset of str
-        Names of complex arrays, which are sent as pairs of real numbers.
-    initial : InitialModel
-        Fingerprints of the initial model, for clients that already have it.
     """
 
     codec: Scheduled
     exact: tuple[str, ...]
     seed: int
+    min_bytes: int = 0
     chain: ReferenceChain | None = None
-    rest: bytes = b""
-    number: int = -1
-    model: int = 0
-    lossless: set[str] = field(default_factory=set)
-    uneven: set[str] = field(default_factory=set)
-    asked: int = 0
-    last_asked: int = 0
-    held: dict[str, int] = field(default_factory=dict)
-    refusals: dict[str, int] = field(default_factory=dict)
-    state: State = field(default_factory=dict)
-    constant: dict[str, int] = field(default_factory=dict)
-    reads: int = protocol_versions.NEWEST
-    force_lossless: bool = False
-    pairs: frozenset[str] = frozenset()
-    records: tuple[Record, ...] = ()
+    clients: ClientReferences = field(default_factory=ClientReferences)
+    planner: DownlinkPlanner = field(default_factory=DownlinkPlanner)
+    lineage: Lineage = field(default_factory=Lineage)
+    current: CurrentModel = field(default_factory=CurrentModel)
     initial: InitialModel = field(default_factory=InitialModel)
-    checks: bool = True
+    state: State = field(default_factory=dict)
+    reads: int = protocol_versions.NEWEST
     slopes: Mapping[str, float] = field(default_factory=dict)
-    why_uncompressed: str = ""
-    _reports: LosslessReports = field(default_factory=LosslessReports)
-    _lineage: Lineage = field(default_factory=Lineage)
-    _layout: list[tuple[str, TensorLayout]] = field(default_factory=list)
-    _sent: dict[object, ModelMessage] = field(default_factory=dict)
-    _exact_arrays: dict[str, Tensor] | None = None
-    #: Reference of each client's last message, and whether that was uncompressed.
-    _unanswered: dict[str, tuple[int, bool]] = field(default_factory=dict)
+
+    @property
+    def number(self) -> int:
+        """Number of rounds that produced the last encoded model; -1 for none."""
+        return self.current.number
+
+    @property
+    def _patterns(self) -> Patterns:
+        return Patterns(self.exact, rules=ModelCodec(self.codec.texts[-1]).patterns)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
-        chain = self.chain
-        self.lossless |= self._reports.pop_majority()  # include pending reports
-        links = (
-            [] if chain is None else [[k.before, _array(k.data)] for k in chain.links]
-        )
+        chain, clients, current = self.chain, self.clients, self.current
+        links = [] if chain is None else chain.links
         return {
             "exact": list(self.exact),
             "tensors": None if chain is None else chain.tensors,
-            "links": links,
-            "step": _array(self.rest),
-            "number": -1 if self.why_uncompressed else self.number,
-            "model": 0 if self.why_uncompressed else self.model,
-            "lossless": sorted(self.lossless),
-            "uneven": sorted(self.uneven),
-            "judges": self.checks,
+            "links": [[link.before, _array(link.data)] for link in links],
+            "constant": {} if chain is None else chain.constant,
+            "untracked": [] if chain is None else sorted(chain.untracked),
+            "form": None if chain is None else chain.form,
+            "step": _array(current.rest),
+            "number": current.number,
+            "model": 0 if current.bypass else current.digest,
             "shares": self.slopes,
-            "asked": self.asked,
-            "last_asked": self.last_asked,
-            "held": self.held,
-            "refusals": self.refusals,
+            "asked": clients.num_sent,
+            "last_asked": clients.num_recipients,
+            "held": clients.held,
+            "refusals": clients.refusals,
             "state": self.state,
-            "constant": self.constant,
             "initial": self.initial.checkpoint_state(),
+            **self.planner.state_dict(),
         }
 
     def load_state_dict(self, plain: Mapping[str, Any]) -> None:
@@ -206,306 +209,359 @@ class Downlink:
         If this release cannot read the stored deltas of an older one, they are dropped,
         and clients that would need them receive the uncompressed model.
         """
-        if plain["exact"] != list(self.exact):
+        if {*plain["exact"]} - {*IMPLIED_PATTERNS} != {*self.exact} - {
+            *IMPLIED_PATTERNS
+        }:
             return
         links = [Link(before, data.tobytes()) for before, data in plain["links"]]
-        self.rest = plain["step"].tobytes()
-        for name in ("number", "asked", "held", "refusals", "state"):
-            setattr(self, name, plain[name])
-        self.model, self.lossless = plain.get("model", 0), {*plain.get("lossless", ())}
-        self.last_asked = plain.get("last_asked", 0)
-        self.uneven = {*plain.get("uneven", ())}
-        self.checks = plain.get("judges", False)
-        self.slopes = plain.get("shares", {})
-        if not _are_readable([self.rest, *(link.data for link in links)]):
-            links, self.number = [], -1  # forces the next model to be encoded
-        self.constant = plain.get("constant", {})
-        self.initial = InitialModel(*plain.get("initial", ()))
+        self.current = CurrentModel(plain["model"], plain["number"])
+        self.current.rest = plain["step"].tobytes()
+        if not _are_readable([self.current.rest, *(link.data for link in links)]):
+            links, self.current.number = [], -1  # forces the next model to be encoded
         if plain["tensors"] is not None:
             self.chain = ReferenceChain(plain["tensors"], links)
+            self.chain.constant, self.chain.form = plain["constant"], plain["form"]
+            self.chain.untracked = frozenset(plain["untracked"])
+        self.clients = ClientReferences(
+            *(plain[key] for key in ("held", "refusals", "asked", "last_asked"))
+        )
+        self.planner = DownlinkPlanner.from_state_dict(plain)
+        self.initial = InitialModel(*plain["initial"])
+        self.state, self.slopes = plain["state"], plain["shares"]
 
-    def inspect_model(self, model: int, read: Callable[[], dict[str, Tensor]]) -> str:
-        """Inspect a model before it is sent, and return `why_uncompressed`.
+    def plan_model(self, model: Model, digest: int) -> Reason | None:
+        """Plan a model before it is sent; return why it is not compressed, if so.
 
-        Parameters
-        ----------
-        model : int
-            Hash of the model, which distinguishes it from the previous one.
-        read : callable
-            See `send`.
+        ``digest`` is a hash of the model, which distinguishes it from the previous one.
         """
-        if model != self.model:
-            if self.model:
-                self.number = -1  # the model may also change within a round
-            self.model = model
-            if not self.checks:
-                return ""
-            tensors = read()
-            layout = layout_of(tensors)
-            lossy, _ = split_lossy_and_exact(layout, self.exact)
-            self.lossless |= self._reports.pop_majority()
-            if self.chain is not None:  # initial weights may be an identity matrix
-                arrays = {name: tensors[name].numpy() for name in lossy}
-                self.lossless.update(
-                    select_lossless_downlink_arrays(arrays, is_first=False)
-                )
-            ruled = explicitly_matched(ModelCodec(self.codec.texts[-1]).patterns, lossy)
-            own = {n: t for n, t in lossy.items() if n in self.lossless - ruled}
-            self._lineage.add(tensors)
-            self.why_uncompressed = "" if self._lineage.is_followed else "turns"
-            if 2 * num_bytes(own) >= num_bytes(layout):
-                self.why_uncompressed = "lossless"
-        return self.why_uncompressed
+        current = self.current
+        if digest == current.digest and current.plans:
+            return current.bypass
+        # After a resume, the model may be the one that the checkpoint has encoded.
+        if current.digest not in (0, digest):
+            current = self.current = CurrentModel()
+        current.digest, views = digest, model.views
+        is_first = self.chain is None
+        current.plans = self.planner.plan(views, self._patterns, is_untrained=is_first)
+        modes = {name: plan.mode for name, plan in current.plans.items()}
+        sizes = Counter[Mode]()
+        for name, mode in modes.items():
+            sizes[mode] += views[name].nbytes
+        if self.planner.reads_values:
+            self.lineage.add({n: views[n] for n in views if modes[n] is not Mode.EXACT})
+        has_updates = sizes.total() > sizes[Mode.EXACT]
+        facts = MessageFacts(
+            follows_reference=self.lineage.is_followed,
+            lossless_fraction=sizes[Mode.LOSSLESS] / sizes.total()
+            if has_updates
+            else 1,
+        )
+        current.bypass = plan_message(facts)
+        if current.bypass:
+            current.number = -1
+        if current.bypass is Reason.MOSTLY_LOSSLESS and self.chain is not None:
+            lossless = {n for n in self.chain.tensors if modes.get(n) is Mode.LOSSLESS}
+            self.chain.untracked |= lossless
+        return current.bypass
+
+    def list_lossy_arrays(self, model: Model) -> list[str]:
+        """Return the arrays of the last model that clients received approximately."""
+        plans = {} if self.current.bypass else self.current.plans
+        lossy = {
+            n: t for n, t in model.layout.items() if n in plans and plans[n].is_lossy
+        }
+        return ModelCodec(self.codec.at(self.number + 1)).lossy_names(lossy)
 
     def send(
         self,
-        clients: Mapping[str, int],
+        model: Model,
         number: int,
-        read: Callable[[], dict[str, Tensor]],
+        clients: Mapping[str, int],
         num_nodes: int,
         having: Mapping[str, Collection[int]] = MappingProxyType({}),
+        *,
+        is_lossless: bool = False,
     ) -> list[ModelMessage]:
-        """Encode one model for the given clients, and return a message for each.
+        """Encode a model that `plan_model` has accepted; return one message each.
 
         Parameters
         ----------
-        clients : Mapping
-            Protocol version of each client, by client key.
+        model : Model
+            The global model.
         number : int
             Number of rounds that produced the model. Training and evaluation messages
             for the same model share all compressed data.
-        read : callable
-            Returns the model's tensors; called only if they are needed.
+        clients : Mapping
+            Protocol version of each client, by client key.
         num_nodes : int
             Total number of nodes, sampled or not.
         having : Mapping
             Fingerprints of each client's own initial arrays.
+        is_lossless : bool
+            Whether the model itself must become the reference.
         """
         if not clients:
             return []
         self._lower_protocol_version(min(clients.values()))
-        self.asked += len(clients)
-        # A few clients may evaluate a model before many train it, so the size of the
-        # previous broadcast counts too.
-        present, self.last_asked = max(len(clients), self.last_asked), len(clients)
-        if number != self.number or self.chain is None:
-            own = [having.get(client, ()) for client in clients]
-            self._encode_delta(number, read(), max(num_nodes - present, 0), own)
-        chain = self.chain
-        assert chain is not None  # set by `_encode_delta`
-        sent = []
-        for client, level in clients.items():
-            held, missing = self.held.get(client, 0), None
-            if not held and client not in self.refusals:
-                missing = self.initial.missing_arrays(
-                    client, having.get(client, ()), chain
-                )
-                held = 0 if missing is None else self.initial.reference
-            links = (
-                chain.links_since(held)
-                if held or level >= protocol_versions.ZERO_MODEL
-                else None
-            )
-            if self.refusals.get(client, 0) >= MAX_REFUSALS:
-                links = None
-            reads_manifests = level >= protocol_versions.MANIFESTS
-            message = self._build_message(chain, read, links, reads_manifests, missing)
-            self._unanswered[client] = message.reference, message.is_uncompressed
-            sent.append(message)
-        return sent
+        arrays = _Arrays(model, self.exact)
+        pays = self.clients.count_broadcast(len(clients), num_nodes)
+        if number != self.current.number or self.chain is None:
+            self.current.number, self.current.rest = number, b""
+            self.current.messages.clear()
+            if is_lossless:
+                self._start_chain(arrays)
+                plan = ArrayPlan(Mode.EXACT, Reason.FALLBACK)
+                self.current.plans = dict.fromkeys(self.current.plans, plan)
+            elif self._needs_new_chain(arrays):
+                self._encode_first_model(arrays, [having.get(c, ()) for c in clients])
+            else:
+                self._encode_delta(arrays, advances=pays)
+        return [
+            self._select_message(arrays, client, level, having.get(client, ()))
+            for client, level in clients.items()
+        ]
+
+    def record_reply(self, client: str) -> None:
+        """See `ClientReferences.record_reply`."""
+        self.clients.record_reply(client)
+
+    def record_rejection(self, client: str) -> bool:
+        """See `ClientReferences.record_rejection`."""
+        return self.clients.record_rejection(client)
 
     def _lower_protocol_version(self, reads: int) -> None:
         """Lower the protocol version if needed, and drop deltas in newer formats."""
-        if reads < self.reads:
-            self.reads = reads
-            self.number = -1  # forces the model to be encoded again
+        if reads < min(self.reads, protocol_versions.TIED):
+            self.current.number = -1  # forces the model to be encoded again
             if self.chain is not None:
                 self.chain.links.clear()
+        self.reads = min(reads, self.reads)
 
-    def record_encodings(self, reply: Manifest) -> None:
-        """Record which arrays must be lossless according to a reply."""
-        if self.checks:
-            self._reports.add(
-                reply.ways, () if self.chain is None else self.chain.tensors
-            )
+    def _list_resizable(self, model: Model) -> dict[str, TensorLayout]:
+        """Return the layouts of the byte strings, whose size may change freely."""
+        if self.reads < protocol_versions.PLANS:
+            return {}
+        layout = model.layout.items()
+        return {n: t for n, t in layout if t.dtype == torch.uint8 and len(t.shape) == 1}
 
-    def record_reply(self, client: str) -> None:
-        """Record that a client has replied, and thus holds the reference last sent."""
-        if client in self._unanswered:
-            self.held[client], was_whole = self._unanswered.pop(client)
-            if not was_whole:
-                self.refusals.pop(client, None)
+    def _describe_form(self, model: Model) -> int:
+        """Return a hash of what all models of a chain have in common."""
+        resizable = self._list_resizable(model)
+        form = [(n, n in resizable or str(t)) for n, t in model.layout.items()]
+        return zlib.crc32(repr(form).encode())
 
-    def record_rejection(self, client: str) -> bool:
-        """Record a rejected message; return whether an uncompressed one will help."""
-        _, was_whole = self._unanswered.pop(client, (0, True))
-        self.held.pop(client, None)
-        if was_whole:
-            return False
-        self.refusals[client] = self.refusals.get(client, 0) + 1
-        log(INFO, "Compressed: %s will be sent the uncompressed model", client)
-        return True
+    def _needs_new_chain(self, arrays: _Arrays) -> bool:
+        if self.chain is None or self.lineage.is_new:
+            return True
+        lossy = [(name, arrays.model.layout[name]) for name in arrays.lossy]
+        # Older checkpoints know only the layout of the compressed arrays.
+        has_form = self.chain.form in (None, self._describe_form(arrays.model))
+        return not has_form or lossy != [*layout_of(self.chain.tensors).items()]
 
-    def _encode_delta(
-        self,
-        number: int,
-        tensors: dict[str, Tensor],
-        num_absent: int,
-        own: Sequence[Collection[int]] = (),
+    def _start_chain(
+        self, arrays: _Arrays, chain: ReferenceChain | None = None
     ) -> None:
-        """Compress the delta to a new model, and advance the reference if it pays."""
-        model, lossy, self._exact_arrays = self._split(tensors)
-        exact_fingerprints = fingerprints(self._exact_arrays)
-        self.constant = dict(self.constant.items() & exact_fingerprints.items())
-        self.number, self.rest = number, b""
-        self._sent.clear()
-        # After a resume, only the layout of the compressed arrays is known.
-        before, self._layout = self._layout, [*layout_of(tensors).items()]
-        if self.force_lossless:
-            self._start_chain(ReferenceChain(model), exact_fingerprints)
-            return
-        chain = self.chain
-        prefixes = [record.prefix for record in self.records if record.prefix]
-        text = self.codec.at(number + 1)
-        codec = ModelCodec(text, reads=self.reads, apart=prefixes)
-        ruled = explicitly_matched(codec.patterns, lossy)
-        lossless_names = {
-            n for n in self.lossless & lossy.keys() if all_finite(model[n])
-        }
-        lossless_names -= ruled
-        # The reference tracks the model with the lossless arrays set to zero.
-        tracked = model | {
-            name: torch.zeros_like(model[name]) for name in lossless_names
-        }
-        if (
-            chain is None
-            or self._lineage.is_new
-            or before not in ([], self._layout)
-            or [*layout_of(chain.tensors).items()] != [*layout_of(model).items()]
-        ):
-            initial = InitialModel.of(model, own)
-            is_known = codec.is_lossless or initial.is_held_by_clients(model, own)
-            # Only the first reference is lossy. Otherwise its error would recur when
-            # the server alternates between models with different layouts.
-            is_first = chain is None and not is_known
-            chain = (
-                ReferenceChain.approximating(tracked, lossy, self.reads)
-                if is_first
-                else None
-            )
-            if chain is None or not chain.links:
-                chain = ReferenceChain(model)
-                initial.reference = chain.end
-            self._start_chain(chain, exact_fingerprints)
-            self.initial = initial
-            if chain.links:
-                self.rest = _encode_lossless_delta(
-                    model, chain.tensors, lossy, lossless_names
-                )
-            return
-        moves = num_absent <= CATCH_UP_RATIO * self.asked
-        moves = moves or any(bool(chain.tensors[name].any()) for name in lossless_names)
-        change = compress_delta(
-            tracked if moves else model,
-            chain.tensors,
-            lossy,
-            codec,
-            self.state,
-            stream(self.seed, "downlink", number),
-            lossless_names,
-            self.uneven - lossless_names,
-            checks=self.checks,
+        """Switch to a new reference that no client holds; by default, to the model."""
+        self.chain = chain or ReferenceChain(arrays.lossy_tensors)
+        self.chain.constant = fingerprints(arrays.exact_tensors)
+        self.chain.form = self._describe_form(arrays.model)
+        self.initial, self.lineage.is_new = InitialModel(), False
+        self.clients.record_advance(known=())
+
+    def _create_codec(self, model: Model) -> ModelCodec:
+        prefixes = [record.prefix for record in model.records if record.prefix]
+        text = downgrade_downlink_spec(
+            self.codec.at(self.current.number + 1), self.reads
         )
-        if change is None or len(change.data) >= chain.num_bytes:
-            self._start_chain(ReferenceChain(model), exact_fingerprints)
-            return
-        uneven = {
-            name for name, encoding in change.harmed.items() if encoding.why == "uneven"
-        }
-        if change.harmed.keys() - uneven - self.lossless or uneven - self.uneven:
-            self.lossless |= change.harmed.keys() - uneven
-            self.uneven |= uneven
-            self._encode_delta(number, tensors, num_absent, own)
-            return
+        return ModelCodec(text, reads=self.reads, apart=prefixes)
+
+    def _select_untracked(self, arrays: _Arrays) -> tuple[frozenset[str], Tensors]:
+        """Return the lossless arrays, and the model as the reference should track it.
+
+        Lossless arrays are zero in the reference, so that a delta restores all bits.
+        """
+        model, plans = arrays.lossy_tensors, self.current.plans
+        names = frozenset(
+            n for n in model if plans[n].mode is Mode.LOSSLESS and all_finite(model[n])
+        )
+        return names, model | {name: torch.zeros_like(model[name]) for name in names}
+
+    def _encode_first_model(
+        self, arrays: _Arrays, own: Sequence[Collection[int]]
+    ) -> None:
+        """Start a chain, given the fingerprints of each client's own initial arrays."""
+        model, chain = arrays.lossy_tensors, None
+        initial, codec = InitialModel.of(model, own), self._create_codec(arrays.model)
+        is_known = codec.is_lossless or initial.is_held_by_clients(model, own)
+        # Only the first reference is lossy. Otherwise its error would recur when the
+        # server alternates between models with different layouts.
+        if self.chain is None and not is_known:
+            untracked, tracked = self._select_untracked(arrays)
+            chain = ReferenceChain.approximating(tracked, arrays.lossy, self.reads)
+            if chain is not None:
+                chain.untracked = untracked
+                self.current.rest = _encode_untracked(model, chain, arrays.lossy)
+        if chain is None:
+            chain = ReferenceChain(model)
+            initial.reference = chain.end
+        self._start_chain(arrays, chain)
+        self.initial = initial
+
+    def _encode_delta(self, arrays: _Arrays, *, advances: bool) -> None:
+        """Compress the delta to a new model, and advance the reference if it pays."""
+        chain, current, views = self.chain, self.current, arrays.model.views
+        assert chain is not None
+        same = chain.constant.items() & fingerprints(arrays.exact_tensors).items()
+        chain.constant, chain.form = dict(same), self._describe_form(arrays.model)
+        while True:  # each pass leaves fewer arrays compressed, or is the last
+            untracked, tracked = self._select_untracked(arrays)
+            moves = advances or untracked != chain.untracked
+            change = self._compress(arrays, tracked if moves else arrays.lossy_tensors)
+            if change is None or len(change.data) >= chain.num_bytes:
+                self._start_chain(arrays)
+                return
+            if not self.planner.reads_values:
+                break
+            decoded = {name: x.numpy() for name, x in change.model.items()}
+            plans = review_plans(current.plans, views, decoded, self._patterns)
+            if plans == current.plans:
+                break
+            current.plans = plans
+            self.planner.remember(plans, views)
         self.state = change.state
         if not moves:
-            self.rest = change.data
+            current.rest = change.data
             return
         chain.advance(change.data, change.model)
-        self.rest = _encode_lossless_delta(model, chain.tensors, lossy, lossless_names)
-        self.asked = 0
-        known = {chain.end, *(link.before for link in chain.links)}
-        self.held = {c: held for c, held in self.held.items() if held in known}
+        chain.untracked = untracked
+        current.rest = _encode_untracked(arrays.lossy_tensors, chain, arrays.lossy)
+        self.clients.record_advance({chain.end, *(k.before for k in chain.links)})
 
-    def _start_chain(self, chain: ReferenceChain, constant: dict[str, int]) -> None:
-        """Switch to a new reference, which no client holds yet."""
-        self.chain = chain
-        self.constant = constant
-        self.initial = InitialModel()
-        self._lineage.is_new = False
-        self.asked = 0
-        self.held.clear()
+    def _compress(self, arrays: _Arrays, target: Tensors) -> CompressedDelta | None:
+        """Compress the delta from the reference to ``target``, as the plans say."""
+        chain, plans = self.chain, self.current.plans
+        assert chain is not None
+        # An array that is tracked again enters the reference losslessly.
+        lossless = {
+            n for n in target if plans[n].mode is Mode.LOSSLESS
+        } | chain.untracked
+        return compress_delta(
+            target,
+            chain.tensors,
+            arrays.lossy,
+            self._create_codec(arrays.model),
+            self.state,
+            stream(self.seed, "downlink", self.current.number),
+            lossless,
+            {n for n in target if plans[n].mode is Mode.RELATIVE} - lossless,
+            limits_error=self.planner.reads_values,
+        )
 
-    def _split(
-        self, tensors: dict[str, Tensor]
-    ) -> tuple[dict[str, Tensor], Layout, dict[str, Tensor]]:
-        """Return the lossy arrays, their payload layout, and the exact arrays."""
-        lossy, exact = split_lossy_and_exact(layout_of(tensors), self.exact)
-        return {k: tensors[k] for k in lossy}, lossy, {k: tensors[k] for k in exact}
+    def _select_message(
+        self, arrays: _Arrays, client: str, level: int, own: Collection[int]
+    ) -> ModelMessage:
+        """Return the message that leads from a client's reference to the model."""
+        chain, refusals = self.chain, self.clients.refusals
+        assert chain is not None
+        held, missing, links = self.clients.held.get(client, 0), None, None
+        if not held and client not in refusals:
+            missing = self.initial.missing_arrays(client, own, chain)
+            held = 0 if missing is None else self.initial.reference
+        can_follow = held or level >= protocol_versions.ZERO_MODEL
+        if can_follow and refusals.get(client, 0) < MAX_REFUSALS:
+            links = chain.links_since(held)
+        reads_manifests = level >= protocol_versions.MANIFESTS
+        key = -1 if links is None else len(links), reads_manifests, missing
+        if key not in self.current.messages:
+            message = self._build_message(arrays, links, reads_manifests, missing)
+            self.current.messages[key] = message
+        self.clients.record_message(client, chain.end, is_whole=links is None)
+        return self.current.messages[key]
 
     def _build_message(
         self,
-        chain: ReferenceChain,
-        read: Callable[[], dict[str, Tensor]],
+        arrays: _Arrays,
         links: tuple[Link, ...] | None,
         reads_manifests: bool,
         missing: frozenset[str] | None,
     ) -> ModelMessage:
-        """Build a message, cached for all clients that hold the same reference.
+        """Build the message for all clients that need these links; None for all arrays.
 
         For a client that starts from its own initial arrays, ``missing`` names the
         arrays that it still needs.
         """
-        key = -1 if links is None else len(links), reads_manifests, missing
-        if key not in self._sent:
-            if self._exact_arrays is None:  # resumed between two broadcasts of a model
-                _, _, self._exact_arrays = self._split(read())
-            exact_arrays = self._exact_arrays
-            beside = {name: chain.tensors[name] for name in missing or ()}
-            sent = Broadcast(chain.end, chain.num_bytes, rest=self.rest)
-            if links is None:
-                sent = replace(
-                    sent, is_uncompressed=True, manifest=Manifest(self.records)
-                )
-                beside = chain.tensors | exact_arrays
-            else:
-                begins = bool(links) and links[0].before == ZERO_MODEL
-                begins = begins or missing is not None
-                same = (
-                    frozenset(self.constant)
-                    if reads_manifests and not begins
-                    else frozenset()
-                )
-                moved = {n: x for n, x in exact_arrays.items() if n not in same}
-                data, bits = encode_exact(moved, self.reads)
-                new = layout_of(read()) if begins else {}
-                pairs = self.pairs & new.keys()
-                manifest = Manifest(self.records, new, same, bits=bits, complex=pairs)
-                sent = replace(sent, links=links, exact=data, manifest=manifest)
-            self._sent[key] = ModelMessage(
-                sent.pack(), chain.end, beside, sent.is_uncompressed
+        chain, model = self.chain, arrays.model
+        assert chain is not None
+        manifest = Manifest(model.records if len(model.records) > 1 else ())
+        sent = Broadcast(chain.end, chain.num_bytes, rest=self.current.rest)
+        if links is None:
+            sent = replace(sent, is_uncompressed=True, manifest=manifest)
+            whole = chain.tensors | arrays.exact_tensors
+            return ModelMessage(
+                sent.pack(), whole, self._list_costs(arrays, sent, whole)
             )
-        return self._sent[key]
+        begins = missing is not None or (bool(links) and links[0].before == ZERO_MODEL)
+        same = frozenset(chain.constant if reads_manifests and not begins else ())
+        moved = {n: x for n, x in arrays.exact_tensors.items() if n not in same}
+        data, bits = encode_exact(moved, self.reads)
+        new = model.layout if begins else {}
+        manifest = replace(
+            manifest,
+            new=new,
+            unchanged=same,
+            bits=bits,
+            complex=frozenset(
+                n for n in new if model.arrays[n].dtype.startswith("complex")
+            ),
+            resized={
+                n: t for n, t in self._list_resizable(model).items() if n in moved
+            },
+        )
+        sent = replace(sent, links=links, exact=data, manifest=manifest)
+        whole = {name: chain.tensors[name] for name in missing or ()}
+        return ModelMessage(sent.pack(), whole, self._list_costs(arrays, sent, whole))
+
+    def _list_costs(
+        self, arrays: _Arrays, sent: Broadcast, whole: Collection[str]
+    ) -> list[ArrayCost]:
+        """Attribute the bytes of a message to the arrays, with their plans."""
+        dense, plans, lossy = arrays.model.sizes, self.current.plans, (*arrays.lossy,)
+        first = [link.data for link in sent.links if link.before == ZERO_MODEL]
+        later = [link.data for link in sent.links if link.before != ZERO_MODEL]
+        exact = tuple(
+            name for name in arrays.exact if name not in sent.manifest.unchanged
+        )
+        parts = [*((data, lossy) for data in (*later, sent.rest)), (sent.exact, exact)]
+        sizes, initial = (
+            divide_group_sizes(
+                (
+                    g
+                    for data, names in own
+                    if data
+                    for g in read_sizes(data, names).items()
+                ),
+                dense,
+            )
+            for own in (parts, [(data, lossy) for data in first])
+        )
+        costs = []
+        for name, plan in plans.items():
+            size = sizes[name] + initial[name] + dense[name] * (name in whole)
+            mode, reason = plan.mode, plan.reason
+            if plan.is_lossy and name in whole:
+                mode, reason = Mode.EXACT, Reason.NO_REFERENCE
+            elif plan.is_lossy and initial[name] > sizes[name]:
+                reason = Reason.INITIAL
+            costs.append(ArrayCost(name, mode, reason, size, dense[name]))
+        return costs
 
 
-def _encode_lossless_delta(
-    model: Tensors, reference: Tensors, lossy: Layout, names: Collection[str]
-) -> bytes:
+def _encode_untracked(model: Tensors, chain: ReferenceChain, lossy: Layout) -> bytes:
     """Encode a lossless delta for the arrays that the reference does not track."""
-    if not names:
+    if not chain.untracked:
         return b""
-    own = {name: (model if name in names else reference)[name] for name in lossy}
-    return _EXACT.encode(difference(own, reference, lossy), {}, Rng(0))[0]
+    own = {**chain.tensors, **{name: model[name] for name in chain.untracked}}
+    return _EXACT.encode(difference(own, chain.tensors, lossy), {}, Rng(0))[0]
 
 
 def _are_readable(payloads: Sequence[bytes]) -> bool:

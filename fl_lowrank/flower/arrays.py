@@ -1,6 +1,7 @@
 """Reads Flower's arrays without copying, names them across records, and writes them.
 
 A complex array is read as a real array with an additional last dimension of size two.
+An array that holds no numbers is read as bytes; see `opaque`.
 """
 
 from __future__ import annotations
@@ -8,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from copy import copy
 from dataclasses import dataclass, replace
-from fnmatch import fnmatchcase
 from functools import cached_property, lru_cache
 from io import BytesIO
 from itertools import chain
@@ -26,17 +26,24 @@ from torch import Tensor
 from ..errors import InputError, ProtocolError, SettingError, WireError
 from ..model.codec import Layout
 from ..model.exact_arrays import split_lossy_and_exact
+from ..plan.facts import NameFacts, Patterns, matches
+from ..plan.findings import identify_arrays
+from ..plan.rules import ArrayPlan, Mode, Reason, plan_by_name
+from ..plan.values import compute_squared_norm, is_opaque
 from ..wire.manifest import Manifest, Record
 from ..wire.payloads import TensorLayout
-from ..wire.requests import REQUEST_KEY, STYPE
+from ..wire.requests import REQUEST_KEY, STYPE, Reply
 from .coalescing import find_tied_arrays
 from .internals import NUMPY
+from .opaque import unwrap_opaque, wrap_opaque
 
 #: Number of cached ``.npy`` headers; every message of a run repeats the same ones.
 _CACHE_SIZE = 4096
-#: A reply may add this many times the model's entries, or `_MAX_NEW` if that is more.
+#: A reply may add this many times the model's entries or its own bytes, or `_MAX_NEW`
+#: if that is more.
 _MAX_NEW_FACTOR = 8
 _MAX_NEW = 1 << 20
+_NPY_MAGIC = npy.magic(1, 0)
 #: Number of entries that are converted at a time.
 _PIECE = 1 << 16
 #: An array with a larger squared norm is a mask, such as one of ``finfo.min``.
@@ -90,28 +97,19 @@ class Model:
         Raises
         ------
         InputError
-            If PyTorch does not support an array's dtype.
+            If the bytes of a NumPy array are corrupted.
         """
-        out = {}
-        for name, array in self.arrays.items():
-            data = array.data
-            try:
-                if array.stype == NUMPY and npy.read_magic(BytesIO(data[:8])) == (1, 0):
-                    start = 10 + int.from_bytes(data[8:10], "little")
-                    shape, is_fortran, dtype = _parse_npy_header(data[:start])
-                    flat = np.frombuffer(data, dtype, offset=start)
-                    view = flat.reshape(shape, order="F" if is_fortran else "C")
-                else:
-                    view = array.numpy()
-                out[name] = as_real(view) if view.dtype.kind == "c" else view
-                _torch_dtype(out[name].dtype)
-            except (SyntaxError, TokenError, TypeError, ValueError) as error:
-                msg = (
-                    f"array {name!r} cannot be read as a PyTorch tensor: {error}; "
-                    "remove it from the model, or convert it first"
-                )
-                raise InputError(msg) from error
-        return out
+        return {name: _read_array(name, array) for name, array in self.arrays.items()}
+
+    @cached_property
+    def has_opaque_arrays(self) -> bool:
+        """Whether an array holds text, or bytes in the app's own serialization."""
+        return any(map(is_opaque, self.views.values()))
+
+    @cached_property
+    def identities(self) -> dict[str, int]:
+        """See `identify_arrays`."""
+        return identify_arrays(self.views)
 
     @cached_property
     def layout(self) -> dict[str, TensorLayout]:
@@ -121,17 +119,57 @@ class Model:
     @cached_property
     def norm(self) -> float:
         """Euclidean norm of the floating-point arrays, except masks of huge values."""
-        flat = (x.ravel("K") for x in self.views.values() if x.dtype.kind == "f")
-        with np.errstate(over="ignore", invalid="ignore"):
-            squares = [float(np.einsum("i,i", x, x, dtype=np.float64)) for x in flat]
+        floats = (x for x in self.views.values() if x.dtype.kind == "f")
+        squares = (compute_squared_norm([x]) for x in floats)
         return sqrt(sum(square for square in squares if square < _MASK_SQUARE))
 
     @cached_property
-    def num_bytes(self) -> int:
-        """Uncompressed size of the arrays; Flower sends equal arrays only once."""
+    def sizes(self) -> dict[str, int]:
+        """Uncompressed size of each array; Flower sends equal arrays only once."""
         tied = find_tied_arrays(self.arrays)
-        arrays = (array for name, array in self.arrays.items() if name not in tied)
-        return sum(prod(a.shape) * np.dtype(a.dtype).itemsize for a in arrays)
+        return {n: 0 if n in tied else _size_of(a) for n, a in self.arrays.items()}
+
+    @cached_property
+    def num_bytes(self) -> int:
+        """Uncompressed size of all arrays."""
+        return sum(self.sizes.values())
+
+
+def _size_of(array: Array) -> int:
+    """Return the size of an array's data, without the header of the ``.npy`` format."""
+    data = array.data
+    if array.stype != NUMPY or not data.startswith(_NPY_MAGIC):
+        return len(data)
+    return max(len(data) - 10 - int.from_bytes(data[8:10], "little"), 0)
+
+
+def _read_array(name: str, array: Array) -> NDArray[Any]:
+    """Return a view of an array's numbers, or its wrapped bytes if it holds none."""
+    data = array.data
+    try:
+        if array.stype != NUMPY:
+            return wrap_opaque(array)
+        if not data.startswith(_NPY_MAGIC):
+            view = array.numpy()
+        else:
+            start = 10 + int.from_bytes(data[8:10], "little")
+            shape, is_fortran, dtype = _parse_npy_header(data[:start])
+            if dtype.hasobject or not dtype.itemsize:
+                return wrap_opaque(array)
+            flat = np.frombuffer(data, dtype, offset=start)
+            view = flat.reshape(shape, order="F" if is_fortran else "C")
+    except (EOFError, SyntaxError, TokenError, TypeError, ValueError) as error:
+        msg = (
+            f"array {name!r} cannot be read as a NumPy array: {error}; create it with "
+            "Array(ndarray), or give it a serialization type of its own"
+        )
+        raise InputError(msg) from error
+    view = as_real(view) if view.dtype.kind == "c" else view
+    try:
+        _torch_dtype(view.dtype)
+    except (TypeError, ValueError):
+        return wrap_opaque(array)
+    return view
 
 
 @dataclass(frozen=True)
@@ -149,6 +187,8 @@ class ReplyLayout:
     lossy, exact : Mapping
         Layouts of the compressed arrays, and of the exact arrays that the reply
         contains.
+    plans : Mapping
+        The plans of all arrays.
     """
 
     manifest: Manifest
@@ -156,6 +196,7 @@ class ReplyLayout:
     layout: Layout
     lossy: Layout
     exact: Layout
+    plans: Mapping[str, ArrayPlan]
 
     def dtype_and_shape(self, name: str) -> tuple[str, tuple[int, ...]]:
         """Return the dtype and shape of an array that is new or has changed them."""
@@ -174,7 +215,9 @@ class ReplyLayout:
         more = ", ".join(sorted(own - usual)[:3]) or "none"
         missing = ", ".join(sorted(usual - own)[:3]) or "none"
         if own == usual:
-            odd = next((n for n, t in self.layout.items() if most.layout[n] != t), None)
+            odd = next(
+                (n for n, t in self.layout.items() if most.layout.get(n, t) != t), None
+            )
             return odd and (
                 f"its array {odd!r} is {self.layout[odd]}, but in most replies it is "
                 f"{most.layout[odd]}; return the same names, shapes and dtypes"
@@ -192,25 +235,18 @@ class SentModel(Model):
     ----------
     records : Mapping
         ArrayRecords of the request.
-    patterns : iterable of str
-        Patterns of the arrays that are sent exactly.
-    personal : iterable of str
-        Patterns of personalized arrays, which clients keep and the server never
-        changes.
+    patterns : Patterns, optional
+        The settings that select arrays by name.
     """
 
     def __init__(
-        self,
-        records: Mapping[str, ArrayRecord],
-        patterns: Iterable[str] = (),
-        personal: Iterable[str] = (),
+        self, records: Mapping[str, ArrayRecord], patterns: Patterns | None = None
     ) -> None:
         super().__init__(records)
-        self._patterns = tuple(patterns)
-        kept = tuple(personal)
-        self.personal = {n for n in self.arrays if any(fnmatchcase(n, p) for p in kept)}
+        self._patterns = patterns = patterns or Patterns()
+        self.personal = {n for n in self.arrays if matches(n, patterns.personal)}
 
-    def reply_layout(self, manifest: Manifest, key: str = "") -> ReplyLayout:
+    def reply_layout(self, reply: Reply, key: str = "") -> ReplyLayout:
         """Work out a reply's layout from its manifest; ``key`` names its first record.
 
         Raises
@@ -218,11 +254,11 @@ class SentModel(Model):
         WireError
             If the manifest does not match the model that was sent.
         """
+        manifest = reply.manifest
         layout = manifest.layout(self.layout)
         new = sum(t.numel for t in manifest.new.values())
-        most = max(
-            _MAX_NEW_FACTOR * sum(t.numel for t in self.layout.values()), _MAX_NEW
-        )
+        size = max(sum(t.numel for t in self.layout.values()), len(reply.exact))
+        most = max(_MAX_NEW_FACTOR * size, _MAX_NEW)
         if new > most:
             msg = (
                 f"reply: expected new arrays with at most {most} entries, found {new}; "
@@ -235,11 +271,9 @@ class SentModel(Model):
             raise WireError(msg)
         if not manifest.records and key:
             records = (replace(self.records[0], key=key), *self.records[1:])
-        ruled = {n for n, encoding in manifest.ways.items() if encoding.mode == "ruled"}
-        lossy, _ = split_lossy_and_exact(layout, self._patterns, ruled)
-        lossy = {
-            n: t for n, t in lossy.items() if manifest.encoding_of(n).mode != "exact"
-        }
+        lossy, _ = split_lossy_and_exact(layout, self._patterns.exact, manifest.ruled)
+        plans = {n: self._plan_of(n, t, manifest) for n, t in layout.items()}
+        lossy = {n: t for n, t in lossy.items() if plans[n].mode is not Mode.EXACT}
         exact = {n: t for n, t in layout.items() if n not in lossy}
         unchanged, other_form = manifest.unchanged, manifest.new.keys() & self.layout
         strange = (unchanged | manifest.bits) - exact.keys()
@@ -251,7 +285,17 @@ class SentModel(Model):
             )
             raise WireError(msg)
         exact = {n: t for n, t in exact.items() if n not in unchanged}
-        return ReplyLayout(manifest, records, layout, lossy, exact)
+        return ReplyLayout(manifest, records, layout, lossy, exact, plans)
+
+    def _plan_of(
+        self, name: str, layout: TensorLayout, manifest: Manifest
+    ) -> ArrayPlan:
+        if name in manifest.plans:
+            return manifest.plans[name]
+        if name in manifest.ruled:
+            return ArrayPlan(Mode.COMPRESSED, Reason.NAMED, name)
+        is_float = layout.dtype.is_floating_point
+        return plan_by_name(NameFacts(name, is_float, self._patterns))
 
 
 def snapshot(arrays: Mapping[str, Array]) -> ArrayRecord:
@@ -273,9 +317,6 @@ def _parse_npy_header(head: bytes) -> tuple[tuple[int, ...], bool, np.dtype[Any]
     file = BytesIO(head)
     npy.read_magic(file)
     shape, is_fortran, dtype = npy.read_array_header_1_0(file)
-    if dtype.hasobject:
-        msg = f"objects of dtype {dtype}"
-        raise TypeError(msg)
     return shape, is_fortran, dtype
 
 
@@ -304,9 +345,17 @@ def record_to_tensors(record: ArrayRecord) -> dict[str, Tensor]:
     Raises
     ------
     InputError
-        If PyTorch does not support an array's dtype.
+        If an array holds no numbers that PyTorch supports.
     """
-    return copy_to_tensors(views_of(record))
+    views = views_of(record)
+    for name in filter(lambda name: is_opaque(views[name]), views):
+        msg = (
+            f"array {name!r} cannot be read as a PyTorch tensor: found dtype "
+            f"{record[name].dtype!r} of type {record[name].stype!r}; remove it from "
+            "the model, or convert it first"
+        )
+        raise InputError(msg)
+    return copy_to_tensors(views)
 
 
 def check_initial(who: str, arrays: object) -> None:
@@ -368,8 +417,10 @@ def record_of_views(views: Mapping[str, NDArray[Any]]) -> ArrayRecord:
     """
     record = ArrayRecord()
     for name, view in views.items():
-        data = _npy_header(view.dtype, view.shape) + view.tobytes()
-        record[name] = Array(str(view.dtype), view.shape, NUMPY, data)
+        if (array := unwrap_opaque(view)) is None:
+            data = _npy_header(view.dtype, view.shape) + view.tobytes()
+            array = Array(str(view.dtype), view.shape, NUMPY, data)
+        record[name] = array
     return record
 
 
@@ -407,7 +458,8 @@ def tensors_to_record(tensors: Mapping[str, Tensor], like: ArrayRecord) -> Array
     """
     return ArrayRecord(
         {
-            name: build_array([tensors[name].reshape(-1)], array.dtype, array.shape)
+            name: unwrap_opaque(tensors[name].numpy())
+            or build_array([tensors[name].reshape(-1)], array.dtype, array.shape)
             for name, array in like.items()
         }
     )
@@ -425,13 +477,20 @@ def match_order_and_dtypes(
     ordered = ArrayRecord({n: record[n] for n in dict.fromkeys([*order, *record])})
     for name in order:
         array, dtype = record[name], like[name].dtype
+        if array.dtype == dtype or not all(map(holds_numbers, (array, like[name]))):
+            continue
         if name in floats and np.dtype(dtype).kind in "iub":
             continue
-        is_complex = [kind.startswith("complex") for kind in (array.dtype, dtype)]
-        if array.dtype != dtype and is_complex[0] == is_complex[1]:
+        if array.dtype.startswith("complex") == dtype.startswith("complex"):
             values = record_to_tensors(ArrayRecord({name: array}))[name]
             ordered[name] = build_array([values.reshape(-1)], dtype, array.shape)
     return ordered
+
+
+def holds_numbers(array: Array) -> bool:
+    """Return whether an Array is a NumPy array of numbers."""
+    kinds = "bool", "complex", "float", "int", "uint"
+    return array.stype == NUMPY and array.dtype.startswith(kinds)
 
 
 def as_real(array: NDArray[Any]) -> NDArray[Any]:

@@ -7,38 +7,44 @@ from collections.abc import Iterable, Mapping, Sequence
 from io import BytesIO
 from itertools import groupby
 from tokenize import TokenError
-from typing import Any
+from typing import Any, TypeAlias
 
 from flwr.app import Array, ArrayRecord
 from numpy.lib import format as npy
 from numpy.typing import NDArray
 
 from ..errors import InputError, SettingError
-from ..flower.arrays import views_of
+from ..flower.arrays import holds_numbers, views_of
 from ..flower.internals import NUMPY
+from ..plan.facts import APPENDED, Patterns
 
 _COUNTER = ".num_batches_tracked"
+#: The shapes of a model's arrays; None for an array whose length may vary freely.
+Shapes: TypeAlias = tuple[tuple[int, ...] | None, ...]
 
 
 def to_record(
     tensors: Sequence[bytes], tensor_type: str, names: Sequence[str] = ()
 ) -> ArrayRecord | None:
-    """Return the tensors as a record, without a copy; None if they are not numeric.
+    """Return the tensors as a record, without a copy; None if they are unreadable.
 
-    The first arrays get the ``names``, and the others are named by their indices.
+    The first arrays get the ``names``, and the others are named by their indices. A
+    tensor in the app's own serialization becomes an opaque array.
     """
-    if tensor_type != NUMPY:
+    if tensor_type != NUMPY or not all(tensors):
         return None
     record = ArrayRecord()
     try:
         for i, data in enumerate(tensors):
-            file = BytesIO(data)
-            if npy.read_magic(file) != (1, 0):
+            name, file = names[i] if i < len(names) else str(i), BytesIO(data)
+            if not data.startswith(npy.MAGIC_PREFIX):
+                record[name] = Array("", (), "bytes", data)
+            elif npy.read_magic(file) == (1, 0):
+                shape, _, dtype = npy.read_array_header_1_0(file)
+                record[name] = Array(str(dtype), shape, NUMPY, data)
+            else:
                 return None
-            shape, _, dtype = npy.read_array_header_1_0(file)
-            name = names[i] if i < len(names) else str(i)
-            record[name] = Array(str(dtype), shape, NUMPY, data)
-        views_of(record)  # checks the sizes and dtypes
+        views_of(record)  # checks the sizes
     except (InputError, SyntaxError, TokenError, TypeError, ValueError):
         return None
     return record
@@ -56,6 +62,11 @@ class ModelNamer:
     suffix that PyTorch gives them, as in ``"4.running_var"``, so that they are sent
     losslessly like those of a named model.
 
+    Arrays that follow those of the global model get the suffix `APPENDED`. SCAFFOLD
+    appends its control variate, and clients return a delta in its place. Such a delta
+    cannot be told from a new value. If it were compressed as one, the server's control
+    variate would drift away from the mean of the clients' variates.
+
     Legacy strategies often change dtypes: FedAdam returns float64, and averaging turns
     counters into floats. This would double the byte budget and restart the downlink. As
     in the Message API, floats and counters are therefore sent in their initial dtypes.
@@ -64,12 +75,25 @@ class ModelNamer:
     ----------
     keeps_dtypes : bool
         Whether arrays are converted to their initial dtypes.
+    rules : sequence of str
+        Patterns of the uplink's rules. An index that they name gets no suffix.
     """
 
-    def __init__(self, *, keeps_dtypes: bool) -> None:
-        self._keeps_dtypes = keeps_dtypes
+    def __init__(self, *, keeps_dtypes: bool, rules: Sequence[str] = ()) -> None:
+        self._keeps_dtypes, self._patterns = keeps_dtypes, Patterns(rules=tuple(rules))
         #: The name and dtype of each array, by the shapes of a model.
-        self._forms: dict[tuple[tuple[int, ...], ...], list[tuple[str, str]]] = {}
+        self._forms: dict[Shapes, list[tuple[str, str]]] = {}
+        self._global_model: Shapes = ()
+
+    def note_global_model(self, record: ArrayRecord) -> None:
+        """Record which arrays the global model has, to recognize appended ones.
+
+        A list that merely grows or shrinks is still the same model, since a strategy
+        may keep its control variates in the global model.
+        """
+        shapes, known = _shapes(record), self._global_model
+        if not known or shapes[: len(known)] != known[: len(shapes)]:
+            self._global_model = shapes
 
     def remember(self, model: ArrayRecord) -> None:
         """Use the names and dtypes of ``model`` for all models with the same shapes."""
@@ -82,12 +106,21 @@ class ModelNamer:
         if shapes not in self._forms:
             names = name_statistics(list(views_of(record).values()))
             self.remember(ArrayRecord(dict(zip(names, arrays, strict=True))))
-        named = ArrayRecord()
+        named, count = ArrayRecord(), len(self._global_model)
+        if not count or shapes[:count] != self._global_model:
+            count = len(arrays)
         for array, (name, dtype) in zip(arrays, self._forms[shapes], strict=True):
             are_floats = array.dtype.startswith("float") and dtype.startswith("float")
             may_convert = are_floats or name.endswith(_COUNTER)
             if self._keeps_dtypes and may_convert and array.dtype != dtype:
                 array = Array(array.numpy().astype(dtype))
+            # Other names are those of BatchNorm statistics, which are exact already.
+            if (
+                len(named) >= count
+                and name.isdigit()
+                and not self._patterns.is_named(name)
+            ):
+                name += APPENDED
             named[name] = array
         return named
 
@@ -142,20 +175,13 @@ def resolve_indices(
     return tuple(resolved)
 
 
-def index_patterns(indices: Iterable[str]) -> list[str]:
-    """Return patterns that match just these indices, up to ten for each pattern.
-
-    A request holds a limited number of patterns.
-
-    >>> index_patterns(["8", "9", "10", "11", "13"])
-    ['[89]', '1[013]']
-    """
-    by_tens = groupby(sorted(indices, key=int), lambda index: index[:-1])
-    return [f"{tens}[{''.join(i[-1] for i in group)}]" for tens, group in by_tens]
-
-
-def _shapes(model: ArrayRecord) -> tuple[tuple[int, ...], ...]:
-    return tuple(tuple(array.shape) for array in model.values())
+def _shapes(model: ArrayRecord) -> Shapes:
+    return tuple(
+        None
+        if array.dtype == "uint8" or not holds_numbers(array)
+        else tuple(array.shape)
+        for array in model.values()
+    )
 
 
 def _is_variance(x: NDArray[Any]) -> bool:

@@ -14,8 +14,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from ..plan.values import all_entries_satisfy
 from ..sampling import Arrays, sample_entries
-from .array_kinds import all_entries_satisfy
 
 #: The dtypes that clients train in, narrowest first, with their significand bits.
 _SIGNIFICAND_BITS = {torch.bfloat16: 8, torch.float16: 11, torch.float32: 24}

@@ -5,7 +5,8 @@ if arrays are unchanged; those are listed by name instead of being sent. A reply
 the complete model, in which all arrays changed, needs no manifest.
 
 Arrays of several records are distinguished by *flat names*: the plain name for arrays
-of the request's first record, and ``record/array`` for all others.
+of the request's first record, and ``record/array`` for all others. An array that
+is returned under another name than it arrived with has the flat name of its source.
 
 On the wire a manifest is JSON of at most `MAX_BYTES`, compressed by zlib.
 """
@@ -15,7 +16,6 @@ from __future__ import annotations
 import json
 import math
 import zlib
-from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -23,7 +23,7 @@ from operator import itemgetter
 from typing import Any
 
 from ..errors import InputError, WireError
-from .array_encoding import CODED, ArrayEncoding, EncodingMode
+from ..plan.rules import REASONS, ArrayPlan, Mode, Reason
 from .framing import CHECKSUM_SIZE, DTYPES, Buffer, checksum, verify_checksum
 from .payloads import MAX_DIMENSIONS, MAX_ENTRIES, TensorLayout
 
@@ -31,12 +31,20 @@ from .payloads import MAX_DIMENSIONS, MAX_ENTRIES, TensorLayout
 MAX_BYTES = 1 << 22
 _MAX_NAMES = 1 << 16
 
-#: Encoding mode implied by a reason; all other reasons imply lossless encoding.
-_MODE_BY_REASON: dict[str, EncodingMode] = {
-    "": "coded",
-    "ruled": "coded",
-    "uneven": "relative",
+#: The reasons that releases before 0.7 know, with their names on the wire. All other
+#: reasons are sent under their own names.
+EARLIER_REASONS = {
+    Reason.RECOMPUTED: "own",
+    Reason.DELTA: "changes",
+    Reason.COPY: "other",
+    Reason.SYMMETRIC: "symmetric",
+    Reason.ONE_SIGN: "positive",
+    Reason.UNEVEN: "uneven",
+    Reason.MOMENTS: "moments",
+    Reason.SQUARES: "squares",
+    Reason.HARMFUL_RULE: "ruled",
 }
+_REASONS = {**REASONS, **{text: reason for reason, text in EARLIER_REASONS.items()}}
 _DTYPES = {str(dtype).removeprefix("torch."): dtype for dtype in DTYPES.values()}
 
 
@@ -72,8 +80,8 @@ class Manifest:
         Layouts of arrays that were not in the request, by flat name.
     unchanged : frozenset of str
         Flat names of arrays that the client did not change; these are not sent.
-    ways : Mapping
-        Encoding of each array, by flat name, where it does not follow from the request.
+    plans : Mapping
+        Plan of each array, by flat name, where it differs from `plan_by_name`.
     bits : frozenset of str
         Flat names of arrays whose bit patterns are sent as integers, because they
         contain infinities or have a dtype that the wire format lacks.
@@ -92,12 +100,18 @@ class Manifest:
         is infinite if that side was not clamped.
     complex : frozenset of str
         Flat names of new complex arrays, which are sent as pairs of real values.
+    ruled : frozenset of str
+        Flat names of running statistics that a rule of the spec string compresses.
+    renamed : Mapping
+        Flat names, by the prefixed names in ``records``, where the two differ.
+    resized : Mapping
+        In a global model: the layouts of opaque arrays, which may have changed.
     """
 
     records: tuple[Record, ...] = ()
     new: Mapping[str, TensorLayout] = field(default_factory=dict)
     unchanged: frozenset[str] = frozenset()
-    ways: Mapping[str, ArrayEncoding] = field(default_factory=dict)
+    plans: Mapping[str, ArrayPlan] = field(default_factory=dict)
     bits: frozenset[str] = frozenset()
     zero_step: bool = False
     complex: frozenset[str] = frozenset()
@@ -105,6 +119,9 @@ class Manifest:
     overall: float = 0.0
     nmse: float = 0.0
     ranges: Mapping[str, tuple[float, float]] = field(default_factory=dict)
+    ruled: frozenset[str] = frozenset()
+    renamed: Mapping[str, str] = field(default_factory=dict)
+    resized: Mapping[str, TensorLayout] = field(default_factory=dict)
 
     def __bool__(self) -> bool:
         return self != Manifest()
@@ -119,34 +136,33 @@ class Manifest:
         """
         if not self:
             return b""
-        lists, lossless = defaultdict[str, list[str]](list), dict[str, list[str]]()
-        for name, encoding in sorted(self.ways.items(), key=itemgetter(0)):
-            lists[encoding.mode].append(name)
-            if encoding.is_delta:
-                lists["changes"].append(name)
-            if encoding.why:
-                lossless.setdefault(encoding.why, []).append(name)
+        exact, deltas, reasons = list[str](), list[str](), dict[str, list[str]]()
+        for name, plan in sorted(self.plans.items(), key=itemgetter(0)):
+            if plan.base is None:
+                (exact if plan.mode is Mode.EXACT else deltas).append(name)
+            if plan.reason is not Reason.UNREPORTED:
+                text = EARLIER_REASONS.get(plan.reason, plan.reason)
+                reasons.setdefault(text, []).append(name)
         fields: dict[str, Any] = {
             "records": [[r.key, r.prefix, r.names] for r in self.records],
-            "new": {
-                name: [str(t.dtype).removeprefix("torch."), t.shape]
-                for name, t in self.new.items()
-            },
+            "new": _format_layout(self.new),
             "unchanged": sorted(self.unchanged),
-            "lossless": lossless,
+            "lossless": reasons,
             "bits": sorted(self.bits),
-            "exact": lists["exact"],
-            "changes": lists["changes"],
+            "exact": exact,
+            "changes": deltas,
             "alone": self.zero_step,
             "complex": sorted(self.complex),
             "step": self.step,
             "overall": self.overall,
             "nmse": float(f"{self.nmse:.3g}"),
-            "ruled": lists["ruled"],
+            "ruled": sorted(self.ruled),
             "ranges": {
                 name: [end if math.isfinite(end) else None for end in ends]
                 for name, ends in self.ranges.items()
             },
+            "renamed": self.renamed,
+            "resized": _format_layout(self.resized),
         }
         text = json.dumps({k: v for k, v in fields.items() if v}, separators=(",", ":"))
         if len(text) > MAX_BYTES:
@@ -157,9 +173,9 @@ class Manifest:
             raise InputError(msg)
         return zlib.compress(text.encode(), 9)
 
-    def encoding_of(self, name: str) -> ArrayEncoding:
-        """Return the encoding of an array that the request does not list as exact."""
-        return self.ways.get(name, CODED)
+    def flat_name(self, record: Record, name: str) -> str:
+        """Return the flat name of an array of a record."""
+        return self.renamed.get(record.prefix + name, record.prefix + name)
 
     def pack_framed(self) -> bytes:
         """Return the manifest with its length and checksum, to precede a payload."""
@@ -215,7 +231,7 @@ class Manifest:
         if not self.records:
             return dict(sent)
         known = {**sent, **self.new}
-        names = [record.prefix + n for record in self.records for n in record.names]
+        names = [self.flat_name(r, name) for r in self.records for name in r.names]
         missing = [name for name in names if name not in known]
         if missing or len(set(names)) < len(names):
             msg = (
@@ -232,18 +248,9 @@ def _parse(plain: Mapping[str, Any]) -> Manifest:
     for key, prefix, names in plain.get("records", ()):
         _validate_names((key, prefix))
         records.append(Record(key, _validate_names(names), prefix))
-    new = dict[str, TensorLayout]()
-    for name, (dtype, shape) in plain.get("new", {}).items():
-        if (
-            len(shape) > MAX_DIMENSIONS
-            or any(type(size) is not int or size < 0 for size in shape)
-            or math.prod(max(size, 1) for size in shape) >= MAX_ENTRIES
-        ):
-            raise ValueError(f"invalid shape {shape!r:.80}")
-        new[name] = TensorLayout(tuple(shape), _DTYPES[dtype])
     reasons = {
-        name: why
-        for why, names in plain.get("lossless", {}).items()
+        name: _REASONS.get(text, Reason.UNREPORTED)
+        for text, names in plain.get("lossless", {}).items()
         for name in _validate_names(names)
     }
     if len({record.key for record in records}) < len(records):
@@ -252,12 +259,14 @@ def _parse(plain: Mapping[str, Any]) -> Manifest:
     unchanged, bits, exact, changes, complex_, ruled = (
         frozenset(_validate_names(plain.get(key, ()))) for key in keys
     )
-    ways = dict[str, ArrayEncoding]()
-    for name in (*reasons, *sorted(exact | changes | ruled)):
-        why, is_change = reasons.get(name, ""), name in changes
-        usual = _MODE_BY_REASON.get(why, "coded" if is_change else "lossless")
-        mode = "exact" if name in exact else "ruled" if name in ruled else usual
-        ways[name] = ArrayEncoding(mode, why, is_change)
+    plans = dict[str, ArrayPlan]()
+    for name in (*reasons, *sorted(exact | changes)):
+        reason = reasons.get(name, Reason.UNREPORTED if name in exact else Reason.DELTA)
+        mode = Mode.LOSSLESS if reason.rule.mode is Mode.EXACT else reason.rule.mode
+        base = None if name in exact or name in changes else name
+        plans[name] = ArrayPlan(Mode.EXACT if name in exact else mode, reason, base)
+    renamed = plain.get("renamed", {})
+    _validate_names(renamed.values())
     zero_step = plain.get("alone", False) is True
     numbers = [plain.get(key, 0.0) for key in ("step", "overall", "nmse")]
     if not all(type(n) is float and 0.0 <= n < math.inf for n in numbers):
@@ -272,9 +281,9 @@ def _parse(plain: Mapping[str, Any]) -> Manifest:
         ranges[name] = low, high
     return Manifest(
         tuple(records),
-        new,
+        _parse_layout(plain.get("new", {})),
         unchanged,
-        ways,
+        plans,
         bits,
         zero_step,
         complex_,
@@ -282,7 +291,30 @@ def _parse(plain: Mapping[str, Any]) -> Manifest:
         overall,
         nmse,
         ranges,
+        ruled,
+        renamed,
+        _parse_layout(plain.get("resized", {})),
     )
+
+
+def _format_layout(layout: Mapping[str, TensorLayout]) -> dict[str, Any]:
+    return {
+        n: [str(t.dtype).removeprefix("torch."), t.shape] for n, t in layout.items()
+    }
+
+
+def _parse_layout(plain: Mapping[str, Any]) -> dict[str, TensorLayout]:
+    """Invert `_format_layout`; raise `ValueError` or similar if it is malformed."""
+    layout = dict[str, TensorLayout]()
+    for name, (dtype, shape) in plain.items():
+        if (
+            len(shape) > MAX_DIMENSIONS
+            or any(type(size) is not int or size < 0 for size in shape)
+            or math.prod(max(size, 1) for size in shape) >= MAX_ENTRIES
+        ):
+            raise ValueError(f"invalid shape {shape!r:.80}")
+        layout[name] = TensorLayout(tuple(shape), _DTYPES[dtype])
+    return layout
 
 
 def _validate_names(values: Iterable[Any]) -> tuple[str, ...]:

@@ -17,8 +17,11 @@ WATERFILL = COALESCED = ZERO_MODEL = OWN_WAYS = 4
 CLASSED = 5
 #: Release 0.5: tied tensors sent as references; model deltas in several ArrayRecords.
 TIED = SEVERAL_RECORDS = 6
+#: Release 0.7: replies with renamed arrays, all reasons of plans, and the update's
+#: norms; opaque arrays, whose size may change from one global model to the next.
+PLANS = 7
 #: The protocol version of this release.
-NEWEST = 6
+NEWEST = 7
 
 
 def cap_protocol_version(reads: int, *, packed: bool) -> int:

@@ -30,12 +30,13 @@ from fl_lowrank.flower.internals import ErrorCode, log
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.compressed_sum import ParsedUpdate, UpdateSum
 from fl_lowrank.parallel import map_in_threads
+from fl_lowrank.plan.costs import list_uncompressed
+from fl_lowrank.plan.rules import Reason
 from fl_lowrank.wire.framing import Buffer
 from fl_lowrank.wire.payloads import Layout, num_bytes
 from fl_lowrank.wire.requests import GRADIENTS_KEY
 
 from ..ledger import Purpose
-from ..links.downlink import lossy_names
 from ..links.run_state import RunState
 from ..matching import (
     NO_REQUEST,
@@ -46,7 +47,7 @@ from ..matching import (
     is_from_mod,
     match_by_request_id,
 )
-from ..replies import ParsedReply, restore_evaluation_reply
+from ..replies import ParsedReply, list_costs, restore_evaluation_reply
 
 Update: TypeAlias = Mapping[str, Tensor]
 #: A decoded reply: a term of the running sum, an individual update, or an error.
@@ -110,7 +111,11 @@ class Inbox:
         }
         if round_ is not None:
             asked = {i: replace(about, round=round_) for i, about in asked.items()}
+        replies = list(replies)
         valid, errors = match_by_request_id(run_state.advice.who, asked, replies)
+        for reply in replies:
+            if reply.metadata.reply_to_message_id not in valid:
+                run_state.count_other_message(reply, "up", round_)
         over = asked if given_up is None else {*valid, *errors, *given_up}
         run_state.in_flight = [
             pair for pair in run_state.in_flight if pair[0].message_id not in over
@@ -118,13 +123,10 @@ class Inbox:
         heard = [(asked[request], reply) for request, reply in valid.items()]
         heard.sort(key=lambda pair: run_state.registry.sort_key(pair[0].client))
         for about, reply in heard:
-            whole: Model = about.sent
-            if about.request is NO_REQUEST:  # uncompressed in both directions
-                whole = Model(dict(reply.content.array_records.items()))
-            elif run_state.downlink is not None:
+            if about.request is not NO_REQUEST and run_state.downlink is not None:
                 run_state.downlink.record_reply(about.client)
             run_state.evaluates |= about.purpose == "evaluate"
-            run_state.ledger.note(reply, "up", about, whole.num_bytes)
+            self._count_reply(about, reply)
             if run_state.means is not None:
                 run_state.means.extract_moments(about, reply, run_state.ledger)
         if run_state.downlink is not None:
@@ -139,6 +141,17 @@ class Inbox:
             if refused and purpose == "train":  # it may have overtaken an evaluation
                 run_state.pipeline_evaluation = False
         return heard, list(errors.values())
+
+    def _count_reply(self, asked: PendingRequest, reply: Message) -> None:
+        """Count a reply; the arrays of a compressed one count once it is valid."""
+        ledger = self.run_state.ledger
+        if asked.request is not NO_REQUEST and is_compressed(reply):
+            ledger.note(reply, "up", asked, asked.sent.num_bytes)
+            return
+        model = Model(dict(reply.content.array_records.items()))
+        ledger.note(reply, "up", asked, model.num_bytes)
+        reason = asked.bypass or Reason.UNSUPPORTED
+        ledger.add_arrays("up", list_uncompressed(model.sizes, reason))
 
     def parse_replies(self, heard: Iterable[MatchedReply]) -> list[ParsedReply]:
         """Parse the headers and manifests of training replies, without decoding."""
@@ -163,6 +176,7 @@ class Inbox:
         Each reply keeps its update, or adds it to ``sums`` if only the sum is needed. A
         yielded reply counts as delivered, whatever the caller does with it.
         """
+        self._detect_clipping(answers)
         decode = partial(self._decode_lazily, sums=sums)
         for answer, update in decode_and_check_norms(
             answers, decode, self._update_norms
@@ -171,6 +185,7 @@ class Inbox:
                 if isinstance(update, CompressionError):
                     raise update
                 self._close_request(answer, update, answers)
+                self._keep_clipping_bound(answer)
             except CompressionError as error:
                 self.reject(answer.asked, answer.message, error)
                 continue
@@ -182,8 +197,34 @@ class Inbox:
                 factor, request = 1.0, answer.asked.request
                 if request.zero_step or not named(request.feedback).has_share:
                     factor = answer.num_examples * request.unit / answer.weight
+                    factor *= answer.scale
                 sums.add_update(answer.asked.client, update, factor)
             yield answer
+
+    def _detect_clipping(self, answers: Sequence[ParsedReply]) -> None:
+        """Look for a bound to which clients clip their lossy updates."""
+        run_state = self.run_state
+        if run_state.limit.factor is None:
+            return
+        lossy = (a.reply.norms for a in answers if not a.asked.bypass)
+        run_state.clipping.observe([norms for norms in lossy if norms])
+        if bound := max(run_state.clipping.bounds):
+            has_share = run_state.feedback_state.feedback.has_share
+            run_state.advice.warn_of_clipping(bound, has_share=has_share)
+
+    def _keep_clipping_bound(self, answer: ParsedReply) -> None:
+        """Scale an update down if its residual makes it exceed the clients' bound."""
+        clipping, request = self.run_state.clipping, answer.asked.request
+        if not (answer.reply.norms and any(clipping.bounds)):
+            return
+        update = answer.update
+        if not update and not named(request.feedback).has_share:
+            update = ModelCodec.decode(
+                answer.reply.lossy, answer.parts.lossy, alone=True
+            )
+        norm = _compute_norm(update) * request.unit / answer.weight
+        if norm > (limit := clipping.compute_limit(answer.reply.norms)):
+            answer.scale = limit / norm
 
     def _close_request(
         self,
@@ -230,10 +271,13 @@ class Inbox:
                 run_state.ledger.add_gradients(round_, gradients)
         if reply.error_dropped:
             log(WARNING, _DROPPED, run_state.advice.who, answer.asked.client)
-        run_state.advice.warn_of_lossless_arrays(answer)
+        costs = list_costs(reply, answer.parts, answer.asked.bypass)
+        run_state.ledger.add_arrays("up", costs)
+        run_state.advice.warn_of_harmful_rules(answer)
         run_state.advice.warn_of_error_floor(answer)
         if isinstance(run_state.downlink, Downlink):
-            run_state.downlink.record_encodings(reply.manifest)
+            identities = answer.asked.sent.identities
+            run_state.downlink.planner.record_reply(answer.parts.plans, identities)
         if run_state.uplink is not None and run_state.uplink.has_shared_step:
             run_state.steering.record_reply(answer)
             if reply.manifest.nmse:
@@ -255,6 +299,8 @@ class Inbox:
         for reply in replies:
             is_known = reply.metadata.reply_to_message_id in known
             (ours if is_known or is_from_mod(reply) else restored).append(reply)
+        for reply in restored:
+            run_state.count_other_message(reply, "up", round_)
         heard, errors = self.match_replies(ours, given_up, round_)
         if given_up and errors and not heard:  # the loop has waited for all replies
             asked = known[errors[0].metadata.reply_to_message_id]
@@ -283,18 +329,20 @@ class Inbox:
         if trained:
             seconds = time.perf_counter() - begin
             run_state.ledger.add_seconds(round_, "decode", seconds)
+        if heard:
+            run_state.advice.explain_low_ratios(run_state.ledger, round_)
         return restored + self.rejected
 
     def fall_back(
         self, errors: Sequence[Message], model: ArrayRecord
     ) -> ArrayRecord | None:
         """Handle the failure of all clients on ``model``; see `Recovery`."""
-        run_state = self.run_state
+        run_state, lossy = self.run_state, list[str]()
+        if isinstance(run_state.downlink, Downlink):
+            lossy = run_state.downlink.list_lossy_arrays(Model({"": model}))
+        feedback = run_state.feedback_state.feedback
         return run_state.recovery.record_failure(
-            run_state.advice.who,
-            errors,
-            lossy_names(run_state.downlink, model),
-            run_state.feedback_state.feedback,
+            run_state.advice.who, errors, lossy, feedback
         )
 
     def restore_evaluation_replies(
@@ -303,10 +351,15 @@ class Inbox:
         """Restore the arrays of evaluation replies."""
         whole = []
         for asked, message in heard:
-            try:
-                whole.append(restore_evaluation_reply(message, asked.sent))
-            except CompressionError as error:
-                self.reject(asked, message, error)
+            if is_compressed(message):
+                try:
+                    message, costs = restore_evaluation_reply(message, asked.sent)
+                except CompressionError as error:
+                    self.reject(asked, message, error)
+                    continue
+                self.run_state.ledger.correct(asked, sum(c.dense_bytes for c in costs))
+                self.run_state.ledger.add_arrays("up", costs)
+            whole.append(message)
         return whole
 
     def reject(self, asked: PendingRequest, message: Message, error: Exception) -> None:
@@ -324,14 +377,9 @@ class Inbox:
         # At learning rate 0, updates have other units.
         if isinstance(update, CompressionError) or answer.asked.request.zero_step:
             return []
-        if isinstance(update, ParsedUpdate):
-            norm = update.norm
-        else:
-            parts = (
-                torch.linalg.vector_norm(x, dtype=torch.float64)
-                for x in update.values()
-            )
-            norm = math.hypot(*map(float, parts))
+        norm = (
+            update.norm if isinstance(update, ParsedUpdate) else _compute_norm(update)
+        )
         asked = answer.asked
         return [
             UpdateNorm(
@@ -360,6 +408,11 @@ class Inbox:
         )
 
 
+def _compute_norm(update: Update) -> float:
+    parts = (torch.linalg.vector_norm(x, dtype=torch.float64) for x in update.values())
+    return math.hypot(*map(float, parts))
+
+
 def _largest_update_bytes(answers: Sequence[ParsedReply]) -> int:
     """Return the size of the largest decoded update, in bytes."""
     return max((num_bytes(a.parts.lossy) for a in answers), default=0)
@@ -373,6 +426,13 @@ def _check_exact_arrays(
     For a strategy that needs individual updates, arrays that the server did not send
     are not checked: the strategy can judge them itself.
     """
+    plans = {} if individually else answer.reply.manifest.plans
+    if opaque := [name for name, plan in plans.items() if plan.reason is Reason.OPAQUE]:
+        msg = (
+            f"array {opaque[0]!r}: expected numbers to average, found text or bytes; "
+            'remove the array, or use a custom strategy with memory="per-node"'
+        )
+        raise WireError(msg)
     degenerate = answer.find_degenerate_arrays
     if individually:
         degenerate &= answer.asked.sent.arrays.keys()

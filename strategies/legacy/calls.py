@@ -33,12 +33,10 @@ from fl_lowrank.flower.internals import NUMPY, ErrorCode, log, make_message
 from fl_lowrank.legacy import wire
 from fl_lowrank.legacy.arrays import (
     ModelNamer,
-    index_patterns,
     resolve_indices,
     to_record,
     to_tensors,
 )
-from fl_lowrank.model.exact_arrays import explicitly_matched
 from fl_lowrank.wire.requests import REQUEST_KEY, STYPE
 
 from ..ledger import Purpose
@@ -48,14 +46,6 @@ from .shared_model import SharedModel, find_majority
 
 #: Starts the status of a result that the server has rejected.
 _REJECTED = "fl-lowrank rejected the result: "
-_NOT_NUMERIC = (
-    "%s: the parameters are not numeric NumPy arrays, so they are sent uncompressed"
-)
-_APPENDED = (
-    "%s: the server sends more arrays than the %s of the initial model. The additional "
-    "arrays may be control variates, so they are sent losslessly; to compress one, "
-    "name its index in a rule of uplink="
-)
 
 
 @dataclass(eq=False)
@@ -141,10 +131,10 @@ class Calls:
         self.run, self.round, self.lock = run, max(run.progress.round, 1), RLock()
         uplink = run.settings.uplink
         is_lossy = uplink is not None and not uplink.is_lossless
-        self.namer = ModelNamer(keeps_dtypes=is_lossy)
+        rules = () if uplink is None else uplink.patterns.rules
+        self.namer = ModelNamer(keeps_dtypes=is_lossy, rules=rules)
         self._needs_equal_shapes = needs_equal_shapes
         self._num_model_arrays = 0  # in the initial model; 0 while that is unknown
-        self._appended: set[str] = set()
         self._shared = SharedModel()
         self._last_read = Parameters([], ""), ArrayRecord()
         #: The models of the instructions that have yet to be sent.
@@ -160,17 +150,17 @@ class Calls:
             return ArrayRecord()
         if parameters != self._last_read[0]:
             record = to_record(parameters.tensors, parameters.tensor_type)
-            if record is None:
-                self.run.state.advice.warn_once(_NOT_NUMERIC)
             model = ArrayRecord() if record is None else self.namer.name(record)
             self._last_read = parameters, model
         return self._last_read[1]
 
     def note_global_model(self, parameters: Any) -> None:
         """Note the global model, which the app may now send in calls of its own."""
-        tensors = copy_parameters(parameters).tensors
-        self._num_model_arrays = self._num_model_arrays or len(tensors)
-        self._shared.begin_phase("between rounds", tensors)
+        model = copy_parameters(parameters)
+        self._num_model_arrays = self._num_model_arrays or len(model.tensors)
+        if record := to_record(model.tensors, model.tensor_type):
+            self.namer.note_global_model(record)
+        self._shared.begin_phase("between rounds", model.tensors)
 
     def begin(self, model: ArrayRecord) -> None:
         """Begin the run with its initial model, whose indices the settings refer to."""
@@ -244,7 +234,6 @@ class Calls:
             if not compresses:
                 send(None, 0, compresses=False)
                 return call, ins
-            self._keep_appended_exact(model)
             # The transport enforces shorter timeouts, whatever the client's clock says.
             run.set_timeout(max(timeout or 0.0, DEFAULT_TIMEOUT))
             is_shared = self._shared.is_shared(sent.tensors, announced)
@@ -390,26 +379,6 @@ class Calls:
         metadata = Metadata(0, *ids, time.time(), DEFAULT_TTL, purpose)
         content = RecordDict({"arrays": model, "config": rates})
         return make_message(metadata=metadata, content=content)
-
-    def _keep_appended_exact(self, arrays: ArrayRecord) -> None:
-        """Add the arrays that follow the global model's to ``exact``.
-
-        SCAFFOLD appends its control variate, and clients return a delta in its place.
-        Such a delta cannot be told from a new value. If it is compressed as one, the
-        server's control variate drifts away from the mean of the clients' variates.
-        """
-        run_state, count = self.run.state, self._num_model_arrays
-        if (uplink := run_state.uplink) is None or not 0 < count < len(arrays):
-            return
-        # Other names are those of BatchNorm statistics, which are lossless already.
-        names = {name for name in list(arrays)[count:] if name.isdigit()}
-        names -= self._appended
-        self._appended |= names
-        ruled = explicitly_matched(uplink.codecs[0].patterns, names)
-        if added := index_patterns(names - ruled):
-            self.run.select_arrays((*uplink.exact, *added), uplink.personal)
-            if not uplink.is_lossless:
-                run_state.advice.warn_once(_APPENDED, count)
 
 
 def copy_parameters(parameters: Any) -> Parameters:

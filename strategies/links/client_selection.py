@@ -8,11 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from copy import copy
+from typing import Any
 
 from flwr.app import ArrayRecord, Message
 from flwr.serverapp import Grid
 
+from fl_lowrank.downlink.server import Downlink
+
 from ..aggregation.inbox import Inbox
+from ..ledger import Direction
 from ..matching import purpose_of
 from ..nodes.waiting import ForwardingGrid
 from .run_state import RunState
@@ -20,6 +24,8 @@ from .run_state import RunState
 
 class ClientSelectionGrid(ForwardingGrid):
     """Compresses models as for an evaluation, and returns decompressed replies.
+
+    Without a downlink, and for messages that are pushed, it only counts their bytes.
 
     Parameters
     ----------
@@ -49,15 +55,28 @@ class ClientSelectionGrid(ForwardingGrid):
         self._arrays = arrays
         self._number = number
 
+    def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
+        """Send messages unchanged."""
+        return super().push_messages(self._count(messages, "down"))
+
+    def pull_messages(self, *args: Any, **given: Any) -> Iterable[Message]:
+        """Return the replies that have arrived."""
+        return self._count(super().pull_messages(*args, **given), "up")
+
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> Iterable[Message]:
         """Send messages and wait for their replies."""
         messages, run_state = list(messages), self._run_state
+        compresses = isinstance(run_state.downlink, Downlink)
+        if not compresses or not any(map(purpose_of, messages)):
+            messages = self._count(messages, "down")
+            return self._count(
+                super().send_and_receive(messages, timeout=timeout), "up"
+            )
+        self._count((m for m in messages if not purpose_of(m)), "down")
         asked = [copy(m) if purpose_of(m) else m for m in messages]
         ours = [m for m in asked if purpose_of(m)]
-        if not ours:
-            return super().send_and_receive(messages, timeout=timeout)
         num_nodes = len(list(self.get_node_ids()))
         run_state.attach_requests(
             ours,
@@ -71,3 +90,11 @@ class ClientSelectionGrid(ForwardingGrid):
         replies = super().send_and_receive(asked, timeout=timeout)
         ids = {m.metadata.message_id for m in ours}
         return Inbox(run_state).decompress_replies(replies, ids, self._round)
+
+    def _count(
+        self, messages: Iterable[Message], direction: Direction
+    ) -> list[Message]:
+        messages = list(messages)
+        for message in messages:
+            self._run_state.count_other_message(message, direction, self._round)
+        return messages

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from functools import cache
 from typing import Any
 
 from flwr.app import Array, ArrayRecord, Message, RecordDict
@@ -12,28 +11,32 @@ from flwr.app import Array, ArrayRecord, Message, RecordDict
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.defaults import AUTO, resolve_downlink_setting
 from fl_lowrank.downlink.reference_model import MIN_MODEL_BYTES
-from fl_lowrank.downlink.server import Downlink
+from fl_lowrank.downlink.server import Downlink, ModelMessage
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.arrays import (
     Model,
-    copy_to_tensors,
     layout_of_views,
     tensors_to_record,
     views_of,
     wrap_bytes_in_record,
 )
+from fl_lowrank.flower.coalescing import unique_array_data
 from fl_lowrank.model.codec import ModelCodec
-from fl_lowrank.model.exact_arrays import explicitly_matched, split_lossy_and_exact
+from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.parsing.patterns import check_names
 from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
+from fl_lowrank.plan.costs import ArrayCost, list_uncompressed
+from fl_lowrank.plan.facts import MessageFacts
+from fl_lowrank.plan.rules import Reason, plan_message
 from fl_lowrank.types import Compressor
 from fl_lowrank.wire import protocol_versions
 from fl_lowrank.wire.payloads import Layout, num_bytes
 
-from ..advice import Advice
 from ..matching import PendingRequest
-from .model_cache import ClientModelCache
 from .uplink import Uplink
+
+#: Upper bound on the headers that a broadcast adds to an uncompressed model.
+_HEADER_BYTES = 1024
 
 
 def is_auto(setting: object) -> bool:
@@ -80,18 +83,13 @@ def create_downlink(
 ) -> Downlink | None:
     """Create the downlink for a run; return None if models are sent uncompressed.
 
-    With ``"auto"``, small models stay uncompressed, and so does a resumed run that was
-    uncompressed before. Raises `SettingError` like `check_codec`.
+    With ``"auto"``, each model that is small is sent uncompressed, and so is a resumed
+    run that was uncompressed before. Raises `SettingError` like `check_codec`.
     """
-    if codec is None:
+    if codec is None or (auto and state and state.get("downlink") is None):
         return None
-    layout = layout_of_views(views_of(arrays))
-    if auto:
-        was_uncompressed = bool(state) and state.get("downlink") is None
-        if was_uncompressed or num_bytes(layout) < MIN_MODEL_BYTES:
-            return None
-    check_codec(codec, layout, exact)
-    return Downlink(codec, tuple(exact), seed)
+    check_codec(codec, layout_of_views(views_of(arrays)), exact)
+    return Downlink(codec, tuple(exact), seed, MIN_MODEL_BYTES if auto else 0)
 
 
 def check_codec(codec: Scheduled, layout: Layout, exact: Sequence[str]) -> None:
@@ -128,14 +126,15 @@ def compress_messages(
     asked: Mapping[str, PendingRequest],
     number: int,
     num_nodes: int,
-    advice: Advice,
     *,
-    whole: bool,
-) -> None:
+    savings: int,
+    is_shared: bool,
+    is_lossless: bool,
+) -> dict[str, Sequence[ArrayCost]]:
     """Replace the model in each message by what its client needs to reconstruct it.
 
-    Only the model that more than half of the messages contain is compressed. Other
-    models are sent unchanged.
+    Only the model that more than half of the messages contain is compressed. Returns
+    the costs of each client's arrays.
 
     Parameters
     ----------
@@ -144,78 +143,83 @@ def compress_messages(
     messages, asked : mapping
         The messages and their pending requests, by client key. Each compressed message
         gets a new content object.
-    number, num_nodes
+    savings : int
+        The bytes that the downlink has saved so far. A client without a reference may
+        need more bytes than the model has, and gets them only out of these savings.
+    is_shared : bool
+        False if most clients of the round get another model than these.
+    number, num_nodes, is_lossless
         See `Downlink.send`.
-    advice : Advice
-        Logs why models are sent uncompressed.
-    whole : bool
-        Whether the model must be sent losslessly.
     """
     model = _majority_model([asked[client].sent for client in messages])
-    if model is None:
-        advice.warn_of_uncompressed_models("own", asked.values())
-        return
-    lossy, _ = split_lossy_and_exact(model.layout, downlink.exact)
-    if not lossy:  # nothing would be saved
-        return
-    read = cache(lambda: copy_to_tensors(model.views))
-    if why := downlink.inspect_model(_hash_of(model), read):
-        advice.warn_of_uncompressed_models(why, asked.values())
-        return
-    following = {c: m for c, m in messages.items() if _is_same(model, asked[c].sent)}
-    if len(following) < len(messages):
-        others = [about for c, about in asked.items() if c not in following]
-        advice.warn_of_uncompressed_models("own", others)
-    if len(model.records) > 1:
-        able = {
-            c
-            for c in following
-            if asked[c].reads.protocol_version >= protocol_versions.SEVERAL_RECORDS
-        }
-        following = {c: m for c, m in following.items() if c in able}
-    downlink.force_lossless = whole
-    complex_ = (n for n, a in model.arrays.items() if a.dtype.startswith("complex"))
-    downlink.pairs = frozenset(complex_)
-    downlink.records = model.records if len(model.records) > 1 else ()
-    reads = {client: asked[client].reads for client in following}
+    costs, following = dict[str, Sequence[ArrayCost]](), dict[str, PendingRequest]()
+    for client in messages:
+        request = asked[client]
+        downlink.clients.withdraw_message(client)
+        facts = MessageFacts(
+            is_small=num_bytes(request.sent.layout) < downlink.min_bytes,
+            is_shared=is_shared and _is_same(request.sent, model),
+            is_supported=len(request.sent.records) == 1
+            or request.reads.protocol_version >= protocol_versions.SEVERAL_RECORDS,
+        )
+        if reason := plan_message(facts):
+            costs[client] = list_uncompressed(request.sent.sizes, reason)
+        else:
+            following[client] = request
+    if model is None or not following:
+        return costs
+    if reason := downlink.plan_model(model, _hash_of(model)):
+        return costs | dict.fromkeys(
+            following, _explain_bypass(downlink, model, reason)
+        )
     sent = downlink.send(
-        {client: own.protocol_version for client, own in reads.items()},
+        model,
         number,
-        read,
+        {client: own.reads.protocol_version for client, own in following.items()},
         num_nodes,
-        {client: own.initial for client, own in reads.items()},
+        {client: own.reads.initial for client, own in following.items()},
+        is_lossless=is_lossless,
     )
-    records: dict[int, ArrayRecord] = {}  # shared by clients with the same message
+    records = {id(content): content for content in sent}  # most clients share one
+    packed = {key: _to_record(content, model) for key, content in records.items()}
+    plain_size = _measure_size(model.arrays) + _HEADER_BYTES
+    excess = {key: _measure_size(record) - plain_size for key, record in packed.items()}
+    savings += sum(max(-excess[id(content)], 0) for content in sent)
     first, *more = (record.key for record in model.records)
-    for message, content in zip(following.values(), sent, strict=True):
-        if id(content) not in records:
-            chosen = {
-                n: a
-                for n, a in model.arrays.items()
-                if n in content.uncompressed_arrays
-            }
-            plain = tensors_to_record(content.uncompressed_arrays, ArrayRecord(chosen))
-            records[id(content)] = ArrayRecord(
-                {**plain, **wrap_bytes_in_record(content.data)}
-            )
+    for client, content in zip(following, sent, strict=True):
+        if excess[id(content)] > max(savings, 0):
+            downlink.clients.withdraw_message(client)
+            costs[client] = _explain_bypass(downlink, model, Reason.NO_REFERENCE)
+            continue
+        savings -= max(excess[id(content)], 0)
+        message, costs[client] = messages[client], content.costs
         contents = {k: r for k, r in message.content.items() if k not in more}
-        message.content = RecordDict(contents | {first: records[id(content)]})
+        message.content = RecordDict(contents | {first: packed[id(content)]})
+    return costs
 
 
-def lossy_names(
-    downlink: Downlink | ClientModelCache | None, arrays: ArrayRecord
-) -> list[str]:
-    """Return the names of the arrays that were lossy in the last broadcast."""
-    if (
-        not isinstance(downlink, Downlink)
-        or downlink.force_lossless
-        or downlink.why_uncompressed
-    ):
-        return []
-    codec = ModelCodec(downlink.codec.at(downlink.number + 1))
-    lossy, _ = split_lossy_and_exact(layout_of_views(views_of(arrays)), downlink.exact)
-    lossless = downlink.lossless - explicitly_matched(codec.patterns, lossy)
-    return [name for name in codec.lossy_names(lossy) if name not in lossless]
+def _explain_bypass(
+    downlink: Downlink, model: Model, reason: Reason
+) -> list[ArrayCost]:
+    """Return the costs of an uncompressed model; lossless arrays keep their reasons."""
+    plans, costs = downlink.current.plans, list_uncompressed(model.sizes, reason)
+    return [
+        cost
+        if plans[cost.name].is_lossy
+        else cost._replace(reason=plans[cost.name].reason)
+        for cost in costs
+    ]
+
+
+def _to_record(content: ModelMessage, model: Model) -> ArrayRecord:
+    whole = content.uncompressed_arrays
+    like = ArrayRecord({n: array for n, array in model.arrays.items() if n in whole})
+    plain = tensors_to_record(whole, like)
+    return ArrayRecord({**plain, **wrap_bytes_in_record(content.data)})
+
+
+def _measure_size(arrays: Mapping[str, Array]) -> int:
+    return sum(map(len, unique_array_data(arrays)))
 
 
 def _majority_model(models: Sequence[Model]) -> Model | None:

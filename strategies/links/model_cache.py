@@ -15,7 +15,7 @@ from flwr.app import ArrayRecord, Message, MessageType, RecordDict
 
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.downlink.reference_model import fingerprint
-from fl_lowrank.flower.arrays import record_to_tensors, wrap_bytes_in_record
+from fl_lowrank.flower.arrays import copy_to_tensors, views_of, wrap_bytes_in_record
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.model.exact_coding import encode_exact
@@ -55,8 +55,10 @@ class ClientModelCache:
         messages: Mapping[str, Message],
         arrays: ArrayRecord,
         num_nodes: int,
-    ) -> None:
+    ) -> set[str]:
         """Ask evaluating clients to cache the model, and omit it where it is cached.
+
+        Returns the clients for which the model is omitted.
 
         Parameters
         ----------
@@ -74,7 +76,7 @@ class ClientModelCache:
         if MessageType.TRAIN in types:
             self.fraction = len(messages) / max(num_nodes, 1)
         if not keeps and not any(client in self.held for client in messages):
-            return
+            return set()
         if arrays is not self._model:
             self._prepare_messages(arrays)
         for client, message in messages.items():
@@ -87,6 +89,7 @@ class ClientModelCache:
                 records = dict(message.content.items()) | {keys[0]: record}
                 message.content = RecordDict(records)
                 self._unanswered[client] = self._fingerprint
+        return {c for c in self._unanswered if self.held.get(c) == self._fingerprint}
 
     def record_reply(self, client: str) -> None:
         """Record that a client has replied, and so has cached the model it was sent."""
@@ -103,7 +106,7 @@ class ClientModelCache:
 
     def _prepare_messages(self, arrays: ArrayRecord) -> None:
         """Prepare the full message and the short message for a new global model."""
-        model = record_to_tensors(arrays)
+        model = copy_to_tensors(views_of(arrays))
         lossy, exact = split_lossy_and_exact(layout_of(model), self.exact)
         self._model = arrays
         self._fingerprint = fingerprint({name: model[name] for name in lossy})

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from fl_lowrank.compat.absolute_step import AbsoluteStep
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.step_controller import StepController, sizes_relative_to_target
+from fl_lowrank.plan.rules import Reason
 
 from ..matching import reply_bytes
 from ..replies import ParsedReply
@@ -59,7 +60,11 @@ class RateController:
             asked.round != self._reset_round
             and _RESET_FACTOR * numel >= self._max_numel
         )
-        if not is_informative or asked.request.zero_step:
+        # The size of an update that was refined says nothing about the shared step.
+        is_refined = any(
+            p.reason is Reason.LARGE_UPDATE for p in reply.manifest.plans.values()
+        )
+        if not is_informative or is_refined or asked.request.zero_step:
             return
         codec, header_bytes = ModelCodec(asked.request.codec), 0
         if self.step.counts_headers(codec):

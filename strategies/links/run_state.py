@@ -14,14 +14,18 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, Metadata, RecordDict
 from fl_lowrank import plugins
 from fl_lowrank.compat.absolute_step import load_step_controller
 from fl_lowrank.compat.model_interpolation import interpolate_to_client_model
+from fl_lowrank.compat.plans import upgrade_downlink_state
 from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.feedback import Feedback
 from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE, ServerFeedbackState
 from fl_lowrank.feedback_state.update_statistics import NormLimit
-from fl_lowrank.flower.arrays import SentModel, record_of_views
+from fl_lowrank.flower.arrays import Model, SentModel, record_of_views
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.moments.settings import Moments
+from fl_lowrank.plan.costs import ArrayCost, list_uncompressed
+from fl_lowrank.plan.facts import MessageFacts, Patterns
+from fl_lowrank.plan.rules import Reason, plan_message
 from fl_lowrank.rng import stream
 from fl_lowrank.wire import protocol_versions
 from fl_lowrank.wire.compatible_specs import strip_ahead_setting
@@ -33,7 +37,8 @@ from fl_lowrank.wire.requests import (
 )
 
 from ..advice import Advice
-from ..ledger import Ledger, Purpose
+from ..aggregation.clipping import ClippingBound
+from ..ledger import Direction, Ledger, MessageContext, Purpose
 from ..matching import NO_REQUEST, PendingRequest
 from ..moments import MomentAverage
 from ..nodes.client_names import resolve_client_names
@@ -68,6 +73,8 @@ class RunState:
         The uplink settings. None leaves all messages unchanged.
     limit : NormLimit
         Rejects updates with an implausible norm.
+    clipping : ClippingBound
+        The norm to which clients clip their updates, if they do.
     seed : int
         The seed of the clients' random numbers.
     timeout : float
@@ -139,6 +146,7 @@ class RunState:
     evict_after: int | None = None
     pipeline_evaluation: bool = False
     evaluates: bool = False
+    clipping: ClippingBound = field(default_factory=ClippingBound)
     in_flight: list[tuple[Metadata, PendingRequest]] = field(default_factory=list)
 
     def can_overlap_evaluation(self) -> bool:
@@ -162,6 +170,7 @@ class RunState:
             "moments": None if self.means is None else self.means.state_dict(),
             "step": self.steering.step.state_dict(),
             "nodes": self.registry.state_json(),
+            "clipping": self.clipping.bounds,
         }
 
     def _average_moments(self) -> None:
@@ -191,9 +200,10 @@ class RunState:
         self.ledger = Ledger.resumed(plain["ledger"])
         self.registry.load_state_json(plain.get("nodes", "[]"))
         self.averages = plain.get("averages", False)
+        self.clipping.bounds = plain.get("clipping", self.clipping.bounds)
         self.steering.step = load_step_controller(plain.get("step"))
         if isinstance(self.downlink, Downlink) and plain.get("downlink") is not None:
-            self.downlink.load_state_dict(plain["downlink"])
+            self.downlink.load_state_dict(upgrade_downlink_state(plain["downlink"]))
         if self.means is not None and plain.get("moments") is not None:
             self.means.load_state_dict(plain["moments"])
 
@@ -241,57 +251,120 @@ class RunState:
         counts_as : str, optional
             The purpose under which the ledger counts the messages, if not ``purpose``.
         """
-        asked, trains = (
-            self._describe_messages(messages, purpose, round_),
-            purpose == "train",
-        )
-        if self.uplink is not None and messages and compresses:
-            single, has_several = self._select_compressible(
-                messages, asked, trains=trains
+        compresses = compresses and bool(messages) and self.uplink is not None
+        if compresses:
+            self._add_implied_patterns(messages)
+        asked = self._describe_messages(messages, purpose, round_)
+        costs: Mapping[str, Sequence[ArrayCost]] = {}
+        if compresses:
+            trains = purpose == "train"
+            asked = self._select_compressible(messages, asked, trains=trains)
+            pairs = zip(messages, asked, strict=True)
+            single = {a.client: message for message, a in pairs if not a.bypass}
+            by_client = {a.client: a for a in asked if not a.bypass}
+            costs = self._send_models(
+                single, by_client, arrays, num_nodes, number, is_shared=is_shared
             )
-            differ = trains and (has_several or len({id(a.sent) for a in asked}) > 1)
-            individually = differ or not self.linear
-            by_client = {about.client: about for about in asked}
-            given = None
-            if is_shared:
-                given = self._send_models(single, by_client, arrays, num_nodes, number)
-            elif self.downlink is not None:
-                self.advice.warn_of_uncompressed_models("own", asked)
-            common = replace(
-                _NEWEST_REQUEST,
-                weight_key=self.uplink.weight_key,
-                personal=self.uplink.personal,
-                unweighed=individually,
+            asked = self._attach_to_selected(
+                messages, asked, single, reads_replies=reads_replies
             )
-            if self.means is not None and trains:
-                due = replace(common, deadline=time.time() + self.timeout)
-                self.means.attach_requests(single, by_client, due, self.ledger)
-            # Requests come last: deadlines start here, and compression can be slow.
-            metrics_only = self.uplink.metrics_only and not reads_replies
-            requests = self._build_requests(
-                single,
-                [read_learning_rate(m, self.scale_key) for m in messages if trains],
-                round_,
-                replace(common, metrics_only=metrics_only),
-            )
-            for client, request in requests.items():
-                _attach_request(single[client], request)
-            asked = [
-                replace(
-                    about,
-                    sent=given or about.sent,
-                    request=requests.get(about.client, NO_REQUEST),
-                    needs_individual_update=individually,
-                )
-                for about in asked
-            ]
+        else:
+            facts = MessageFacts(is_off=self.uplink is None, is_supported=False)
+            asked = [replace(about, bypass=plan_message(facts)) for about in asked]
         for message, about in zip(messages, asked, strict=True):
             counted = replace(about, purpose=counts_as) if counts_as else about
             self.ledger.note(message, "down", counted, about.sent.num_bytes)
             if about.request is NO_REQUEST:
+                assert about.bypass is not None
+                own: Sequence[ArrayCost] = list_uncompressed(
+                    about.sent.sizes, about.bypass
+                )
                 about = replace(about, sent=_NO_MODEL)
+            else:
+                own = costs[about.client]
+            self.ledger.add_arrays("down", own)
             self.in_flight.append((message.metadata, about))
         return asked
+
+    def count_other_message(
+        self, message: Message, direction: Direction, round_: int | None = None
+    ) -> None:
+        """Count a message with arrays that no request accounts for, such as a query.
+
+        By default the message counts for the round of the last message.
+        """
+        if message.has_content() and message.content.array_records:
+            if round_ is None:
+                round_ = self.ledger.entries[-1].round if self.ledger.entries else 0
+            metadata = message.metadata
+            node = metadata.src_node_id if direction == "up" else metadata.dst_node_id
+            model = Model(dict(message.content.array_records.items()))
+            context = MessageContext(self.registry.client_key(node), round_, "evaluate")
+            self.ledger.note(message, direction, context, model.num_bytes)
+            reason = plan_message(MessageFacts(is_train_or_evaluate=False))
+            assert reason is not None
+            self.ledger.add_arrays(direction, list_uncompressed(model.sizes, reason))
+
+    def _add_implied_patterns(self, messages: Iterable[Message]) -> None:
+        """Extend ``exact`` for statistics and appended arrays, whenever they appear."""
+        assert self.uplink is not None
+        records = {id(r): r for m in messages for r in m.content.array_records.values()}
+        for record in records.values():
+            self.uplink = self.uplink.add_implied_patterns(record)
+        if self.downlink is not None:
+            self.downlink.exact = self.uplink.exact
+
+    def _attach_to_selected(
+        self,
+        messages: Sequence[Message],
+        asked: Sequence[PendingRequest],
+        single: Mapping[str, Message],
+        *,
+        reads_replies: bool,
+    ) -> list[PendingRequest]:
+        """Attach requests to the ``single`` messages, and return what is awaited."""
+        uplink, first = self.uplink, asked[0]
+        assert uplink is not None
+        trains, given = first.purpose == "train", None
+        if trains and isinstance(self.downlink, Downlink) and self.downlink.slopes:
+            given = interpolate_to_client_model(self.downlink, first.sent)
+        has_several = any(about.bypass is Reason.SEVERAL_MESSAGES for about in asked)
+        differ = trains and (has_several or len({id(a.sent) for a in asked}) > 1)
+        individually = differ or not self.linear
+        common = replace(
+            _NEWEST_REQUEST,
+            weight_key=uplink.weight_key,
+            personal=uplink.personal,
+            unweighed=individually,
+        )
+        if self.means is not None and trains:
+            due = replace(common, deadline=time.time() + self.timeout)
+            by_client = {about.client: about for about in asked}
+            self.means.attach_requests(single, by_client, due, self.ledger)
+        # Requests come last: deadlines start here, and compression can be slow.
+        requests = self._build_requests(
+            single,
+            [read_learning_rate(m, self.scale_key) for m in messages if trains],
+            first.round,
+            replace(common, metrics_only=uplink.metrics_only and not reads_replies),
+        )
+        for client, request in requests.items():
+            _attach_request(single[client], request)
+        lossless = plan_message(
+            MessageFacts(
+                is_off=uplink.is_lossless, is_fallback=self.recovery.uncompressed
+            )
+        )
+        return [
+            replace(
+                about,
+                sent=given or about.sent,
+                request=requests.get(about.client, NO_REQUEST),
+                needs_individual_update=individually,
+                bypass=about.bypass or lossless,
+            )
+            for about in asked
+        ]
 
     def _send_models(
         self,
@@ -300,22 +373,31 @@ class RunState:
         arrays: ArrayRecord | None,
         num_nodes: int,
         number: int,
-    ) -> SentModel | None:
-        """Replace the models in the messages by their compressed form.
-
-        Returns the model to which updates must be added if it differs from the one in
-        the messages; see `fl_lowrank.compat.model_interpolation`.
-        """
-        link, first = self.downlink, next(iter(asked.values()))
-        if isinstance(link, ClientModelCache) and arrays is not None:
-            link.send(messages, arrays, num_nodes)
-        elif isinstance(link, Downlink):
-            about = number, num_nodes, self.advice
-            whole = bool(self.recovery.fallback)
-            downlink.compress_messages(link, messages, asked, *about, whole=whole)
-            if link.slopes and first.purpose == "train":
-                return interpolate_to_client_model(link, first.sent)
-        return None
+        *,
+        is_shared: bool,
+    ) -> Mapping[str, Sequence[ArrayCost]]:
+        """Compress the models in the messages, and return the costs of their arrays."""
+        link, cached = self.downlink, set[str]()
+        if isinstance(link, Downlink):
+            return downlink.compress_messages(
+                link,
+                messages,
+                asked,
+                number,
+                num_nodes,
+                savings=self.ledger.count_savings("down"),
+                is_shared=is_shared,
+                is_lossless=bool(self.recovery.fallback),
+            )
+        if link is not None and arrays is not None and is_shared:
+            cached = link.send(messages, arrays, num_nodes)
+        return {
+            client: [
+                cost._replace(size_bytes=0) if client in cached else cost
+                for cost in list_uncompressed(about.sent.sizes, Reason.OFF)
+            ]
+            for client, about in asked.items()
+        }
 
     def _select_compressible(
         self,
@@ -323,11 +405,8 @@ class RunState:
         asked: Sequence[PendingRequest],
         *,
         trains: bool,
-    ) -> tuple[dict[str, Message], bool]:
-        """Return the messages that can be compressed, by client key.
-
-        The second value is whether any client is sent several messages at once.
-        """
+    ) -> list[PendingRequest]:
+        """Return ``asked``, with a reason for each message that gets no request."""
         now, clients = time.time(), {about.client for about in asked}
         self.in_flight = [  # drop the expired requests of these clients
             pair
@@ -343,30 +422,32 @@ class RunState:
                     self.downlink.record_reply(client)
             waiting = []
         counts = Counter(waiting + [about.client for about in asked])
-        single, silent = dict[str, Message](), self.registry.pending_nodes()
+        silent, selected = self.registry.pending_nodes(), []
         for message, about in zip(messages, asked, strict=True):
-            if counts[about.client] == 1 and message.metadata.dst_node_id not in silent:
-                single[about.client] = message
-        several = next((a.client for a in asked if counts[a.client] > 1), None)
-        if several is not None:
-            self.advice.warn_of_several_models(several)
-        return single, several is not None
+            can_read = about.reads.protocol_version >= protocol_versions.PLANS
+            facts = MessageFacts(
+                is_only_request=counts[about.client] == 1,
+                is_supported=message.metadata.dst_node_id not in silent
+                and (can_read or not about.sent.has_opaque_arrays),
+            )
+            reason = plan_message(facts)
+            selected.append(replace(about, bypass=reason) if reason else about)
+        return selected
 
     def _describe_messages(
         self, messages: Iterable[Message], purpose: Purpose, round_: int
     ) -> list[PendingRequest]:
         """Record the recipient and the model of each message."""
-        patterns, personal = tuple[str, ...](), tuple[str, ...]()
-        if self.uplink is not None:
-            patterns = self.uplink.exact if purpose == "train" else ("*",)
-            personal = self.uplink.personal
+        patterns = Patterns() if self.uplink is None else self.uplink.patterns
+        if purpose != "train":
+            patterns = replace(patterns, exact=("*",))
         models: dict[tuple[int, ...], SentModel] = {}  # most strategies have one
         asked = []
         for message in messages:
             records = dict(message.content.array_records.items())
             same = tuple(map(id, records.values()))
             if same not in models:
-                models[same] = SentModel(records, patterns, personal)
+                models[same] = SentModel(records, patterns)
             node = message.metadata.dst_node_id
             client, reads = (
                 self.registry.client_key(node),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from functools import cached_property, lru_cache
@@ -12,15 +13,11 @@ from fl_lowrank.compressors.combinators.then import walk_compressors
 from fl_lowrank.feedback import ByName, Feedback
 from fl_lowrank.flower.arrays import layout_of_views, views_of
 from fl_lowrank.model.codec import ModelCodec
-from fl_lowrank.model.exact_arrays import (
-    OTHER_STATISTICS,
-    explicitly_matched,
-    is_exact,
-    split_lossy_and_exact,
-)
+from fl_lowrank.model.exact_arrays import is_exact, split_lossy_and_exact
 from fl_lowrank.model.feedback_setup import configure_feedback
 from fl_lowrank.parsing.patterns import check_names
 from fl_lowrank.parsing.scheduled import Scheduled
+from fl_lowrank.plan.facts import IMPLIED_PATTERNS, Patterns
 from fl_lowrank.types import Additive
 
 
@@ -80,13 +77,20 @@ class Uplink:
             for part in walk_compressors(compressor)
         )
 
+    @property
+    def patterns(self) -> Patterns:
+        """The settings that select arrays by name."""
+        return Patterns(self.exact, self.personal, self.codecs[0].patterns)
+
+    def add_implied_patterns(self, names: Iterable[str]) -> Uplink:
+        """List those of the `IMPLIED_PATTERNS` in ``exact`` that the arrays need."""
+        added = _select_implied_patterns(tuple(names), self.patterns)
+        return replace(self, exact=(*self.exact, *added)) if added else self
+
     def configure_for_model(
         self, feedback: Feedback, arrays: ArrayRecord
     ) -> tuple[Uplink, Feedback]:
         """Fit the uplink and the error-feedback method to a model, and check both.
-
-        The patterns of other frameworks' running statistics are added to ``exact``,
-        because older clients do not know them.
 
         Raises
         ------
@@ -94,12 +98,9 @@ class Uplink:
             If a compressor cannot be used with the error-feedback method, or a pattern
             matches no array.
         """
-        exact, layout = list(self.exact), layout_of_views(views_of(arrays))
-        ruled = explicitly_matched(self.codecs[0].patterns, arrays)
-        for pattern in OTHER_STATISTICS:
-            statistics = {n for n in arrays if fnmatchcase(n, pattern)}
-            if pattern not in exact and statistics - ruled:
-                exact.append(pattern)
+        exact = self.add_implied_patterns(arrays).exact
+        layout = layout_of_views(views_of(arrays))
+        ruled = [name for name in arrays if self.patterns.is_named(name)]
         rules = {"uplink": self.codec}
         by_name = feedback.rules if isinstance(feedback, ByName) else ()
         check_names(
@@ -113,10 +114,21 @@ class Uplink:
         feedback = configure_feedback(feedback, self.codecs, lossy)
         uplink = replace(
             self,
-            exact=tuple(exact),
+            exact=exact,
             names_statistics=any(is_exact(n, layout[n].dtype) for n in ruled),
         )
         return uplink, feedback
+
+
+@lru_cache(maxsize=8)  # all messages of a run have the same names
+def _select_implied_patterns(names: tuple[str, ...], patterns: Patterns) -> list[str]:
+    unnamed = [name for name in names if not patterns.is_named(name)]
+    return [
+        pattern
+        for pattern in IMPLIED_PATTERNS
+        if pattern not in patterns.exact
+        and any(fnmatchcase(n, pattern) for n in unnamed)
+    ]
 
 
 @lru_cache(maxsize=8)

@@ -32,9 +32,9 @@ from fl_lowrank.errors import ProtocolError
 from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.flower.internals import ClientAppCallable
 from fl_lowrank.model.codec import layout_of
+from fl_lowrank.plan.rules import Mode
 from fl_lowrank.testing import LoopbackGrid
 from fl_lowrank.testing.transport import acting_as_client, become_server, set_metadata
-from fl_lowrank.wire.array_encoding import ArrayEncoding
 from fl_lowrank.wire.requests import EVALUATE, REQUEST_KEY, TRAIN, Reply, Request
 from strategies import Compressed
 from tests.clients.memories import to_bytes
@@ -154,7 +154,9 @@ def test_an_array_that_travels_exactly_needs_no_weights() -> None:
     client = Pruning()
     uplink = "md_weighted_greedy(k=3, steps=9)"
     answer = client.serve(uplink, manifest=True, chooses=True)
-    assert reply_in(answer).manifest.ways == {"w": ArrayEncoding("exact")}
+    assert {n: p.mode for n, p in reply_in(answer).manifest.plans.items()} == {
+        "w": Mode.EXACT
+    }
     assert "w/weights" not in client.memory.state
 
 

@@ -1,4 +1,4 @@
-"""How the arrays of a reply are encoded: the table in docs/lossless-arrays.md."""
+"""The plans of a reply's arrays: the table in docs/lossless-arrays.md."""
 
 from __future__ import annotations
 
@@ -7,161 +7,173 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-import torch
 from numpy.typing import NDArray
 
 from clients.model_delta import compute_update
 from fl_lowrank.errors import InputError
-from fl_lowrank.flower.arrays import Model, layout_of_views, record_of_views
-from fl_lowrank.model import ModelCodec
-from fl_lowrank.model.encoding_policy import (
-    TrainedArrays,
-    validate_uplink_reconstruction,
-)
-from fl_lowrank.types import State
-from fl_lowrank.wire.array_encoding import CODED, ArrayEncoding
+from fl_lowrank.flower.arrays import Model, record_of_views
+from fl_lowrank.plan.facts import Patterns
+from fl_lowrank.plan.findings import Finding
+from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
+from fl_lowrank.plan.uplink import TrainedArrays, UplinkPlanner, UplinkSettings
+from fl_lowrank.wire.protocol_versions import NEWEST, TIED
 from fl_lowrank.wire.requests import TRAIN, Request
-from tests.fl_lowrank.model.test_recomputed_arrays import noise
+from tests.fl_lowrank.plan.test_findings import noise
 
 ASKED = Request(
-    *(TRAIN, bytes(16), 1, (1, 1), 0, 5, 1.0, 1e10, "*: topk(k=1)", "ef"),
-    manifest=True,
-    chooses=True,
-)
+    TRAIN, bytes(16), 1, (1, 1), 0, 5, 1.0, 1e10, "*: topk(k=1)", "ef"
+).reading(NEWEST)
 Arrays = Mapping[str, NDArray[np.generic]]
+W = noise(0, (30, 20))
+ONES = np.ones((30, 20), np.float32)
+PRUNED = np.where(abs(W) < 0.3, 0, W)
 
 
-def ways(
+def plan(
     sent: Arrays,
     trained: Arrays,
     request: Request = ASKED,
-    state: State | None = None,
-    beside: Arrays | None = None,
-) -> dict[str, ArrayEncoding]:
-    """Give the ways of all updates; ``beside`` is a second record, sent and trained."""
-    found = []
+    findings: dict[str, Finding] | None = None,
+    control: Arrays | None = None,
+) -> Mapping[str, ArrayPlan]:
+    """Plan a reply; ``control`` is a second record, both sent and returned."""
+    models = []
     for arrays in (sent, trained):
         records = {"arrays": record_of_views(arrays)}
-        if beside is not None:
-            records["control"] = record_of_views(beside)
-        found.append(Model(records, *found))
-    if state is None:
-        state = {}
-    result, _ = compute_update(*found, request, state)
-    state.update(result.findings)
-    return result.encodings
+        if control is not None:
+            records["control"] = record_of_views(control)
+        models.append(Model(records, *models))
+    findings = {} if findings is None else findings
+    result, _ = compute_update(*models, request, findings)
+    findings.update(result.planner.collect_findings())
+    return result.plans
 
 
-W = noise(0, (30, 20))
-ONES = np.ones((30, 20), np.float32)
+def reasons(*arguments: object, **options: object) -> dict[str, Reason]:
+    return {name: p.reason for name, p in plan(*arguments, **options).items()}
 
 
 @pytest.mark.parametrize(
-    ("name", "sent", "trained", "expected"),
+    ("name", "sent", "trained", "mode", "reason"),
     [
-        ("steps", np.arange(3), np.arange(3) + 1, None),
-        ("mask", np.triu(-np.inf * ONES, 1), np.triu(-np.inf * ONES, 1), "exact"),
-        ("w", W, noise(1, (30, 10)), "exact"),
-        ("scaler.w", W, 0.9 * W, None),
-        ("ruled", ONES, np.triu(ONES), "coded"),
-        ("norm.running_var", W, 0.9 * W, None),
-        ("sum", None, W, "exact"),
-        ("w", ONES, np.triu(ONES), "exact"),
-        ("w", W, np.where(abs(W) < 0.3, 0, W), "exact"),
-        ("w", W, 0.9 * W, "coded"),
+        ("steps", np.arange(3), np.arange(3) + 1, "exact", "integer"),
+        ("names", np.array(["a"]), np.array(["b"]), "exact", "opaque"),
+        ("mask", *[np.triu(-np.inf * ONES, 1)] * 2, "exact", "infinite"),
+        ("w", W, noise(1, (30, 10)), "exact", "reshaped"),
+        ("scaler.w", W, 0.9 * W, "exact", "listed"),
+        ("head.w", W, 0.9 * W, "not sent", "personal"),
+        ("ruled", ONES, np.triu(ONES), "compressed", "named"),
+        ("norm.running_var", W, 0.9 * W, "exact", "statistic"),
+        ("sum", None, W, "exact", "new"),
+        ("w", ONES, np.triu(ONES), "exact", "binary"),
+        ("w", W, PRUNED, "exact", "pruned"),
+        ("w", W, W + noise(1, W.shape, 20.0), "lossless update", "masked"),
+        ("ruled", W, W + noise(1, W.shape, 20.0), "compressed", "harmful-rule"),
+        ("w", W, 0.9 * W, "compressed", "default"),
     ],
 )
-def test_the_first_rule_that_fits_decides(
-    name: str,
-    sent: NDArray[np.float32] | None,
-    trained: NDArray[np.float32],
-    expected: str | None,
+def test_the_first_rule_that_applies_decides(
+    name: str, sent: np.ndarray | None, trained: np.ndarray, mode: str, reason: str
 ) -> None:
-    """None for arrays that travel exactly by the request."""
-    request = replace(ASKED, codec="ruled: f16(); *: topk(k=1)", exact=("scaler.*",))
-    before = {"other": W} if sent is None else {"other": W, name: sent}
-    found = ways(before, {"other": 0.9 * W, name: trained}, request)
-    assert found.pop("other") == CODED
-    assert [way.mode for way in found.values()] == [expected] * bool(expected)
+    codec, other = "ruled: f16(); *: topk(k=1)", noise(5, (40, 40))
+    request = replace(ASKED, codec=codec, exact=("scaler.*",), personal=("head.*",))
+    before = {"other": other} if sent is None else {"other": other, name: sent}
+    found = plan(before, {"other": 0.9 * other, name: trained}, request)
+    assert found["other"] == ArrayPlan(Mode.COMPRESSED, Reason.DEFAULT, "other")
+    assert (found[name].mode, found[name].reason) == (mode, reason)
 
 
 def test_statistics_that_a_rule_names_are_compressed() -> None:
     rules = "*running_var: f16(); *: topk(k=1)"
-    for chosen in (True, False):
+    for chosen, reason in ((True, Reason.NAMED), (False, Reason.STATISTIC)):
         request = replace(ASKED, codec=rules, rules=chosen)
-        found = ways({"running_var": W}, {"running_var": 0.9 * W}, request)
-        assert found == ({"running_var": ArrayEncoding("ruled")} if chosen else {})
+        found = reasons({"running_var": W}, {"running_var": 0.9 * W}, request)
+        assert found == {"running_var": reason}
 
 
-def test_the_best_of_several_models_is_no_update() -> None:
+def test_a_second_copy_of_a_received_array_is_exact() -> None:
     sent = {"a": W, "b": noise(1, W.shape)}
     trained = {"a": 1.01 * sent["b"], "b": 1.01 * sent["b"]}
-    assert ways(sent, trained) == {"a": ArrayEncoding("exact", "other"), "b": CODED}
+    assert reasons(sent, trained) == {"a": Reason.COPY, "b": Reason.DEFAULT}
 
 
-def test_control_variates_lose_nothing_while_they_are_zero() -> None:
-    found = ways({"w": W}, {"w": 0.9 * W}, beside={"w": 0 * W, "b": ONES + W})
+def test_an_array_is_coded_against_its_source() -> None:
+    sent = {"a": W, "b": noise(1, W.shape)}
+    trained = {"a": 1.01 * sent["b"]}
+    assert plan(sent, trained) == {"b": ArrayPlan(Mode.COMPRESSED, Reason.DEFAULT, "b")}
+    for request in (ASKED.reading(TIED), replace(ASKED, feedback="ef21")):
+        assert plan(sent, trained, request) == {"a": ArrayPlan(Mode.EXACT, Reason.COPY)}
+
+
+def test_control_variates_are_lossless_while_they_are_zero() -> None:
+    found = reasons({"w": W}, {"w": 0.9 * W}, control={"w": 0 * W, "b": ONES + W[::-1]})
     assert found == {
-        "w": CODED,
-        "control/w": ArrayEncoding("lossless"),
-        "control/b": CODED,
+        "w": Reason.DEFAULT,
+        "control/w": Reason.FROM_ZERO,
+        "control/b": Reason.DEFAULT,
     }
 
 
-def test_a_layer_that_the_client_replaces_travels_exactly_unless_it_diverges() -> None:
-    state = State()
+def test_a_layer_that_the_client_replaces_is_exact_unless_it_diverges() -> None:
+    findings = dict[str, Finding]()
     for turn in range(3):
-        found = ways({"head": noise(turn, W.shape)}, {"head": W}, state=state)
-    assert found == {"head": ArrayEncoding("exact", "own")}
+        found = plan({"head": noise(turn, W.shape)}, {"head": W}, findings=findings)
+    assert found == {"head": ArrayPlan(Mode.EXACT, Reason.RECOMPUTED)}
     with pytest.raises(InputError, match="'head' holds NaN"):
-        ways({"head": noise(3, W.shape)}, {"head": np.nan * W}, state=state)
+        plan({"head": noise(3, W.shape)}, {"head": np.nan * W}, findings=findings)
 
 
-def test_changes_are_compressed_as_such_where_the_server_adds_them() -> None:
-    for unweighed in (False, True):
-        request = replace(ASKED, unweighed=unweighed)
-        found = ways({"w": W}, {"w": noise(1, W.shape, 0.1)}, request)["w"]
-        assert found == (
-            ArrayEncoding("coded", "changes", True) if unweighed else CODED
-        )
+def test_deltas_are_compressed_as_such_where_the_server_adds_them() -> None:
+    """A bias that starts at zero cannot tell, and follows the weights."""
+    sent = {"w": W, "b": np.zeros(20, np.float32)}
+    trained = {"w": noise(1, W.shape, 0.1), "b": noise(2, (20,), 0.1)}
+    found = plan(sent, trained, replace(ASKED, unweighed=True))
+    assert found == dict.fromkeys(sent, ArrayPlan(Mode.COMPRESSED, Reason.DELTA))
+    assert reasons(sent, trained) == dict.fromkeys(sent, Reason.DEFAULT)
 
 
 @pytest.mark.parametrize(
     ("name", "old", "new", "lost", "expected"),
     [
-        (
-            "variance",
-            [1, 1],
-            [0.1, 0.9],
-            [0.3, 0],
-            ArrayEncoding("lossless", "positive"),
-        ),
-        ("variance", [1, 1], [0.1, 0.9], [0.04, 0.2], None),  # however far it moves
-        ("scale", [1, 1], [0.98, 1.03], [-0.02, 0.03], None),
-        ("bias", [0, 0], [0.1, 0.2], [0.1, 0], None),
-        ("clamped", [0, 1], [0, 0.1], [0.1, 0.3], None),
-        ("weights", [1, 1], [-0.1, 0.9], [0.3, 0], None),
-        ("ruled", [1, 1], [0.1, 0.9], [0.3, 0], ArrayEncoding("coded", "ruled")),
-        ("ruled", [1, 1], [0.1, 0.9], [0.05, 0], None),
+        ("variance", [1, 1], [0.1, 0.9], [0.3, 0], "one-sign"),
+        ("variance", [1, 1], [0.1, 0.9], [0.04, 0.2], "default"),
+        ("scale", [1, 1], [0.98, 1.03], [-0.02, 0.03], "default"),
+        ("bias", [0, 0], [0.1, 0.2], [0.1, 0], "default"),
+        ("clamped", [0, 1], [0, 0.1], [0.1, 0.3], "default"),
+        ("weights", [1, 1], [-0.1, 0.9], [0.3, 0], "default"),
+        ("ruled", [1, 1], [0.1, 0.9], [0.3, 0], "harmful-rule"),
+        ("ruled", [1, 1], [0.1, 0.9], [0.05, 0], "named"),
     ],
 )
-def test_what_arrives_decides_whether_positive_numbers_are_sent_again(
-    name: str, old: list, new: list, lost: list, expected: ArrayEncoding | None
+def test_the_decoded_values_decide_whether_a_positive_array_is_encoded_again(
+    name: str, old: list, new: list, lost: list, expected: str
 ) -> None:
     before, after = ({name: np.array(x, np.float32)} for x in (old, new))
-    arrays = TrainedArrays(
-        layout_of_views(after), before, after, before, before.keys(), ()
+    settings = UplinkSettings(Patterns(rules=("ruled", "*")))
+    planner = UplinkPlanner(TrainedArrays(before, before, after, [name]), settings, {})
+    planner.review(
+        lambda _: after[name] - lost,
+        lambda _: None,
+        exceeds_error_limit=False,
+        exceeds_plain_size=False,
     )
-    codec = ModelCodec("ruled: f16(); *: topk(k=1)")
-    found, notes = validate_uplink_reconstruction(
-        arrays, {name: CODED}, codec, lambda _: after[name] - lost, lambda _: None
-    )
-    assert found == {name: expected or CODED}
-    assert list(notes) == ["positive/variance"] * (found[name].why == "positive")
+    assert planner.plans[name].reason == expected
+    assert planner.collect_findings()[name].reason == expected
 
 
-def test_an_array_that_was_harmed_loses_nothing_while_it_is_positive() -> None:
-    positive = ArrayEncoding("lossless", "positive")
-    for sent, expected in ((ONES, positive), (W, CODED)):
-        state = {"positive/v": torch.zeros(1)}
-        assert ways({"v": sent}, {"v": 0.9 * sent}, state=state) == {"v": expected}
+@pytest.mark.parametrize(
+    ("reason", "evidence"),
+    [
+        (Reason.ONE_SIGN, ONES + 0.1 * W),
+        (Reason.PRUNED, PRUNED),
+        (Reason.UNEVEN, W * 10 ** noise(1, W.shape, 1.5)),
+    ],
+)
+def test_a_finding_lasts_as_long_as_its_evidence(
+    reason: Reason, evidence: np.ndarray
+) -> None:
+    findings = {"v": Finding(0, reason)}
+    for sent, expected in ((evidence, reason), (W, "default"), (evidence, "default")):
+        last = {"v": Finding(0, findings["v"].reason)}
+        assert reasons({"v": sent}, {"v": 0.9 * sent}, findings=last) == {"v": expected}
+        findings = last

@@ -11,13 +11,13 @@ from clients.update_pipeline import add_residual, encode_update
 from fl_lowrank.feedback_state.client import ClientState, commit_or_roll_back
 from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
 from fl_lowrank.model.codec import ModelCodec, layout_of
-from fl_lowrank.wire.array_encoding import ArrayEncoding, EncodingMode
+from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
 
 UPLINK = "topk(k=1)"
 
 
-@pytest.mark.parametrize("mode", ["exact", "coded"])
-def test_a_lost_update_leaves_all_errors_as_they_were(mode: EncodingMode) -> None:
+@pytest.mark.parametrize("mode", [Mode.EXACT, Mode.COMPRESSED])
+def test_a_lost_update_leaves_all_errors_as_they_were(mode: Mode) -> None:
     """Also those of an array that has travelled exactly, and therefore counts none."""
     errors = {"w": torch.tensor([0.5, 0.0, -3.0]), "b": torch.tensor([1.0, 2.0])}
     before = ClientState(REQUEST_TEMPLATE.fid, "ef", tensors=errors)
@@ -27,7 +27,7 @@ def test_a_lost_update_leaves_all_errors_as_they_were(mode: EncodingMode) -> Non
 
     memory = commit_or_roll_back(before, request, layout)
     memory, to_send, _ = add_residual(
-        memory, request, update, {"b": ArrayEncoding(mode)}
+        memory, request, update, {"b": ArrayPlan(mode, Reason.DEFAULT)}
     )
     counted = 0.0 if mode == "exact" else errors["b"]
     torch.testing.assert_close(to_send["b"], update["b"] + counted)

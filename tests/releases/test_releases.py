@@ -75,8 +75,6 @@ def test_old_and_new_ends_train_together(
         assert distance(found.model, expected) < 1e-5 * moved, name
 
     for case, settings in LOSSY.items():
-        if case == "defaults" and old.commit in ("d794e0d", "f3bb03b"):
-            continue  # fails: the default downlink sends them waterfill payloads
         runs = {
             name: train(*ends, api, tmp_path / case / name, settings, NUM_ROUNDS)
             for name, ends in (mixed | unmixed).items()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from itertools import cycle
 from typing import Any
@@ -357,5 +358,6 @@ def test_layers_that_clients_keep_are_named_if_they_cost_something() -> None:
     strategy = Compressed(FedAvg(fraction_train=0.5, fraction_evaluate=0.0))
     with logged() as lines:
         train(strategy, app, arrays=ArrayRecord(zeros), num_rounds=8)
-    assert any("'head' does not depend on" in line for line in lines)
-    assert not any("'temperatures'" in line for line in lines)
+    (table,) = lines
+    assert re.search(r"uplink +'head' .* exact +recomputed", table)
+    assert "personal=[...]" in table

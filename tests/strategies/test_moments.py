@@ -23,7 +23,7 @@ from fl_lowrank.moments.settings import COMPACT
 from fl_lowrank.rng import stream
 from fl_lowrank.testing import LoopbackGrid
 from fl_lowrank.testing.faults import RandomFaults
-from fl_lowrank.wire.protocol_versions import TIED
+from fl_lowrank.wire.protocol_versions import NEWEST
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
 from strategies import Compressed, CompressedGrid, Moments
 from strategies.moments import MomentAverage
@@ -374,7 +374,7 @@ def test_clients_of_each_release_are_asked_for_moments_that_they_know(
             sent = MomentsMessage.unpack(record[REQUEST_KEY].data)
             request = Request.unpack(sent.request)
             asked.add(request.codec)
-            assert request.reads == TIED  # as the same server reads models
+            assert request.reads == NEWEST  # as the same server reads models
 
     grid.on_request = note
     result = federation.run(plain(moments=True), grid=grid, num_rounds=1)

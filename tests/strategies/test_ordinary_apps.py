@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import numpy as np
 import pytest
 from flwr.app import Array, ConfigRecord, Context, Message, MetricRecord, RecordDict
@@ -119,6 +121,7 @@ def test_log_names_the_arrays_that_the_downlink_does_not_compress() -> None:
             for arrays in (record_of(cut=gradient), record_of(cov=number * covariance)):
                 content = RecordDict({"arrays": arrays, "config": ConfigRecord()})
                 grid.send_and_receive([Message(content, node, "train")])
-    (line,) = [line for line in lines if "to clients uncompressed" in line]
-    assert "messages with 'cov' are" in line
-    assert "other arrays are still compressed" in line
+    (table,) = lines
+    assert re.search(r"downlink +'cov' .* exact +symmetric", table)
+    rows = [row for row in grid.ledger.arrays() if row["direction"] == "down"]
+    assert {row["array"] for row in rows if row["mode"] == "compressed"} == {"cut"}

@@ -185,23 +185,23 @@ def triples(arrays: Arrays, partition: int) -> Arrays:
 FEW = "*: topk(fraction=0.01)"
 #: What clients do, settings, what the log says, and the settings that it means.
 LOGGED: list[tuple[Callable[[Arrays, int], Arrays], str, str, dict[str, Any]]] = [
-    (keeps_a_layer, FEW, "personal=[...] saves their bytes", {"personal": ["head"]}),
+    (keeps_a_layer, FEW, "list it in personal=[...]", {"personal": ["head"]}),
     (
         adds_an_array,
         FEW,
-        "a rule in uplink= for their names, each followed by *, saves their bytes",
+        "a rule for its name followed by * in uplink= compresses it",
         {"uplink": f"more*: topk(fraction=0.01); {FEW}"},
     ),
     (
         triples,
         FEW,
-        "a rule for their names in uplink= saves their bytes",
+        "a rule for its name in uplink= and downlink= compresses it",
         {"uplink": f"head: topk(fraction=0.01); {FEW}"},
     ),
     (
         keeps_a_layer,
         f"head: topk(fraction=0.01); {FEW}",
-        "exact=[...] with these names sends them losslessly",
+        "exact=[...] sends it losslessly",
         {"exact": ["head"]},
     ),
     (
@@ -233,7 +233,7 @@ def test_what_the_log_recommends_does_what_it_says(
     assert said in told
     told, after, head = run(**{"uplink": uplink} | right)
     assert said not in told
-    if "saves" in said:
+    if "personal=" in said or "compresses it" in said:
         assert after < before / 2
     elif "sends more" in said:
         assert after > 2 * before
@@ -414,7 +414,7 @@ def test_several_models_are_compressed_in_one_message() -> None:
 
     one, other = (record_of(w=noise(seed)) for seed in (1, 2))
     whole, told = size({"a": one}, {"b": other})
-    assert "send them in one message" in told
+    assert "send the models in one message" in told
     compressed, told = size({"a": one, "b": other})
     assert not told
     assert compressed < whole / 10

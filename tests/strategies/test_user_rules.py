@@ -120,7 +120,7 @@ def test_a_rule_that_does_harm_is_told_once(
 @pytest.mark.slow
 def test_arrays_that_clients_were_not_sent_are_told_once() -> None:
     """Unless the user has said how they travel."""
-    told = "returns 'sum' losslessly, because it did not receive such arrays"
+    told = "new: was not sent to the client"
     for settings, times in ((FEW, 1), (f"sum*: {FEW}; *: {FEW}", 0)):
         _, lines, _ = run(sums, ["w"], uplink=settings)
         assert sum(told in line for line in lines) == times

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import numpy as np
-import torch
 from flwr.app import Array, ArrayRecord
 
 from fl_lowrank.compat.model_interpolation import interpolate_to_client_model
 from fl_lowrank.downlink.server import Downlink
-from fl_lowrank.flower.arrays import SentModel
+from fl_lowrank.flower.arrays import Model, SentModel
 from fl_lowrank.parsing.scheduled import parse_scheduled
 
 
@@ -16,8 +15,9 @@ def test_resumed_old_runs_interpolate_towards_the_clients_model() -> None:
     old, new = (np.random.default_rng(i).normal(size=(2, 50)) for i in (0, 1))
     server = Downlink(parse_scheduled("*: topk(fraction=0.2)"), (), 0)
     for number, (a, b) in enumerate((old, new)):
-        model = {"a": torch.from_numpy(a), "b": torch.from_numpy(b)}
-        server.send({"x": 6, "y": 6}, number, lambda model=model: model, 2)
+        model = Model({"": ArrayRecord({"a": Array(a), "b": Array(b)})})
+        server.plan_model(model, digest=number + 1)
+        server.send(model, number, {"x": 6, "y": 6}, 2)
     assert server.chain is not None
     given = server.chain.tensors
     server.slopes = {"a": 0.3, "gone": 0.0}

@@ -12,7 +12,13 @@ from numpy.typing import NDArray
 
 from clients.model_delta import weighted_update
 from fl_lowrank.errors import InputError
-from fl_lowrank.flower.arrays import layout_of_views, record_to_tensors, views_of
+from fl_lowrank.flower.arrays import (
+    layout_of_views,
+    record_of_views,
+    record_to_tensors,
+    views_of,
+)
+from fl_lowrank.plan.values import OPAQUE_MAGIC
 from fl_lowrank.wire.payloads import TensorLayout
 
 WHOLE = Array(np.arange(4.0))
@@ -59,17 +65,35 @@ def test_nothing_is_copied_or_can_be_changed() -> None:
     [
         Array(np.zeros(2, ">f4")),
         Array(np.zeros(2, "datetime64[s]")),
+        Array(np.array(["w1", "ü\n"])),
+        Array(np.array([""])),
         Array("float64", (4,), "another", WHOLE.data),
-        *(
-            Array("float64", (4,), "numpy.ndarray", data)
-            for data in (
-                b"",
-                WHOLE.data[:20],
-                WHOLE.data[:-3],
-                WHOLE.data + bytes(8),
-                WHOLE.data.replace(b"}", b" "),
-            )
-        ),
+        Array("", (), "bytes", b""),
+    ],
+)
+def test_arrays_without_numbers_are_wrapped_and_restored(array: Array) -> None:
+    assert record_of_views({"a": view_of(array)})["a"] == array
+    with pytest.raises(InputError, match="array 'a' cannot be read as a PyTorch"):
+        record_to_tensors(ArrayRecord({"a": array}))
+
+
+@pytest.mark.parametrize("header", [b"", b"[1, 2]", b'["f4", 7, "x"]', b"[" * 3000])
+def test_a_forged_wrapper_stays_an_array_of_bytes(header: bytes) -> None:
+    forged = np.frombuffer(OPAQUE_MAGIC + header + b"\ndata", np.uint8)
+    assert record_of_views({"a": forged})["a"] == Array(forged)
+
+
+@pytest.mark.parametrize(
+    "array",
+    [
+        Array("float64", (4,), "numpy.ndarray", data)
+        for data in (
+            b"",
+            WHOLE.data[:20],
+            WHOLE.data[:-3],
+            WHOLE.data + bytes(8),
+            WHOLE.data.replace(b"}", b" "),
+        )
     ],
 )
 def test_unreadable_arrays_are_rejected(array: Array) -> None:

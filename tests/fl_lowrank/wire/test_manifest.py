@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from fl_lowrank.errors import WireError
-from fl_lowrank.wire.array_encoding import ArrayEncoding
+from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
 from fl_lowrank.wire.manifest import Manifest, Record
 from fl_lowrank.wire.payloads import TensorLayout
 from fl_lowrank.wire.requests import Reply, Request
@@ -21,16 +21,19 @@ FULL = Manifest(
     records=(Record("arrays", ("w", "b")), Record("controls", ("w",), "controls/")),
     new={"controls/w": VECTOR},
     unchanged=frozenset({"b"}),
-    ways={
-        "controls/w": ArrayEncoding("coded", "changes", is_delta=True),
-        "covariance": ArrayEncoding("lossless", "symmetric"),
-        "head": ArrayEncoding("exact", "own"),
-        "mask": ArrayEncoding("exact"),
-        "mean": ArrayEncoding("ruled"),
-        "regressor": ArrayEncoding("relative", "uneven"),
-        "variance": ArrayEncoding("ruled", "ruled"),
-        "w": ArrayEncoding("coded", "ruled"),
+    plans={
+        "controls/w": ArrayPlan(Mode.COMPRESSED, Reason.DELTA),
+        "covariance": ArrayPlan(Mode.LOSSLESS, Reason.SYMMETRIC, "covariance"),
+        "head": ArrayPlan(Mode.EXACT, Reason.RECOMPUTED),
+        "centroids": ArrayPlan(Mode.LOSSLESS, Reason.RECOMPUTED, "centroids"),
+        "mask": ArrayPlan(Mode.EXACT, Reason.UNREPORTED),
+        "pruned": ArrayPlan(Mode.EXACT, Reason.PRUNED),
+        "regressor": ArrayPlan(Mode.RELATIVE, Reason.UNEVEN, "regressor"),
+        "variance": ArrayPlan(Mode.COMPRESSED, Reason.HARMFUL_RULE, "variance"),
     },
+    ruled=frozenset({"mean", "variance"}),
+    renamed={"0": "1", "1": "0"},
+    resized={"text": TensorLayout((5,), torch.uint8)},
     bits=frozenset({"mask"}),
     zero_step=True,
 )
@@ -78,6 +81,9 @@ def test_options_are_patterns_without_a_match_to_older_clients() -> None:
         {"new": {"w": ["object", [1]]}},
         {"unchanged": [None]},
         {"lossless": ["own"]},
+        {"renamed": ["w"]},
+        {"renamed": {"w": 1}},
+        {"resized": {"w": ["uint8", [-1]]}},
     ],
 )
 def test_malformed_manifests_are_rejected(fields: object) -> None:

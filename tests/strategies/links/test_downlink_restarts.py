@@ -63,7 +63,8 @@ def test_resumed_is_as_if_never_interrupted(name: str, tmp_path: Path) -> None:
     mine, theirs = downlink_of(resumed), downlink_of(whole)
     assert mine.chain is not None
     assert theirs.chain is not None
-    assert (mine.chain.end, mine.held) == (theirs.chain.end, theirs.held)
+    assert mine.chain.end == theirs.chain.end
+    assert mine.clients.held == theirs.clients.held
     assert mine.state
 
 

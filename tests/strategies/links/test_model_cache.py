@@ -45,7 +45,7 @@ def run(
         min_train_nodes=1,
         min_evaluate_nodes=0,
     )
-    strategy = Compressed(inner, UPLINK, "ef(ahead=0)")
+    strategy = Compressed(inner, UPLINK, "ef(ahead=0)", downlink=None)
     arrays = initial_arrays(buffers=True)
     result = train(strategy, grid=grid, arrays=arrays, num_rounds=4, evaluate_fn=forget)
     return result, seen

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Sequence
 
 import numpy as np
@@ -160,10 +161,8 @@ def test_models_that_take_turns_are_not_mixed(caplog: pytest.LogCaptureFixture) 
     for number, model in enumerate(given[::NUM_NODES][2:], 3):
         right = models[number % 2]["w"].numpy()
         assert np.linalg.norm(model - right) < 0.05 * np.linalg.norm(right)
-    assert [r.message for r in caplog.records if "in turn" in r.message] == [
-        "Compressed: clients receive several models in turn. The downlink compresses "
-        "the deltas of one model, so the other models ('w', 'v') are sent uncompressed"
-    ]
+    (table,) = [r.message for r in caplog.records if "in turn" in r.message]
+    assert re.search(r"downlink +'w' .* exact +alternating", table)
 
 
 @pytest.mark.slow

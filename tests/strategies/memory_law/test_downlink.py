@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from flwr.app import Array, ArrayRecord
 
-import fl_lowrank.downlink.server
+import fl_lowrank.downlink.clients
 from clients.storage import default
 from fl_lowrank.feedback_state.create import MemoryMode
 from tests.strategies.links.downlink_oracle import ReferenceOracle
@@ -22,7 +22,7 @@ from tests.strategies.memory_law.training import (
 @pytest.fixture(autouse=True)
 def _move_seldom(monkeypatch: pytest.MonkeyPatch) -> None:
     # So few nodes would move the reference in every round.
-    monkeypatch.setattr(fl_lowrank.downlink.server, "CATCH_UP_RATIO", 0.3)
+    monkeypatch.setattr(fl_lowrank.downlink.clients, "CATCH_UP_RATIO", 0.3)
 
 
 def watched(conditions: Conditions) -> tuple[Run, ReferenceOracle]:

@@ -8,20 +8,39 @@ from collections.abc import Iterable
 import numpy as np
 import pytest
 
-from fl_lowrank.model import array_kinds
-from fl_lowrank.model.array_kinds import is_mask_or_pruned
-from fl_lowrank.model.exact_arrays import explicitly_matched
-from fl_lowrank.sampling import Arrays
-from tests.fl_lowrank.model.test_recomputed_arrays import noise
+from fl_lowrank.plan import relations, values
+from fl_lowrank.plan.facts import ArrayFacts, Patterns
+from fl_lowrank.plan.rules import Mode, Reason
+from fl_lowrank.plan.uplink import TrainedArrays, UplinkPlanner, UplinkSettings
+from fl_lowrank.sampling import Arrays, sample_entries
+from tests.fl_lowrank.plan.test_findings import noise
 
 
 def statistics(sent: Arrays, trained: Arrays) -> dict[str, str]:
-    return array_kinds.find_covariances_and_moments(sent, sent, trained)
+    """Return the reasons of the arrays that are sent as lossless updates."""
+    arrays = TrainedArrays(sent, sent, trained, sent.keys())
+    plans = UplinkPlanner(arrays, UplinkSettings(Patterns()), {}).plans
+    return {n: p.reason for n, p in plans.items() if p.mode is Mode.LOSSLESS}
 
 
 def of_others(names: Iterable[str], sent: Arrays, trained: Arrays) -> list[str]:
-    found = array_kinds.find_deltas_and_renamed(names, sent, trained)
-    return [name for name, base in found.items() if base == "other"]
+    found = relations.find_sources(*map(relations.sample_floats, (sent, trained)))
+    return [name for name in names if name not in found.get(name, [name])]
+
+
+def is_mask_or_pruned(old: np.ndarray, new: np.ndarray) -> bool:
+    return values.is_changed_mask(old, new) or values.is_newly_pruned(old, new)
+
+
+def loses_small_entries(x: np.ndarray, error: np.ndarray) -> bool:
+    facts = ArrayFacts(
+        *("w", True, Patterns()),
+        values=x,
+        is_named=False,
+        decode=lambda: x - error,
+        sample_error=lambda: sample_entries(error),
+    )
+    return values.loses_small_entries(facts)
 
 
 def reason(old: object, new: object) -> str | None:
@@ -61,7 +80,7 @@ def test_second_moments_are_known_by_the_first_ones_beside_them() -> None:
         m, v = 0.9 * m + 0.1 * g, 0.999 * v + 0.001 * g * g
     sent = {"w": noise(9, (20, 30)), "m": zeros, "v": zeros, "n": zeros}
     trained = {"w": sent["w"] - 0.01 * m, "m": m, "v": v, "n": zeros}
-    assert statistics(sent, trained) == {"v": "moments"}
+    assert statistics(sent, trained) == {"m": Reason.MOMENTS, "v": Reason.MOMENTS}
     growing = {name: np.abs(x) for name, x in trained.items()}
     assert statistics(sent, growing) == {}
     # The bias of a normalisation layer, which was below zero, is none.
@@ -88,11 +107,9 @@ def test_arrays_are_uneven_whose_small_numbers_the_other_end_lacks() -> None:
     sizes = (10 ** np.random.default_rng(1).uniform(-2.5, 2.5, (50, 40))) * weights
     for x, expected in ((weights, False), (sizes, True)):
         arrives = np.where(abs(x) < 0.5 * np.std(x), 0.0, x)
-        assert array_kinds.loses_small_entries(x, x - arrives) == expected
-    assert not array_kinds.loses_small_entries(
-        sizes, 0.1 * sizes
-    )  # nearly all is there
-    assert not array_kinds.loses_small_entries(0 * weights, weights)
+        assert loses_small_entries(x, x - arrives) == expected
+    assert not loses_small_entries(sizes, 0.1 * sizes)  # nearly all is there
+    assert not loses_small_entries(0 * weights, weights)
 
 
 def test_covariances_need_not_be_symmetric_to_the_last_bit() -> None:
@@ -105,8 +122,8 @@ def test_covariances_need_not_be_symmetric_to_the_last_bit() -> None:
 def test_a_rule_names_an_array_unless_it_fits_all() -> None:
     names = ("adam/v/0", "adam/m/0", "head", "w")
     rules = ("adam/v/*", "hea?", "*", "w")
-    assert explicitly_matched(rules, names) == {"adam/v/0", "head"}
-    assert not explicitly_matched((), names)
+    assert [*filter(Patterns(rules=rules).is_named, names)] == ["adam/v/0", "head"]
+    assert not any(map(Patterns().is_named, names))
 
 
 def test_calls_grow_with_the_arrays_and_not_with_their_pairs() -> None:
@@ -121,6 +138,7 @@ def test_calls_grow_with_the_arrays_and_not_with_their_pairs() -> None:
             assert statistics(sent, trained) == {}
         return sum(entry.callcount for entry in profile.getstats())
 
+    count_calls(800)  # fills the cache of the rules on names
     assert count_calls(800) < 5 * count_calls(200)  # pairs would need 16 times as many
 
 
@@ -140,7 +158,7 @@ def test_masks_and_infinite_arrays_are_no_updates() -> None:
         "diverged": np.full(6, np.nan, np.float32),
     }
     assert [n for n in sent if is_mask_or_pruned(sent[n], trained[n])] == ["pruned"]
-    infinite = [n for n in sent if array_kinds.is_infinite(sent[n], trained[n])]
+    infinite = [n for n in sent if values.is_infinite(sent[n], trained[n])]
     assert infinite == ["observed"]  # a NaN that training has made is refused
 
 

@@ -1,0 +1,87 @@
+"""Converts plans and findings from and to the forms of releases before 0.7."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from ..flower.arrays import Model
+from ..model.exact_arrays import split_lossy_and_exact
+from ..plan.findings import Finding, identify_arrays
+from ..plan.rules import ArrayPlan, Mode, Reason
+from ..sampling import sample_entries
+from ..types import State
+from ..wire import protocol_versions
+from ..wire.manifest import EARLIER_REASONS
+from ..wire.requests import Request
+
+#: Keys of the sampled entries before and after training, and of a flag for each array.
+_SAMPLE_KEYS = "lossless/before", "lossless/after", "lossless/own"
+
+
+def downgrade_plans(plans: Mapping[str, ArrayPlan], reads: int) -> dict[str, ArrayPlan]:
+    """Return the plans to report to a server, without the reasons that it lacks."""
+    known = dict[str, ArrayPlan]()
+    for name, plan in plans.items():
+        if reads >= protocol_versions.PLANS or plan.reason in EARLIER_REASONS:
+            known[name] = plan
+        elif plan.mode is Mode.EXACT or plan.base is None:
+            known[name] = replace(plan, reason=Reason.UNREPORTED)
+    return known
+
+
+def convert_findings(
+    state: State, received: Model, request: Request
+) -> dict[str, Finding]:
+    """Read the findings that older releases kept among the compressors' state.
+
+    They stored a tensor under ``reason/name`` for each finding, and the samples of all
+    compressed arrays in a row, without names.
+    """
+    if not state.keys() >= set(_SAMPLE_KEYS):
+        return {}
+    lossy, _ = split_lossy_and_exact(received.layout, request.exact)
+    names = [name for name, t in lossy.items() if t.numel]
+    sizes = [len(sample_entries(received.views[name])) for name in names]
+    before, after, flags = (state[key].numpy() for key in _SAMPLE_KEYS)
+    entries = np.nan_to_num(np.stack((before, after)), posinf=0.0, neginf=0.0)
+    if len(flags) != len(names) or len(before) != sum(sizes):
+        sizes, flags = [0] * len(names), np.zeros(len(names))
+    findings = dict[str, Finding]()
+    for name, size, flag in zip(names, sizes, flags, strict=True):
+        stored = (r for r, text in EARLIER_REASONS.items() if f"{text}/{name}" in state)
+        reason, identity = next(stored, Reason.DEFAULT), received.identities[name]
+        own, entries = entries[:, :size], entries[:, size:]
+        findings[name] = Finding(
+            identity, reason, reason is Reason.DELTA, bool(flag), own
+        )
+    return findings
+
+
+def upgrade_downlink_state(plain: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Convert the downlink's state in a checkpoint to the current form.
+
+    Older releases listed the lossless arrays without reasons, and for good. They count
+    as reported, until the next replies confirm or end that.
+    """
+    if "reports" in plain:
+        return plain
+    arrays = {name: x.numpy() for name, x in (plain["tensors"] or {}).items()}
+    identities = identify_arrays(arrays)
+    lossless, uneven = (
+        identities.keys() & plain.get(k, ()) for k in ("lossless", "uneven")
+    )
+    defaults = {"model": 0, "last_asked": 0, "judges": False, "shares": {}}
+    return {
+        **defaults,
+        "constant": {},
+        "initial": (),
+        "form": None,
+        **plain,
+        "findings": {n: [identities[n], Reason.UNEVEN] for n in uneven},
+        "reports": {n: [identities[n], Reason.UNREPORTED] for n in lossless},
+        "untracked": [n for n in sorted(lossless) if not arrays[n].any()],
+    }

@@ -1,0 +1,84 @@
+"""Which reference model each client holds, and when the reference should advance."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from logging import INFO
+
+from ..errors import log
+
+#: The reference advances only if the catch-up traffic for absent clients is at most
+#: this fraction of the traffic since it last advanced. Advancing less often saves
+#: bytes, but makes the deltas, and thus their compression errors, larger.
+CATCH_UP_RATIO = 0.5
+#: A client that rejects this many messages in a row only gets uncompressed models.
+MAX_REFUSALS = 3
+
+
+@dataclass
+class ClientReferences:
+    """The server's record of the references that clients hold.
+
+    Replies need not identify the reference, because a client can only reply after it
+    has applied the message.
+
+    Attributes
+    ----------
+    held : dict
+        Fingerprint of each client's reference, by client key.
+    refusals : dict
+        Number of consecutive messages that a client could not apply, by client key.
+    num_sent : int
+        Number of messages sent since the reference last advanced.
+    num_recipients : int
+        Number of recipients of the last broadcast.
+    """
+
+    held: dict[str, int] = field(default_factory=dict)
+    refusals: dict[str, int] = field(default_factory=dict)
+    num_sent: int = 0
+    num_recipients: int = 0
+    #: Reference of each client's last message, and whether that was uncompressed.
+    _unanswered: dict[str, tuple[int, bool]] = field(default_factory=dict)
+
+    def count_broadcast(self, count: int, num_nodes: int) -> bool:
+        """Count the messages of a broadcast; return whether advancing would pay."""
+        # A few clients may evaluate a model before many train it, so the size of the
+        # previous broadcast counts too.
+        num_absent = num_nodes - max(count, self.num_recipients)
+        self.num_sent += count
+        self.num_recipients = count
+        return num_absent <= CATCH_UP_RATIO * self.num_sent
+
+    def record_advance(self, known: Collection[int]) -> None:
+        """Record a new reference, to which links lead from the ``known`` ones."""
+        self.num_sent = 0
+        self.held = {
+            client: held for client, held in self.held.items() if held in known
+        }
+
+    def record_message(self, client: str, reference: int, *, is_whole: bool) -> None:
+        """Record the reference that a client will hold once it has replied."""
+        self._unanswered[client] = reference, is_whole
+
+    def withdraw_message(self, client: str) -> None:
+        """Record that a client's next reply says nothing about its reference."""
+        self._unanswered.pop(client, None)
+
+    def record_reply(self, client: str) -> None:
+        """Record that a client has replied, and thus holds the reference last sent."""
+        if client in self._unanswered:
+            self.held[client], was_whole = self._unanswered.pop(client)
+            if not was_whole:
+                self.refusals.pop(client, None)
+
+    def record_rejection(self, client: str) -> bool:
+        """Record a rejected message; return whether an uncompressed one will help."""
+        _, was_whole = self._unanswered.pop(client, (0, True))
+        self.held.pop(client, None)
+        if was_whole:
+            return False
+        self.refusals[client] = self.refusals.get(client, 0) + 1
+        log(INFO, "Compressed: %s will be sent the uncompressed model", client)
+        return True

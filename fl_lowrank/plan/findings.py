@@ -1,0 +1,157 @@
+"""What earlier rounds have shown about an array, and when that expires.
+
+A finding belongs to one array, which `identify_arrays` recognizes. It is replaced in
+every round, and a rule keeps it only while `Rule.persists` sees the evidence.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ..sampling import Arrays, Entries
+from .relations import Samples
+from .rules import REASONS, Reason
+
+_MIN_MOVED = 4  # minimum number of moved entries for an estimate
+_MIN_SLOPE = 0.2  # an array with a smaller slope is recomputed
+_CERTAINTY = 8.0  # width of the confidence interval, in standard errors
+_ROUNDING = 1e-5  # relative size of movements that are only rounding noise
+_MIN_INDEPENDENCE = 1e-6  # minimum 1 - cos^2 between the two regressors
+
+
+@dataclass(frozen=True)
+class Finding:
+    """What the last update has shown about one array.
+
+    Attributes
+    ----------
+    identity : int
+        See `identify_arrays`.
+    reason : Reason
+        The reason of the array's plan.
+    is_delta, is_recomputed : bool
+        See `UplinkFacts`.
+    entries : ndarray
+        Two rows of sampled entries, before and after training; empty on the server.
+    """
+
+    identity: int
+    reason: Reason
+    is_delta: bool = False
+    is_recomputed: bool = False
+    entries: Entries = field(default_factory=lambda: np.empty((2, 0)), compare=False)
+
+
+Findings: TypeAlias = Mapping[str, Finding]
+
+
+def identify_arrays(model: Arrays) -> dict[str, int]:
+    """Return a number for each floating-point array that changes if the array does.
+
+    A name and a shape identify an array. An index names another array as soon as the
+    list before it changes, so its identity covers all earlier shapes too.
+    """
+    identities, earlier = dict[str, int](), 0
+    for name, x in model.items():
+        if x.dtype.kind == "f":
+            shape = repr(x.shape).encode()
+            earlier = zlib.crc32(shape, earlier)
+            identities[name] = earlier if name.isdigit() else zlib.crc32(shape)
+    return identities
+
+
+def select_valid(
+    findings: Findings, identities: Mapping[str, int]
+) -> dict[str, Finding]:
+    """Return the findings whose names still refer to the same arrays."""
+    return {n: f for n, f in findings.items() if identities.get(n) == f.identity}
+
+
+def pack_findings(findings: Findings) -> bytes:
+    """Serialize findings as one line of JSON, followed by the sampled entries."""
+    rows = [
+        [name, f.identity, f.reason, f.is_delta, f.is_recomputed, f.entries.shape[1]]
+        for name, f in findings.items()
+    ]
+    entries = (f.entries.astype("<f8").tobytes() for f in findings.values())
+    return b"".join((json.dumps(rows).encode(), b"\n", *entries)) if rows else b""
+
+
+def unpack_findings(data: bytes) -> dict[str, Finding]:
+    """Invert `pack_findings`; its callers store the bytes with a checksum."""
+    rows, _, rest = data.partition(b"\n")
+    entries, findings = np.frombuffer(rest, "<f8"), dict[str, Finding]()
+    for name, identity, reason, is_delta, is_recomputed, size in json.loads(
+        rows or "[]"
+    ):
+        own, entries = entries[: 2 * size].reshape(2, size), entries[2 * size :]
+        reason = REASONS.get(reason, Reason.DEFAULT)
+        findings[name] = Finding(identity, reason, is_delta, is_recomputed, own)
+    return findings
+
+
+def find_recomputed(received: Samples, returned: Samples, last: Findings) -> set[str]:
+    """Find the arrays that training recomputes: centroids, a personalized layer.
+
+    If the array that a client starts from moves by ``d``, the trained array moves by
+    ``slope * d``. The slope is near 1 for small gradient steps, and 0 for an array that
+    is computed from scratch. Two consecutive updates suffice to estimate it: the
+    movement of the trained array is regressed on the movement of the received array and
+    on the previous update. An array keeps its class until an estimate is confident.
+    """
+    names = [
+        name
+        for name, sample in returned.items()
+        if name in last and last[name].entries.shape[1] == len(sample.entries)
+    ]
+    if not names:
+        return set()
+    old, new = (
+        np.concatenate([s[n].entries for n in names]) for s in (received, returned)
+    )
+    last_old, last_new = np.concatenate([last[name].entries for name in names], 1)
+    sizes = np.array([len(returned[name].entries) for name in names])
+    with np.errstate(over="ignore", invalid="ignore"):
+        moves = new - last_new, old - last_old, last_new - last_old
+        slopes, errors = _fit_slopes(*moves, sizes)
+    return {
+        name
+        for name, slope, error in zip(names, slopes, errors, strict=True)
+        if (
+            slope + error < _MIN_SLOPE
+            if error <= _MIN_SLOPE
+            else last[name].is_recomputed
+        )
+    }
+
+
+def _fit_slopes(
+    y: Entries, x: Entries, z: Entries, sizes: NDArray[np.int64]
+) -> tuple[Entries, Entries]:
+    """Fit ``y = a x + b z`` for each array; return ``a`` and its error bound.
+
+    Entries in which ``x`` is zero up to rounding are ignored. If too few remain, the
+    error bound is infinite.
+    """
+    begins = np.cumsum(sizes) - sizes
+    moved = np.where(np.isfinite(y + x + z), abs(x), 0.0)
+    known = moved > _ROUNDING * np.maximum.reduceat(moved, begins).repeat(sizes)
+    y, x, u = (np.where(known, part, 0.0) for part in (y, x, z))
+    count, xx, xu, uu, xy, uy = (
+        np.add.reduceat(part, begins)
+        for part in (known * 1.0, x * x, x * u, u * u, x * y, u * y)
+    )
+    determinant = xx * uu - xu * xu
+    is_known = (count >= _MIN_MOVED) & (determinant > _MIN_INDEPENDENCE * xx * uu)
+    determinant[~is_known] = 1.0
+    a, b = (uu * xy - xu * uy) / determinant, (xx * uy - xu * xy) / determinant
+    rest = np.add.reduceat((y - a.repeat(sizes) * x - b.repeat(sizes) * u) ** 2, begins)
+    error = _CERTAINTY * np.sqrt(rest / np.maximum(count - 2, 1) * uu / determinant)
+    return a, np.where(is_known, error, np.inf)

@@ -1,0 +1,232 @@
+"""Tests that compare the arrays of a reply, by a small sample of each."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ..sampling import Arrays, Entries, sample_entries
+
+_NEARER = 4.0  # required ratio of squared distances, to decide what an array is near to
+_MIN_ENTRIES = 8  # smaller arrays are not matched with others
+#: Beyond this many arrays of one shape, comparing all pairs would take too long.
+_MAX_SAME_SHAPE = 1000
+#: A masked array's change has this many times the mean square of the model's weights.
+_MASK_FACTOR = 100.0
+#: Fraction of the mean squares' variance that squared means may leave unexplained.
+_MAX_UNEXPLAINED = 0.25
+_EPSILON = 1e-6  # relative rounding error of a mean in float32
+#: Bound c in ``m^2 <= c v`` for Adam's moments; it is 53 with the default betas.
+_MOMENT_BOUND = 60.0
+#: Second moments differ by at least this factor; scales of normalization layers, which
+#: are positive too, do not while their offsets still change fast.
+_MIN_SPREAD = 4.0
+#: First moments are short averages, so a round changes them by at least this fraction
+#: of their squared norm.
+_MIN_TURNOVER = 0.01
+_PAIR_SAMPLE_SIZE = 32  # entries on which pairs of moments are compared
+
+
+@dataclass(frozen=True)
+class Sample:
+    """An array's shape, and up to 256 of its entries; infinite entries count as 0."""
+
+    shape: tuple[int, ...]
+    entries: Entries
+
+    @classmethod
+    def of(cls, x: NDArray[Any]) -> Sample:
+        """Sample an array."""
+        entries = sample_entries(x)
+        entries[~np.isfinite(entries)] = 0.0
+        return cls(x.shape, entries)
+
+    @property
+    def size(self) -> int:
+        """The number of entries of the whole array."""
+        return math.prod(self.shape)
+
+
+Samples: TypeAlias = Mapping[str, Sample]
+
+
+def sample_floats(arrays: Arrays) -> dict[str, Sample]:
+    """Sample the floating-point arrays that are not empty."""
+    floats = ((name, x) for name, x in arrays.items() if x.dtype.kind == "f")
+    return {name: Sample.of(x) for name, x in floats if x.size}
+
+
+def _square(x: Entries) -> float:
+    with np.errstate(over="ignore"):
+        return float(np.sum(x * x))
+
+
+def _group_by_shape(samples: Samples) -> dict[tuple[int, ...], list[str]]:
+    groups = dict[tuple[int, ...], list[str]]()
+    for name, sample in samples.items():
+        groups.setdefault(sample.shape, []).append(name)
+    return groups
+
+
+def find_sources(received: Samples, returned: Samples) -> dict[str, list[str]]:
+    """Return the received arrays that each returned array may derive from, best first.
+
+    A source must explain most of the array's variance. An array's own name is its only
+    source, unless another array is much nearer. Arrays without a source are omitted.
+    """
+    sources, candidates = dict[str, list[str]](), _group_by_shape(received)
+    for shape, names in _group_by_shape(returned).items():
+        others = candidates.get(shape, [])
+        if math.prod(shape) < _MIN_ENTRIES or not 0 < len(others) <= _MAX_SAME_SHAPE:
+            continue
+        old = np.stack([received[name].entries for name in others])
+        new = np.stack([returned[name].entries for name in names])
+        with np.errstate(over="ignore", invalid="ignore"):
+            variances = new.var(1) * new.shape[1]
+            # One matrix product gives the distances of all pairs cheaply. Centering
+            # first avoids cancellation, so that equal arrays have distance 0.
+            new, old = new - old.mean(0), old - old.mean(0)
+            squares = np.sum(new**2, 1)[:, None] + np.sum(old**2, 1)
+            distances = (squares - 2.0 * new @ old.T).clip(0.0)
+        for name, row, variance in zip(names, distances, variances, strict=True):
+            to_own = math.inf
+            if name in received and received[name].shape == shape:
+                to_own = _square(returned[name].entries - received[name].entries)
+            near = np.flatnonzero(_NEARER * row < min(to_own, variance))
+            if len(near):
+                nearest = near[row[near] <= _NEARER * row[near].min()]
+                order = nearest[np.argsort(row[nearest], kind="stable")]
+                sources[name] = [others[i] for i in order]
+            elif _NEARER * to_own < variance:
+                sources[name] = [name]
+    return sources
+
+
+def name_by_source(
+    sources: Mapping[str, list[str]], returned: Arrays, fixed: Collection[str] = ()
+) -> dict[str, str]:
+    """Return new names for the arrays of a reply that derive from other arrays.
+
+    An array is named after its source, so that settings, residuals and findings follow
+    the array wherever the reply puts it. Each source is used once. An array without a
+    source gets an unused name if its own is taken, or if most of the reply has moved;
+    only the ``fixed`` names are trusted then.
+    """
+    taken = {name for name, found in sources.items() if found == [name]}
+    renamed = dict[str, str]()
+    for name, found in sources.items():
+        if source := next((other for other in found if other not in taken), None):
+            renamed[name] = source
+            taken.add(source)
+    moved = sum(returned[name].size for name in renamed)
+    is_rearranged = 2 * moved > sum(x.size for x in returned.values())
+    for name in returned:
+        if name in renamed or sources.get(name) == [name]:
+            continue
+        if name in taken or (is_rearranged and name not in fixed):
+            renamed[name] = f"{name} (reply)"
+    return renamed
+
+
+def find_deltas(received: Samples, returned: Samples) -> set[str]:
+    """Find the returned arrays that hold deltas instead of new values.
+
+    A delta is much nearer to zero than to the received array. Where that is unclear, as
+    for biases that start at zero, an array follows the majority of the reply's entries.
+    """
+    deltas, unclear = set[str](), set[str]()
+    for name, new in returned.items():
+        to_own = _square(new.entries - received[name].entries)
+        to_zero = _square(new.entries)
+        if _NEARER * to_zero < to_own:
+            deltas.add(name)
+        elif to_zero < _NEARER * to_own:
+            unclear.add(name)
+    size = sum(returned[name].size for name in deltas)
+    is_majority = 2 * size > sum(sample.size for sample in returned.values())
+    return deltas | unclear if is_majority else deltas
+
+
+def find_masked(received: Samples, returned: Samples) -> set[str]:
+    """Find the returned arrays whose change dwarfs their values and the model's.
+
+    A model that is mostly zeros gives no scale to compare with.
+    """
+    total = sum(old.size for old in received.values())
+    per_entry = [
+        (old.size / len(old.entries), old.entries) for old in received.values()
+    ]
+    if 2 * sum(weight * np.count_nonzero(x) for weight, x in per_entry) <= total:
+        return set()
+    model = sum(weight * _square(x) for weight, x in per_entry) / total
+    return {
+        name
+        for name, new in returned.items()
+        if (old := received.get(name)) is not None
+        and old.shape == new.shape
+        and new.size >= _MIN_ENTRIES
+        and _square(new.entries - old.entries)
+        > _MASK_FACTOR * max(model * len(old.entries), _square(old.entries))
+    }
+
+
+def find_moments(
+    received: Samples, returned: Samples, known: Collection[str] = ()
+) -> set[str]:
+    """Find an optimizer's second moments v, and the first moments m that go with them.
+
+    By the Cauchy-Schwarz inequality, such a pair satisfies ``m^2 <= c v``. Compressing
+    only one of them would let ``m / sqrt(v)`` explode. ``known`` are the arrays that
+    were moments in the last update.
+    """
+    found = set[str]()
+    for names in _group_by_shape(returned).values():
+        firsts = [name for name in names if returned[name].entries.min() < 0.0]
+        if not 0 < len(firsts) < len(names):
+            continue
+        new = np.stack([returned[name].entries for name in firsts])
+        change = new - np.stack([received[name].entries for name in firsts])
+        is_changing = np.sum(change**2, 1) > _MIN_TURNOVER * np.sum(new**2, 1)
+        is_changing |= [name in known for name in firsts]
+        for name in set(names).difference(firsts):
+            old, second = received[name].entries, returned[name].entries
+            if not second.any() or old.min() < 0.0:
+                continue
+            is_bounded = (new**2 <= _MOMENT_BOUND * second + 1e-30).all(1)
+            partners = [firsts[i] for i in np.flatnonzero(is_bounded & is_changing)]
+            starts_at_zero = is_bounded.any() and not old.all()
+            is_spread = second.max() > _MIN_SPREAD * second.min()
+            if starts_at_zero or (partners and (is_spread or name in known)):
+                found |= {name, *partners}
+    return found
+
+
+def find_squares(returned: Samples) -> set[str]:
+    """Find pairs of arrays that hold the means and the mean squares of the same data.
+
+    In such a pair, the squared means explain most of the mean squares, and never exceed
+    them.
+    """
+    pairs = set[str]()
+    for shape, names in _group_by_shape(returned).items():
+        if len(names) < 2 or math.prod(shape) < _MIN_ENTRIES:
+            continue
+        x = _stack_for_pairs(returned[name] for name in names)
+        # Compare the variance of each pair's difference with that of its first array.
+        first, second = (part - part.mean(1, keepdims=True) for part in (x, x * x))
+        varies, others = ((part * part).sum(1) for part in (first, second))
+        unexplained = varies[:, None] + others - 2.0 * first @ second.T
+        is_near = unexplained < _MAX_UNEXPLAINED * varies[:, None]
+        for i, j in np.argwhere(is_near & (x.min(1) >= 0.0)[:, None]):
+            if i != j and bool((x[i] - x[j] ** 2 >= -_EPSILON * x[i]).all()):
+                pairs |= {names[i], names[j]}
+    return pairs
+
+
+def _stack_for_pairs(samples: Iterable[Sample]) -> Entries:
+    return np.stack([sample_entries(s.entries, _PAIR_SAMPLE_SIZE) for s in samples])

@@ -1,0 +1,535 @@
+"""The ordered table of rules that gives each array its plan.
+
+The first rule that applies decides. Uplink, downlink, ledger, log and the table in
+docs/lossless-arrays.md all read `Reason`, so a new rule is one more member of it.
+
+A sender plans twice: before it encodes, and again when it knows what the receiver
+would decode. If a plan has changed by then, the sender encodes again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import KW_ONLY, dataclass
+from enum import StrEnum
+from functools import lru_cache
+from typing import Any, Self
+
+from numpy.typing import NDArray
+
+from . import values
+from .facts import (
+    APPENDED,
+    ArrayFacts,
+    DownlinkFacts,
+    MessageFacts,
+    NameFacts,
+    UplinkFacts,
+    matches,
+)
+
+
+class Mode(StrEnum):
+    """How an array is sent."""
+
+    #: The update, with the link's compressor and error feedback.
+    COMPRESSED = "compressed"
+    #: The update, with each entry rounded relative to its own magnitude.
+    RELATIVE = "relative precision"
+    #: The update, without loss.
+    LOSSLESS = "lossless update"
+    #: The values, without loss and without error feedback.
+    EXACT = "exact"
+    #: An update of zero.
+    OMITTED = "not sent"
+
+
+@dataclass(frozen=True)
+class Rule:
+    """When an array gets a mode, and what the user is told.
+
+    Attributes
+    ----------
+    code : str
+        Names the rule in the ledger, the log and messages; it must never change.
+    mode : Mode
+        The mode of the arrays to which the rule applies.
+    message, setting : str
+        Describes such an array, and says what would change its mode.
+    name, up, down, whole : callable, optional
+        The predicates: on the name and dtype, for both links; on an array of a reply;
+        on an array of the global model; and on a whole message.
+    persists : callable, optional
+        Tests the values for the evidence that keeps the rule's last finding valid.
+    is_shared : bool
+        Whether the downlink must be lossless too if clients report this reason.
+    is_expected : bool
+        Whether the cost follows from a setting or is normal, and needs no warning.
+    """
+
+    code: str
+    mode: Mode
+    message: str
+    setting: str = ""
+    _: KW_ONLY
+    name: Callable[[NameFacts], object] | None = None
+    up: Callable[[UplinkFacts], object] | None = None
+    down: Callable[[DownlinkFacts], object] | None = None
+    whole: Callable[[MessageFacts], object] | None = None
+    persists: Callable[[NDArray[Any]], bool] | None = None
+    is_shared: bool = False
+    is_expected: bool = False
+
+
+_OVERRIDE = "a rule for its name in uplink= and downlink= compresses it anyway"
+
+
+class Reason(StrEnum):
+    """Why an array has its mode. Each member is a rule, and their order matters."""
+
+    rule: Rule
+
+    def __new__(cls, rule: Rule) -> Self:
+        """Attach the rule to its member."""
+        member = str.__new__(cls, rule.code)
+        member._value_, member.rule = rule.code, rule
+        return member
+
+    # Arrays that cannot be sent as updates, or that a setting selects.
+
+    OPAQUE = Rule(
+        "opaque",
+        Mode.EXACT,
+        "holds text, or bytes in the app's own serialization",
+        "send numbers as a floating-point NumPy array",
+        up=lambda a: values.is_opaque(a.values),
+        down=lambda a: values.is_opaque(a.values),
+    )
+    INTEGER = Rule(
+        "integer",
+        Mode.EXACT,
+        "has an integer or boolean dtype, as counters, 8-bit optimizer state and "
+        "weights viewed as integers do",
+        "send weights as floating-point numbers",
+        name=lambda a: not a.is_float,
+    )
+    STATISTIC = Rule(
+        "statistic",
+        Mode.EXACT,
+        "is named like the running statistics of a normalization layer",
+        "a rule for its name in uplink= compresses its updates",
+        name=lambda a: a.patterns.is_statistic(a.name),
+        is_expected=True,
+    )
+    APPENDED = Rule(
+        "appended",
+        Mode.EXACT,
+        "follows the model's arrays in a legacy list, as control variates do",
+        "a rule for its index in uplink= compresses it",
+        name=lambda a: a.name.endswith(APPENDED) and matches(a.name, a.patterns.exact),
+    )
+    LISTED = Rule(
+        "listed",
+        Mode.EXACT,
+        "is listed in exact=",
+        "remove it from exact=",
+        name=lambda a: matches(a.name, a.patterns.exact),
+        is_expected=True,
+    )
+    RESHAPED = Rule(
+        "reshaped",
+        Mode.EXACT,
+        "is returned with another shape or dtype, and resembles no received array",
+        "return the shape and dtype that it was received with",
+        up=lambda a: a.is_reshaped,
+        is_shared=True,
+    )
+    NEW = Rule(
+        "new",
+        Mode.EXACT,
+        "was not sent to the client: a sum, a gradient, prototypes, soft labels",
+        "if the server sums it, a rule for its name followed by * in uplink= "
+        "compresses it",
+        up=lambda a: a.is_new and not a.is_named,
+    )
+    INFINITE = Rule(
+        "infinite",
+        Mode.EXACT,
+        "has infinite entries",
+        up=lambda a: values.is_infinite(a.received, a.values),
+        is_shared=True,
+    )
+    PERSONAL = Rule(
+        "personal",
+        Mode.OMITTED,
+        "is listed in personal=, so the server's copy stays unchanged",
+        name=lambda a: matches(a.name, a.patterns.personal),
+        is_expected=True,
+    )
+    NO_SAVING = Rule(
+        "no-saving",
+        Mode.EXACT,
+        "would be larger as an encoded update than it is uncompressed",
+        "choose an uplink= that sends fewer bytes",
+        up=lambda a: a.exceeds_plain_size,
+        is_shared=True,
+        is_expected=True,
+    )
+    HARMFUL_RULE = Rule(
+        "harmful-rule",
+        Mode.COMPRESSED,
+        "is named by a rule of uplink= that does harm: the array does not depend on "
+        "the received model, is masked, or becomes negative when compressed",
+        "exact=[...] sends it losslessly",
+        up=lambda a: (
+            a.is_named and (a.is_recomputed or a.is_masked or values.loses_its_sign(a))
+        ),
+    )
+    NAMED = Rule(
+        "named",
+        Mode.COMPRESSED,
+        "is named by a rule of the spec string; the final * rule does not count",
+        "change that rule",
+        name=lambda a: a.patterns.is_named(a.name),
+        is_expected=True,
+    )
+
+    # Arrays whose values tolerate no approximation.
+
+    MASKED = Rule(
+        "masked",
+        Mode.LOSSLESS,
+        "changes by over ten times the size of the model's weights, as with the masks "
+        "of secure aggregation, which cancel only if they arrive exactly",
+        "if it is not masked, a rule for its name in uplink= compresses it",
+        up=lambda a: a.is_masked,
+    )
+    COPY = Rule(
+        "copy",
+        Mode.EXACT,
+        "derives from a received array of another name, which it cannot be coded "
+        "against",
+        "return each array once, under the name that it was received with",
+        up=lambda a: a.is_copy,
+    )
+    BINARY = Rule(
+        "binary",
+        Mode.EXACT,
+        "is a mask of zeros and ones that training changes",
+        "as a boolean array it takes a quarter of the bytes",
+        up=lambda a: not a.is_delta and values.is_changed_mask(a.received, a.values),
+        is_shared=True,
+    )
+    PRUNED = Rule(
+        "pruned",
+        Mode.EXACT,
+        "is pruned: training has set over 5% of its entries to exactly zero",
+        _OVERRIDE + ", but the zeros are then only approximate",
+        up=lambda a: not a.is_delta and values.is_newly_pruned(a.received, a.values),
+        persists=values.has_many_zeros,
+        is_shared=True,
+    )
+    RECOMPUTED = Rule(
+        "recomputed",
+        Mode.EXACT,
+        "does not depend on the received array: centroids, a layer that the client "
+        "keeps",
+        "if every client keeps its own copy, list it in personal=[...]",
+        up=lambda a: a.is_recomputed,
+        is_shared=True,
+    )
+    SQUARES = Rule(
+        "squares",
+        Mode.LOSSLESS,
+        "holds means or their mean squares, whose small difference is a variance",
+        _OVERRIDE,
+        up=lambda a: a.is_square,
+        is_shared=True,
+    )
+    SYMMETRIC = Rule(
+        "symmetric",
+        Mode.LOSSLESS,
+        "holds symmetric matrices, such as covariances, which must stay positive "
+        "definite",
+        _OVERRIDE,
+        up=lambda a: not a.is_delta and values.is_symmetric(a.values),
+        # Weights may start as an identity matrix.
+        down=lambda a: not a.is_untrained and values.is_nonzero_symmetric(a.values),
+        is_shared=True,
+    )
+    MOMENTS = Rule(
+        "moments",
+        Mode.LOSSLESS,
+        "holds an optimizer's first or second moments, which must agree with each "
+        "other",
+        "keep the optimizer's state on the client, or exchange it with moments=True",
+        up=lambda a: a.is_moment,
+        is_shared=True,
+    )
+    PROBABILITIES = Rule(
+        "probabilities",
+        Mode.LOSSLESS,
+        "holds vectors that sum to one",
+        "a rule for its name in downlink= compresses it anyway",
+        down=lambda a: not a.is_untrained and values.is_simplex(a.values),
+    )
+    SCALAR = Rule(
+        "scalar",
+        Mode.LOSSLESS,
+        "is a single number, such as a hyperparameter",
+        down=lambda a: a.values.size == 1,
+    )
+    ONE_SIGN = Rule(
+        "one-sign",
+        Mode.LOSSLESS,
+        "has values of one sign, like variances, and compression would distort some "
+        "of them badly",
+        _OVERRIDE,
+        up=lambda a: (
+            not a.is_delta
+            and values.is_positive(a.received)
+            and values.distorts_one_signed(a, most=0.5)
+        ),
+        # The downlink is stricter: an update that is computed from too large a value
+        # could make the server's value negative.
+        down=lambda a: (
+            values.may_look_clamped(a)
+            if a.is_initial
+            else values.distorts_one_signed(a, most=0.1)
+        ),
+        persists=values.has_one_sign,
+        is_shared=True,
+    )
+    FROM_ZERO = Rule(
+        "from-zero",
+        Mode.LOSSLESS,
+        "was received as zeros, and is no ordinary weight: a control variate in an "
+        "additional record, or feature statistics",
+        up=lambda a: (
+            not a.is_delta
+            and (
+                a.is_auxiliary or (a.has_error_target and values.loses_small_entries(a))
+            )
+            and not a.received.any()
+        ),
+        is_expected=True,
+    )
+
+    # Arrays that are compressed.
+
+    UNEVEN = Rule(
+        "uneven",
+        Mode.RELATIVE,
+        "has entries of very different scales, most of which a shared quantization "
+        "step would never send",
+        "standardize the input features",
+        up=lambda a: a.has_error_target and values.loses_small_entries(a),
+        down=lambda a: not a.is_initial and values.loses_small_entries(a),
+        persists=values.has_small_entries,
+    )
+    LARGE_UPDATE = Rule(
+        "large-update",
+        Mode.COMPRESSED,
+        "is part of an update that is large relative to the model, as with added "
+        "masks or noise; the update gets the bytes that keep its squared error below "
+        "1.5% of the model's squared norm",
+        "an uplink= without nmse has no such limit",
+        up=lambda a: a.exceeds_error_limit,
+        is_expected=True,
+    )
+    DELTA = Rule(
+        "delta",
+        Mode.COMPRESSED,
+        "holds a delta instead of new values, and is compressed as it is",
+        "a smaller ratio or a larger nmse in uplink= sends fewer bytes",
+        up=lambda a: a.is_delta,
+        is_expected=True,
+    )
+    INITIAL = Rule(
+        "initial",
+        Mode.COMPRESSED,
+        "is part of the initial model, which each new client receives at about a "
+        "fifth of its size",
+        "CompressionMod(initial_arrays=...) lets clients load it themselves",
+        down=lambda a: a.is_initial,
+        is_expected=True,
+    )
+    DEFAULT = Rule(
+        "default",
+        Mode.COMPRESSED,
+        "is compressed as the spec string says; small models and first rounds get "
+        "more bytes, for accuracy",
+        "a smaller ratio or a larger nmse in uplink= or downlink= sends fewer bytes",
+        name=lambda _: True,
+        is_expected=True,
+    )
+
+    # Messages that are not compressed at all.
+
+    OFF = Rule(
+        "off",
+        Mode.EXACT,
+        "is on a link whose compression is turned off",
+        "set uplink= or downlink=",
+        whole=lambda m: m.is_off,
+        is_expected=True,
+    )
+    FALLBACK = Rule(
+        "fallback",
+        Mode.EXACT,
+        "is sent after all clients have failed on a compressed model, or in a run of "
+        "a single round",
+        "list arrays that must be lossless in exact=[...]",
+        whole=lambda m: m.is_fallback,
+        is_expected=True,
+    )
+    OTHER_MESSAGE = Rule(
+        "other-message",
+        Mode.EXACT,
+        "is in a message that is neither a model to train or evaluate nor an update: "
+        "a query, a late reply, the result of an evaluation",
+        "send models in train or evaluate messages",
+        whole=lambda m: not m.is_train_or_evaluate,
+    )
+    UNSUPPORTED = Rule(
+        "unsupported",
+        Mode.EXACT,
+        "belongs to a client that has not registered, or to a message that the "
+        "client's release cannot decompress",
+        "wrap or upgrade the client, and send NumPy arrays",
+        whole=lambda m: not m.is_supported,
+    )
+    SEVERAL_MESSAGES = Rule(
+        "several-messages",
+        Mode.EXACT,
+        "belongs to a client that has several unanswered messages",
+        "send the models in one message, as separate ArrayRecords",
+        whole=lambda m: not m.is_only_request,
+    )
+    SMALL_MODEL = Rule(
+        "small-model",
+        Mode.EXACT,
+        "is part of a model below 16 kB, which the default downlink sends uncompressed",
+        "downlink=True compresses it",
+        whole=lambda m: m.is_small,
+        is_expected=True,
+    )
+    OWN_MODEL = Rule(
+        "own-model",
+        Mode.EXACT,
+        "is part of a model that most other clients of the round do not receive",
+        "for personalization, send one model and use personal=[...]",
+        whole=lambda m: not m.is_shared,
+    )
+    MOSTLY_LOSSLESS = Rule(
+        "mostly-lossless",
+        Mode.EXACT,
+        "is part of a model of which half or more must be lossless",
+        "change the arrays that are lossless",
+        whole=lambda m: m.lossless_fraction >= 0.5,
+    )
+    ALTERNATING = Rule(
+        "alternating",
+        Mode.EXACT,
+        "is part of an earlier model, or of one of several models in turn",
+        "send all models in each message, as separate ArrayRecords",
+        whole=lambda m: not m.follows_reference,
+    )
+    NO_REFERENCE = Rule(
+        "no-reference",
+        Mode.EXACT,
+        "goes to a client without a recent reference model: the client is new, has "
+        "missed many rounds, or the model's arrays have changed",
+        "sample each client more often, and keep the model's names and shapes fixed",
+        is_expected=True,
+    )
+
+    # Bytes that no rule accounts for.
+
+    UNREPORTED = Rule(
+        "unreported",
+        Mode.EXACT,
+        "is lossless for a reason that the client's release does not report",
+        "run the same release on server and clients",
+        is_shared=True,
+    )
+    OVERHEAD = Rule(
+        "overhead",
+        Mode.EXACT,
+        "stands for headers, optimizer moments and rejected replies",
+        is_expected=True,
+    )
+
+
+#: All reasons by their codes. Any other code comes from a later release.
+REASONS: Mapping[str, Reason] = {reason.rule.code: reason for reason in Reason}
+
+
+@dataclass(frozen=True)
+class ArrayPlan:
+    """How one array is sent, and why.
+
+    Attributes
+    ----------
+    mode : Mode
+        How the array is sent.
+    reason : Reason
+        The rule that has decided.
+    base : str, optional
+        Name of the array, known to the receiver, that the update is added to. None for
+        an exact array, and for an update that stands alone, such as a delta.
+    """
+
+    mode: Mode
+    reason: Reason
+    base: str | None = None
+
+    @property
+    def is_lossy(self) -> bool:
+        """Whether the receiver gets only an approximation."""
+        return self.mode in (Mode.COMPRESSED, Mode.RELATIVE)
+
+
+@lru_cache(maxsize=1 << 14)  # all messages of a run have the same arrays
+def _apply_name_rules(facts: NameFacts) -> tuple[Reason, ...]:
+    """Return the rules that apply to a name, in order."""
+    return tuple(r for r in Reason if r.rule.name and r.rule.name(facts))
+
+
+def plan_by_name(facts: NameFacts) -> ArrayPlan:
+    """Return the plan that both ends assume unless the sender reports another."""
+    reason = _apply_name_rules(facts)[0]
+    mode = reason.rule.mode
+    return ArrayPlan(mode, reason, None if mode is Mode.EXACT else facts.name)
+
+
+def plan_array(facts: ArrayFacts) -> ArrayPlan:
+    """Return the plan of the first rule that applies to an array."""
+    by_name = _apply_name_rules(NameFacts(facts.name, facts.is_float, facts.patterns))
+    reason = next(r for r in Reason if r in by_name or _applies(r, facts))
+    mode, base = reason.rule.mode, facts.name
+    if isinstance(facts, UplinkFacts):
+        is_alone = facts.is_delta or facts.is_new
+        return ArrayPlan(mode, reason, None if mode is Mode.EXACT or is_alone else base)
+    if mode is not Mode.EXACT:
+        return ArrayPlan(mode, reason, base)
+    # Clients expect exact arrays of the global model only where the name says so.
+    if by_name[0].rule.mode is Mode.EXACT:
+        return ArrayPlan(mode, reason)
+    return ArrayPlan(Mode.LOSSLESS, reason, base)
+
+
+def _applies(reason: Reason, facts: ArrayFacts) -> object:
+    """Return whether a rule finds new evidence, or still finds earlier evidence."""
+    rule = reason.rule
+    if facts.previous is reason and rule.persists and rule.persists(facts.values):
+        return True
+    if isinstance(facts, UplinkFacts):
+        return rule.up and rule.up(facts)
+    assert isinstance(facts, DownlinkFacts)
+    return facts.reported is reason or (rule.down and rule.down(facts))
+
+
+def plan_message(facts: MessageFacts) -> Reason | None:
+    """Return why a whole message is not compressed, or None if it is."""
+    return next((r for r in Reason if r.rule.whole and r.rule.whole(facts)), None)

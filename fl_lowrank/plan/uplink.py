@@ -1,0 +1,203 @@
+"""Gathers the facts about the arrays of a client's reply, and plans each array."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ..sampling import Arrays, Entries
+from . import relations
+from .facts import NameFacts, Patterns, UplinkFacts
+from .findings import Finding, Findings, find_recomputed, identify_arrays
+from .rules import ArrayPlan, Mode, Reason, plan_array, plan_by_name
+
+
+@dataclass(frozen=True)
+class TrainedArrays:
+    """The arrays of a reply, before and after training.
+
+    Attributes
+    ----------
+    received : Mapping
+        All arrays of the request.
+    before, after : Mapping
+        The reply's arrays, named after their sources. Arrays that were not received
+        start at zero, and personalized arrays count as unchanged.
+    matched : collection of str
+        The arrays that were received, with the same shape and dtype.
+    auxiliary : collection of str
+        The arrays that were received in records other than the model's.
+    copies, masked : collection of str
+        See `UplinkFacts`.
+    """
+
+    received: Arrays
+    before: Arrays
+    after: Arrays
+    matched: Collection[str]
+    auxiliary: Collection[str] = ()
+    copies: Collection[str] = ()
+    masked: Collection[str] = ()
+
+
+@dataclass(frozen=True)
+class UplinkSettings:
+    """What a request allows the plans to do.
+
+    Attributes
+    ----------
+    patterns : Patterns
+        The settings that select arrays by name.
+    has_error_target : bool
+        See `UplinkFacts`.
+    allows_exact : bool
+        Whether the server accepts exact arrays other than those that it expects.
+    keeps_updates : bool
+        Whether the server's feedback state needs an update of each array in every
+        round, because nothing can be removed from that state.
+    allows_deltas : bool
+        Whether the strategy may add replies to its model, instead of averaging them.
+    """
+
+    patterns: Patterns
+    has_error_target: bool = False
+    allows_exact: bool = True
+    keeps_updates: bool = False
+    allows_deltas: bool = False
+
+
+class UplinkPlanner:
+    """Plans the arrays of one reply.
+
+    Parameters
+    ----------
+    arrays : TrainedArrays
+        The arrays before and after training.
+    settings : UplinkSettings
+        What the request allows.
+    last : Mapping
+        The valid findings of the client's last update.
+
+    Attributes
+    ----------
+    plans : dict
+        The plan of each array of the reply.
+    """
+
+    def __init__(
+        self, arrays: TrainedArrays, settings: UplinkSettings, last: Findings
+    ) -> None:
+        self._arrays, self.settings = arrays, settings
+        patterns = settings.patterns
+        self._expected = {
+            name: plan_by_name(NameFacts(name, x.dtype.kind == "f", patterns))
+            for name, x in arrays.after.items()
+        }
+        names = [
+            name
+            for name, plan in self._expected.items()
+            if name in arrays.matched and plan.mode is not Mode.EXACT
+        ]
+        self._old, self._new = old, new = [
+            relations.sample_floats({name: side[name] for name in names})
+            for side in (arrays.before, arrays.after)
+        ]
+        deltas = relations.find_deltas(old, new) if settings.allows_deltas else set()
+        deltas.difference_update(arrays.copies, arrays.masked)
+        others = {name: sample for name, sample in new.items() if name not in deltas}
+        recomputed = find_recomputed(old, others, last)
+        known = [n for n, finding in last.items() if finding.reason is Reason.MOMENTS]
+        squares = relations.find_squares(others)
+        free = {
+            n: x
+            for n, x in others.items()
+            if not (n in squares or patterns.is_named(n))
+        }
+        moments = relations.find_moments(old, free, known)
+        self._facts = {
+            name: UplinkFacts(
+                name,
+                x.dtype.kind == "f",
+                patterns,
+                values=x,
+                received=arrays.before[name],
+                is_named=patterns.is_named(name),
+                previous=last[name].reason if name in last else None,
+                is_new=name not in arrays.received,
+                is_reshaped=name in arrays.received and name not in arrays.matched,
+                is_auxiliary=name in arrays.auxiliary,
+                is_delta=name in deltas,
+                is_copy=name in arrays.copies,
+                is_masked=name in arrays.masked,
+                is_moment=name in moments,
+                is_square=name in squares,
+                is_recomputed=name in recomputed,
+                has_error_target=settings.has_error_target,
+            )
+            for name, x in arrays.after.items()
+        }
+        self.plans = {name: self._plan(facts) for name, facts in self._facts.items()}
+
+    def _plan(self, facts: UplinkFacts) -> ArrayPlan:
+        """Apply the rules, and fall back to an update where the server needs one."""
+        plan, settings = plan_array(facts), self.settings
+        expected = self._expected[facts.name]
+        if plan.mode is not Mode.EXACT or expected.mode is Mode.EXACT:
+            return plan
+        is_recomputed = plan.reason is Reason.RECOMPUTED
+        if is_recomputed and (settings.keeps_updates or not settings.allows_exact):
+            return ArrayPlan(Mode.LOSSLESS, plan.reason, facts.name)
+        return plan if settings.allows_exact else expected
+
+    def review(
+        self,
+        decode: Callable[[str], NDArray[Any]],
+        sample_error: Callable[[str], Entries | None],
+        *,
+        exceeds_error_limit: bool,
+        exceeds_plain_size: bool,
+    ) -> None:
+        """Plan again, now that the update is encoded; see `UplinkFacts`."""
+        for name, plan in self.plans.items():
+            if plan.mode is Mode.COMPRESSED or (
+                exceeds_plain_size and plan.mode is not Mode.EXACT
+            ):
+                facts = replace(
+                    self._facts[name],
+                    decode=partial(decode, name),
+                    sample_error=partial(sample_error, name),
+                    exceeds_error_limit=exceeds_error_limit,
+                    exceeds_plain_size=exceeds_plain_size,
+                )
+                self.plans[name] = self._plan(facts)
+
+    def list_unexpected(self) -> dict[str, ArrayPlan]:
+        """Return the plans that the server cannot infer from the names."""
+        return {n: plan for n, plan in self.plans.items() if plan != self._expected[n]}
+
+    def list_models(self) -> list[str]:
+        """Return the arrays with values that other clients may send as updates."""
+        return [
+            name
+            for name, facts in self._facts.items()
+            if self._expected[name].mode is not Mode.EXACT and not facts.is_delta
+        ]
+
+    def collect_findings(self) -> dict[str, Finding]:
+        """Return what the client's next update needs to know about the arrays."""
+        identities = identify_arrays(self._arrays.received)
+        return {
+            name: Finding(
+                identities[name],
+                self.plans[name].reason,
+                self._facts[name].is_delta,
+                self._facts[name].is_recomputed,
+                np.stack((self._old[name].entries, new.entries)),
+            )
+            for name, new in self._new.items()
+        }

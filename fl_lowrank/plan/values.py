@@ -1,0 +1,187 @@
+"""Tests of the values of one array, from which the rules are built."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ..sampling import sample_entries
+from .facts import ArrayFacts, UplinkFacts
+
+#: Largest squared error of a message, relative to the model's squared norm; ordinary
+#: networks stay below 0.01. A message that would exceed it is encoded with more bytes.
+MAX_MODEL_NMSE = 0.015
+#: The first bytes of an array that wraps text or foreign bytes; see `flower.opaque`.
+OPAQUE_MAGIC = b"\x93fl-lowrank opaque\x00"
+#: An array counts as pruned if more than this fraction of its entries has become 0.
+_PRUNED = 0.05
+#: Rounding tolerance for symmetry, relative to the largest entry, and for a sum of one.
+_ROUNDING = 1e-4
+#: Threshold on the median magnitude over the RMS; ordinary weights have 0.3 to 1.
+_SMALL = 0.25
+#: Tolerable mean squared relative error in an array with many small entries. Ordinary
+#: networks, which have no such arrays, reach up to 0.1.
+_MAX_RELATIVE_ERROR = 0.25
+_QUICK_TEST_SIZE = 4096  # entries tested first; they rule out most arrays
+
+
+def compute_squared_norm(arrays: Iterable[NDArray[Any]]) -> float:
+    """Return the sum of the squares of all entries, computed in float64."""
+    flat = (x.ravel("K") for x in arrays)
+    with np.errstate(over="ignore", invalid="ignore"):
+        return sum(float(np.einsum("i,i", x, x, dtype=np.float64)) for x in flat)
+
+
+def compute_finer_nmse(error: float, signal: float) -> float:
+    """Return the error target for a message that has exceeded `MAX_MODEL_NMSE`.
+
+    ``error`` and ``signal`` are the squared norms of the message's error and input,
+    relative to the model's. A far larger error means that most of the model is new in
+    every round, so later messages do not correct the error. The new target is therefore
+    below the limit by the same factor as the error was above it.
+    """
+    return min(MAX_MODEL_NMSE**2 / error / signal, 0.9)
+
+
+def is_opaque(x: NDArray[Any]) -> bool:
+    """Return whether an array wraps bytes that are not numbers."""
+    is_bytes = x.dtype == np.uint8 and x.ndim == 1
+    return is_bytes and x[: len(OPAQUE_MAGIC)].tobytes() == OPAQUE_MAGIC
+
+
+def is_infinite(old: NDArray[Any], new: NDArray[Any]) -> bool:
+    """Return whether an array has infinite entries, for which no delta exists.
+
+    A NaN that training has produced does not count, so that it is rejected later.
+    """
+    with np.errstate(invalid="ignore", over="ignore"):
+        total = old.sum() + new.sum()
+    # A finite sum has finite terms; finite terms may have a sum that overflows.
+    if np.isfinite(total) or all(np.isfinite(x).all() for x in (old, new)):
+        return False
+    return not (np.isnan(new) & ~np.isnan(old)).any()
+
+
+def is_changed_mask(old: NDArray[Any], new: NDArray[Any]) -> bool:
+    """Return whether an array holds only zeros and ones, and has changed."""
+    return all(
+        all_entries_satisfy(x, lambda part: (part == 0.0) | (part == 1.0))
+        for x in (new, old)
+    ) and not np.array_equal(old, new)
+
+
+def has_many_zeros(x: NDArray[Any]) -> bool:
+    """Return whether an array has as many exact zeros as pruning leaves."""
+    return bool(np.count_nonzero(x == 0.0) > _PRUNED * x.size)
+
+
+def is_newly_pruned(old: NDArray[Any], new: NDArray[Any]) -> bool:
+    """Return whether training has set many entries to exactly zero."""
+    # Training rarely produces exact zeros, so the second count is seldom needed.
+    return has_many_zeros(new) and bool(
+        np.count_nonzero((new == 0.0) & (old != 0.0)) > _PRUNED * new.size
+    )
+
+
+def is_positive(x: NDArray[Any]) -> bool:
+    """Return whether all entries are greater than zero."""
+    return all_entries_satisfy(x, lambda part: part > 0.0)
+
+
+def has_one_sign(x: NDArray[Any]) -> bool:
+    """Return whether all entries are non-negative, or all are non-positive."""
+    return all_entries_satisfy(x, lambda part: part >= 0.0) or all_entries_satisfy(
+        x, lambda part: part <= 0.0
+    )
+
+
+def violates_non_negativity(x: NDArray[Any], decoded: NDArray[Any]) -> bool:
+    """Return whether a non-negative array is decoded with negatives or new zeros."""
+    if not all_entries_satisfy(x, lambda part: part >= 0.0):
+        return False
+    return bool(((decoded < 0.0) | ((decoded <= 0.0) & (x > 0.0))).any())
+
+
+def loses_its_sign(a: UplinkFacts) -> bool:
+    """Return whether a strictly positive array is decoded with other entries.
+
+    An array with zeros is clamped by the client, and the server keeps it in its range.
+    """
+    if a.decode is None or a.is_delta:
+        return False
+    is_or_was_positive = is_positive(a.received) or is_positive(a.values)
+    return is_or_was_positive and violates_non_negativity(a.values, a.decode())
+
+
+def distorts_one_signed(a: ArrayFacts, most: float) -> bool:
+    """Return whether an array of one sign is decoded with a relative error above most.
+
+    Such arrays may be variances, probabilities or non-negative factors.
+    """
+    if a.decode is None or not has_one_sign(a.values):
+        return False
+    with np.errstate(invalid="ignore"):  # for infinite entries
+        return bool((np.abs(a.decode() - a.values) > most * np.abs(a.values)).any())
+
+
+def may_look_clamped(a: ArrayFacts) -> bool:
+    """Return whether an array has one sign, or has lost its other sign in decoding.
+
+    Clients would report the latter as clamped at zero.
+    """
+    return has_one_sign(a.values) or (a.decode is not None and has_one_sign(a.decode()))
+
+
+def is_symmetric(x: NDArray[Any]) -> bool:
+    """Return whether an array holds symmetric matrices in its last two dimensions."""
+    if x.ndim < 2 or x.shape[-1] != x.shape[-2] or x.shape[-1] < 2 or not x.size:
+        return False
+    row, column = x[..., 0, :], x[..., :, 0]  # a quick test that rules out most arrays
+    with np.errstate(invalid="ignore"):  # for infinite entries
+        if np.abs(row - column).max() > 0.1 * np.abs(row).max():
+            return False
+        difference = np.abs(x - x.swapaxes(-1, -2)).max()
+    return bool(difference <= _ROUNDING * np.abs(x).max() < np.inf)
+
+
+def is_nonzero_symmetric(x: NDArray[Any]) -> bool:
+    """Return whether an array holds symmetric matrices that are not all zero."""
+    return is_symmetric(x) and bool(x.any())
+
+
+def is_simplex(x: NDArray[Any]) -> bool:
+    """Return whether an array holds vectors that sum to one, by rows or by columns."""
+    if x.size < 2 or not has_one_sign(x):
+        return False
+    sums = (x.sum(axis, dtype=np.float64) for axis in (0, -1))
+    return any(bool((np.abs(total - 1.0) <= _ROUNDING).all()) for total in sums)
+
+
+def has_small_entries(x: NDArray[Any]) -> bool:
+    """Return whether most entries are small relative to the root mean square.
+
+    This is typical of the weights of unscaled features.
+    """
+    size = abs(sample_entries(x))
+    size = size[np.isfinite(size) & (size > 0.0)]
+    return bool(len(size) and np.median(size) < _SMALL * np.sqrt(np.mean(size**2)))
+
+
+def loses_small_entries(a: ArrayFacts) -> bool:
+    """Return whether most entries are small, and would be sent late or never."""
+    if a.decode is None or not has_small_entries(a.values):
+        return False
+    if (error := a.sample_error()) is None:
+        return False
+    size = abs(sample_entries(a.values))
+    there = np.isfinite(size) & (size > 0.0)
+    relative = np.minimum(abs(error[there]) / size[there], 1.0)
+    return bool(np.mean(relative**2) > _MAX_RELATIVE_ERROR)
+
+
+def all_entries_satisfy(x: NDArray[Any], test: Callable[[NDArray[Any]], Any]) -> bool:
+    """Return whether all entries pass a test, trying the first entries first."""
+    return bool(test(x.reshape(-1)[:_QUICK_TEST_SIZE]).all() and test(x).all())

@@ -1,0 +1,70 @@
+"""Detects that clients clip their updates, and keeps decoded updates within the bound.
+
+Differential privacy relies on that bound, but a decoded update includes the client's
+residual and may be longer than the clipped one. The evidence of clipping is that the
+largest of several different updates have the same Euclidean norm.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from fl_lowrank.wire.requests import UpdateNorms
+
+_NUM_EQUAL = 3  # two norms agree by chance in long runs
+_TOLERANCE = 1e-4  # relative; apps compute their norms in float32
+#: Updates differ if their sums of absolute values differ by this multiple of what their
+#: norms do. Repeated updates and updates of signs have equal norms without clipping.
+_DIFFERENT, _MIN_DIFFERENCE = 10.0, 1e-5
+_HISTORY_LENGTH = 64  # for rounds with few clients, and replies that arrive one by one
+
+
+@dataclass
+class ClippingBound:
+    """The norm to which clients clip their updates.
+
+    Attributes
+    ----------
+    bounds : list of float
+        The bound on `UpdateNorms.encoded` and the one on `UpdateNorms.total`, since an
+        app may clip with or without running statistics; 0 where there is no evidence.
+    """
+
+    bounds: list[float] = field(default_factory=lambda: [0.0, 0.0])
+    _history: deque[UpdateNorms] = field(
+        default_factory=lambda: deque(maxlen=_HISTORY_LENGTH)
+    )
+
+    def observe(self, updates: Sequence[UpdateNorms]) -> None:
+        """Look for evidence in new updates; one above a bound disproves that bound."""
+        self._history.extend(updates)
+        for i, bound in enumerate(self.bounds):
+            if any(norms[i] > (1.0 + _TOLERANCE) * bound for norms in updates):
+                bound = 0.0
+            # An adaptive bound may have fallen, so the newest updates come first.
+            found = _find_bound(updates, i) or _find_bound(self._history, i)
+            self.bounds[i] = found or bound
+
+    def compute_limit(self, norms: UpdateNorms) -> float:
+        """Return the largest norm that an update's encoded arrays may arrive with."""
+        squares = (
+            norms.encoded**2 + max(bound**2 - norms[i] ** 2, 0.0)
+            for i, bound in enumerate(self.bounds)
+            if bound
+        )
+        return math.sqrt(min(squares, default=math.inf))
+
+
+def _find_bound(updates: Sequence[UpdateNorms], i: int) -> float:
+    """Return the largest norm if several different updates share it, or else 0."""
+    top = max((norms[i] for norms in updates), default=0.0)
+    equal = [norms for norms in updates if norms[i] > (1.0 - _TOLERANCE) * top]
+    if len(equal) < _NUM_EQUAL:
+        return 0.0
+    sums = [norms.absolute for norms in equal]
+    spread = 1.0 - min(norms[i] for norms in equal) / top
+    least = max(_DIFFERENT * spread, _MIN_DIFFERENCE) * max(sums)
+    return top if max(sums) - min(sums) > least else 0.0

@@ -26,6 +26,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.stash[_LOG] = Path(name)
     config.add_cleanup(Path(name).unlink)
     os.environ[LOG_VARIABLE] = name
+    os.environ.update(FLWR_TELEMETRY_ENABLED="0", FLWR_DISABLE_UPDATE_CHECK="1")
     os.environ.update(guard_environment(os.environ))  # also for multiprocessing
 
 

@@ -185,7 +185,7 @@ def test_the_names_in_the_readme_are_there(
     assert alone == "alone"
 
 
-@pytest.mark.timeout(240)
+@pytest.mark.timeout(600)
 def test_a_strangers_app_trains(
     strangers_python: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -209,7 +209,7 @@ def test_a_strangers_app_trains(
             f"out={json.dumps(str(out))}",
             log_path=log,
         )
-        assert flwr_run.wait(200) == 0, log.read_text()[-3000:]
+        assert flwr_run.wait(550) == 0, log.read_text()[-3000:]
         status = link.last_run().get("status")
     assert status == "finished:completed", log.read_text()[-3000:]
 

@@ -674,13 +674,12 @@ class Compressed(Strategy):
         settings, trains = self._require_run().settings, purpose == "train"
         configure = inner.configure_train if trains else inner.configure_evaluate
         configure = device_of_app()(configure)
+        number = round_ - trains  # the rounds that have produced this model
+        grid = ClientSelectionGrid(grid, run_state, round_, arrays, number)
         if run_state.uplink is None:
             messages = list(configure(round_, arrays, config, grid))
             run_state.attach_requests(messages, purpose, round_)
             return messages
-        number = round_ - trains  # the rounds that have produced this model
-        if isinstance(run_state.downlink, Downlink):
-            grid = ClientSelectionGrid(grid, run_state, round_, arrays, number)
         # Registration uses train messages even if a resumed run starts with an
         # evaluation, because the ClientApp may have no evaluate function.
         fid, wait = run_state.feedback_state.fid, settings.node_timeout

@@ -269,6 +269,9 @@ class Run:
         known = {m.message_id for m, _ in run_state.in_flight}
         ours = [m for m in replies if m.metadata.reply_to_message_id in known]
         Inbox(run_state).match_replies(ours, given_up, round_)
+        for reply in replies:
+            if reply.metadata.reply_to_message_id not in known:
+                run_state.count_other_message(reply, "up", round_)
         return replies
 
     def _protect_client_vectors(self) -> None:

@@ -45,7 +45,9 @@ def build(strategy, proxies, server_class=Server):
     manager = SimpleClientManager()
     for proxy in proxies:
         manager.register(proxy)
-    return server_class(client_manager=manager, strategy=strategy)
+    server = server_class(client_manager=manager, strategy=strategy)
+    server.set_max_workers(1)  # in Python 3.11, numpy.load can fail in several threads
+    return server
 
 
 def assert_counted(strategy, proxies):
@@ -85,7 +87,7 @@ def editing(prepare):
             pairs = self.strategy.configure_fit(*about)
             pairs = [(proxy, prepare(self, proxy, ins)) for proxy, ins in pairs]
             for _ in range(2):
-                results, failures = fit_clients(pairs, 3, timeout, server_round)
+                results, failures = fit_clients(pairs, 1, timeout, server_round)
                 if results:
                     break
             assert not failures

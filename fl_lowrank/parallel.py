@@ -21,7 +21,10 @@ Result = TypeVar("Result")
 
 
 def map_in_threads(
-    function: Callable[[Item], Result], items: Iterable[Item], num_bytes: int
+    function: Callable[[Item], Result],
+    items: Iterable[Item],
+    num_bytes: int,
+    most: int | None = None,
 ) -> Iterator[Result]:
     """Yield a function's result for each item, in the order of the items.
 
@@ -33,9 +36,11 @@ def map_in_threads(
         The arguments, which are consumed lazily.
     num_bytes : int
         Approximate size of one result; larger results allow fewer threads.
+    most : int, optional
+        Largest number of items in progress. They share PyTorch's threads.
     """
     threads = torch.get_num_threads()
-    count = min(threads, _AHEAD_BYTES // max(num_bytes, 1))
+    count = min(threads, _AHEAD_BYTES // max(num_bytes, 1), most or threads)
     if count <= 1:
         yield from map(function, items)
         return

@@ -12,12 +12,11 @@ from torch import Tensor
 
 from .. import decoders
 from ..errors import CompressionError
-from ..parallel import map_in_threads
 from ..types import Payload
 from ..wire.framing import Buffer, Reader
-from ..wire.payloads import Layout, TensorLayout, unpack_body
+from ..wire.payloads import Layout, TensorLayout, num_bytes, unpack_body
 from .progress import Progress
-from .shards import exceeds_shard, shard_bytes
+from .shards import map_shards
 
 
 @dataclass(frozen=True)
@@ -55,9 +54,7 @@ def decode_parts(
     """Decode parts one at a time, and yield their tensors; see `read_update`."""
     decode = partial(_decode_part, alone=alone)
     progress = Progress("decoding", sum(part.layout.numel for part in parts))
-    decoded: Iterator[Tensor] = map(decode, parts)
-    if exceeds_shard(layout):
-        decoded = map_in_threads(decode, parts, shard_bytes())
+    decoded = map_shards(decode, parts, num_bytes(layout))
     for part in parts:
         sizes = [layout[name].numel for name in part.names]
         pieces = list(reversed(torch.split(next(decoded).reshape(-1), sizes)))

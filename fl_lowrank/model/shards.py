@@ -8,15 +8,19 @@ shard. The two ends of a link need not use the same shard size.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 
 from ..errors import SettingError
+from ..parallel import Item, Result, map_in_threads
 from ..wire.payloads import Layout, num_bytes
 
 #: Environment variable that overrides `DEFAULT_SHARD_BYTES`.
 SHARD_BYTES_VARIABLE = "FL_LOWRANK_SHARD_BYTES"
 #: Smaller shards cost more bytes, because each has its own entropy codes.
 DEFAULT_SHARD_BYTES = 2**24
+#: A shard in progress takes several times its size in RAM. Beyond two threads, a model
+#: gets one thread for this many shards, so that they take a fraction of its size.
+_SHARDS_PER_THREAD = 16
 
 
 def shard_bytes() -> int:
@@ -55,3 +59,14 @@ def split_into_shards(names: Iterable[str], layout: Layout) -> list[tuple[str, .
         shards[-1].append(name)
         size += more
     return [tuple(shard) for shard in shards]
+
+
+def map_shards(
+    function: Callable[[Item], Result], items: Iterable[Item], model_bytes: int
+) -> Iterator[Result]:
+    """Apply a function to the shards of a model, in threads if there are several."""
+    size = shard_bytes()
+    if model_bytes <= size:
+        return map(function, items)
+    most = max(model_bytes // (_SHARDS_PER_THREAD * size), 2)
+    return map_in_threads(function, items, size, most)

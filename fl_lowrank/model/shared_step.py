@@ -3,9 +3,9 @@
 A search over the whole group would encode it up to ten times. Instead, the step is the
 server's, or is searched on one or two shards and corrected by the ratio that the last
 message showed. All shards are encoded once with that step. If the message then misses
-its size or error target, a few shards are encoded again to make up the difference, so
-the guarantees of `Waterfill` hold for the group. Only a miss by more than a quarter
-repeats the whole pass.
+its size or error target, shards are encoded again with a somewhat different step until
+the difference is made up, so the guarantees of `Waterfill` hold for the group. Only a
+step that was far off makes a second pass over all shards.
 """
 
 from __future__ import annotations
@@ -23,18 +23,22 @@ from ..compressors.allocation import waterfill as wf
 from ..compressors.allocation.joint_quantizer import JointQuantizer
 from ..compressors.allocation.waterfill import STEP, Waterfill
 from ..compressors.quantization.sparse_dithering import MIN_ERROR
-from ..parallel import map_in_threads
 from ..sampling import GOLDEN
 from ..types import Payload, State
 from .parts import Part
 from .progress import Progress
+from .shards import map_shards
 
 #: State key of the last step divided by the step that its sample suggested.
 _BIAS = "bias"
 _MAX_BIAS = 4.0
 _TWO_SAMPLES_FROM = 8  # number of shards from which two are sampled
-#: Fraction by which the size or error of a revised shard changes at most. Steps that
+#: Range of the difference between the log steps of one message's shards. Steps that
 #: differ this little cost almost no accuracy.
+_MIN_SPREAD, _MAX_SPREAD = 0.15, 0.3
+_TOLERANCE = 0.01  # a correction ends this close to its aim, in log size or log error
+_NUM_BATCHES = 16  # a correction checks the message after each batch of shards
+#: Fraction by which a search may change the size or error of a shard.
 _MAX_REVISION = 0.25
 _MAX_PASSES = 6
 #: Initial value and range of the slope of log size or log error against log step.
@@ -99,11 +103,14 @@ class _Target:
         return math.log(max(nmse, MIN_ERROR**2) / (wf.ERROR_TARGET * self.nmse))
 
     def miss(self, size: float, nmse: float) -> float:
-        """Return 0 for an acceptable message; positive if the step must be finer."""
-        is_needed = size <= self.high or nmse >= wf.ERROR_ACCEPTED * self.nmse
-        if nmse <= self.nmse and size >= self.low and is_needed:
-            return 0.0
+        """Return the miss that decides; positive if the step should be finer."""
         return max(self.size_miss(size), self.error_miss(nmse))
+
+    def accepts(self, size: float, nmse: float) -> bool:
+        """Return whether a message meets the target."""
+        is_needed = size <= self.high or nmse >= wf.ERROR_ACCEPTED * self.nmse
+        is_free = not self.high and math.isinf(self.nmse)
+        return is_free or (nmse <= self.nmse and size >= self.low and is_needed)
 
 
 class ShardedEncoder:
@@ -125,10 +132,15 @@ class ShardedEncoder:
         self._asked, self._shards, self._progress = asked, shards, progress
         self._numel = sum(shard.numel for shard in shards)
         self._energy = sum(shard.energy for shard in shards)
-        self._limit = asked.asked_bytes(sum(shard.num_bytes for shard in shards))
+        self._num_bytes = sum(shard.num_bytes for shard in shards)
+        self._limit = asked.asked_bytes(self._num_bytes)
         #: The sampled shards keep their singular components for the first pass.
         self._sampled = dict[int, JointQuantizer]()
         self._results = dict[int, _Result]()
+        # Corrections are spread over the model, and take oversized shards last.
+        usual = 2.0 * median(shard.numel for shard in shards)
+        order = {i: (s.numel > usual, i * GOLDEN % 1.0) for i, s in enumerate(shards)}
+        self._order = sorted(order, key=order.__getitem__)
 
     def encode(self, state: State) -> tuple[list[Part], State]:
         """Return the encoded shards, and the state for the next message."""
@@ -172,36 +184,56 @@ class ShardedEncoder:
             _, state = self._share_of_target(i).encode_with(quantizer, {})
             return float(state[STEP]) / quantizer.rms
 
-        size = max(shards[i].num_bytes for i in picked)
-        return geometric_mean(map_in_threads(search, picked, size))
+        return geometric_mean(map_shards(search, picked, self._num_bytes))
 
     def _encode_to_target(self, step: float, finest: float, coarsest: float) -> float:
         """Encode all shards, starting with ``step``; return the step that was used."""
-        every = range(len(self._shards))
+        self._encode(dict.fromkeys(range(len(self._shards)), Waterfill(step=step)))
         fine, coarse, slope, last = 0.0, math.inf, _SLOPE, None
-        for left in reversed(range(_MAX_PASSES)):
-            self._encode(dict.fromkeys(every, Waterfill(step=step)))
-            size, error = self._totals(every)
-            target = self._target_for(size, error / self._energy)
-            miss = target.miss(size, error / self._energy)
+        for _ in range(_MAX_PASSES):
+            target, size, nmse = self._measure()
+            miss = target.miss(size, nmse)
             is_stuck = step <= finest if miss > 0.0 else step >= coarsest
-            if not miss or (is_stuck and error <= target.nmse * self._energy):
+            if target.accepts(size, nmse) or (is_stuck and nmse <= target.nmse):
                 return step
-            if abs(miss) <= _MAX_REVISION or is_stuck or not left:
+            if is_stuck:
                 break
             fine, coarse = (fine, step) if miss > 0.0 else (step, coarse)
             if last is not None:
                 slope = (miss - last[1]) / math.log(step / last[0])
             last, slope = (step, miss), min(max(slope, _MIN_SLOPE), _MAX_SLOPE)
-            step *= math.exp(min(max(-miss / slope, -_MAX_JUMP), _MAX_JUMP))
+            jump = min(max(abs(miss) / slope, _MIN_SPREAD), _MAX_JUMP)
+            step *= math.exp(-math.copysign(jump, miss))
             if not fine < step < coarse:
                 step = geometric_mean((fine, coarse))
             step = min(max(step, finest), coarsest)
-        self._revise(target, abs(miss) / _MAX_REVISION)
+            if abs(math.log(step / last[0])) > _MAX_SPREAD:
+                self._encode(dict.fromkeys(self._order, Waterfill(step=step)))
+            elif self._correct(step, math.copysign(1.0, miss)):
+                break
+        target, size, nmse = self._measure()
+        if not target.accepts(size, nmse):
+            self._revise(target, abs(target.miss(size, nmse)) / _MAX_REVISION)
         results = [result for result in self._results.values() if result.step]
         logs = sum(len(r.part.body) * math.log(r.step) for r in results)
         step = math.exp(logs / sum(len(r.part.body) for r in results))
         return min(max(step, finest), coarsest)
+
+    def _correct(self, step: float, sign: float) -> bool:
+        """Encode shards again until a miss of this sign is gone; return True if so."""
+        count = max(len(self._order) // _NUM_BATCHES, 2)
+        for begin in range(0, len(self._order), count):
+            batch = self._order[begin : begin + count]
+            self._encode(dict.fromkeys(batch, Waterfill(step=step)))
+            target, size, nmse = self._measure()
+            if sign * target.miss(size, nmse) <= _TOLERANCE:
+                return True
+        return False
+
+    def _measure(self) -> tuple[_Target, float, float]:
+        """Return the target that decides on the message, and its size and NMSE."""
+        size, error = self._totals(self._order)
+        return self._target_for(size, error / self._energy), size, error / self._energy
 
     def _target_for(self, size: float, nmse: float) -> _Target:
         """Return the target that decides on a message of this size and error."""
@@ -217,13 +249,10 @@ class ShardedEncoder:
         return target
 
     def _revise(self, target: _Target, fraction: float) -> None:
-        """Encode a fraction of the message again, to make up for all of its miss."""
+        """Search the steps of a fraction of the message, to make up for its miss."""
         shards, chosen = self._shards, list[int]()
         size, error = self._totals(range(len(shards)))
-        # Spread the revised shards over the model, and take oversized ones last.
-        usual = 2.0 * median(shard.numel for shard in shards)
-        order = {i: (s.numel > usual, i * GOLDEN % 1.0) for i, s in enumerate(shards)}
-        for i in sorted(order, key=order.__getitem__):
+        for i in self._order:
             chosen.append(i)
             own_size, own_error = self._totals(chosen)
             if own_size >= fraction * size and own_error >= fraction * error:
@@ -239,7 +268,8 @@ class ShardedEncoder:
             most = max(int(size_factor * len(part.body)), 1)
             nmse = error_factor * own / shards[i].energy if own else math.inf
             if nmse < 1.0:
-                size_target = most if size_factor > 0.0 else None
+                # A size far below the present one is out of the error's reach.
+                size_target = most if size_factor > 1.0 - 2.0 * _MAX_REVISION else None
                 revised[i] = Waterfill(bytes=size_target, nmse=max(nmse, MIN_ERROR))
             else:
                 revised[i] = Waterfill(bytes=most)
@@ -272,8 +302,7 @@ class ShardedEncoder:
         self._progress.extend(
             sum(shards[i].numel for i in compressors if i in self._results)
         )
-        size = int(median(shard.num_bytes for shard in shards))
-        results = map_in_threads(encode, compressors, size)
+        results = map_shards(encode, compressors, self._num_bytes)
         for i, result in zip(compressors, results, strict=True):
             self._results[i] = result
             self._progress.advance(shards[i].numel)

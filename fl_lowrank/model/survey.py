@@ -9,10 +9,9 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from ..parallel import map_in_threads
 from ..types import Tensors
-from ..wire.payloads import layout_of
-from .shards import shard_bytes, split_into_shards
+from ..wire.payloads import layout_of, num_bytes
+from .shards import map_shards, split_into_shards
 from .tied import Probe, find_tie_candidates, probe_tensors
 
 _ZERO_PROBE_ENTRIES = 64  # entries checked first when testing for an all-zero tensor
@@ -42,7 +41,7 @@ class Survey:
         layout, survey = layout_of(update), cls()
         summarize = partial(_summarize, update, find_tie_candidates(layout), with_norms)
         shards = split_into_shards(layout, layout)
-        for part in map_in_threads(summarize, shards, shard_bytes()):
+        for part in map_shards(summarize, shards, num_bytes(layout)):
             survey.zeros.extend(part.zeros)
             survey.norms.update(part.norms)
             survey.probes.update(part.probes)

@@ -46,7 +46,9 @@ def product_dtype(x: Tensor) -> torch.dtype:
     return x.dtype if keeps else torch.float64
 
 
-def exact_product(a: Tensor, b: Tensor, dtype: torch.dtype) -> Tensor:
+def exact_product(
+    a: Tensor, b: Tensor, dtype: torch.dtype, *, out: Tensor | None = None
+) -> Tensor:
     """Return ``a @ b``, bit-identical on every machine.
 
     In float32, this is as accurate as an ordinary product and only slightly slower. In
@@ -59,9 +61,12 @@ def exact_product(a: Tensor, b: Tensor, dtype: torch.dtype) -> Tensor:
         (m, k) and (k, n), floating-point.
     dtype : torch.dtype
         Dtype of the result, float32 or float64.
+    out : Tensor, optional
+        (m, n) tensor of that dtype, which receives the result.
     """
     count = a.shape[1]
-    out = a.new_empty(a.shape[0], b.shape[1], dtype=dtype)
+    if out is None:
+        out = a.new_empty(a.shape[0], b.shape[1], dtype=dtype)
     if not count or not out.numel():
         return out.zero_()
     both = _SIGNIFICAND_BITS - (count - 1).bit_length()  # bits shared by both operands

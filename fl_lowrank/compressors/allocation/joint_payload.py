@@ -52,8 +52,9 @@ def decode(payload: Payload) -> Tensor:
     flat = found.entries.values.new_zeros(payload.numel, dtype=work)
     Sparse.add_many([(found.entries, 1.0)], flat)
     for begin, factors in found.matrices:
-        matrix = exact_product(factors.left, factors.right.T, work)
-        flat[begin : begin + matrix.numel()] = matrix.view(-1)
+        shape = len(factors.left), len(factors.right)
+        matrix = flat[begin : begin + shape[0] * shape[1]].view(shape)
+        exact_product(factors.left, factors.right.T, work, out=matrix)
     return cast_and_reshape(payload, flat)
 
 

@@ -83,8 +83,10 @@ class Pretrained:
     name: str
 
     def _load(self) -> torch.nn.Module:
-        from transformers import AutoModelForCausalLM
+        from transformers import AutoModelForCausalLM, logging
 
+        logging.set_verbosity_error()
+        logging.disable_progress_bar()
         model: torch.nn.Module = AutoModelForCausalLM.from_pretrained(
             self.name, dtype=torch.float32
         )

@@ -13,8 +13,7 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.model.encoding import Encoded
-from fl_lowrank.model.lazy import defer
-from fl_lowrank.model.shards import exceeds_shard
+from fl_lowrank.model.lazy import provide
 from fl_lowrank.parsing.names import find, format_choices
 from fl_lowrank.rng import Rng
 from fl_lowrank.types import State
@@ -127,7 +126,5 @@ class DeviceCodec(ModelCodec):
 
 def _on_gpu(tensors: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
     """Copy tensors to the GPU; those of a large model only while they are in use."""
-    layout = layout_of(tensors)
     device = torch.empty(0, device="cuda").device  # other threads have another default
-    copies = defer(layout, lambda name: tensors[name].to(device))
-    return copies if exceeds_shard(layout) else dict(copies)
+    return provide(layout_of(tensors), lambda name: tensors[name].to(device))

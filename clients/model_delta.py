@@ -17,6 +17,7 @@ from fl_lowrank.errors import InputError
 from fl_lowrank.flower.arrays import Model, check_same_model, layout_of_views
 from fl_lowrank.model.codec import Layout, ModelCodec, layout_of
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
+from fl_lowrank.model.lazy import provide
 from fl_lowrank.model.precision import undo_rounding
 from fl_lowrank.numerics.entries import working_dtype
 from fl_lowrank.plan import relations
@@ -26,7 +27,7 @@ from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason, plan_by_name
 from fl_lowrank.plan.uplink import TrainedArrays, UplinkPlanner, UplinkSettings
 from fl_lowrank.plan.values import violates_non_negativity
 from fl_lowrank.sampling import Arrays
-from fl_lowrank.types import all_finite
+from fl_lowrank.types import Tensors, all_finite
 from fl_lowrank.wire import protocol_versions
 from fl_lowrank.wire.payloads import TensorLayout
 from fl_lowrank.wire.requests import Request, UpdateNorms
@@ -76,7 +77,7 @@ class TrainingResult:
 
 def compute_update(
     received: Model, model: Model, request: Request, last: Findings, weight: float = 1.0
-) -> tuple[TrainingResult, dict[str, Tensor]]:
+) -> tuple[TrainingResult, Tensors]:
     """Plan each array of a reply, and compute the update.
 
     Parameters
@@ -92,9 +93,9 @@ def compute_update(
 
     Returns
     -------
-    tuple of TrainingResult and dict
-        The dict holds the updates of all arrays that are not exact: their delta times
-        the weight, divided by `Request.unit`.
+    tuple of TrainingResult and Mapping
+        The mapping holds the updates of all arrays that are not exact: their delta
+        times the weight, divided by `Request.unit`.
 
     Raises
     ------
@@ -117,7 +118,7 @@ def compute_update(
     for name, plan in trained.plans.items():
         if plan.reason is Reason.RECOMPUTED and plan.mode is Mode.EXACT:
             t = replace(layout[name], dtype=torch.float64)
-            weighted_update(before, after, {name: t}, 1.0)  # raises for NaN
+            weighted_update(before, after, {name: t}, 1.0)[name]  # raises for NaN
         elif plan.base is None:
             before[name] = _zeros_like(after[name])
     return trained, weighted_update(before, after, trained.lossy, factor)
@@ -250,19 +251,20 @@ def weighted_update(
     after: Mapping[str, NDArray[Any]],
     lossy: Mapping[str, TensorLayout],
     factor: float,
-) -> dict[str, Tensor]:
+) -> Tensors:
     """Return ``factor * (after - before)`` for the compressed arrays.
 
     Unchanged entries yield 0 even if they are infinite or NaN, as in an attention mask.
+    The tensors of a large model are computed, and checked, on access.
 
     Raises
     ------
     InputError
         If an update is not finite; the message names its array.
     """
-    update = {}
-    for name, t in lossy.items():
-        new, old = after[name], before[name]
+
+    def compute(name: str) -> Tensor:
+        new, old, t = after[name], before[name], lossy[name]
         with np.errstate(invalid="ignore"):
             difference = np.subtract(new, old, order="C", dtype=_NUMPY[t.dtype])
         change = torch.from_numpy(np.asarray(difference)).mul_(factor)
@@ -270,8 +272,9 @@ def weighted_update(
             same = (new == old) | (np.isnan(new) & np.isnan(old))
             change[torch.from_numpy(np.array(same, order="C"))] = 0.0
             check_finite({name: change})
-        update[name] = change
-    return update
+        return change
+
+    return provide(lossy, compute)
 
 
 def check_finite(update: Mapping[str, Tensor]) -> None:

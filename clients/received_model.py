@@ -9,7 +9,8 @@ from collections.abc import Callable
 from typing import Literal, TypeAlias
 
 import torch
-from flwr.app import ArrayRecord, Context, Message
+from flwr.app import Array, ArrayRecord, Context, Message
+from torch import Tensor
 
 from fl_lowrank.default_device import device_of_app
 from fl_lowrank.downlink.client import apply_broadcast
@@ -19,10 +20,11 @@ from fl_lowrank.flower.arrays import (
     as_complex,
     check_initial,
     copy_to_tensors,
-    layout_of_views,
+    provide_tensors,
     record_of_views,
     views_of,
 )
+from fl_lowrank.model.codec import layout_of
 from fl_lowrank.wire.manifest import Record
 from fl_lowrank.wire.requests import REQUEST_KEY, STYPE, Request
 
@@ -77,22 +79,29 @@ def restore_model(
             slot.memory,
             request,
             sent,
-            copy_to_tensors(views_of(record)),
+            provide_tensors(views_of(record)),
             notes,
             lambda: (
                 {}
                 if initial is None
-                else copy_to_tensors(views_of(_load_initial_arrays(initial, context)))
+                else provide_tensors(views_of(_load_initial_arrays(initial, context)))
             ),
         )
+        if not sent.is_uncompressed and not sent.manifest.new:
+            notes = memory.state
+        arrays = {
+            name: _to_array(x, is_complex=_COMPLEX + name in notes)
+            for name, x in model.items()
+        }
         if memory is not slot.memory:
             slot.save(memory)
-    if not sent.is_uncompressed and not sent.manifest.new:
-        notes = memory.state
-    arrays = {name: x.numpy() for name, x in model.items()}
-    arrays |= {n: as_complex(x) for n, x in arrays.items() if _COMPLEX + n in notes}
-    sent.manifest.layout(layout_of_views(arrays))  # raises for unknown array names
+    sent.manifest.layout(layout_of(model))  # raises for unknown array names
     del message.content[key]
     for own in sent.manifest.records or [Record(key, tuple(arrays))]:
-        views = {name: arrays[own.prefix + name] for name in own.names}
-        message.content[own.key] = record_of_views(views)
+        message.content[own.key] = restored = ArrayRecord()
+        for name in own.names:
+            restored[name] = arrays[own.prefix + name]
+
+
+def _to_array(x: Tensor, *, is_complex: bool) -> Array:
+    return record_of_views({"": as_complex(x.numpy()) if is_complex else x.numpy()})[""]

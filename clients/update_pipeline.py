@@ -33,8 +33,9 @@ from fl_lowrank.model.codec import Layout, ModelCodec, layout_of
 from fl_lowrank.model.encoding import Encoded
 from fl_lowrank.model.exact_arrays import is_exact
 from fl_lowrank.model.exact_coding import encode_exact
-from fl_lowrank.model.lazy import select
+from fl_lowrank.model.lazy import Source, from_sources, merge, select
 from fl_lowrank.model.ranges import UNBOUNDED, detect_clamp_range
+from fl_lowrank.model.spill import TensorStore, spill
 from fl_lowrank.plan.findings import (
     Findings,
     pack_findings,
@@ -47,6 +48,7 @@ from fl_lowrank.plan.values import (
     all_entries_satisfy,
     compute_finer_nmse,
     compute_squared_norm,
+    is_negligible,
 )
 from fl_lowrank.rng import Rng
 from fl_lowrank.sampling import Entries, sample_entries
@@ -124,48 +126,53 @@ def _recall_findings(
     return memory, valid
 
 
-def apply_step_ahead(group: ArrayGroup, received: Model, message: Message) -> Model:
+def apply_step_ahead(group: ArrayGroup, received: Model, message: Message) -> bool:
     """Apply step-ahead error feedback to the received model, before local training.
 
     Adds the fraction ``ahead`` of the client's residual (`Feedback.begin`), and
-    modifies ``message`` in place. The update is later measured from this shifted model,
-    so no other step depends on the fraction. Non-negative arrays stay non-negative, and
-    clamped arrays stay in their range.
+    modifies ``received`` and ``message`` in place, one array at a time. The update is
+    later measured from this shifted model, so no other step depends on the fraction.
 
     Returns
     -------
-    Model
-        The model that the message now holds; ``received`` itself if nothing was added.
+    bool
+        Whether anything was added.
     """
     request, feedback = group.request, feedbacks.named(group.request.feedback)
     if request.zero_step or feedback.has_share or not feedback.has_memory:
-        return received
+        return False
+    own, record = received.records[0], None  # the record whose arrays have no prefix
+    factor, names = request.unit / (request.weight or 1.0), {*own.names}
     with group.open_state() as slot:
         memory = protocol.commit_or_roll_back(slot.memory, request, group.layout)
-    memory, last = _recall_findings(memory, received, request)
-    views, model = received.views, {*received.records[0].names}
-    residuals = {
-        name: x
-        for name, x in memory.tensors.items()
-        if name in group.layout
-        and name in model  # not in other records, such as control variates
-        and views[name].shape == x.shape
-        and not (name in last and last[name].is_delta)
-    }
-    factor, moved = request.unit / (request.weight or 1.0), dict[str, Array]()
-    for name, part in feedback.begin(residuals).items():
-        array, sent = received.arrays[name], torch.from_numpy(views[name].copy("C"))
-        ahead, (low, high) = sent + factor * part, detect_clamp_range(views[name])
-        if all_entries_satisfy(views[name], lambda x: x >= 0.0):
-            low = max(low, 0.0)
-        if (low, high) != UNBOUNDED:
-            ahead = torch.where((ahead > low) & (ahead < high), ahead, sent)
-        moved[name] = build_array([ahead.reshape(-1)], array.dtype, array.shape)
-    if not moved:
-        return received
-    key = received.records[0].key  # the record whose arrays have no prefix
-    message.content[key] = ArrayRecord({**message.content[key], **moved})
-    return Model(dict(message.content.array_records.items()))
+        memory, last = _recall_findings(memory, received, request)
+        for name, t in layout_of(memory.tensors).items():
+            if (
+                name not in group.layout
+                or name not in names  # in another record, as control variates are
+                or received.layout[name].shape != t.shape
+                or (name in last and last[name].is_delta)
+            ):
+                continue
+            for part in feedback.begin({name: memory.tensors[name]}).values():
+                if record is None:  # a copy, since other messages may share the record
+                    record = ArrayRecord({**message.content[own.key]})
+                    message.content[own.key] = record
+                record[name] = _shift_array(received, name, factor * part)
+                received.replace_values(name, record[name])
+    return record is not None
+
+
+def _shift_array(model: Model, name: str, shift: Tensor) -> Array:
+    """Add to an array; a non-negative or clamped array stays in its range."""
+    array, view = model.arrays[name], model.views[name]
+    sent, (low, high) = torch.from_numpy(view.copy("C")), detect_clamp_range(view)
+    ahead = sent + shift
+    if all_entries_satisfy(view, lambda x: x >= 0.0):
+        low = max(low, 0.0)
+    if (low, high) != UNBOUNDED:
+        ahead = torch.where((ahead > low) & (ahead < high), ahead, sent)
+    return build_array([ahead.reshape(-1)], array.dtype, array.shape)
 
 
 def compress_update(
@@ -212,7 +219,6 @@ def compress_update(
         if weighing is not None and not request.zero_step:
             state = weighing.refresh_weights(trained, memory.state, to_send, known)
             memory = replace(memory, state=state)
-        del update  # free a model's worth of RAM before encoding
         memory, reply, changes = _encode_and_review(
             trained, memory, request, to_send, known, codec
         )
@@ -220,7 +226,7 @@ def compress_update(
         memory = replace(memory, findings=findings)
         exact, manifest = encode_exact_and_manifest(trained, model, request)
         if codec.common is not None and not request.zero_step:
-            loss = changes.measure_distortion(to_send)
+            loss = changes.measure_distortion()
             step, overall = loss.step / weight, loss.overall
             manifest = replace(manifest, step=step, overall=overall, nmse=loss.nmse)
         seconds = time.perf_counter() - begin
@@ -234,7 +240,7 @@ def _encode_and_review(
     trained: TrainingResult,
     memory: ClientState,
     request: Request,
-    tensors: Tensors,
+    to_send: Tensors,
     known: Tensors,
     codec: ModelCodec,
 ) -> tuple[ClientState, Reply, Encoded]:
@@ -243,25 +249,26 @@ def _encode_and_review(
     ``known`` is the part of the update that the server already has in its aggregated
     feedback state, as with EF21. Nothing can be removed from that state.
     """
-    first, factor, to_send = dict(trained.plans), trained.factor, dict(tensors)
+    first, factor, lossy = dict(trained.plans), trained.factor, trained.lossy
     feedback, settings = feedbacks.named(request.feedback), trained.planner.settings
 
     def encode() -> tuple[ClientState, Reply, Encoded]:
-        for name in to_send:
-            if trained.plans[name].mode is Mode.LOSSLESS and not known:
-                to_send[name] = drop_residual_if_negative(trained, name, to_send[name])
+        nonlocal to_send
+        for name in () if known else to_send:
+            if trained.plans[name].mode is Mode.LOSSLESS:
+                x = to_send[name]
+                if (safe := drop_residual_if_negative(trained, name, x)) is not x:
+                    to_send = merge(to_send, {name: safe})
         return encode_update(memory, request, to_send, codec, trained.plans)
 
     pending, reply, changes = encode()
-    residuals = {
-        n: pending.tensors[n] for n in (() if known else feedback.keys(to_send))
-    }
-    decoded = cache(lambda: changes.reconstruct(trained.lossy, alone=True))
+    residuals = select(pending.tensors, () if known else feedback.keys(to_send))
+    decoded = cache(lambda: spill(lossy, changes.iter_tensors(lossy, alone=True)))
 
     def compute_error(name: str) -> Tensor:
         # A residual that is stored in full precision saves decoding the payload.
-        if name in residuals and residuals[name].dtype == to_send[name].dtype:
-            return residuals[name]
+        if name in residuals and (x := residuals[name]).dtype == lossy[name].dtype:
+            return x
         return to_send[name] - decoded()[name]
 
     def decode(name: str) -> NDArray[Any]:
@@ -275,7 +282,7 @@ def _encode_and_review(
 
     finer = None
     if settings.has_error_target:
-        finer = _find_finer_compressor(trained, to_send, compute_error)
+        finer = _find_finer_compressor(trained, to_send, changes, compute_error)
     plain_size = sum(trained.arrays.after[n].nbytes + NPY_HEADER_BYTES for n in to_send)
     may_leave = settings.allows_exact and not settings.keeps_updates
     trained.planner.review(
@@ -290,13 +297,16 @@ def _encode_and_review(
         codec = copy(codec)
         codec.told, codec.share = finer, 0.0
     exact = to_send.keys() - trained.lossy.keys()
-    to_send = {name: x for name, x in to_send.items() if name not in exact}
+    to_send = select(to_send, (name for name in to_send if name not in exact))
     memory = replace(memory, tensors=_drop_residuals(memory.tensors, feedback, exact))
     return encode()
 
 
 def _find_finer_compressor(
-    trained: TrainingResult, to_send: Tensors, compute_error: Callable[[str], Tensor]
+    trained: TrainingResult,
+    to_send: Tensors,
+    changes: Encoded,
+    compute_error: Callable[[str], Tensor],
 ) -> Waterfill | None:
     """Return a compressor that keeps the error small relative to the model.
 
@@ -304,7 +314,10 @@ def _find_finer_compressor(
     """
     reasons = Reason.DEFAULT, Reason.DELTA
     names = [name for name in to_send if trained.plans[name].reason in reasons]
-    size = compute_squared_norm(trained.arrays.before[name] for name in names)
+    model = [trained.arrays.before[name] for name in names]
+    if is_negligible(changes.squared_norm / trained.factor**2, model):
+        return None
+    size = compute_squared_norm(model)
     size *= trained.factor**2
     error = compute_squared_norm(compute_error(name).numpy() for name in names)
     if not 0.0 < MAX_MODEL_NMSE * size < error:
@@ -328,7 +341,7 @@ def add_residual(
     request: Request,
     update: Tensors,
     plans: Mapping[str, ArrayPlan] = {},
-) -> tuple[ClientState, dict[str, Tensor], Tensors]:
+) -> tuple[ClientState, Tensors, Tensors]:
     """Add the stored residuals to an update.
 
     Returns the state while the update is in flight, the tensors to compress, and the
@@ -341,16 +354,21 @@ def add_residual(
     exact = (
         n for n, p in plans.items() if p.mode is Mode.EXACT and not feedback.has_share
     )
-    stored = dict(_drop_residuals(memory.tensors, feedback, exact))
-    errors = dict[str, Tensor]()
+    stored = _drop_residuals(memory.tensors, feedback, exact)
+    shapes = {key: t.shape for key, t in layout_of(stored).items()}
+    store = TensorStore(layout_of(update))
+    sources, kept = dict[str, Source](), dict[str, Source]()
     for name, value in update.items():
         keys = feedback.keys([name])
-        own = {key: stored[key] for key in keys if key in stored}
-        if [x.shape for x in own.values()] != [value.shape] * len(keys):
-            own = feedback.init({name: value})
-        errors |= own
-    remembered, to_send = feedback.prepare(errors, update)
-    pending_state = replace(memory, tensors=stored | remembered)
+        fits = all(shapes.get(key) == value.shape for key in keys)
+        own = {k: stored[k] for k in keys} if fits else feedback.init({name: value})
+        state, sent = feedback.prepare(own, {name: value})
+        sources[name] = store.add(sent[name])
+        for key, x in state.items():
+            kept[key] = sources[name] if x is sent[name] else store.add(x)
+    to_send = from_sources(sources)
+    remembered = select(from_sources(kept), feedback.keys(update))
+    pending_state = replace(memory, tensors=merge(stored, remembered))
     if feedback.has_share:
         return pending_state, to_send, remembered
     # If this update is lost, the previous residuals are restored.

@@ -40,6 +40,12 @@ _CLIPPED = (
     "max_norm=None turns the scaling off"
 )
 _NOT_IN_SUMS = ", except where the server keeps only the sum of a feedback state"
+_INITIAL_MODEL = (
+    "%s: the initial model makes up %s of the %s sent so far. If clients can load it "
+    "themselves, as with pretrained weights, CompressionMod(initial_arrays=...) saves "
+    "that download"
+)
+_LARGE_INITIAL_BYTES = 10_000_000  # per client, after compression
 _LOW_RATIO = "%s: %s. These arrays cost most; ledger.arrays() lists all of them.\n%s"
 #: A direction with a lower compression ratio is explained, from the second round on.
 _MIN_RATIO = 5.0
@@ -68,11 +74,11 @@ class Advice:
     _levels: dict[Direction, int] = field(default_factory=dict)
     _explained_round: int = 1
 
-    def warn_once(self, text: str, *about: object) -> None:
+    def warn_once(self, text: str, *about: object, level: int = WARNING) -> None:
         """Log a warning, unless the same template has been logged before."""
         if text not in self._logged:
             self._logged.add(text)
-            log(WARNING, text, self.who, *about)
+            log(level, text, self.who, *about)
 
     def warn_of_small_budget(self, codec: ModelCodec, error: float) -> None:
         """Warn if the byte budget is so small that it slows down training."""
@@ -105,6 +111,13 @@ class Advice:
     def warn_of_clipping(self, bound: float, *, has_share: bool) -> None:
         """Warn that clients clip their updates, and say what becomes of the bound."""
         self.warn_once(_CLIPPED, bound, _NOT_IN_SUMS if has_share else "")
+
+    def suggest_initial_arrays(self, ledger: Ledger) -> None:
+        """Suggest that clients load a large initial model that dominates traffic."""
+        size, total = ledger.count_bytes(Reason.INITIAL), ledger.count_bytes()
+        if 2 * size > total and size >= _LARGE_INITIAL_BYTES * len(ledger.clients):
+            sizes = format_size(size), format_size(total)
+            self.warn_once(_INITIAL_MODEL, *sizes, level=INFO)
 
     def explain_low_ratios(self, ledger: Ledger, round_: int) -> None:
         """Log once which arrays keep a direction's compression ratio low, and why.

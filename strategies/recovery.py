@@ -8,16 +8,18 @@ succeeds, the others are assumed to fail for reasons of their own.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from logging import WARNING
 
 import torch
-from flwr.app import ArrayRecord, Message
+from flwr.app import Array, ArrayRecord, Message
 
 from fl_lowrank.feedback import Feedback
+from fl_lowrank.flower.arrays import Model
 from fl_lowrank.flower.internals import ErrorCode, log
+from fl_lowrank.model.spill import TensorStore
 
 from .advice import format_array_names
 from .matching import is_unanswered
@@ -70,16 +72,16 @@ class Recovery:
         Whether models and updates are sent uncompressed in the next round.
     exact_model : bool
         Whether clients get the exact global model in the next round.
-    last_good_model : ArrayRecord, optional
-        The last model that a client could train, if its update was lossy. None in a
-        custom loop, whose model cannot be replaced.
+    last_good_model : callable, optional
+        Returns the last model that a client could train, if its update was lossy. None
+        in a custom loop, whose model cannot be replaced.
     lossy : sequence of str
         Arrays whose last updates were lossy.
     """
 
     uncompressed: bool = False
     exact_model: bool = False
-    last_good_model: ArrayRecord | None = None
+    last_good_model: Callable[[], ArrayRecord] | None = None
     lossy: Sequence[str] = ()
     _permanent: Fallback = Fallback.NONE
     _has_worked: bool = False
@@ -102,7 +104,9 @@ class Recovery:
             self._has_worked = False
         elif self.lossy:
             self._has_worked = True
-        self.last_good_model, self.lossy = sent if lossy else None, lossy
+        self.last_good_model, self.lossy = None, lossy
+        if sent is not None and lossy:
+            self.last_good_model = _store_model(sent)
         self._set_fallback(self._permanent)
 
     def record_failure(
@@ -148,7 +152,8 @@ class Recovery:
             action = _EXACT_MODEL % period
         elif self.last_good_model is not None:
             self._set_fallback(Fallback.UNCOMPRESSED)
-            model, action, self.lossy = self.last_good_model, _UNCOMPRESSED % period, ()
+            model, action = self.last_good_model(), _UNCOMPRESSED % period
+            self.lossy = ()
         else:
             self._has_given_up = True  # only the custom loop can repair its model
         if not self._has_worked:
@@ -164,3 +169,18 @@ class Recovery:
             raised[-1].reason,
         )
         return model
+
+
+def _store_model(model: ArrayRecord) -> Callable[[], ArrayRecord]:
+    """Store a model, on disk if it is large, and return a function that reads it."""
+    store = TensorStore(Model({"": model}).layout)
+    stored = {
+        name: (a.dtype, a.shape, a.stype, store.add_bytes(a.data))
+        for name, a in model.items()
+    }
+    return lambda: ArrayRecord(
+        {
+            name: Array(d, shape, s, read())
+            for name, (d, shape, s, read) in stored.items()
+        }
+    )

@@ -23,8 +23,10 @@ from fl_lowrank.feedback_state.update_statistics import read_num_examples
 from fl_lowrank.flower.arrays import ReplyLayout, SentModel, build_array
 from fl_lowrank.flower.opaque import unwrap_opaque
 from fl_lowrank.model.codec import ModelCodec, read_sizes
+from fl_lowrank.model.encoding import iter_update
 from fl_lowrank.model.exact_coding import decode_exact
 from fl_lowrank.model.ranges import UNBOUNDED, enclosing_range
+from fl_lowrank.model.spill import spill
 from fl_lowrank.plan.costs import ArrayCost, divide_group_sizes
 from fl_lowrank.plan.rules import Mode, Reason
 from fl_lowrank.plan.values import is_opaque
@@ -125,6 +127,11 @@ class ParsedReply:
         names = ModelCodec(self.asked.request.codec).lossy_names(self.parts.lossy)
         return [name for name in names if self.parts.plans[name].is_lossy]
 
+    def decode_update(self, *, alone: bool = True) -> Mapping[str, Tensor]:
+        """Decode the update, to disk if it is large; see `iter_update`."""
+        lossy = self.parts.lossy
+        return spill(lossy, iter_update(self.reply.lossy, lossy, alone=alone))
+
     def decode_exact_arrays(self) -> dict[str, Tensor]:
         """Decode the changed exact arrays; raise `WireError` if they are corrupted."""
         reply = self.reply
@@ -162,8 +169,7 @@ class ParsedReply:
         @cpu_by_default()  # the app's code calls this
         def restore(key: str) -> ArrayRecord:
             if not self.update:
-                lossy = self.parts.lossy
-                self.update = ModelCodec.decode(self.reply.lossy, lossy, alone=True)
+                self.update = self.decode_update()
             return self.reconstruct_message().content.array_records[key]
 
         arrays = {
@@ -173,13 +179,18 @@ class ParsedReply:
 
     def reconstruct_message(self) -> Message:
         """Return the reply as the client's app wrote it, up to compression error."""
-        updates = {name: [x.reshape(-1)] for name, x in self.update.items()}
+        updates = {name: _load_flat(self.update, name) for name in self.update}
         sent = self.asked.sent
         factor = self.scale * self.asked.request.unit / self.weight
         records = reconstruct_records(
             sent, self.parts, self.decode_exact_arrays(), updates, factor, [self]
         )
         return replace_reply_records(self.message, records)
+
+
+def _load_flat(update: Mapping[str, Tensor], name: str) -> Iterator[Tensor]:
+    """Yield one tensor of an update, which is loaded only when it is needed."""
+    yield update[name].reshape(-1)
 
 
 def list_costs(

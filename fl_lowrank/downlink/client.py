@@ -11,16 +11,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-import torch
-from torch import Tensor
-
 from ..errors import ProtocolError, WireError
 from ..feedback_state.client import REFERENCE, ClientState
 from ..model.codec import Layout, layout_of
 from ..model.exact_arrays import split_lossy_and_exact
 from ..model.exact_coding import decode_exact
+from ..model.lazy import merge, provide_zeros, select
 from ..types import State, Tensors
-from ..wire.payloads import TensorLayout
 from ..wire.requests import Request
 from .delta import apply_delta
 from .message import Broadcast
@@ -34,10 +31,10 @@ def apply_broadcast(
     memory: ClientState | None,
     request: Request,
     sent: Broadcast,
-    whole: dict[str, Tensor],
+    whole: Tensors,
     notes: State,
     initial: Callable[[], Tensors] = dict,
-) -> tuple[ClientState, dict[str, Tensor]]:
+) -> tuple[ClientState, Tensors]:
     """Advance the client's reference to the server's and reconstruct the model.
 
     Parameters
@@ -48,7 +45,7 @@ def apply_broadcast(
         Its patterns select the exact arrays.
     sent : Broadcast
         The downlink message.
-    whole : dict
+    whole : Mapping
         Uncompressed arrays that accompany the message: either the complete model, or
         the arrays that differ from the client's own initial arrays.
     notes : dict
@@ -58,8 +55,9 @@ def apply_broadcast(
 
     Returns
     -------
-    tuple of ClientState and dict
-        The state, which must be saved if it is a new object, and the model.
+    tuple of ClientState and Mapping
+        The state, which must be saved if it is a new object, and the model. A large
+        model may be read from the stored state, so read it before saving.
 
     Raises
     ------
@@ -73,12 +71,14 @@ def apply_broadcast(
     if begins:  # for clients without a reference
         base = sent.links[0].before if sent.links else sent.reference
         own = {} if base == ZERO_MODEL else initial()
-        tensors = {n: _or_zeros(t, own.get(n)) for n, t in sent.manifest.new.items()}
+        new = sent.manifest.new
+        fitting = (n for n, t in layout_of(own).items() if new.get(n) == t)
+        tensors = merge(provide_zeros(new), select(own, fitting))
         before = replace(before, base=base, tensors=tensors, state={})
     model = whole if sent.is_uncompressed else _with_exact_arrays(before)
     lossy, exact = split_lossy_and_exact(layout_of(model), request.exact)
     if sent.is_uncompressed:
-        computed = fingerprint({name: model[name] for name in lossy})
+        computed = fingerprint(select(model, lossy))
         if computed != sent.reference:
             msg = (
                 f"expected a model with fingerprint {sent.reference:016x}, found "
@@ -86,12 +86,14 @@ def apply_broadcast(
             )
             raise WireError(msg)
     else:
-        model |= _advance_reference(before, sent, lossy, whole if begins else None)
+        advanced = _advance_reference(before, sent, lossy, whole if begins else None)
         same, bits = sent.manifest.unchanged, sent.manifest.bits
         resized = sent.manifest.resized
         changed = {n: resized.get(n, t) for n, t in exact.items() if n not in same}
-        model |= decode_exact(sent.exact, changed, bits)
-    reconstructed = model | apply_delta(model, sent.rest, lossy) if sent.rest else model
+        model = merge(model, advanced, decode_exact(sent.exact, changed, bits))
+    reconstructed = merge(
+        model, apply_delta(model, sent.rest, lossy) if sent.rest else {}
+    )
     is_new = sent.is_uncompressed or begins
     if before.base == sent.reference and not is_new:
         return before, reconstructed
@@ -104,21 +106,15 @@ def apply_broadcast(
         before,
         seen=request.ticket,
         base=sent.reference,
-        tensors=model | empty,
+        tensors=merge(model, empty),
         state=state,
     ), reconstructed
 
 
-def _with_exact_arrays(memory: ClientState) -> dict[str, Tensor]:
+def _with_exact_arrays(memory: ClientState) -> Tensors:
     """Return a stored reference together with its exact arrays."""
-    return {n: memory.state.get(_EXACT + n, x) for n, x in memory.tensors.items()}
-
-
-def _or_zeros(layout: TensorLayout, tensor: Tensor | None) -> Tensor:
-    """Return the tensor if it has this shape and dtype, and zeros otherwise."""
-    if tensor is None or layout_of({"": tensor})[""] != layout:
-        return torch.zeros(layout.shape, dtype=layout.dtype)
-    return tensor
+    names = (name for name in memory.tensors if _EXACT + name in memory.state)
+    return merge(memory.tensors, {name: memory.state[_EXACT + name] for name in names})
 
 
 def _stored_reference(memory: ClientState | None, request: Request) -> ClientState:
@@ -136,7 +132,7 @@ def _stored_reference(memory: ClientState | None, request: Request) -> ClientSta
 
 def _advance_reference(
     before: ClientState, sent: Broadcast, layout: Layout, whole: Tensors | None
-) -> dict[str, Tensor]:
+) -> Tensors:
     """Advance the stored reference to the server's."""
     if not before.base and not sent.manifest.new:
         msg = (
@@ -144,5 +140,5 @@ def _advance_reference(
             "server will send the uncompressed model next time"
         )
         raise ProtocolError(msg)
-    held = {name: before.tensors[name] for name in layout}
+    held = select(before.tensors, layout)
     return apply_links(held, before.base, sent.links, sent.reference, layout, whole)

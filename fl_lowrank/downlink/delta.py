@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import starmap
 
 import torch
 from torch import Tensor
@@ -12,7 +13,10 @@ from torch import Tensor
 from ..compressors.allocation.waterfill import Waterfill
 from ..compressors.quantization.sparse_dithering import MIN_ERROR
 from ..model.codec import Layout, ModelCodec
-from ..plan.values import MAX_MODEL_NMSE, compute_finer_nmse
+from ..model.encoding import iter_update
+from ..model.lazy import provide
+from ..model.spill import spill
+from ..plan.values import MAX_MODEL_NMSE, compute_finer_nmse, is_negligible
 from ..rng import Rng
 from ..types import State, Tensors, all_finite
 from ..wire.payloads import TensorLayout, num_bytes
@@ -21,36 +25,47 @@ from ..wire.payloads import TensorLayout, num_bytes
 _MAX_CACHED_MODEL_BYTES, _NUM_CACHED_DELTAS = 1_000_000, 8
 
 
-def difference(model: Tensors, reference: Tensors, layout: Layout) -> dict[str, Tensor]:
-    """Return ``model - reference`` in the dtypes of the layout.
+class _NotFiniteError(Exception):
+    """An infinite or NaN entry has changed, so there is no delta."""
 
-    Equal entries yield 0, even if they are infinite or NaN.
+
+def difference(model: Tensors, reference: Tensors, layout: Layout) -> Tensors:
+    """Return ``model - reference`` in the dtypes of the layout; see `provide`.
+
+    Equal entries yield 0, even if they are infinite or NaN. All others must be finite.
     """
-    change = {}
-    for name, t in layout.items():
-        new, old = model[name].to(t.dtype), reference[name].to(t.dtype)
-        change[name] = new - old
-        if not all_finite(change[name]):
-            change[name][(new == old) | (new.isnan() & old.isnan())] = 0.0
-    return change
+
+    def subtract(name: str) -> Tensor:
+        new, old = (x[name].to(layout[name].dtype) for x in (model, reference))
+        change = new - old
+        if not all_finite(change):
+            change[(new == old) | (new.isnan() & old.isnan())] = 0.0
+            if not all_finite(change):
+                raise _NotFiniteError(name)
+        return change
+
+    return provide(layout, subtract)
 
 
-def apply_delta(reference: Tensors, data: bytes, layout: Layout) -> dict[str, Tensor]:
-    """Decode a delta and return the reference with the delta added.
+def apply_delta(reference: Tensors, data: bytes, layout: Layout) -> Tensors:
+    """Decode a delta and return the reference with the delta added; see `spill`.
 
     Raises
     ------
     WireError
         If ``data`` is not exactly one encoded update with this layout.
     """
+    changes: Iterable[tuple[str, Tensor]]
     if num_bytes(layout) <= _MAX_CACHED_MODEL_BYTES:
-        change = _decode_cached(data, tuple(layout.items()))
+        changes = _decode_cached(data, tuple(layout.items())).items()
     else:
-        change = ModelCodec.decode(data, layout)
-    return {
-        name: (reference[name].to(t.dtype) + change[name]).to(reference[name].dtype)
-        for name, t in layout.items()
-    }
+        changes = iter_update(data, layout)
+
+    def add(name: str, change: Tensor) -> tuple[str, Tensor]:
+        old = reference[name]
+        return name, (old.to(change.dtype) + change).to(old.dtype)
+
+    return spill(layout, starmap(add, changes))
 
 
 @lru_cache(maxsize=_NUM_CACHED_DELTAS)
@@ -58,7 +73,7 @@ def _decode_cached(
     data: bytes, layout: tuple[tuple[str, TensorLayout], ...]
 ) -> Tensors:
     """Decode a delta once for all simulated clients that share this process."""
-    return ModelCodec.decode(data, dict(layout))
+    return dict(iter_update(data, dict(layout)))
 
 
 @dataclass(frozen=True)
@@ -71,13 +86,13 @@ class CompressedDelta:
         The delta, encoded by `ModelCodec`.
     state : State
         State of the compressors after encoding.
-    model : dict
+    model : Mapping
         The reference plus the decoded delta.
     """
 
     data: bytes
     state: State
-    model: dict[str, Tensor]
+    model: Tensors
 
 
 def compress_delta(
@@ -113,14 +128,18 @@ def compress_delta(
     CompressedDelta or None
         None if the delta is not finite, that is, if an infinite or NaN entry changed.
     """
-    change = difference(model, reference, layout)
-    if not all(map(all_finite, change.values())):
+    try:
+        change = difference(model, reference, layout)
+        encoded = codec.encode(change, state, rng, lossless, relative)
+    except _NotFiniteError:
         return None
-    data, after = codec.encode(change, state, rng, lossless, relative)
+    (data, after), signal = encoded, encoded.squared_norm
+    del encoded  # with its parsed payloads
     decoded = apply_delta(reference, data, layout)
-    if not limits_error:
+    arrays = (model[name].numpy() for name in layout)
+    if not limits_error or codec.common is None or is_negligible(signal, arrays):
         return CompressedDelta(data, after, decoded)
-    size = 0.0 if codec.common is None else _squared_norm(model[n] for n in layout)
+    size = _squared_norm(model[n] for n in layout)
 
     def nmse_of(other: Tensors) -> float:
         errors = (other[name] - model[name] for name in layout)

@@ -13,6 +13,7 @@ from logging import WARNING
 from typing import Any
 
 from ..errors import log
+from ..model.lazy import select
 from ..types import Tensors
 from ..wire.payloads import layout_of, num_bytes
 from .reference_model import MIN_MODEL_BYTES, START_RATIO, ReferenceChain, fingerprints
@@ -97,4 +98,4 @@ class InitialModel:
 
 
 def _size(tensors: Tensors, names: Collection[str]) -> int:
-    return num_bytes(layout_of({name: tensors[name] for name in names}))
+    return num_bytes(layout_of(select(tensors, names)))

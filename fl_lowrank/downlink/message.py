@@ -22,6 +22,7 @@ References are identified by a hash of their content (`reference_model.fingerpri
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from ..errors import WireError
@@ -48,12 +49,17 @@ class Link:
     ----------
     before : int
         Fingerprint of the reference to which the delta applies.
-    data : bytes
-        The delta, encoded by `ModelCodec`.
+    source : bytes or callable
+        The delta, or a function that reads it from disk.
     """
 
     before: int
-    data: bytes
+    source: bytes | Callable[[], bytes]
+
+    @property
+    def data(self) -> bytes:
+        """The delta, encoded by `ModelCodec`."""
+        return self.source() if callable(self.source) else self.source
 
 
 @dataclass(frozen=True)
@@ -98,8 +104,11 @@ class Broadcast:
             len(self.rest),
             len(exact),
         )
-        table = [_LINK.pack(link.before, len(link.data)) for link in self.links]
         payloads = [*(link.data for link in self.links), self.rest, exact]
+        table = [
+            _LINK.pack(link.before, len(data))
+            for link, data in zip(self.links, payloads, strict=False)
+        ]
         sealed = seal(header, *table, magic=_MAGIC, version=VERSION)
         return b"".join([sealed, *payloads])
 

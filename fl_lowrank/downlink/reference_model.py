@@ -19,10 +19,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 import torch
-from torch import Tensor
 
 from ..errors import ProtocolError
 from ..model.codec import Layout, ModelCodec
+from ..model.lazy import NumpyViews, merge, provide_zeros
+from ..model.spill import TensorStore, spill
 from ..plan.downlink import plan_initial_arrays
 from ..plan.rules import ArrayPlan
 from ..rng import Rng
@@ -39,6 +40,8 @@ START = "ecsq(nmse=0.0005)"
 START_RATIO = 0.2
 #: Smaller models are sent uncompressed, because their metadata would cost as much.
 MIN_MODEL_BYTES = 1 << 14
+#: Each delta on disk has an open file, so only the larger ones are kept there.
+_MAX_STORED_LINKS = 128
 
 
 def fingerprint(tensors: Tensors) -> int:
@@ -65,7 +68,7 @@ def apply_links(
     end: int,
     layout: Layout,
     whole: Tensors | None = None,
-) -> dict[str, Tensor]:
+) -> Tensors:
     """Apply a chain of deltas to a client's reference, and verify the result.
 
     Parameters
@@ -101,10 +104,10 @@ def apply_links(
         )
         raise ProtocolError(msg)
     start = len(chain) - 1 - chain[::-1].index(held)
-    tensors = dict(reference)
+    tensors = reference
     for link in links[start:]:
         tensors = apply_delta(tensors, link.data, layout)
-    tensors |= whole or {}
+    tensors = merge(tensors, whole or {})
     is_new = start < len(links) or whole is not None
     if is_new and (computed := fingerprint(tensors)) != end:
         msg = (
@@ -123,8 +126,8 @@ class ReferenceChain:
 
     Attributes
     ----------
-    tensors : dict
-        The reference.
+    tensors : Mapping
+        The reference. A large one is kept on disk, and so are its large deltas.
     links : list of Link
         The most recent deltas; in total at most as large as the reference.
     end : int
@@ -138,7 +141,7 @@ class ReferenceChain:
         Hash of the layout of the chain's models, including their exact arrays.
     """
 
-    tensors: dict[str, Tensor]
+    tensors: Tensors
     links: list[Link] = field(default_factory=list)
     end: int = field(init=False)
     untracked: frozenset[str] = frozenset()
@@ -147,6 +150,17 @@ class ReferenceChain:
 
     def __post_init__(self) -> None:
         self.end = fingerprint(self.tensors)
+        self.links = [self._store_link(link.before, link.data) for link in self.links]
+
+    @classmethod
+    def copying(cls, model: Tensors, links: Sequence[Link] = ()) -> ReferenceChain:
+        """Start a chain whose reference is a model, without keeping that in RAM."""
+        return cls(spill(layout_of(model), model.items()), list(links))
+
+    def _store_link(self, before: int, data: bytes) -> Link:
+        if _MAX_STORED_LINKS * len(data) < self.num_bytes:
+            return Link(before, data)
+        return Link(before, TensorStore(layout_of(self.tensors)).add_bytes(data))
 
     @classmethod
     def approximating(
@@ -160,8 +174,7 @@ class ReferenceChain:
         """
         if num_bytes(layout_of(model)) < MIN_MODEL_BYTES:
             return None
-        zeros = {name: torch.zeros_like(x) for name, x in model.items()}
-        arrays = {name: model[name].numpy() for name in layout}
+        zeros, arrays = provide_zeros(layout_of(model)), NumpyViews(model)
         codec, plans = ModelCodec(START, reads=reads), plan_initial_arrays(arrays)
 
         def compress(plans: Mapping[str, ArrayPlan]) -> CompressedDelta | None:
@@ -169,7 +182,7 @@ class ReferenceChain:
             return compress_delta(model, zeros, layout, codec, {}, Rng(0), lossless)
 
         if (change := compress(plans)) is not None:
-            decoded = {name: x.numpy() for name, x in change.model.items()}
+            decoded = NumpyViews(change.model)
             if (reviewed := plan_initial_arrays(arrays, decoded)) != plans:
                 change = compress(reviewed)
         if change is None:
@@ -181,12 +194,12 @@ class ReferenceChain:
         """Uncompressed size of the reference."""
         return num_bytes(layout_of(self.tensors))
 
-    def advance(self, data: bytes, tensors: dict[str, Tensor]) -> None:
+    def advance(self, data: bytes, tensors: Tensors) -> None:
         """Advance the reference to ``tensors``; keep the delta for absent clients."""
         end = fingerprint(tensors)
         if end == self.end:
             return
-        self.links.append(Link(self.end, data))
+        self.links.append(self._store_link(self.end, data))
         self.tensors, self.end = tensors, end
         rest = self.num_bytes
         for place in reversed(range(len(self.links))):

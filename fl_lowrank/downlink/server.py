@@ -15,10 +15,11 @@ import torch
 from torch import Tensor
 
 from ..errors import WireError
-from ..flower.arrays import Model, copy_to_tensors
+from ..flower.arrays import Model, copy_to_tensors, provide_tensors
 from ..model.codec import Layout, ModelCodec, layout_of, read_sizes
 from ..model.exact_arrays import split_lossy_and_exact
 from ..model.exact_coding import encode_exact
+from ..model.lazy import NumpyViews, merge, provide_zeros, select
 from ..parsing.scheduled import Scheduled
 from ..plan.costs import ArrayCost, divide_group_sizes
 from ..plan.downlink import DownlinkPlanner, review_plans
@@ -98,8 +99,8 @@ class _Arrays:
         self.lossy, self.exact = split_lossy_and_exact(model.layout, patterns)
 
     @cached_property
-    def lossy_tensors(self) -> dict[str, Tensor]:
-        return copy_to_tensors({name: self.model.views[name] for name in self.lossy})
+    def lossy_tensors(self) -> Tensors:
+        return provide_tensors({name: self.model.views[name] for name in self.lossy})
 
     @cached_property
     def exact_tensors(self) -> dict[str, Tensor]:
@@ -122,8 +123,9 @@ class Downlink:
     larger. A client that already has the initial model holds a reference from the
     start.
 
-    The server keeps one model, deltas of at most the same total size, O(1) state per
-    client, and one message for each reference that clients hold.
+    The server keeps one model and deltas of at most the same total size, on disk if the
+    model is large. It also keeps O(1) state per client, and one message for each
+    reference that clients hold.
 
     Attributes
     ----------
@@ -219,7 +221,7 @@ class Downlink:
         if not _are_readable([self.current.rest, *(link.data for link in links)]):
             links, self.current.number = [], -1  # forces the next model to be encoded
         if plain["tensors"] is not None:
-            self.chain = ReferenceChain(plain["tensors"], links)
+            self.chain = ReferenceChain.copying(plain["tensors"], links)
             self.chain.constant, self.chain.form = plain["constant"], plain["form"]
             self.chain.untracked = frozenset(plain["untracked"])
         self.clients = ClientReferences(
@@ -362,7 +364,7 @@ class Downlink:
         self, arrays: _Arrays, chain: ReferenceChain | None = None
     ) -> None:
         """Switch to a new reference that no client holds; by default, to the model."""
-        self.chain = chain or ReferenceChain(arrays.lossy_tensors)
+        self.chain = chain or ReferenceChain.copying(arrays.lossy_tensors)
         self.chain.constant = fingerprints(arrays.exact_tensors)
         self.chain.form = self._describe_form(arrays.model)
         self.initial, self.lineage.is_new = InitialModel(), False
@@ -384,7 +386,7 @@ class Downlink:
         names = frozenset(
             n for n in model if plans[n].mode is Mode.LOSSLESS and all_finite(model[n])
         )
-        return names, model | {name: torch.zeros_like(model[name]) for name in names}
+        return names, merge(model, provide_zeros(layout_of(select(model, names))))
 
     def _encode_first_model(
         self, arrays: _Arrays, own: Sequence[Collection[int]]
@@ -402,7 +404,7 @@ class Downlink:
                 chain.untracked = untracked
                 self.current.rest = _encode_untracked(model, chain, arrays.lossy)
         if chain is None:
-            chain = ReferenceChain(model)
+            chain = ReferenceChain.copying(model)
             initial.reference = chain.end
         self._start_chain(arrays, chain)
         self.initial = initial
@@ -422,7 +424,7 @@ class Downlink:
                 return
             if not self.planner.reads_values:
                 break
-            decoded = {name: x.numpy() for name, x in change.model.items()}
+            decoded = NumpyViews(change.model)
             plans = review_plans(current.plans, views, decoded, self._patterns)
             if plans == current.plans:
                 break
@@ -496,7 +498,7 @@ class Downlink:
         sent = Broadcast(chain.end, chain.num_bytes, rest=self.current.rest)
         if links is None:
             sent = replace(sent, is_uncompressed=True, manifest=manifest)
-            whole = chain.tensors | arrays.exact_tensors
+            whole = merge(chain.tensors, arrays.exact_tensors)
             return ModelMessage(
                 sent.pack(), whole, self._list_costs(arrays, sent, whole)
             )
@@ -518,7 +520,7 @@ class Downlink:
             },
         )
         sent = replace(sent, links=links, exact=data, manifest=manifest)
-        whole = {name: chain.tensors[name] for name in missing or ()}
+        whole = select(chain.tensors, missing or ())
         return ModelMessage(sent.pack(), whole, self._list_costs(arrays, sent, whole))
 
     def _list_costs(
@@ -560,8 +562,9 @@ def _encode_untracked(model: Tensors, chain: ReferenceChain, lossy: Layout) -> b
     """Encode a lossless delta for the arrays that the reference does not track."""
     if not chain.untracked:
         return b""
-    own = {**chain.tensors, **{name: model[name] for name in chain.untracked}}
-    return _EXACT.encode(difference(own, chain.tensors, lossy), {}, Rng(0))[0]
+    own = {name: lossy[name] for name in chain.untracked}
+    change = merge(provide_zeros(lossy), difference(model, chain.tensors, own))
+    return _EXACT.encode(change, {}, Rng(0))[0]
 
 
 def _are_readable(payloads: Sequence[bytes]) -> bool:

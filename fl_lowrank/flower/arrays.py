@@ -26,10 +26,12 @@ from torch import Tensor
 from ..errors import InputError, ProtocolError, SettingError, WireError
 from ..model.codec import Layout
 from ..model.exact_arrays import split_lossy_and_exact
+from ..model.lazy import provide
 from ..plan.facts import NameFacts, Patterns, matches
 from ..plan.findings import identify_arrays
 from ..plan.rules import ArrayPlan, Mode, Reason, plan_by_name
 from ..plan.values import compute_squared_norm, is_opaque
+from ..types import Tensors
 from ..wire.manifest import Manifest, Record
 from ..wire.payloads import TensorLayout
 from ..wire.requests import REQUEST_KEY, STYPE, Reply
@@ -100,6 +102,10 @@ class Model:
             If the bytes of a NumPy array are corrupted.
         """
         return {name: _read_array(name, array) for name, array in self.arrays.items()}
+
+    def replace_values(self, name: str, array: Array) -> None:
+        """Replace an array by one of the same shape and dtype, freeing the old one."""
+        self.arrays[name], self.views[name] = copy(array), _read_array(name, array)
 
     @cached_property
     def has_opaque_arrays(self) -> bool:
@@ -332,6 +338,13 @@ def layout_of_views(views: Mapping[str, NDArray[Any]]) -> dict[str, TensorLayout
 def _torch_dtype(dtype: np.dtype[Any]) -> torch.dtype:
     """Convert a NumPy dtype; raise `TypeError` or `ValueError` if PyTorch lacks it."""
     return torch.from_numpy(np.empty(0, dtype)).dtype
+
+
+def provide_tensors(views: Mapping[str, NDArray[Any]]) -> Tensors:
+    """Copy arrays into tensors; those of a large model only while they are in use."""
+    return provide(
+        layout_of_views(views), lambda n: torch.from_numpy(views[n].copy("C"))
+    )
 
 
 def copy_to_tensors(views: Mapping[str, NDArray[Any]]) -> dict[str, Tensor]:

@@ -29,11 +29,11 @@ from ..types import Coding, Field, Payload, Tensors
 from ..wire.framing import Buffer
 from ..wire.payloads import Later, Layout
 from .encoding import concatenated_layout, read_parts, read_payloads
-from .lazy import defer
+from .lazy import provide
 from .parts import Part, naming_tensor, prefix_error_with_tensor_name
 from .progress import Progress
 from .shard_buffers import ShardBuffers
-from .shards import exceeds_shard, shard_bytes
+from .shards import exceeds_shard, map_shards, shard_bytes
 
 #: Buffered updates may occupy this fraction of the model's float32 size, or this many
 #: bytes if that is more.
@@ -203,7 +203,7 @@ class UpdateSum:
         try:
             parts, tied = read_parts(*message)
             progress = Progress("validating", sum(p.layout.numel for p in parts))
-            for part, found in map_in_threads(self._inspect, parts, shard_bytes()):
+            for part, found in map_shards(self._inspect, parts, self._dense_bytes):
                 size = part.payload().num_bytes
                 if self._parsed_bytes + size <= self._max_buffer_bytes:
                     self._parsed_bytes += size
@@ -316,8 +316,7 @@ class UpdateSum:
             return self._sums[name].view(self._layout[name].shape)
 
         layout = {n: replace(t, dtype=torch.float64) for n, t in self._layout.items()}
-        total = defer(layout, total_of)
-        return total if self._is_large else dict(total), self._failed
+        return provide(layout, total_of), self._failed
 
     def _flush(self) -> None:
         """Add all buffered updates together, or one by one if a sketch sum fails."""

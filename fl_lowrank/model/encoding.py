@@ -285,6 +285,11 @@ class Encoded(tuple[bytes, State]):
             for part in parts
         ]
 
+    @property
+    def squared_norm(self) -> float:
+        """The squared norm of the update, if `norms` are known."""
+        return sum(norm * norm for norm in self.norms.values())
+
     def on_cpu(self) -> Encoded:
         """Return the same update without any tensor on a GPU."""
         groups = [
@@ -313,13 +318,12 @@ class Encoded(tuple[bytes, State]):
         tensors = dict(self.iter_tensors(layout, alone=alone))
         return {name: tensors[name] for name in layout}
 
-    def measure_distortion(self, update: object = None) -> Distortion:
+    def measure_distortion(self) -> Distortion:
         """Measure the compression error and the step of the groups with a shared step.
 
         The reconstruction is nearly an orthogonal projection, so the squared error is
         computed as the difference of the squared norms.
         """
-        del update
         losses = list[tuple[int, Distortion]]()
         for group, parts, state in self.groups:
             if not group.is_common:

@@ -9,12 +9,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
+import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from ..types import Tensors
 from ..wire.payloads import Layout, TensorLayout
+from .shards import exceeds_shard
 
 
 @dataclass(frozen=True, eq=False)
@@ -64,9 +67,18 @@ class LazyTensors(Mapping[str, Tensor]):
         return len(self.sources)
 
 
-def defer(layout: Layout, load: Callable[[str], Tensor]) -> LazyTensors:
-    """Return tensors of this layout that ``load`` provides by name."""
+def provide(layout: Layout, load: Callable[[str], Tensor]) -> Tensors:
+    """Return the tensors that ``load`` gives by name; lazily if they exceed a shard."""
+    if not exceeds_shard(layout):
+        return {name: load(name) for name in layout}
     return LazyTensors({n: Deferred(t, partial(load, n)) for n, t in layout.items()})
+
+
+def provide_zeros(layout: Layout) -> Tensors:
+    """Return all-zero tensors of a layout."""
+    return provide(
+        layout, lambda n: torch.zeros(layout[n].shape, dtype=layout[n].dtype)
+    )
 
 
 def sources_of(tensors: Tensors) -> Mapping[str, Source]:
@@ -89,3 +101,19 @@ def select(tensors: Tensors, names: Iterable[str]) -> Tensors:
     """Return the named tensors, in the order of the names."""
     sources = sources_of(tensors)
     return from_sources({name: sources[name] for name in names})
+
+
+class NumpyViews(Mapping[str, NDArray[Any]]):
+    """CPU tensors as NumPy arrays; only the one that is accessed is loaded."""
+
+    def __init__(self, tensors: Tensors) -> None:
+        self._tensors = tensors
+
+    def __getitem__(self, name: str) -> NDArray[Any]:
+        return self._tensors[name].numpy()
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._tensors)
+
+    def __len__(self) -> int:
+        return len(self._tensors)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import tempfile
 import threading
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from io import BufferedIOBase, FileIO
@@ -20,38 +20,84 @@ from .lazy import Deferred, Source, from_sources
 from .shards import exceeds_shard
 
 
-def spill(layout: Layout, tensors: Iterable[tuple[str, Tensor]]) -> Tensors:
-    """Collect tensors one at a time: in a temporary file if they exceed a shard.
+class TensorStore:
+    """Holds the tensors of a model: in a temporary file if the model exceeds a shard.
 
-    The file has no name, so it disappears with the last mapping that refers to it, or
+    The file has no name, so it disappears with the last tensor that refers to it, or
     with the process. Tensors that cannot be written, as on a full disk, stay in RAM.
+    Several threads may read the tensors.
 
     Parameters
     ----------
     layout : Layout
-        The names of the result, in order, and the sizes to expect.
-    tensors : iterable of (str, Tensor)
-        CPU tensors with their names, in any order.
+        Layout of the model.
     """
-    file, kept = None, dict[str, Source]()
-    if exceeds_shard(layout):
-        with suppress(OSError):
-            file = _SpillFile()
+
+    def __init__(self, layout: Layout) -> None:
+        self._file: FileIO | None = None
+        self._lock, self._size = threading.Lock(), 0
+        if exceeds_shard(layout):
+            folder = user_temp_folder("fl-lowrank").parent
+            with suppress(OSError):
+                self._file = tempfile.TemporaryFile(buffering=0, dir=folder)  # noqa: SIM115
+                weakref.finalize(self, self._file.close)
+
+    def add(self, x: Tensor) -> Source:
+        """Store a CPU tensor, and return its source."""
+        if self._file is None or (offset := self._write(bytes_of(x))) is None:
+            return x
+        layout = TensorLayout(tuple(x.shape), x.dtype)
+        return Deferred(layout, partial(self._read, offset, layout))
+
+    def add_bytes(self, data: bytes) -> Callable[[], bytes]:
+        """Store bytes, and return a function that reads them."""
+        if (offset := self._write(memoryview(data))) is None:
+            return lambda: data
+        read = partial(self._read, offset, TensorLayout((len(data),), torch.uint8))
+        return lambda: bytes(bytes_of(read()))
+
+    def _write(self, data: memoryview) -> int | None:
+        """Append data to the file; return their offset, or None if that fails."""
+        if self._file is None or not data:
+            return None
+        with self._lock, suppress(OSError):
+            offset = self._file.seek(self._size)
+            while data:
+                data = data[self._file.write(data) :]
+            self._size = self._file.tell()
+            return offset
+        return None
+
+    def _read(self, offset: int, layout: TensorLayout) -> Tensor:
+        assert self._file is not None  # something was written
+        with self._lock:
+            self._file.seek(offset)
+            return read_tensor(self._file, layout)
+
+
+def spill(layout: Layout, tensors: Iterable[tuple[str, Tensor]]) -> Tensors:
+    """Collect named tensors in a `TensorStore`, one at a time and in any order.
+
+    The result has the order of the layout.
+    """
+    store, kept = TensorStore(layout), dict[str, Source]()
     for name, x in tensors:
-        kept[name] = x if file is None else file.append(x)
+        kept[name] = store.add(x)
         del x  # before the next tensor is computed
     return from_sources({name: kept[name] for name in layout})
 
 
 def bytes_of(x: Tensor) -> memoryview:
     """Return the bytes of a tensor, without a copy if it is contiguous on the CPU."""
+    if not x.numel():  # PyTorch cannot view it as bytes
+        return memoryview(bytearray())
     return x.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data
 
 
 def read_tensor(file: BufferedIOBase | FileIO, layout: TensorLayout) -> Tensor:
     """Read a tensor at a file's position; raise `OSError` if the file ends early."""
     x = torch.empty(layout.shape, dtype=layout.dtype, device="cpu")
-    rest = bytes_of(x) if layout.numel else memoryview(b"")
+    rest = bytes_of(x)
     while rest:  # a single call reads at most 2 GB
         count = file.readinto(rest)
         if not count:
@@ -59,34 +105,3 @@ def read_tensor(file: BufferedIOBase | FileIO, layout: TensorLayout) -> Tensor:
             raise OSError(msg)
         rest = rest[count:]
     return x
-
-
-class _SpillFile:
-    """A temporary file of tensors, which several threads may read."""
-
-    def __init__(self) -> None:
-        folder = user_temp_folder("fl-lowrank").parent
-        self._file = tempfile.TemporaryFile(buffering=0, dir=folder)  # noqa: SIM115
-        self._lock, self._size = threading.Lock(), 0
-        weakref.finalize(self, self._file.close)
-
-    def append(self, x: Tensor) -> Source:
-        """Write a tensor and return its source; the tensor itself if that fails."""
-        if not x.numel():
-            return x
-        offset, rest = self._size, bytes_of(x)
-        try:
-            with self._lock:
-                self._file.seek(offset)
-                while rest:
-                    rest = rest[self._file.write(rest) :]
-        except OSError:
-            return x
-        self._size += x.nbytes
-        layout = TensorLayout(tuple(x.shape), x.dtype)
-        return Deferred(layout, partial(self._read, offset, layout))
-
-    def _read(self, offset: int, layout: TensorLayout) -> Tensor:
-        with self._lock:
-            self._file.seek(offset)
-            return read_tensor(self._file, layout)

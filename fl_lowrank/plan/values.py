@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -33,6 +34,16 @@ def compute_squared_norm(arrays: Iterable[NDArray[Any]]) -> float:
     flat = (x.ravel("K") for x in arrays)
     with np.errstate(over="ignore", invalid="ignore"):
         return sum(float(np.einsum("i,i", x, x, dtype=np.float64)) for x in flat)
+
+
+def is_negligible(signal: float, model: Iterable[NDArray[Any]]) -> bool:
+    """Return whether a message's input is too small to exceed `MAX_MODEL_NMSE`.
+
+    ``signal`` is the input's squared norm. The first arrays of the model usually prove
+    this, which saves measuring the error of a large message.
+    """
+    sizes = accumulate(compute_squared_norm([x]) for x in model)
+    return any(2.0 * signal < MAX_MODEL_NMSE * size for size in sizes)
 
 
 def compute_finer_nmse(error: float, signal: float) -> float:

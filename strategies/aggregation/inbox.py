@@ -27,13 +27,11 @@ from fl_lowrank.feedback_state.update_statistics import (
 )
 from fl_lowrank.flower.arrays import Model
 from fl_lowrank.flower.internals import ErrorCode, log
-from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.compressed_sum import ParsedUpdate, UpdateSum
 from fl_lowrank.parallel import map_in_threads
 from fl_lowrank.plan.costs import list_uncompressed
 from fl_lowrank.plan.rules import Reason
-from fl_lowrank.wire.framing import Buffer
-from fl_lowrank.wire.payloads import Layout, num_bytes
+from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.requests import GRADIENTS_KEY
 
 from ..ledger import Purpose
@@ -219,9 +217,7 @@ class Inbox:
             return
         update = answer.update
         if not update and not named(request.feedback).has_share:
-            update = ModelCodec.decode(
-                answer.reply.lossy, answer.parts.lossy, alone=True
-            )
+            update = answer.decode_update()
         norm = _compute_norm(update) * request.unit / answer.weight
         if norm > (limit := clipping.compute_limit(answer.reply.norms)):
             answer.scale = limit / norm
@@ -330,6 +326,7 @@ class Inbox:
             seconds = time.perf_counter() - begin
             run_state.ledger.add_seconds(round_, "decode", seconds)
         if heard:
+            run_state.advice.suggest_initial_arrays(run_state.ledger)
             run_state.advice.explain_low_ratios(run_state.ledger, round_)
         return restored + self.rejected
 
@@ -396,14 +393,13 @@ class Inbox:
         self, answers: Sequence[ParsedReply], sums: UpdateSum | None
     ) -> Iterable[Decoded]:
         """Decode replies lazily, one at a time."""
-        messages = ((a.reply.lossy, a.parts.lossy) for a in answers)
         if sums is not None:
-            return sums.parse_updates(messages)
+            return sums.parse_updates((a.reply.lossy, a.parts.lossy) for a in answers)
         # Only an aggregated feedback state needs bit-identical decoding at both ends.
         alone = not self.run_state.feedback_state.feedback.has_share
         return map_in_threads(
             partial(_decode_or_error, alone=alone),
-            messages,
+            answers,
             _largest_update_bytes(answers),
         )
 
@@ -451,10 +447,8 @@ def _check_exact_arrays(
         raise WireError(msg)
 
 
-def _decode_or_error(
-    message: tuple[Buffer, Layout], *, alone: bool
-) -> Update | CompressionError:
+def _decode_or_error(answer: ParsedReply, *, alone: bool) -> Update | CompressionError:
     try:
-        return ModelCodec.decode(*message, alone=alone)
+        return answer.decode_update(alone=alone)
     except CompressionError as error:
         return error

@@ -82,6 +82,12 @@ def is_linear(strategy: Strategy) -> bool:
     )
 
 
+def returns_mean(strategy: Strategy) -> bool:
+    """Return whether the strategy's new model is the mean of the replies itself."""
+    is_fedavg = type(strategy).aggregate_train is FedAvg.aggregate_train
+    return is_fedavg and is_linear(strategy)
+
+
 def has_custom_aggregation(strategy: Strategy) -> bool:
     """Return whether the strategy's aggregation is custom code, not Flower's."""
     return not type(strategy).aggregate_train.__module__.startswith("flwr.")

@@ -23,6 +23,7 @@ from fl_lowrank.flower.arrays import (
 from fl_lowrank.flower.coalescing import unique_array_data
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
+from fl_lowrank.model.shards import exceeds_shard
 from fl_lowrank.parsing.patterns import check_names
 from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
 from fl_lowrank.plan.costs import ArrayCost, list_uncompressed
@@ -30,6 +31,7 @@ from fl_lowrank.plan.facts import MessageFacts
 from fl_lowrank.plan.rules import Reason, plan_message
 from fl_lowrank.types import Compressor
 from fl_lowrank.wire import protocol_versions
+from fl_lowrank.wire.framing import checksum
 from fl_lowrank.wire.payloads import Layout, num_bytes
 
 from ..matching import PendingRequest
@@ -245,9 +247,10 @@ def _is_same(a: Model, b: Model | None) -> bool:
 def _hash_of(model: Model) -> int:
     """Return a nonzero 64-bit hash of a model."""
     digest = hashlib.blake2b(repr(model.records).encode(), digest_size=8)
+    is_large = exceeds_shard(model.layout)  # CRC-32 is four times as fast as BLAKE2b
     for array in model.arrays.values():
         digest.update(repr((array.dtype, array.shape)).encode())
-        digest.update(array.data)
+        digest.update(checksum(array.data) if is_large else array.data)
     return int.from_bytes(digest.digest(), "little") or 1
 
 

@@ -15,10 +15,11 @@ from flwr.app import ArrayRecord, Message, MessageType, RecordDict
 
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.downlink.reference_model import fingerprint
-from fl_lowrank.flower.arrays import copy_to_tensors, views_of, wrap_bytes_in_record
+from fl_lowrank.flower.arrays import provide_tensors, views_of, wrap_bytes_in_record
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.model.exact_coding import encode_exact
+from fl_lowrank.model.lazy import select
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.payloads import num_bytes
 
@@ -106,10 +107,10 @@ class ClientModelCache:
 
     def _prepare_messages(self, arrays: ArrayRecord) -> None:
         """Prepare the full message and the short message for a new global model."""
-        model = copy_to_tensors(views_of(arrays))
+        model = provide_tensors(views_of(arrays))
         lossy, exact = split_lossy_and_exact(layout_of(model), self.exact)
         self._model = arrays
-        self._fingerprint = fingerprint({name: model[name] for name in lossy})
+        self._fingerprint = fingerprint(select(model, lossy))
         data, bits = encode_exact({name: model[name] for name in exact})
         sent = Broadcast(self._fingerprint, num_bytes(layout_of(model)))
         whole, rest = replace(sent, is_uncompressed=True), replace(sent, exact=data)

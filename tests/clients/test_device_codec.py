@@ -102,7 +102,7 @@ def test_payloads_encoded_on_a_gpu_are_on_the_cpu(
     found = DeviceCodec(codec, "auto").encode(update, {}, Rng(1))
     expected = DeviceCodec(codec, "cpu").encode(update, {}, Rng(1))
     assert found == expected
-    assert found.measure_distortion(update) == expected.measure_distortion(update)
+    assert found.measure_distortion() == expected.measure_distortion()
     for name, x in expected.reconstruct(layout_of(update)).items():
         assert torch.equal(found.reconstruct(layout_of(update))[name], x)
 

@@ -18,6 +18,7 @@ from fl_lowrank.downlink.reference_model import (
 )
 from fl_lowrank.errors import ProtocolError, WireError
 from fl_lowrank.model.codec import Layout, ModelCodec, layout_of
+from fl_lowrank.model.encoding import iter_update
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.rng import stream
 
@@ -207,8 +208,8 @@ def test_clients_in_one_process_decode_a_small_delta_once(
 ) -> None:
     change = {"w": torch.rand(size, generator=torch.Generator().manual_seed(74))}
     data, _ = ModelCodec("identity()").encode(change, {}, stream(0))
-    decode = Mock(wraps=ModelCodec.decode)
-    monkeypatch.setattr(ModelCodec, "decode", decode)
+    decode = Mock(wraps=iter_update)
+    monkeypatch.setattr("fl_lowrank.downlink.delta.iter_update", decode)
     for value in (0.0, 1.0, 0.0):
         found = apply_delta({"w": torch.full((size,), value)}, data, layout_of(change))
         assert torch.equal(found["w"], change["w"] + value)

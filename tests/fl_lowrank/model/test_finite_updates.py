@@ -46,7 +46,7 @@ def test_any_finite_update_encodes(dtype: torch.dtype, data: st.DataObject) -> N
     encoded = codec.encode(update, {}, rng.stream(0))
     decoded = codec.decode(encoded[0], layout_of(update))
     assert all(x.isfinite().all() for x in decoded.values())
-    loss = encoded.measure_distortion(update)
+    loss = encoded.measure_distortion()
     assert np.isfinite([loss.nmse, loss.overall, loss.step]).all()
 
 

@@ -21,7 +21,7 @@ from fl_lowrank.model import progress
 from fl_lowrank.model.codec import ModelCodec, layout_of, read_sizes
 from fl_lowrank.model.compressed_sum import UpdateSum
 from fl_lowrank.model.encoding import iter_update
-from fl_lowrank.model.lazy import LazyTensors, defer
+from fl_lowrank.model.lazy import LazyTensors, provide
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE, split_into_shards
 from fl_lowrank.model.spill import spill
 from fl_lowrank.rng import Rng
@@ -165,7 +165,7 @@ def test_few_tensors_are_in_ram_at_a_time(spec: str) -> None:
         most[0] = max(most[0], sum(s.nbytes() for s in alive.values()))
         return x
 
-    lazy = defer(LAYOUT, lambda name: track(update[name].clone()))
+    lazy = provide(LAYOUT, lambda name: track(update[name].clone()))
     data, _ = ModelCodec(spec).encode(lazy, {}, Rng(0))
     assert data == ModelCodec(spec).encode(update, {}, Rng(0))[0]
     for _, x in iter_update(data, LAYOUT):

@@ -161,9 +161,9 @@ def test_message_reports_its_error() -> None:
             torch.cat([part[n].reshape(-1) for n in own]) for part in (update, decoded)
         )
         lost = float((x - y).norm() / x.norm()) ** 2
-        assert encoded.measure_distortion(update).nmse == pytest.approx(lost, rel=0.01)
+        assert encoded.measure_distortion().nmse == pytest.approx(lost, rel=0.01)
     assert (
-        ModelCodec("f16()").encode(update, {}, draw).measure_distortion(update)
+        ModelCodec("f16()").encode(update, {}, draw).measure_distortion()
         == Distortion()
     )
 
@@ -179,14 +179,12 @@ def test_message_reports_the_step_that_was_searched_for() -> None:
     for apart in ((), ("control/",)):
         text = "waterfill(nmse=0.1)"
         loss = (
-            ModelCodec(text, apart=apart)
-            .encode(update, {}, draw)
-            .measure_distortion(update)
+            ModelCodec(text, apart=apart).encode(update, {}, draw).measure_distortion()
         )
         assert 0.05 < loss.nmse <= 0.1
         codec = ModelCodec(text, apart=apart, told=Waterfill(overall=loss.overall))
         encoded = codec.encode(update, {}, draw)
-        assert encoded.measure_distortion(update).step == 0.0 < loss.step
+        assert encoded.measure_distortion().step == 0.0 < loss.step
         told = encoded.reconstruct(layout_of(update))
         for name, x in update.items():
             error = float((told[name] - x).norm() / x.norm()) ** 2

@@ -86,7 +86,7 @@ def test_residual_of_a_wide_matrix_is_sent_entrywise() -> None:
     decoded = ModelCodec.decode(data, layout)
     joint = [torch.cat([t.view(-1) for t in ts.values()]) for ts in (update, decoded)]
     assert error(*joint) < 0.05
-    loss = encoded.measure_distortion(update)
+    loss = encoded.measure_distortion()
     assert loss.nmse == pytest.approx(error(*joint), rel=0.02)
     alone = ModelCodec.decode(data, layout, alone=True)
     total = UpdateSum(layout)

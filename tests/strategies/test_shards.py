@@ -1,0 +1,187 @@
+"""Runs with a model of many shards, whose state is on disk.
+
+The fault tests that this module imports run a second time here, with tiny shards.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import numpy as np
+import pytest
+from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, Strategy
+
+from clients import CompressionMod, FileHome
+from clients.storage import file_slot
+from fl_lowrank.model.lazy import LazyTensors
+from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
+from fl_lowrank.rng import Rng
+from fl_lowrank.testing import LoopbackGrid
+from strategies import Compressed, advice
+from tests.strategies.links.test_downlink_faults import (  # noqa: F401
+    test_a_client_without_its_memory_asks_for_the_whole_model,
+    test_a_crash_before_the_reference_is_saved_is_noticed,
+    test_a_lost_reply_costs_bytes_alone,
+    test_a_lost_request_is_made_up_for,
+    test_references_agree_under_many_faults,
+)
+from tests.strategies.test_full_disk import (  # noqa: F401
+    after_round,
+    test_of_clients_that_follow_a_compressed_model,
+    test_of_the_server,
+)
+from tests.strategies.test_recovery import (  # noqa: F401
+    test_array_that_must_be_lossless_is_named,
+)
+
+SHAPE, NUM_LAYERS = (96, 64), 6
+UPLINK, DOWNLINK = "waterfill(ratio=0.05)", "waterfill(ratio=0.1, nmse=0.3)"
+START = {f"w{i}": Rng(i).normal(*SHAPE) for i in range(NUM_LAYERS)}
+TARGET = {
+    name: x + Rng(9).child(name).normal(SHAPE[0], 4) @ Rng(8).normal(4, SHAPE[1]) / 20
+    for name, x in START.items()
+}
+
+
+@pytest.fixture(autouse=True)
+def _tiny_shards(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(SHARD_BYTES_VARIABLE, "16")
+
+
+def make_grid(folder: Path, **settings: object) -> LoopbackGrid:
+    """Return three clients that each halve the distance to `TARGET`."""
+    app = ClientApp(mods=[CompressionMod(memory=FileHome(folder), **settings)])
+
+    @app.train()
+    def train(message: Message, _: Context) -> Message:
+        model = message.content["arrays"].to_torch_state_dict()
+        arrays = ArrayRecord({n: (x + TARGET[n]) / 2 for n, x in model.items()})
+        content = {"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}
+        return Message(RecordDict(content), reply_to=message)
+
+    return LoopbackGrid(app, 3)
+
+
+def compress(inner: Callable[..., Strategy] = FedAvg, **settings: object) -> Compressed:
+    strategy = inner(fraction_evaluate=0.0)
+    return Compressed(strategy, UPLINK, downlink=DOWNLINK, **settings)
+
+
+def remaining(arrays: ArrayRecord) -> float:
+    """Return the squared distance to `TARGET`, relative to that at the start."""
+    model = arrays.to_torch_state_dict()
+    now, first = (
+        sum(float((x[n] - TARGET[n]).square().sum()) for n in TARGET)
+        for x in (model, START)
+    )
+    return now / first
+
+
+@pytest.mark.parametrize(
+    ("inner", "feedback"), [(FedAvg, "ef"), (FedAvg, "ef21"), (FedMedian, "ef")]
+)
+def test_many_shards_train_like_one(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    inner: type[Strategy],
+    feedback: str,
+) -> None:
+    found = []
+    for is_sharded in (True, False):
+        strategy = compress(inner, feedback=feedback)
+        result = strategy.start(make_grid(tmp_path), ArrayRecord(START), 3)
+        reference = strategy._current_run.state.downlink.chain.tensors
+        assert isinstance(reference, LazyTensors) == is_sharded
+        rounds = strategy.ledger.rounds()
+        sent = sum(row["bytes_up"] + row["bytes_down"] for row in rounds)
+        found.append((remaining(result.arrays), sent))
+        monkeypatch.delenv(SHARD_BYTES_VARIABLE, raising=False)
+    (distance, sent), (expected_distance, expected_sent) = found
+    assert distance < 1.25 * expected_distance < 0.2
+    assert sent == pytest.approx(expected_sent, rel=0.05)
+
+
+def test_resumed_run_equals_an_uninterrupted_one(tmp_path: Path) -> None:
+    whole = compress(FedAdam).start(make_grid(tmp_path), ArrayRecord(START), 4)
+    grid, path = make_grid(tmp_path), tmp_path / "checkpoint"
+    compress(FedAdam, checkpoint=path).start(grid, ArrayRecord(START), 2)
+    resumed = compress(FedAdam).start(grid, ArrayRecord(START), 4, resume=path)
+    for name, array in whole.arrays.items():
+        assert np.array_equal(resumed.arrays[name].numpy(), array.numpy())
+
+
+@pytest.mark.parametrize("part", ["residual", "reference"])
+@pytest.mark.parametrize(
+    "error", [RuntimeError("killed"), OSError(errno.ENOSPC, "No space left")], ids=str
+)
+def test_write_that_ends_between_shards_keeps_the_old_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: str, error: Exception
+) -> None:
+    write, intact = file_slot.write_atomically, list[bool]()
+    armed = [False]
+
+    def cut_short(buffers: object) -> Iterator[object]:
+        for i, buffer in enumerate(buffers):
+            if i == NUM_LAYERS:  # each tensor has two buffers
+                armed[0] = False
+                raise error
+            yield buffer
+
+    def failing_write(path: Path, buffers: object, **settings: object) -> None:
+        if not armed[0] or ("-model-" in path.name) != (part == "reference"):
+            return write(path, buffers, **settings)
+        files = {p: p.read_bytes() for p in tmp_path.rglob("*.full")}
+        try:
+            return write(path, cut_short(buffers), **settings)
+        finally:
+            if not armed[0]:
+                after = {p: p.read_bytes() for p in tmp_path.rglob("*.full")}
+                intact.append(after == files)
+
+    monkeypatch.setattr(file_slot, "write_atomically", failing_write)
+    result = compress().start(
+        make_grid(tmp_path),
+        ArrayRecord(START),
+        6,
+        evaluate_fn=lambda round_, _: armed.__setitem__(0, round_ == 2),
+    )
+    assert intact == [True]
+    assert remaining(result.arrays) < 0.01
+
+
+def test_state_written_as_one_shard_is_read_by_shard(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    grid, path = make_grid(tmp_path), tmp_path / "checkpoint"
+    monkeypatch.delenv(SHARD_BYTES_VARIABLE)
+    compress(checkpoint=path).start(grid, ArrayRecord(START), 2)
+    monkeypatch.setenv(SHARD_BYTES_VARIABLE, "16")
+    strategy = compress()
+    result = strategy.start(grid, ArrayRecord(START), 4, resume=path)
+    assert remaining(result.arrays) < 0.02
+    first, *later = (row["bytes_down"] for row in strategy.ledger.rounds())
+    assert max(later) < first
+    assert not [
+        text for text in caplog.messages if "lost" in text or "residual" in text
+    ]
+
+
+@pytest.mark.parametrize("has_model", [False, True])
+def test_large_initial_model_is_pointed_out_once(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    has_model: bool,
+) -> None:
+    monkeypatch.setattr(advice, "_LARGE_INITIAL_BYTES", 10_000)
+    initial = (lambda _: ArrayRecord(START)) if has_model else None
+    with caplog.at_level(logging.INFO, "flwr"):
+        grid = make_grid(tmp_path, initial_arrays=initial)
+        compress().start(grid, ArrayRecord(START), 2)
+    hints = [text for text in caplog.messages if "the initial model makes up" in text]
+    assert len(hints) == (not has_model)

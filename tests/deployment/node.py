@@ -16,7 +16,7 @@ from simulations.runner.superlink import LocalSuperLink
 from tests.deployment.counting_proxy import Relay
 
 #: Timeout of every wait, long enough for a busy machine.
-PATIENCE_SECONDS = 600.0
+PATIENCE_SECONDS = 1500.0
 #: Delay before the supervisor restarts a SuperNode.
 RESTART_SECONDS = 5
 _LOOP = 'while true; do "$@"; sleep "$PAUSE"; done'

@@ -36,6 +36,12 @@ _LEDGER = """\
 `strategy.ledger.round(number)` returns these metrics for one round, and
 `strategy.ledger.rounds()` for all rounds. A `CompressedGrid` has them in `grid.ledger`.
 """
+_ARRAYS = """\
+## Arrays in the ledger
+
+`strategy.ledger.arrays()` returns a list of rows with these keys, the costliest first.
+[How each array is sent](lossless-arrays.md) explains the modes and reasons.
+"""
 _HEADING = re.compile(r"^(\w[\w ]*)\n-{3,}\n", re.MULTILINE)
 _ENTRY = re.compile(r"^(\S.*)\n((?:\n* +\S.*\n)+)", re.MULTILINE)
 
@@ -86,20 +92,21 @@ def _settings(function: Callable[..., Any]) -> Iterator[str]:
         yield f"- {head}\n\n  {description}\n"
 
 
-def _metrics() -> Iterator[str]:
-    """Yield the lines that describe the result of `Ledger.round`."""
-    yield _LEDGER
-    _, _, remarks = _sections(Ledger.round)[""].partition("\n")
+def _metrics(introduction: str, method: Callable[..., Any]) -> Iterator[str]:
+    """Yield the lines that describe the result of a method of `Ledger`."""
+    yield introduction
+    _, _, remarks = _sections(method)[""].partition("\n")
     yield f"{_markdown(remarks)}\n"
     yield "| Key | Type | Meaning |\n|---|---|---|"
-    for names, type_, description in entries(Ledger.round, "Returns"):
+    for names, type_, description in entries(method, "Returns"):
         yield f"| `{'`, `'.join(names)}` | {type_} | {description} |"
 
 
 def render() -> str:
     """Return the text of the page."""
     settings = [part for function in DOCUMENTED for part in _settings(function)]
-    return "\n".join([_INTRODUCTION, *settings, *_metrics(), ""])
+    ledger = *_metrics(_LEDGER, Ledger.round), "", *_metrics(_ARRAYS, Ledger.arrays)
+    return "\n".join([_INTRODUCTION, *settings, *ledger, ""])
 
 
 if __name__ == "__main__":

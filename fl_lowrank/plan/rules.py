@@ -139,7 +139,8 @@ class Reason(StrEnum):
     RESHAPED = Rule(
         "reshaped",
         Mode.EXACT,
-        "is returned with another shape or dtype, and resembles no received array",
+        "is returned with another shape or dtype: a replaced layer, or the masks of "
+        "secure aggregation in a wider dtype",
         "return the shape and dtype that it was received with",
         up=lambda a: a.is_reshaped,
         is_shared=True,
@@ -394,9 +395,9 @@ class Reason(StrEnum):
     UNSUPPORTED = Rule(
         "unsupported",
         Mode.EXACT,
-        "belongs to a client that has not registered, or to a message that the "
-        "client's release cannot decompress",
-        "wrap or upgrade the client, and send NumPy arrays",
+        "is exchanged without a request: the client has not registered, its release "
+        "is too old for the model, or the server has sent no NumPy arrays",
+        "wrap or upgrade the client, and send a model of NumPy arrays",
         whole=lambda m: not m.is_supported,
     )
     SEVERAL_MESSAGES = Rule(

@@ -1,0 +1,10 @@
+"""The manual's table of rules is that of the source."""
+
+from fl_lowrank.plan.rules import Reason
+from tests.rules_page import PAGE, render
+
+
+def test_the_table_of_rules_is_up_to_date() -> None:
+    page = PAGE.read_text(encoding="utf-8")
+    assert page == render(), "run python -m tests.rules_page"
+    assert all(f"| `{reason}` |" in page for reason in Reason)

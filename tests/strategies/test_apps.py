@@ -37,6 +37,7 @@ from torch import nn
 from clients import CompressionMod
 from fl_lowrank.testing import LoopbackGrid
 from strategies import Compressed, CompressedGrid
+from tests.strategies.list_apps import check_ledger, collect_ledgers
 
 #: Of eight first models each ended 1 to 4 points below plain, 2.5 in the mean.
 SINGLY = 0.05
@@ -410,12 +411,15 @@ APPS: dict[str, App] = {
 
 def check(app: App) -> None:
     """Compare what an app reaches plain and compressed."""
-    reached = []
+    reached, sizes = [], []
     for compressed in (False, True):
         random.seed(1)
         np.random.seed(1)  # noqa: NPY002  # Flower's noise comes from there
         grid = LoopbackGrid(client(app.train, compressed), NUM_CLIENTS)
-        reached.append(app.worth(app.run(grid, app.arrays(), compressed)))
+        with collect_ledgers() as ledgers:
+            reached.append(app.worth(app.run(grid, app.arrays(), compressed)))
+        sizes.append(grid.array_bytes_up + grid.array_bytes_down)
+    check_ledger(ledgers[0], counted=sizes[1], plain=sizes[0])
     plain, ours = reached
     assert plain > 0.7
     assert ours >= plain - app.within, f"{ours:.3f}, plain {plain:.3f}"

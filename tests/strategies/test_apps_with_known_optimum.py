@@ -18,6 +18,7 @@ from clients import CompressionMod
 from fl_lowrank.testing import LoopbackGrid
 from strategies import Compressed
 from tests.strategies.federation import app_of, partition_of, record_of
+from tests.strategies.list_apps import check_ledger
 
 NUM_CLIENTS, NUM_ROUNDS, SIZE = 6, 20, 400
 Arrays = dict[str, np.ndarray]
@@ -227,7 +228,7 @@ APPS: dict[str, tuple[type[FedAvg], Client, ArrayRecord, Missed]] = {
 @pytest.mark.parametrize("name", APPS)
 def test_it_ends_where_it_must(name: str) -> None:
     make, client, arrays, missed_by = APPS[name]
-    ends = []
+    ends, sizes = [], []
     for compressed in (False, True):
         app = ClientApp(mods=[CompressionMod()] if compressed else [])
 
@@ -247,6 +248,8 @@ def test_it_ends_where_it_must(name: str) -> None:
         result = strategy.start(grid, arrays, num_rounds=NUM_ROUNDS)
         states = [grid.contexts[node].state for node in grid.node_ids]
         ends.append(missed_by(result, states))
+        sizes.append(grid.array_bytes_up + grid.array_bytes_down)
+    check_ledger(strategy.ledger, counted=sizes[1], plain=sizes[0])
     plain, ours = ends
     assert plain < 0.01
     assert ours < 0.1, f"{ours:.4f}, plain {plain:.4f}"

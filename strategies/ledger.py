@@ -111,7 +111,7 @@ class Ledger:
     totals : dict
         Sums over all messages of a round, direction and purpose.
     clients : dict
-        Keys of all clients that were sent a message.
+        Keys of all clients that were sent a model.
 
     Examples
     --------
@@ -157,7 +157,9 @@ class Ledger:
         if entry.direction == "up":
             self._last[entry.client, entry.purpose] = len(self.entries)
         self.entries.append(entry)
-        self.clients[entry.client] = None
+        # A node may be asked for its parameters before it has told its client key.
+        if entry.purpose == "train" or (entry.direction == "down" and entry.size_bytes):
+            self.clients[entry.client] = None
         kind = entry.round, entry.direction, entry.purpose
         old = self.totals.get(kind, _ZERO_TOTALS)
         # A reply without arrays would also be empty without compression.

@@ -37,6 +37,7 @@ from ..wire.payloads import TensorLayout
 from ..wire.requests import REQUEST_KEY, STYPE, Reply
 from .coalescing import find_tied_arrays
 from .internals import NUMPY
+from .npy import parse_header
 from .opaque import unwrap_opaque, wrap_opaque
 
 #: Number of cached ``.npy`` headers; every message of a run repeats the same ones.
@@ -159,12 +160,19 @@ def _read_array(name: str, array: Array) -> NDArray[Any]:
             view = array.numpy()
         else:
             start = 10 + int.from_bytes(data[8:10], "little")
-            shape, is_fortran, dtype = _parse_npy_header(data[:start])
+            shape, is_fortran, dtype = parse_header(data[:start])
             if dtype.hasobject or not dtype.itemsize:
                 return wrap_opaque(array)
             flat = np.frombuffer(data, dtype, offset=start)
             view = flat.reshape(shape, order="F" if is_fortran else "C")
-    except (EOFError, SyntaxError, TokenError, TypeError, ValueError) as error:
+    except (
+        EOFError,
+        SyntaxError,
+        TokenError,
+        TypeError,
+        ValueError,
+        WireError,
+    ) as error:
         msg = (
             f"array {name!r} cannot be read as a NumPy array: {error}; create it with "
             "Array(ndarray), or give it a serialization type of its own"
@@ -317,15 +325,6 @@ def views_of(arrays: Mapping[str, Array]) -> dict[str, NDArray[Any]]:
     return Model({"": arrays}).views
 
 
-@lru_cache(maxsize=_CACHE_SIZE)
-def _parse_npy_header(head: bytes) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
-    """Parse a header of version 1.0 of the ``.npy`` format."""
-    file = BytesIO(head)
-    npy.read_magic(file)
-    shape, is_fortran, dtype = npy.read_array_header_1_0(file)
-    return shape, is_fortran, dtype
-
-
 def layout_of_views(views: Mapping[str, NDArray[Any]]) -> dict[str, TensorLayout]:
     """Return the names, shapes and dtypes of a model's arrays, in order."""
     return {
@@ -439,7 +438,7 @@ def record_of_views(views: Mapping[str, NDArray[Any]]) -> ArrayRecord:
 
 @lru_cache(maxsize=_CACHE_SIZE)
 def _npy_header(dtype: np.dtype[Any], shape: tuple[int, ...]) -> bytes:
-    """Write the ``.npy`` header that `_parse_npy_header` parses."""
+    """Write the ``.npy`` header that `parse_header` parses."""
     head = BytesIO()
     fields = {"descr": npy.dtype_to_descr(dtype), "fortran_order": False}
     npy.write_array_header_1_0(head, fields | {"shape": shape})
@@ -491,6 +490,8 @@ def match_order_and_dtypes(
     for name in order:
         array, dtype = record[name], like[name].dtype
         if array.dtype == dtype or not all(map(holds_numbers, (array, like[name]))):
+            continue
+        if tuple(array.shape) != tuple(like[name].shape):  # another array has the name
             continue
         if name in floats and np.dtype(dtype).kind in "iub":
             continue

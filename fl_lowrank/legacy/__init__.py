@@ -9,7 +9,6 @@ the server side.
 module    purpose
 ========  =====================================================================
 `arrays`  converts between unnamed tensors and the named arrays of a model
-`npy`     reads a tensor from the network
 `wire`    the format of requests, and the status of a rejected request
 `mod`     lets ``CompressionMod`` serve the messages of a legacy ``ClientApp``
 `client`  the legacy ``Client`` methods of ``CompressedClient``

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from io import BytesIO
 from itertools import groupby
-from tokenize import TokenError
 from typing import Any, TypeAlias
 
 from flwr.app import Array, ArrayRecord
 from numpy.lib import format as npy
 from numpy.typing import NDArray
 
-from ..errors import InputError, SettingError
+from ..errors import InputError, SettingError, WireError
 from ..flower.arrays import holds_numbers, views_of
 from ..flower.internals import NUMPY
+from ..flower.npy import parse_header
 from ..plan.facts import APPENDED, Patterns
 
 _COUNTER = ".num_batches_tracked"
@@ -36,16 +35,17 @@ def to_record(
     record = ArrayRecord()
     try:
         for i, data in enumerate(tensors):
-            name, file = names[i] if i < len(names) else str(i), BytesIO(data)
+            name = names[i] if i < len(names) else str(i)
             if not data.startswith(npy.MAGIC_PREFIX):
                 record[name] = Array("", (), "bytes", data)
-            elif npy.read_magic(file) == (1, 0):
-                shape, _, dtype = npy.read_array_header_1_0(file)
+            elif data.startswith(npy.magic(1, 0)):
+                start = 10 + int.from_bytes(data[8:10], "little")
+                shape, _, dtype = parse_header(data[:start])
                 record[name] = Array(str(dtype), shape, NUMPY, data)
             else:
                 return None
         views_of(record)  # checks the sizes
-    except (InputError, SyntaxError, TokenError, TypeError, ValueError):
+    except (InputError, TypeError, ValueError, WireError):
         return None
     return record
 

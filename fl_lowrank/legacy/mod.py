@@ -31,10 +31,10 @@ from ..flower.internals import (
     log,
     owner_of,
 )
+from ..flower.npy import read_array
 from ..wire.requests import REFUSAL_KEY, REQUEST_KEY, STYPE
 from . import wire
 from .arrays import to_record, to_tensors
-from .npy import read_array
 
 #: Flower's status codes: success, and those that reject ``fit`` and ``evaluate``.
 _OK, _FAILED = 0, {"fit": 3, "evaluate": 4}

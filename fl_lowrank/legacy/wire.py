@@ -19,8 +19,8 @@ from flwr.app import Array, ArrayRecord
 from ..errors import WireError
 from ..flower import coalescing
 from ..flower.internals import NUMPY
+from ..flower.npy import read_array
 from ..wire.requests import Reply, Request
-from .npy import read_array
 
 #: The ``tensor_type`` of a request.
 REQUEST_TYPE = "fl-lowrank-request/1"

@@ -18,8 +18,8 @@ from flwr.common import Parameters
 from fl_lowrank.errors import WireError
 from fl_lowrank.feedback_state.update_statistics import read_num_examples
 from fl_lowrank.flower.internals import NUMPY
+from fl_lowrank.flower.npy import read_array
 from fl_lowrank.legacy import wire
-from fl_lowrank.legacy.npy import read_array
 
 from ..inner.traits import unwrap_strategies
 

@@ -1,4 +1,4 @@
-"""Reads the ``.npy`` tensors of the legacy API without trusting their headers."""
+"""Reads ``.npy`` data without trusting its header."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def read_array(data: bytes) -> NDArray[Any] | None:
         return None
     width = 2 if data[6:7] == b"\1" else 4
     start = 8 + width + int.from_bytes(data[8 : 8 + width], "little")
-    shape, is_fortran, dtype = _parse_header(bytes(data[: min(start, 2 * _MAX_HEADER)]))
+    shape, is_fortran, dtype = parse_header(bytes(data[: min(start, 2 * _MAX_HEADER)]))
     size = prod(shape) * dtype.itemsize
     if not dtype.hasobject and (min(shape, default=0) < 0 or size > len(data) - start):
         msg = (
@@ -49,7 +49,8 @@ def read_array(data: bytes) -> NDArray[Any] | None:
 
 
 @lru_cache(maxsize=4096)  # every message of a run repeats the same headers
-def _parse_header(head: bytes) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
+def parse_header(head: bytes) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
+    """Return the shape, the Fortran flag and the dtype; `WireError` if damaged."""
     file = BytesIO(head)
     try:
         version = npy.read_magic(file)
@@ -59,7 +60,7 @@ def _parse_header(head: bytes) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
             return npy.read_array_header_1_0(file)
         return npy.read_array_header_2_0(file)
     except SystemError:  # Python 3.11's parser can fail if another thread uses it too
-        return _parse_header(head)
+        return parse_header(head)
     except Exception as error:  # Python's parser raises even MemoryError
         msg = f"a tensor has a damaged .npy header: {error!r:.200}"
         raise WireError(msg) from error

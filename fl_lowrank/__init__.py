@@ -102,7 +102,7 @@ from .types import (
 )
 from .wire.payloads import TensorLayout, pack
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 __all__ = [
     "F16",

@@ -1,6 +1,6 @@
 """The formats and the client side of Flower's legacy API, such as ``NumPyClient``.
 
-This package only translates. A request travels in the ``parameters`` of a ``FitIns``.
+This package only translates. A request is sent in the ``parameters`` of a ``FitIns``.
 The client turns it into a ``Message``, and runs ``CompressionMod``. Configs, metrics
 and numbers of examples stay in their usual fields. `fl_lowrank.strategies.legacy` has
 the server side.

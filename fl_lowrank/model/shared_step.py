@@ -25,9 +25,10 @@ from ..compressors.allocation.waterfill import STEP, Waterfill
 from ..compressors.quantization.sparse_dithering import MIN_ERROR
 from ..sampling import GOLDEN
 from ..types import Payload, State
+from ..wire.framing import seal
 from .parts import Part
 from .progress import Progress
-from .shards import map_shards
+from .shards import map_shards, shard_bytes
 
 #: State key of the last step divided by the step that its sample suggested.
 _BIAS = "bias"
@@ -134,7 +135,7 @@ class ShardedEncoder:
         self._energy = sum(shard.energy for shard in shards)
         self._num_bytes = sum(shard.num_bytes for shard in shards)
         self._limit = asked.asked_bytes(self._num_bytes)
-        #: The sampled shards keep their singular components for the first pass.
+        #: The sampled shards keep their singular components.
         self._sampled = dict[int, JointQuantizer]()
         self._results = dict[int, _Result]()
         # Corrections are spread over the model, and take oversized shards last.
@@ -173,8 +174,8 @@ class ShardedEncoder:
         """Search on typical shards; return their step relative to their RMS."""
         shards = self._shards
         usable = [i for i, shard in enumerate(shards) if shard.energy > 0.0]
-        least = median(shards[i].numel for i in usable) / 2.0
-        usable = [i for i in usable if shards[i].numel >= least]
+        full = min(max(shards[i].num_bytes for i in usable), shard_bytes())
+        usable = [i for i in usable if 4 * shards[i].num_bytes >= full]
         usable.sort(key=lambda i: shards[i].energy / shards[i].numel)
         count = 1 + (len(usable) >= _TWO_SAMPLES_FROM)
         picked = [usable[len(usable) * (k + 1) // (count + 1)] for k in range(count)]
@@ -233,6 +234,7 @@ class ShardedEncoder:
     def _measure(self) -> tuple[_Target, float, float]:
         """Return the target that decides on the message, and its size and NMSE."""
         size, error = self._totals(self._order)
+        size += len(seal())  # the frame counts too
         return self._target_for(size, error / self._energy), size, error / self._energy
 
     def _target_for(self, size: float, nmse: float) -> _Target:
@@ -251,7 +253,7 @@ class ShardedEncoder:
     def _revise(self, target: _Target, fraction: float) -> None:
         """Search the steps of a fraction of the message, to make up for its miss."""
         shards, chosen = self._shards, list[int]()
-        size, error = self._totals(range(len(shards)))
+        size, error = self._totals(self._order)
         for i in self._order:
             chosen.append(i)
             own_size, own_error = self._totals(chosen)
@@ -290,7 +292,7 @@ class ShardedEncoder:
         shards = self._shards
 
         def encode(i: int) -> _Result:
-            quantizer = self._sampled.pop(i, None) or self._quantizer_of(i)
+            quantizer = self._sampled.get(i) or self._quantizer_of(i)
             used, last = compressors[i], self._results.get(i)
             state = {} if last is None else {STEP: _scalar(last.step)}
             payload, state = used.encode_with(quantizer, state)

@@ -126,6 +126,21 @@ def test_later_messages_encode_each_shard_about_once(
     assert calls[2] <= 2 * NUM_LAYERS
 
 
+def test_one_large_matrix_is_decomposed_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    matrices = [x for x in make_update().values() if x.dim() == 2]
+    update = {"before": matrices[0][0], "large": torch.cat(matrices[:4])}
+    update["after"], sizes, init = matrices[1][0], list[int](), JointQuantizer.__init__
+
+    def count(self: JointQuantizer, tensors: list[Tensor], **settings: bool) -> None:
+        sizes.append(tensors[0].numel())
+        init(self, tensors, **settings)
+
+    monkeypatch.setattr(JointQuantizer, "__init__", count)
+    data, _ = ModelCodec("waterfill(bytes=6000)").encode(update, {}, Rng(0))
+    assert 0.95 * 6000 <= len(data) <= 6000
+    assert sizes.count(update["large"].numel()) == 1
+
+
 @pytest.mark.parametrize("scale", [1e-30, 1e25])
 def test_extreme_magnitudes_keep_the_error_bound(scale: float) -> None:
     update = {name: scale * x for name, x in make_update().items()}

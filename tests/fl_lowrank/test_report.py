@@ -10,7 +10,6 @@ import subprocess
 import sys
 import time
 from argparse import Namespace
-from inspect import signature
 from pathlib import Path
 
 import numpy as np
@@ -22,6 +21,7 @@ import fl_lowrank as fll
 from fl_lowrank import __main__ as command
 from fl_lowrank import bounds
 from fl_lowrank.compressors import COMPRESSORS
+from fl_lowrank.defaults import DEFAULT_UPLINK
 from fl_lowrank.errors import InputError, SpecError
 from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.model.exact_coding import encode_exact
@@ -46,7 +46,6 @@ from fl_lowrank.report import (
     transfers,
 )
 from fl_lowrank.wire.payloads import TensorLayout
-from strategies import Compressed
 
 
 @pytest.fixture(autouse=True)
@@ -623,8 +622,7 @@ def test_bytes_of_a_model(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
 def test_the_default_of_strategies_is_compared(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    uplink = signature(Compressed).parameters["uplink"].default
-    assert parse_scheduled(uplink).at(50) == DEFAULT
+    assert parse_scheduled(DEFAULT_UPLINK).at(50) == DEFAULT
     path = str(tmp_path / "m.pt")
     torch.save(network(), path)
     texts = ("--compressor", "sign()", "--compressor", DEFAULT, "--repeats", "1")

@@ -81,14 +81,16 @@ def run_server_app(strategy, app, num_rounds=3, workflow=None, **options):
     return parameters_to_ndarrays(models[-1])
 
 
+def top_k_strategy():
+    """Compress without random numbers, which depend on the order of the clients."""
+    return Compressed(fedavg(), "topk(fraction=0.1)", downlink="topk(fraction=0.2)")
+
+
 @pytest.mark.parametrize("app", APPS)
 @pytest.mark.parametrize("workflow", [None, DefaultWorkflow()], ids=["fn", "workflow"])
 def test_server_apps_train_the_same_model(app, workflow):
-    def strategy():
-        return Compressed(fedavg(), "topk(fraction=0.1)", downlink="topk(fraction=0.2)")
-
-    expected, _ = train(strategy(), wrapped(), 3)
-    model = run_server_app(used := strategy(), APPS[app], workflow=workflow)
+    expected, _ = train(top_k_strategy(), wrapped(), 3)
+    model = run_server_app(used := top_k_strategy(), APPS[app], workflow=workflow)
     assert distance(model, expected) < 1e-3
     last = used.ledger.round(3)
     assert last["num_replies"] == NUM_CLIENTS
@@ -127,11 +129,12 @@ def test_a_workflow_may_push_and_pull():
     def fit(grid, context):
         default_fit_workflow(Pushing(grid), context)
 
-    strategy = Compressed(fedavg())
+    strategy = top_k_strategy()
     model = run_server_app(strategy, APPS["mod"], 2, DefaultWorkflow(fit))
-    expected, _ = train(Compressed(fedavg()), wrapped(), 2)
+    expected, _ = train(top_k_strategy(), wrapped(), 2)
     assert distance(model, expected) < 1e-3
-    assert strategy.ledger.round(2)["bytes_up"] < 10_000
+    last = strategy.ledger.round(2)
+    assert last["bytes_up"] < last["bytes_up_dense"] / 4
 
 
 def test_an_app_finds_its_state_empty_in_the_first_round():

@@ -50,6 +50,7 @@ LEGACY = (
     "strategies/legacy/",
     "fl_lowrank/legacy/",
     "tests/legacy/",
+    "tests/strategies/list_apps.py",
     "examples/numpy-client/",
     "benchmarks/legacy",
 )

@@ -324,7 +324,10 @@ class Reason(StrEnum):
         "has entries of very different scales, most of which a shared quantization "
         "step would never send",
         "standardize the input features",
-        up=lambda a: a.has_error_target and values.loses_small_entries(a),
+        up=lambda a: (
+            a.has_error_target
+            and (values.loses_small_entries(a) or _was_uneven_from_zero(a))
+        ),
         down=lambda a: not a.is_initial and values.loses_small_entries(a),
         persists=values.has_small_entries,
     )
@@ -518,6 +521,12 @@ def plan_array(facts: ArrayFacts) -> ArrayPlan:
     if by_name[0].rule.mode is Mode.EXACT:
         return ArrayPlan(mode, reason)
     return ArrayPlan(Mode.LOSSLESS, reason, base)
+
+
+def _was_uneven_from_zero(a: UplinkFacts) -> bool:
+    """Return whether the last update found small entries, and they are still there."""
+    was_found = a.previous is Reason.FROM_ZERO and not a.is_auxiliary
+    return was_found and values.has_small_entries(a.values)
 
 
 def _applies(reason: Reason, facts: ArrayFacts) -> object:

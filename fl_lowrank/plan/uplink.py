@@ -119,6 +119,8 @@ class UplinkPlanner:
             if not (n in squares or patterns.is_named(n))
         }
         moments = relations.find_moments(old, free, known)
+        # A finding about values says nothing about a delta, and the reverse.
+        previous = {n: f.reason for n, f in last.items() if f.is_delta == (n in deltas)}
         self._facts = {
             name: UplinkFacts(
                 name,
@@ -127,7 +129,7 @@ class UplinkPlanner:
                 values=x,
                 received=arrays.before[name],
                 is_named=patterns.is_named(name),
-                previous=last[name].reason if name in last else None,
+                previous=previous.get(name),
                 is_new=name not in arrays.received,
                 is_reshaped=name in arrays.received and name not in arrays.matched,
                 is_auxiliary=name in arrays.auxiliary,

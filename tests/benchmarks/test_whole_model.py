@@ -20,7 +20,8 @@ def test_run_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     from benchmarks import whole_model
 
     monkeypatch.setenv(SHARD_BYTES_VARIABLE, "1000000")
-    size, (found,) = whole_model.measure(whole_model.Setup(Synthetic(1.0), rounds=1))
+    # A run of a single round would be lossless.
+    size, (found, _) = whole_model.measure(whole_model.Setup(Synthetic(1.0), rounds=2))
     assert 0.009 * size < found.bytes_up < 0.012 * size
     assert 0.15 * size < found.bytes_down < 0.2 * size
     assert min(found.server_bytes, found.client_bytes) > size

@@ -127,12 +127,19 @@ def test_a_server_that_asks_for_nothing_is_named_once() -> None:
     request_mod._logged.clear()
     client = Client()
     with logged() as lines:
-        client.serve()
-        assert not lines
         for _ in range(2):
             client.answer(message(None, {"lr": 0.1}))
     (line,) = lines
     assert "models are sent uncompressed. If that is not intended" in line
+
+
+def test_a_server_that_has_sent_a_request_is_not_told_to_wrap_its_strategy() -> None:
+    request_mod._logged.clear()
+    client = Client()
+    with logged() as lines:
+        client.serve()
+        client.answer(message(None, {"lr": 0.1}))
+    assert not lines
 
 
 def test_a_deployed_client_names_such_a_server_once_in_a_run(

@@ -36,7 +36,7 @@ def _loss(settings: Settings, folder: Path, faults: Faults, *rounds: int) -> flo
     return fmean(r["loss"] for r in RunFolder(folder).read_rounds()[-5:])
 
 
-@pytest.mark.slow(minutes=2)
+@pytest.mark.slow(minutes=4)
 @pytest.mark.timeout(1800)
 def test_faults_do_not_change_the_loss(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -46,7 +46,7 @@ def test_faults_do_not_change_the_loss(
     monkeypatch.setattr(Settings, "evaluates_after", lambda self, number: number > 25)
     settings = next(
         run.settings
-        for run in EXPERIMENTS["shakespeare"].runs({"model": "transformer"}, None)
+        for run in EXPERIMENTS["shakespeare"].runs({}, None)
         if run.setting == "compressed"
     )
     faults = RandomFaults(seed=0, lose_reply=0.05, crash_before_save=0.05)

@@ -67,7 +67,7 @@ def test_weights_of_any_size_arrive() -> None:
     """A common step sends nothing of the small ones, however long they wait."""
     with logged() as lines:
         assert missed(DEFAULT_UPLINK, 5, 10) < 0.01
-    assert any("each entry of 'w' relative to its own" in line for line in lines)
+    assert any("relative precision  uneven" in line for line in lines)
 
 
 def test_a_training_of_one_round_loses_nothing() -> None:

@@ -67,7 +67,7 @@ MISTAKES: dict[str, tuple[Callable[[Message], object], str]] = {
     "another shape": (set_arrays(w=W[:-1]), "return the same names, shapes and dtypes"),
     "another dtype": (set_arrays(w=W.astype(int)), "torch.int64"),
     "an array more": (set_arrays(w=W, v=W), "extra: arrays/v; missing: none"),
-    "text in an array": (set_arrays(w=np.array(["a"])), "cannot be read as a PyTorch"),
+    "text in an array": (set_arrays(w=np.array(["a"])), "but in most replies it is"),
     "NaN": (set_arrays(w=W * np.nan), "'w' holds NaN or infinite numbers"),
     "infinity": (
         set_arrays(w=W * np.inf),

@@ -175,7 +175,8 @@ def keeps_a_layer(arrays: Arrays, partition: int) -> Arrays:
 
 
 def adds_an_array(arrays: Arrays, partition: int) -> Arrays:
-    return step(arrays, partition) | {"more": noise(partition)}
+    """The array is a third of the reply, so that the uplink saves less than 5x."""
+    return step(arrays, partition) | {"more": noise(partition).astype(np.float64)}
 
 
 def triples(arrays: Arrays, partition: int) -> Arrays:

@@ -24,6 +24,7 @@ from fl_lowrank.rng import Rng
 from fl_lowrank.testing import LoopbackGrid
 from strategies import Compressed, advice
 from tests.strategies.links.test_downlink_faults import (  # noqa: F401
+    _ask_again,
     test_a_client_without_its_memory_asks_for_the_whole_model,
     test_a_crash_before_the_reference_is_saved_is_noticed,
     test_a_lost_reply_costs_bytes_alone,

@@ -32,7 +32,8 @@ from tests.strategies.federation import (
 from tests.strategies.flower_strategies import LINEAR, OTHERS
 
 KEPT = 9
-UPLINK = f"*: topk(k={KEPT})"
+#: Names the array, since an update that dwarfs the model would otherwise be lossless.
+UPLINK = f"w: topk(k={KEPT}); *: topk(k={KEPT})"
 NUM_ROUNDS = 4
 
 

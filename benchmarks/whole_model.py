@@ -5,7 +5,7 @@ plain Flower and with the default compression. ``--model 125`` selects a synthet
 of about 125 million parameters, whose training takes as little RAM as is possible.
 
 Each server runs in its own process, and each client message in a new one, as on a
-SuperNode. Messages travel through a file, so the transport holds no copies. RAM is a
+SuperNode. Messages pass through a file, so the transport holds no copies. RAM is a
 process's peak above its size after the imports, in multiples of the model. Client time
 excludes training. The error is the squared distance of the global model to that of
 plain Flower, relative to the latter's squared distance to the initial model.

@@ -113,9 +113,8 @@ class RequestMod(ABC):
             request = Request.unpack(data if isinstance(data, bytes) else b"")
             if request.purpose == HELLO:
                 return self._register(message, context, request)
-            _mark_logged(
-                context, self._no_request_warning
-            )  # it may not have registered
+            # The server is wrapped, even if it has skipped the registration.
+            _mark_logged(context, self._no_request_warning)
             plugins.require(request.plugins)
             check_deadline(request)
             return self._serve(message, context, call_next, request)

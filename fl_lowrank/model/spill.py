@@ -39,6 +39,7 @@ class TensorStore:
         if exceeds_shard(layout):
             folder = user_temp_folder("fl-lowrank").parent
             with suppress(OSError):
+                # The file outlives this call, so a finalizer closes it.
                 self._file = tempfile.TemporaryFile(buffering=0, dir=folder)  # noqa: SIM115
                 weakref.finalize(self, self._file.close)
 

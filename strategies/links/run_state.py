@@ -49,8 +49,6 @@ from .model_cache import ClientModelCache
 from .rate_control import RateController
 from .uplink import Uplink
 
-#: The upper bound on the timeout of a request, in seconds.
-MAX_TIMEOUT_SECONDS = 86_400.0
 #: The compressor of lossless updates.
 _LOSSLESS = "identity()"
 _NEWEST_REQUEST = REQUEST_TEMPLATE.reading(protocol_versions.NEWEST)

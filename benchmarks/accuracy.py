@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import math
 import sys
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -24,10 +25,10 @@ import numpy as np
 import torch
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
-from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
+from flwr.serverapp.strategy import FedAdagrad, FedAdam, FedAvg, FedAvgM, FedYogi
 from rich.console import Console
 from rich.table import Table
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from fl_lowrank.clients import CompressionMod
@@ -36,10 +37,11 @@ from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from simulations.data import Partitioning, load_dataset, partition_dataset
 
+from . import segmentation
+
 #: The accuracy bar: percentage points lost on average over the tasks, and in any task.
 MAX_MEAN_LOSS, MAX_TASK_LOSS = 0.4, 1.0
-TRAIN_SAMPLES, BATCH_SIZE, DIRICHLET_ALPHA = 4000, 32, 0.5
-EVALUATED_ROUNDS = 3  # a run's accuracy is the mean over its last rounds
+BATCH_SIZE, DIRICHLET_ALPHA = 32, 0.5
 
 Optimizer = Callable[[list[nn.Parameter], int], torch.optim.Optimizer]
 
@@ -84,6 +86,16 @@ def adam(parameters: list[nn.Parameter], round_: int) -> torch.optim.Optimizer:
     return torch.optim.Adam(parameters)
 
 
+def compute_loss(model: nn.Module, images: Tensor, labels: Tensor) -> Tensor:
+    """Return the cross-entropy of a batch."""
+    return cross_entropy(model(images), labels)
+
+
+def measure_accuracy(model: nn.Module, images: Tensor, labels: Tensor) -> float:
+    """Return the accuracy in percent."""
+    return 100.0 * float((model(images).argmax(1) == labels).float().mean())
+
+
 _SMALL_MLP = partial(build_mlp, 784, 128, 10)
 _LARGE_MLP = partial(build_mlp, 784, 384, 128, 10)  # 1.4 MB
 _SGD = sgd(0.03)
@@ -91,15 +103,25 @@ _SGD = sgd(0.03)
 
 @dataclass(frozen=True)
 class Task:
-    """A federated run; clients train for one epoch in each round."""
+    """A federated run, whose score is the mean over its last ``evaluated_rounds``.
+
+    Arrays whose names start with one of ``local`` are not exchanged. Each client keeps
+    its own, and the score is also averaged over the clients' models.
+    """
 
     dataset: str = "fashion-mnist"
     model: Callable[[], nn.Module] = _SMALL_MLP
     strategy: Callable[..., FedAvg] = FedAvg
     optimizer: Optimizer = _SGD
+    num_samples: int = 4000
     num_clients: int = 10
     clients_per_round: int = 5
     num_rounds: int = 20
+    local_epochs: int = 1
+    evaluated_rounds: int = 3
+    loss: Callable[[nn.Module, Tensor, Tensor], Tensor] = compute_loss
+    score: Callable[[nn.Module, Tensor, Tensor], float] = measure_accuracy
+    local: tuple[str, ...] = ()
 
 
 _MOMENTUM = partial(FedAvgM, server_momentum=0.9)
@@ -121,6 +143,21 @@ TASKS = {
     "fedavgm_short": Task(strategy=_MOMENTUM, clients_per_round=3, num_rounds=14),
     "fedavgm_digits": replace(_DIGITS, strategy=_MOMENTUM, num_rounds=14),
     "fedadam": Task(strategy=partial(FedAdam, eta=0.01)),
+    "fedadagrad": Task(strategy=FedAdagrad, num_clients=20, clients_per_round=10),
+    "fedyogi": Task(strategy=FedYogi, num_clients=20, clients_per_round=10),
+    "fedbn": replace(
+        _DIGITS, model=build_batchnorm_cnn, num_rounds=15, local=("1.", "4.")
+    ),
+    "segmentation": Task(
+        model=segmentation.UNet,
+        optimizer=adam,
+        num_samples=1000,
+        num_clients=4,
+        clients_per_round=4,
+        num_rounds=8,
+        loss=segmentation.compute_dice_loss,
+        score=segmentation.measure_dice,
+    ),
     "batchnorm": replace(_DIGITS, model=build_batchnorm_cnn, num_rounds=15),
     "frozen_backbone": Task(model=build_frozen_backbone, optimizer=adam, num_rounds=15),
     "large_model": Task(model=_LARGE_MLP, num_rounds=15),
@@ -130,58 +167,70 @@ TASKS = {
 
 @dataclass(frozen=True)
 class Outcome:
-    """Test accuracy of a run in percent, and the bytes of its messages."""
+    """A run's test accuracy in percent, the bytes of its messages, and CPU time."""
 
     accuracy: float
     bytes_up: int
     bytes_down: int
+    seconds: float
 
 
 def run_task(task: Task, seed: int, settings: Mapping[str, Any] | None) -> Outcome:
     """Train with the given settings of `Compressed`, or with plain Flower for None."""
-    data = load_dataset(task.dataset, TRAIN_SAMPLES)
+    data = load_dataset(task.dataset, task.num_samples)
     partitioning = Partitioning(
-        task.dataset, TRAIN_SAMPLES, "dirichlet", DIRICHLET_ALPHA, 0.0, 0, seed
+        task.dataset, task.num_samples, "dirichlet", DIRICHLET_ALPHA, 0.0, 0, seed
     )
     partitions = partition_dataset(partitioning, task.num_clients)
     torch.manual_seed(seed)
     model = task.model()
-    initial = ArrayRecord(model.state_dict())
+
+    def copy_arrays(*, local: bool) -> dict[str, Tensor]:
+        state = model.state_dict().items()
+        return {n: x.clone() for n, x in state if n.startswith(task.local) == local}
+
+    initial, untrained = ArrayRecord(copy_arrays(local=False)), copy_arrays(local=True)
+    kept = dict[int, dict[str, Tensor]]()
     app = ClientApp(mods=[] if settings is None else [CompressionMod()])
 
     @app.train()
     def train(message: Message, context: Context) -> Message:
         client = int(context.node_config["partition-id"])
         round_ = int(message.content["config"]["server-round"])
-        model.load_state_dict(message.content["arrays"].to_torch_state_dict())
+        received = message.content["arrays"].to_torch_state_dict()
+        model.load_state_dict(received | kept.get(client, untrained))
         model.train()
         trained = [p for p in model.parameters() if p.requires_grad]
         optimizer = task.optimizer(trained, round_)
         rng = np.random.default_rng((seed, round_, client))
-        samples = torch.from_numpy(rng.permutation(partitions[client]))
-        for batch in samples.split(BATCH_SIZE):
-            optimizer.zero_grad()
-            cross_entropy(model(data.train_x[batch]), data.train_y[batch]).backward()
-            optimizer.step()
+        for _ in range(task.local_epochs):
+            samples = torch.from_numpy(rng.permutation(partitions[client]))
+            for batch in samples.split(BATCH_SIZE):
+                optimizer.zero_grad()
+                task.loss(model, data.train_x[batch], data.train_y[batch]).backward()
+                optimizer.step()
+        if task.local:
+            kept[client] = copy_arrays(local=True)
         metrics = MetricRecord({"num-examples": len(samples)})
-        content = {"arrays": ArrayRecord(model.state_dict()), "metrics": metrics}
+        content = {"arrays": ArrayRecord(copy_arrays(local=False)), "metrics": metrics}
         return Message(RecordDict(content), reply_to=message)
 
     accuracies = list[float]()
 
     @torch.no_grad()
     def evaluate(round_: int, arrays: ArrayRecord) -> None:
-        if round_ > task.num_rounds - EVALUATED_ROUNDS:
-            model.load_state_dict(arrays.to_torch_state_dict())
-            is_correct = model.eval()(data.test_x).argmax(1) == data.test_y
-            accuracies.append(100.0 * float(is_correct.float().mean()))
+        if round_ > task.num_rounds - task.evaluated_rounds:
+            for own in kept.values() or [untrained]:
+                model.load_state_dict(arrays.to_torch_state_dict() | own)
+                accuracies.append(task.score(model.eval(), data.test_x, data.test_y))
 
-    grid = LoopbackGrid(app, task.num_clients)
+    grid, begin = LoopbackGrid(app, task.num_clients), time.process_time()
     with quiet(ERROR):
         inner = _build_strategy(task, seed)
         strategy = inner if settings is None else Compressed(inner, **settings)
         strategy.start(grid, initial, task.num_rounds, evaluate_fn=evaluate)
-    return Outcome(fmean(accuracies), grid.bytes_up, grid.bytes_down)
+    seconds = time.process_time() - begin
+    return Outcome(fmean(accuracies), grid.bytes_up, grid.bytes_down, seconds)
 
 
 def _build_strategy(task: Task, seed: int) -> FedAvg:

@@ -2,13 +2,13 @@
 
 Error feedback delivers the compression error in later rounds, so a compressed run lags
 behind the uncompressed one by a fraction of a round. The lag shows most in the first
-rounds, so the error targets start tight and relax. Small messages may grow to 7 kB to
-meet them: Flower itself adds about as much to each message.
+rounds, so the error targets start tight and relax, for a model of any size.
 
-Server momentum multiplies an undelivered error by up to ``1 / (1 - momentum)``, in late
-rounds as much as in early ones. Its defaults therefore never relax.
+A server optimizer amplifies an undelivered error, in late rounds as much as in early
+ones: momentum by up to ``1 / (1 - momentum)``, and FedAdam and its relatives by up to
+``eta / tau``. The defaults for such strategies therefore never relax.
 
-``python -m benchmarks.accuracy`` judges every change of these values.
+After any change of these values, ``python -m benchmarks`` measures them again.
 """
 
 from __future__ import annotations
@@ -18,13 +18,11 @@ from .parsing import values
 from .types import Compressor
 
 #: 1% of the model's bytes (100x), or more where the error target needs them.
-DEFAULT_UPLINK = (
-    "waterfill(ratio=0.01, nmse=exponential(0.0003, 0.2, rounds=14), most=7000)"
-)
+DEFAULT_UPLINK = "waterfill(ratio=0.01, nmse=exponential(0.003, 0.3, rounds=20))"
 #: 2% of the model's bytes (50x), or more while the model changes fast.
 DOWNLINK_50X = "waterfill(ratio=0.02, nmse=exponential(0.05, 0.9, rounds=20))"
-#: The defaults for strategies with server momentum: 40x and 33x.
-MOMENTUM_UPLINK = "waterfill(ratio=0.025, nmse=0.02, most=7000)"
+#: The defaults for strategies with a server optimizer: at most 40x and 33x.
+MOMENTUM_UPLINK = "waterfill(ratio=0.025, nmse=0.02)"
 MOMENTUM_DOWNLINK = "waterfill(ratio=0.03, nmse=0.2)"
 #: Selects the default downlink, unless the model is tiny or the uplink is lossless.
 AUTO = "auto"

@@ -119,9 +119,9 @@ class Compressed(Strategy):
         ``"topk(fraction=0.01)"``, rules by array name (see `fl_lowrank.ModelCodec`), or
         a compressor object. Its parameters may follow schedules, as in
         ``"topk(fraction=cosine(0.5, 0.01, rounds=100))"`` (see `fl_lowrank.schedules`).
-        ``"auto"`` targets 100x compression, and lets small messages grow to meet
-        an error target. For a strategy with ``server_momentum``, which amplifies
-        compression error, ``"auto"`` targets 40x. ``"identity()"`` sends updates
+        ``"auto"`` compresses up to 100x, within an error target that relaxes over 20
+        rounds. With server momentum or an adaptive server optimizer, which amplify
+        compression errors, the target does not relax. ``"identity()"`` sends updates
         losslessly. ``None`` or ``"none"`` leaves all messages as in plain Flower, and
         only counts their bytes.
     feedback : str
@@ -137,7 +137,7 @@ class Compressed(Strategy):
         The compressor of the global model, in the same forms as ``uplink``. Clients
         keep a reference model and receive compressed deltas against it. ``True``
         targets 50x compression, and sends more while the model changes fast. ``"auto"``
-        selects the same compressor (33x for a strategy with ``server_momentum``), but
+        selects the same compressor (33x with such a server optimizer), but
         sends the model uncompressed if it is smaller than 16 kB, if the uplink is
         lossless, or if a resumed run did so before. ``None``, ``False``, ``"none"`` and
         ``"identity()"`` turn downlink compression off. For clients to train exactly the

@@ -118,7 +118,7 @@ class Settings:
         NormLimit(max_norm)  # validates the range
         default_uplink = defaults.DEFAULT_UPLINK
         link, default_downlink = None, defaults.DOWNLINK_50X
-        if traits.has_server_momentum(strategy):
+        if traits.has_server_optimizer(strategy):
             default_uplink = defaults.MOMENTUM_UPLINK
             default_downlink = defaults.MOMENTUM_DOWNLINK
         if downlinks.is_auto(uplink):

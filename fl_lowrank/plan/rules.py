@@ -362,8 +362,8 @@ class Reason(StrEnum):
     DEFAULT = Rule(
         "default",
         Mode.COMPRESSED,
-        "is compressed as the spec string says; small models and first rounds get "
-        "more bytes, for accuracy",
+        "is compressed as the spec string says; the first rounds get more bytes, for "
+        "accuracy",
         "a smaller ratio or a larger nmse in uplink= or downlink= sends fewer bytes",
         name=lambda _: True,
         is_expected=True,

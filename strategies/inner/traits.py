@@ -93,16 +93,23 @@ def has_custom_aggregation(strategy: Strategy) -> bool:
     return not type(strategy).aggregate_train.__module__.startswith("flwr.")
 
 
-def has_server_momentum(strategy: object) -> bool:
-    """Return whether a strategy, or one that it wraps, sets ``server_momentum``.
+def has_server_optimizer(strategy: object) -> bool:
+    """Return whether a strategy, or one that it wraps, amplifies compression errors.
 
-    FedAvgM of both APIs and `DiLoCo` do. FedAdam and its relatives average their
-    updates rather than accumulate them, so their momentum amplifies no error.
+    FedAvgM and `DiLoCo` accumulate them if ``server_momentum`` is positive. FedAdam and
+    its relatives multiply small entries by up to ``eta / tau``. The attributes identify
+    the strategies of both APIs.
     """
-    found = (
-        getattr(layer, "server_momentum", 0) for layer in unwrap_strategies(strategy)
+
+    def is_positive(layer: object, name: str) -> bool:
+        value = getattr(layer, name, 0)
+        return isinstance(value, int | float) and value > 0
+
+    return any(
+        is_positive(layer, "server_momentum")
+        or (is_positive(layer, "eta") and hasattr(layer, "tau"))
+        for layer in unwrap_strategies(strategy)
     )
-    return any(isinstance(value, int | float) and value > 0 for value in found)
 
 
 def overrides_start(strategy: Strategy) -> bool:

@@ -62,7 +62,12 @@ def old(
 def test_old_and_new_releases_train_together(
     old: OldPeer, api: str, tmp_path: Path
 ) -> None:
-    """Mixed federations do about as well as the worse of the two unmixed ones."""
+    """Mixed federations do about as well as the worse of the two unmixed ones.
+
+    A coarse uplink drops part of the noise that the default downlink causes in this
+    app, so a precise uplink may end further away. The downlink's own error is therefore
+    accepted too.
+    """
     expected = train_uncompressed(NUM_ROUNDS)
     moved = distance(expected, initial_model())
     dense = NUM_ROUNDS * NUM_CLIENTS * sum(x.nbytes for x in initial_model().values())
@@ -73,6 +78,10 @@ def test_old_and_new_releases_train_together(
         settings = {"uplink": "identity()", "downlink": None}
         found = train(*peers, api, tmp_path / name, settings, NUM_ROUNDS)
         assert distance(found.model, expected) < 1e-5 * moved, name
+
+    settings = {"uplink": "identity()", "downlink": True}
+    found = train(TODAY, TODAY, api, tmp_path / "downlink", settings, NUM_ROUNDS)
+    floors = {"defaults": distance(found.model, expected) / moved}
 
     for case, settings in LOSSY.items():
         runs = {
@@ -86,7 +95,8 @@ def test_old_and_new_releases_train_together(
             )
         for name in mixed:
             where = case, name
-            assert errors[name] < 1.5 * max(errors[n] for n in unmixed), where
+            bar = 1.5 * max(errors[n] for n in unmixed)
+            assert errors[name] < max(bar, floors.get(case, 0.0)), where
             assert runs[name].bytes_up < dense / 4, where
             max_down = max(runs[n].bytes_down for n in unmixed)
             assert runs[name].bytes_down < 1.1 * max_down, where

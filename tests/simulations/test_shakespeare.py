@@ -36,7 +36,7 @@ def _loss(settings: Settings, folder: Path, faults: Faults, *rounds: int) -> flo
     return fmean(r["loss"] for r in RunFolder(folder).read_rounds()[-5:])
 
 
-@pytest.mark.slow(minutes=4)
+@pytest.mark.slow(minutes=2)
 @pytest.mark.timeout(1800)
 def test_faults_do_not_change_the_loss(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -45,7 +45,7 @@ def test_faults_do_not_change_the_loss(
     # An evaluation takes longer than a round, and only the last five are needed.
     monkeypatch.setattr(Settings, "evaluates_after", lambda self, number: number > 25)
     settings = next(
-        replace(run.settings, model="transformer")  # half the width
+        replace(run.settings, model="transformer", local_steps=8)  # for speed
         for run in EXPERIMENTS["shakespeare"].runs({}, None)
         if run.setting == "compressed"
     )

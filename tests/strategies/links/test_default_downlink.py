@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord
-from flwr.serverapp.strategy import FedAvg, FedAvgM
+from flwr.serverapp.strategy import FedAdagrad, FedAvg, FedAvgM, FedYogi
 
 from fl_lowrank.defaults import (
     DEFAULT_UPLINK,
@@ -73,12 +73,14 @@ def test_downlink_is_compressed_by_default_if_the_uplink_is(
         (FedAvg, {}, DEFAULT_UPLINK, DOWNLINK_50X),
         (FedAvgM, {}, DEFAULT_UPLINK, DOWNLINK_50X),  # its momentum defaults to 0
         (WITH_MOMENTUM, {}, MOMENTUM_UPLINK, MOMENTUM_DOWNLINK),
+        (FedAdagrad, {}, MOMENTUM_UPLINK, MOMENTUM_DOWNLINK),
+        (FedYogi, {}, MOMENTUM_UPLINK, MOMENTUM_DOWNLINK),
         (DiLoCo, {}, MOMENTUM_UPLINK, MOMENTUM_DOWNLINK),
         (WITH_MOMENTUM, {"uplink": "topk(k=9)"}, "topk(k=9)", MOMENTUM_DOWNLINK),
         (WITH_MOMENTUM, {"downlink": True}, MOMENTUM_UPLINK, DOWNLINK_50X),
     ],
 )
-def test_server_momentum_selects_more_precise_defaults(
+def test_a_server_optimizer_selects_more_precise_defaults(
     inner: Callable[[], FedAvg], settings: dict[str, Any], uplink: str, downlink: str
 ) -> None:
     strategy = Compressed(inner(), **settings)

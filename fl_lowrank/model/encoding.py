@@ -55,6 +55,7 @@ from ..wire.payloads import (
     pack_body_parts,
     skip_body,
 )
+from ..wire.protocol_versions import TIED
 from .parts import Part, decode_parts, naming_tensor, prefix_error_with_tensor_name
 from .shards import exceeds_shard, split_into_shards, track_progress
 from .shared_step import Shard, ShardedEncoder
@@ -314,6 +315,12 @@ class Encoded(tuple[bytes, State]):
         tensors = dict(self.iter_tensors(layout, alone=alone))
         return {name: tensors[name] for name in layout}
 
+    def _measure_sent_energy(self, part: Part) -> float:
+        """Return the squared norm of a part's tensors, minus the squared error."""
+        if part.nmse is None:
+            return decoders.addend(part.payload()).squared_norm()
+        return (1.0 - part.nmse) * sum(self.norms[name] ** 2 for name in part.names)
+
     def measure_distortion(self) -> Distortion:
         """Measure the compression error and the step of the groups with a shared step.
 
@@ -327,7 +334,7 @@ class Encoded(tuple[bytes, State]):
             norms = [self.norms[name] for name in group.names]
             whole = float(torch.tensor(norms, dtype=torch.float64).square().sum())
             if 0.0 < whole < math.inf:
-                sent = sum(decoders.addend(p.payload()).squared_norm() for p in parts)
+                sent = sum(map(self._measure_sent_energy, parts))
                 step = float(state.get(f"{group.names[0]}/{STEP}", 0.0))
                 overall = step / math.sqrt(whole / group.layout.numel)
                 used = group.compressor
@@ -449,7 +456,9 @@ class UpdateWriter:
             )
             for shard in shards
         ]
-        encoder = ShardedEncoder(used, described)
+        # When they set the step, older servers count only payloads without a residual.
+        saves_time = used.overall is None or self.protocol_version >= TIED
+        encoder = ShardedEncoder(used, described, saves_time=saves_time)
         try:
             parts, state = encoder.encode(sub_state(self._state, prefix))
         except CompressionError as error:

@@ -34,6 +34,8 @@ class Part:
     parsed : Payload, optional
         The payload itself, where it is worth its RAM. A parsed payload may be twice as
         large as its tensors.
+    nmse : float, optional
+        The normalized squared error, if the encoder has measured it.
     """
 
     names: tuple[str, ...]
@@ -41,6 +43,7 @@ class Part:
     kind: Kind
     body: Buffer
     parsed: Payload | None = None
+    nmse: float | None = None
 
     def payload(self, later: list[Later] | None = None) -> Payload:
         """Return the payload; raise `WireError` if its bytes are invalid.

@@ -122,10 +122,14 @@ class ShardedEncoder:
         The compressor of the whole group; not one with a ``relative`` step.
     shards : sequence of Shard
         The shards.
+    saves_time : bool
+        See `JointQuantizer`.
     """
 
-    def __init__(self, requested: Waterfill, shards: Sequence[Shard]) -> None:
-        self._requested, self._shards = requested, shards
+    def __init__(
+        self, requested: Waterfill, shards: Sequence[Shard], *, saves_time: bool
+    ) -> None:
+        self._requested, self._shards, self._saves_time = requested, shards, saves_time
         self._numel = sum(shard.numel for shard in shards)
         self._progress = Progress("encoding", self._numel)
         self._energy = sum(shard.energy for shard in shards)
@@ -199,6 +203,9 @@ class ShardedEncoder:
             fine, coarse = (fine, step) if miss > 0.0 else (step, coarse)
             if last is not None:
                 slope = (miss - last[1]) / math.log(step / last[0])
+            elif miss == target.size_miss(size):
+                # Halving the step adds at most one bit to each entry.
+                slope = min(slope, self._numel / (8.0 * math.log(2.0) * size))
             last, slope = (step, miss), min(max(slope, _MIN_SLOPE), _MAX_SLOPE)
             jump = min(max(abs(miss) / slope, _MIN_SPREAD), _MAX_JUMP)
             step *= math.exp(-math.copysign(jump, miss))
@@ -281,9 +288,7 @@ class ShardedEncoder:
         return sum(len(r.part.body) for r in results), sum(r.error for r in results)
 
     def _quantizer_of(self, i: int) -> JointQuantizer:
-        # Servers of earlier releases count only joint payloads when they set the step.
-        is_steered = self._requested.overall is not None
-        return JointQuantizer([*self._shards[i].load()], saves_time=not is_steered)
+        return JointQuantizer([*self._shards[i].load()], saves_time=self._saves_time)
 
     def _encode(self, compressors: Mapping[int, Waterfill]) -> None:
         """Encode shards in threads, each with its compressor."""
@@ -294,10 +299,12 @@ class ShardedEncoder:
             used, last = compressors[i], self._results.get(i)
             state = {} if last is None else {STEP: _scalar(last.step)}
             payload, state = used.encode_with(quantizer, state)
-            step, error = used.step or float(state.get(STEP, 0.0)), 0.0
+            step = used.step or float(state.get(STEP, 0.0))
+            nmse = quantizer.known_nmse_of(payload)
             if self._requested.nmse is not None and shards[i].energy:
-                error = quantizer.nmse_of(payload) * shards[i].energy
-            return _Result(shards[i].write(payload), step, error)
+                nmse = quantizer.nmse_of(payload)
+            part = replace(shards[i].write(payload), nmse=nmse)
+            return _Result(part, step, (nmse or 0.0) * shards[i].energy)
 
         self._progress.extend(
             sum(shards[i].numel for i in compressors if i in self._results)

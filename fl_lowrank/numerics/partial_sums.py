@@ -195,32 +195,20 @@ class Factors(Addend):
 
 @dataclass(frozen=True)
 class LowRankPlusSparse(Addend):
-    """A low-rank plus sparse addend for a vector that concatenates several tensors.
+    """Low-rank matrices plus entries, for a vector that concatenates several tensors.
 
     Attributes
     ----------
     matrices : tuple
         For each matrix, its offset in the flattened sum and its factors.
-    entries : Sparse
-        The sparse entries, indexed over the entire vector, that no matrix covers.
+    entries : Addend
+        The entries of the entire vector that are added to the matrices.
     """
 
     exact: ClassVar[bool] = False
 
     matrices: tuple[tuple[int, Factors], ...]
-    entries: Sparse
-
-    @staticmethod
-    def joined(parts: Sequence[LowRankPlusSparse]) -> LowRankPlusSparse:
-        """Return the sum of several addends for the same vector."""
-        entries = [part.entries for part in parts]
-        return LowRankPlusSparse(
-            tuple(matrix for part in parts for matrix in part.matrices),
-            Sparse(
-                torch.cat([part.values for part in entries]),
-                torch.cat([part.indices for part in entries]),
-            ),
-        )
+    entries: Addend
 
     @property
     def num_bytes(self) -> int:
@@ -240,7 +228,7 @@ class LowRankPlusSparse(Addend):
     @classmethod
     def add_many(cls, parts: Sequence[tuple[Self, float]], out: Tensor) -> None:
         """See `Addend`."""
-        Sparse.add_many([(part.entries, weight) for part, weight in parts], out)
+        add_all([(part.entries, weight) for part, weight in parts], out)
         alike: dict[tuple[int, int, int], list[tuple[Factors, float]]] = {}
         for part, weight in parts:
             for begin, factors in part.matrices:

@@ -47,11 +47,11 @@ _MATRIX_HEADER_LENGTH = 4  # per matrix: gap since the previous one, rows, colum
 
 def decode(payload: Payload) -> Tensor:
     """Reconstruct the vector."""
-    found, _ = _read_parts(payload)
+    matrices, entries, _ = _read_parts(payload)
     work = working_dtype(payload.dtype)
-    flat = found.entries.values.new_zeros(payload.numel, dtype=work)
-    Sparse.add_many([(found.entries, 1.0)], flat)
-    for begin, factors in found.matrices:
+    flat = entries.values.new_zeros(payload.numel, dtype=work)
+    Sparse.add_many([(entries, 1.0)], flat)
+    for begin, factors in matrices:
         shape = len(factors.left), len(factors.right)
         matrix = flat[begin : begin + shape[0] * shape[1]].view(shape)
         exact_product(factors.left, factors.right.T, work, out=matrix)
@@ -73,14 +73,14 @@ def addend(payload: Payload) -> Addend:
     WireError
         If the fields of the payload contradict each other.
     """
-    found, most = _read_parts(payload)
+    matrices, entries, most = _read_parts(payload)
     if most > torch.finfo(payload.dtype).max:  # decode densely to clip overflows
         return Dense(decode(payload))
-    return found
+    return LowRankPlusSparse(tuple(matrices), entries)
 
 
-def _read_parts(payload: Payload) -> tuple[LowRankPlusSparse, float]:
-    """Parse the payload; also return a bound on the magnitudes in its matrices."""
+def _read_parts(payload: Payload) -> tuple[list[tuple[int, Factors]], Sparse, float]:
+    """Return the matrices, the entries, and a bound on the matrices' magnitudes."""
     units, factors = _read_units(payload), payload.fields["factors"].value
     if not isinstance(factors, Payload) or factors.kind != LEVELS:
         raise invalid_payload_error(payload, "the factors are not quantized levels")
@@ -107,7 +107,7 @@ def _read_parts(payload: Payload) -> tuple[LowRankPlusSparse, float]:
     if units is not None:
         values *= units.at(indices).to(values)
     entries = Sparse(cast_and_clip(payload, values), indices.to(values.device))
-    return LowRankPlusSparse(tuple(matrices), entries), most
+    return matrices, entries, most
 
 
 def _read_matrices(

@@ -18,6 +18,7 @@ from dataclasses import replace
 from functools import cached_property, partial
 from itertools import accumulate, groupby
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -63,7 +64,9 @@ _MIN_RESIDUAL_THRESHOLD = 0.7
 _CORRECTIONS, _GROWTH = 2, 1.2
 _MIN_STEP = 2.0**-23  # relative to the largest entry, unless the dtype is coarser
 _ENTRY_THRESHOLD = 0.500001  # in steps; just above half, so that no sent level is zero
-_MIN_DENSITY = 1 / 3  # of nonzero levels in a payload without indices
+#: Above the second fraction of nonzero levels, all entries are sent, without indices.
+#: From the first one on, the threshold of residual entries falls towards half a step.
+_MAX_SPARSE_DENSITY, _MIN_DENSITY = 1 / 6, 1 / 3
 _LARGEST_FACTOR = 1e30  # largest factor that is safe to apply in float32
 _MIN_PEAK = 2.0**-30  # squares of such values, and of their steps, fit float32
 
@@ -79,10 +82,11 @@ class JointQuantizer:
     tensors : sequence of Tensor
         One or more tensors.
     saves_time : bool
-        Whether fine steps may use faster kinds of payload. If many entries are sent,
-        one level for every entry, without indices, takes a third of the time and an
-        eighth of the RAM. For matrices, see `MatrixBatch.limit_rank`. The step alone
-        then determines a payload, so that it carries over to other shards.
+        Whether fine steps may use faster kinds of payload. If the factors leave many
+        entries to send, one level for every entry, without indices, takes a third of
+        the time and an eighth of the RAM. For matrices, see `MatrixBatch.limit_rank`.
+        The step alone then determines a payload, so that it carries over to other
+        shards.
 
     Attributes
     ----------
@@ -99,7 +103,7 @@ class JointQuantizer:
 
     def __init__(self, tensors: Sequence[Tensor], *, saves_time: bool = False) -> None:
         self._tensors, self._saves_time = tensors, saves_time
-        #: The NMSE of each dense payload, by its scale.
+        #: The NMSE of each payload with a dense residual, by that residual's scale.
         self._dense_nmse = dict[float, float]()
         first, self._count = tensors[0], sum(x.numel() for x in tensors)
         self._shape = tuple(first.shape) if len(tensors) == 1 else (self._count,)
@@ -157,10 +161,17 @@ class JointQuantizer:
         norm = float(torch.linalg.vector_norm(torch.stack(norms)))
         return norm / math.sqrt(self._count or 1) * self._unit
 
+    def known_nmse_of(self, payload: Payload) -> float | None:
+        """Return the NMSE of a payload with a dense residual; None for any other."""
+        *_, last = (field.value for field in payload.fields.values())
+        if isinstance(last, Payload) and last.kind == LEVELS:
+            return self._dense_nmse[float(last.tensor("scale"))]
+        return None
+
     def nmse_of(self, payload: Payload) -> float:
         """Return the normalized squared error (NMSE) of a payload for these tensors."""
-        if payload.kind == LEVELS:
-            return self._dense_nmse[float(payload.tensor("scale"))]
+        if (known := self.known_nmse_of(payload)) is not None:
+            return known
         factor = 1.0 / self._unit
         if math.isinf(factor):  # the tensors are subnormal
             return factor
@@ -189,54 +200,71 @@ class JointQuantizer:
         """
         step, room = self._internal_step(step), None if self._saves_time else room
         sent = [x for batch in self._batches(step) for x in batch.factors(step)]
-        if self._saves_time and not sent and self._density(step) > _MIN_DENSITY:
-            return self._dense_payload(step)
         sent.sort(key=lambda x: x.piece.begin)
         exact = torch.cat([self._empty, *(x.short.reshape(-1) for x in sent)])
         rounded = exact.round()
         scale = _least_squares_gain(exact, rounded) * step
         rows = torch.cat([*(x.long.reshape(-1) for x in sent), rounded])
         levels = _level_fields(rows, scale * self._unit)
+        no_entries = self._empty.to(torch.int64), self._empty
+        density = self._estimate_density(sent, step) if self._saves_time else 0.0
+        if density > _MIN_DENSITY:
+            first = self._build_payload(units, step, sent, levels, *no_entries)
+            return self._join(first, self._quantize_residual(first, step))
         near = RESIDUAL_THRESHOLD if room is None else _MIN_RESIDUAL_THRESHOLD
+        if density > _MAX_SPARSE_DENSITY:  # so that size and error do not jump later
+            ends = (_MAX_SPARSE_DENSITY, _MIN_DENSITY), (near, _ENTRY_THRESHOLD)
+            near = float(np.interp(density, *ends))
         places, entries = self._select_entries(sent, scale, step, near)
         if not any(x.source.sends_residual for x in sent):
             # Nearly all entries may be selected. Their scale is fitted in float64, and
             # converting here avoids keeping them and their levels in both precisions.
             entries = entries.to(torch.float64)
             return self._build_payload(units, step, sent, levels, places, entries)
-        first = self._build_payload(units, step, sent, levels, places[:0], self._empty)
+        first = self._build_payload(units, step, sent, levels, *no_entries)
         residual_payload = partial(
             self._build_payload, units, step, (), _level_fields(self._empty, 0.0)
         )
         if room is not None:
             room -= len(payloads.pack(first))
             places, entries = _select_to_fill(room, residual_payload, places, entries)
-        parts = first, residual_payload(places, entries)
-        # Send factors and residual as a sum of two payloads, which every release can
-        # read.
+        return self._join(first, residual_payload(places, entries))
+
+    def _join(self, *parts: Payload) -> Payload:
+        """Return the sum of factors and residual, in a form that all releases read."""
         fields = {
             name: Field(Coding.NESTED, part)
             for name, part in zip(INDUCED.fields, parts, strict=True)
         }
         return Payload(INDUCED, self._shape, self._dtype, fields)
 
-    def _density(self, step: float) -> float:
-        """Estimate the fraction of the entries whose level is not zero."""
-        sent = 0.0
-        for _, x in self._pieces:
-            is_sent = abs(sample_of(x.reshape(-1))) > _ENTRY_THRESHOLD * step
-            sent += x.numel() * int(is_sent.sum()) / max(len(is_sent), 1)
-        return sent / max(self._count, 1)
+    def _estimate_density(self, sent: Sequence[MatrixFactors], step: float) -> float:
+        """Estimate the fraction of entries that exceed half a step, after the factors.
 
-    def _dense_payload(self, step: float) -> Payload:
-        """Quantize all entries, and build a payload of their levels."""
-        x = _concatenate([x.detach() for x in self._tensors]).view(self._shape)
-        step *= self._unit / self.peak
-        rounded = nearest_levels(PeakNormalized.of(x), step)
-        scale = min(step * rounded.gain, 1.0) * self.peak
-        payload = levels_payload(x, scale, rounded.levels)
-        self._dense_nmse[float(payload.tensor("scale"))] = rounded.nmse
-        return payload
+        The result is 0 for tensors of extreme magnitude, which stay sparse.
+        """
+        sources, count = {x.piece.begin: x.source for x in sent}, 0.0
+        for begin, x in self._pieces:
+            if isinstance(source := sources.get(begin), WideMatrix):
+                sample = source.residual_sample
+            elif source is None and x.numel():
+                sample = sample_of(x.reshape(-1))
+            else:
+                continue
+            count += x.numel() * (abs(sample) > _ENTRY_THRESHOLD * step).mean()
+        return count / self._count if count and self._unit == 1.0 else 0.0
+
+    def _quantize_residual(self, factors: Payload, step: float) -> Payload:
+        """Quantize all entries that the factors leave; return their levels."""
+        rest = torch.cat([x.entries.reshape(-1) for x in self._pieces])
+        add_all([(addend(factors), -1.0)], rest)
+        x = PeakNormalized.of(rest)
+        rounded = nearest_levels(x, step / (x.peak or 1.0))
+        scale = min(step * rounded.gain, x.peak)
+        payload = levels_payload(rest.view(self._shape), scale, rounded.levels)
+        nmse = rounded.nmse * (x.rms * x.peak / self.rms) ** 2
+        self._dense_nmse[float(payload.tensor("scale"))] = nmse
+        return replace(payload, dtype=self._dtype)
 
     def _build_payload(
         self,

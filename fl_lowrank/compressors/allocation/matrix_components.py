@@ -357,7 +357,13 @@ class MatrixFactors(NamedTuple):
 
 
 class WideMatrix(MatrixBatch):
-    """A large matrix, sent as a few components plus a sparse residual."""
+    """A large matrix, sent as a few components plus a residual.
+
+    Attributes
+    ----------
+    residual_sample : ndarray
+        Sampled entries of the residual of all components computed so far.
+    """
 
     sends_residual: ClassVar[bool] = True
     _surplus: ClassVar[float] = 1.7
@@ -370,6 +376,7 @@ class WideMatrix(MatrixBatch):
         i, j = self._sampled
         found = (self._basis[0, i] * self._projected[0, :, j].T).sum(dim=1)
         rest = self._samples[0] - found.to("cpu", torch.float64).numpy()
+        self.residual_sample = rest
         energy = float(np.square(rest).mean())
         inside = float(torch.linalg.vector_norm(self._projected)) ** 2
         self._total = self._short * self._long * energy + inside

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar
 
 from torch import Tensor
@@ -26,7 +26,9 @@ from ...types import (
     Unbiased,
 )
 from .. import common
+from ..allocation.joint_payload import JOINT
 from ..common import cast_and_reshape, require_valid
+from ..quantization.sparse_dithering import LEVELS
 from .then import relative_error, sub_state, walk_compressors
 
 INDUCED = Kind(
@@ -157,15 +159,15 @@ class Induced(Compressor):
 
     @classmethod
     def addend(cls, payload: Payload) -> Addend:
-        """Combine low-rank and sparse parts into one term, without densifying them."""
-        found = list[LowRankPlusSparse]()
-        for part in (field.value for field in payload.fields.values()):
-            if isinstance(part, Payload) and (
-                (part.numel, part.dtype) == (payload.numel, payload.dtype)
+        """Keep the factors and the residual of `Waterfill` apart, not densified."""
+        parts = [field.value for field in payload.fields.values()]
+        match parts:
+            case [Payload() as first, Payload() as second] if (
+                (first.kind, second.kind) in ((JOINT, JOINT), (JOINT, LEVELS))
+                and first.shape == second.shape == payload.shape
+                and first.dtype == second.dtype == payload.dtype
+                and not first.count("levels")
+                and isinstance(factors := common.addend(first), LowRankPlusSparse)
             ):
-                addend = common.addend(part)
-                if isinstance(addend, LowRankPlusSparse):
-                    found.append(addend)
-                    continue
-            return super().addend(payload)
-        return LowRankPlusSparse.joined(found)
+                return replace(factors, entries=common.addend(second))
+        return super().addend(payload)

@@ -8,6 +8,7 @@ import tempfile
 import weakref
 from collections import Counter
 from collections.abc import Iterator
+from itertools import pairwise
 
 import pytest
 import torch
@@ -22,9 +23,13 @@ from fl_lowrank.model.codec import ModelCodec, layout_of, read_sizes
 from fl_lowrank.model.compressed_sum import UpdateSum
 from fl_lowrank.model.encoding import iter_update
 from fl_lowrank.model.lazy import LazyTensors, provide, spill
+from fl_lowrank.model.parts import Part
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE, split_into_shards
+from fl_lowrank.model.step_controller import sizes_relative_to_target
 from fl_lowrank.rng import Rng
 from fl_lowrank.wire.framing import open_sealed, seal
+from fl_lowrank.wire.payloads import num_bytes
+from fl_lowrank.wire.protocol_versions import TIED
 
 SHAPE, NUM_LAYERS = (160, 96), 12
 SHARD = 4 * (160 * 96 + 160)  # one layer
@@ -277,22 +282,68 @@ def test_long_work_is_logged(
     assert actions == 3 * ["encoding,"] + 3 * ["decoding,"]
 
 
-def test_noise_under_a_fine_step_is_sent_as_residual_entries(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def make_noisy_update() -> dict[str, Tensor]:
+    """Return two matrices of rank 16 plus noise, each larger than a shard."""
     update = {}
     for name in "ab":
         rng = Rng(0).child(name)
-        low_rank = rng.child("left").normal(288, 16) @ rng.child("right").normal(
-            16, 576
+        left, right = (
+            rng.child("left").normal(288, 16),
+            rng.child("right").normal(16, 576),
         )
-        update[name] = low_rank + rng.normal(288, 576)
+        update[name] = left @ right + rng.normal(288, 576)
+    return update
+
+
+def test_noise_under_a_fine_step_is_sent_as_residual_entries(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    update = make_noisy_update()
     codec = ModelCodec("waterfill(nmse=0.02)")
     sharded = codec.encode(update, {}, Rng(0))
     assert {payload.kind.name for _, payload in sharded.parts} == {"induced"}
     assert 0.7 * 0.02 < nmse_of(sharded[0], update) <= 0.02
     monkeypatch.delenv(SHARD_BYTES_VARIABLE)
     assert len(sharded[0]) < len(codec.encode(update, {}, Rng(0))[0])
+
+
+def test_dense_residual_has_no_indices_and_is_decoded_only_by_the_receiver(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    update, told = make_noisy_update(), Waterfill(overall=0.2)
+    codec = ModelCodec("waterfill(ratio=0.01, nmse=0.003)", told=told, reads=TIED)
+    encoded, layout = codec.encode(update, {}, Rng(0)), layout_of(update)
+    data = encoded[0]
+    for _, payload in encoded.parts:
+        factors, residual = (field.value for field in payload.fields.values())
+        assert factors.count("matrices")
+        assert residual.kind.name == "levels"
+    size, _ = sizes_relative_to_target(codec, data, layout)
+    assert size == pytest.approx(len(data) / (0.01 * num_bytes(layout)), rel=0.01)
+    sums = UpdateSum(layout)
+    sums.add_update("client", sums.parse_update(data), 2.0)
+    total, _ = sums.finalize()
+    for name, x in ModelCodec.decode(data, layout).items():
+        torch.testing.assert_close(total[name], 2.0 * x.double(), rtol=1e-5, atol=1e-4)
+    nmse = nmse_of(data, update)
+    monkeypatch.delattr(Part, "payload")
+    assert encoded.measure_distortion().nmse == pytest.approx(nmse, rel=1e-3)
+
+
+def test_error_does_not_jump_where_the_residual_becomes_dense() -> None:
+    update, errors, kinds = make_noisy_update(), list[float](), set[str]()
+    for step in 2.2 * 0.98 ** torch.arange(16.0):
+        encoded = ModelCodec(Waterfill(step=float(step))).encode(update, {}, Rng(0))
+        errors.append(nmse_of(encoded[0], update))
+        kinds |= {p.fields["second"].value.kind.name for _, p in encoded.parts}
+    assert kinds == {"joint", "levels"}
+    assert all(0.8 < finer / error < 1.0 for error, finer in pairwise(errors))
+
+
+def test_server_of_release_0_4_gets_only_payloads_that_it_counts() -> None:
+    codec = ModelCodec("waterfill(nmse=0.003)", told=Waterfill(overall=0.2))
+    encoded = codec.encode(make_noisy_update(), {}, Rng(0))
+    assert {payload.kind.name for _, payload in encoded.parts} == {"joint"}
 
 
 def test_step_is_not_searched_on_small_shards(monkeypatch: pytest.MonkeyPatch) -> None:

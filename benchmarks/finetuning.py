@@ -41,6 +41,13 @@ SETUPS: dict[str, dict[str, Any]] = {
 }
 
 
+def load_config() -> dict[str, Any]:
+    """Make the example importable, and return its default run config."""
+    sys.path.insert(0, str(APP))
+    project = tomllib.loads((APP / "pyproject.toml").read_text("utf-8"))
+    return project["tool"]["flwr"]["app"]["config"]
+
+
 def train(config: dict[str, Any], settings: dict[str, Any]) -> list[float]:
     """Return the uplink and downlink MB, the initial loss, and each round's loss."""
     task = importlib.import_module("finetuning.task")
@@ -74,8 +81,7 @@ def train(config: dict[str, Any], settings: dict[str, Any]) -> list[float]:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Print a table."""
-    project = tomllib.loads((APP / "pyproject.toml").read_text("utf-8"))
-    config = project["tool"]["flwr"]["app"]["config"]
+    config = load_config()
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.finetuning",
         description=__doc__,
@@ -96,7 +102,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     given = parser.parse_args(arguments)
     config |= {"model": given.model, "num-rounds": given.rounds}
     torch.set_num_threads(1)
-    sys.path.insert(0, str(APP))
     table = Table(
         *("Messages", "Perplexity by round", "Final delay (rounds)"),
         *("Uplink (MB)", "Downlink (MB)"),

@@ -10,24 +10,19 @@ fraction of the clients' time that is not training.
 
 ``--adapters`` trains LoRA adapters of the last two blocks instead, and ``--square``
 adds rows for LoRA-XS. The benchmark needs ``transformers`` and ``peft``. The image task
-reads CIFAR-10 from ``FL_LOWRANK_DATA``, or downloads it. Results are cached in the
-temporary folder.
+reads CIFAR-10 from ``FL_LOWRANK_DATA``, or downloads it.
 """
 
 from __future__ import annotations
 
 import argparse
 import functools
-import hashlib
-import json
 import sys
-import tempfile
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from itertools import product
 from logging import ERROR
-from pathlib import Path
 from statistics import fmean
 from typing import Any
 
@@ -75,12 +70,17 @@ def train(
     *,
     seed: int = 0,
     num_rounds: int = 10,
+    num_steps: int = NUM_STEPS,
+    every_round: bool = True,
+    feedback: str = "ef",
     moments: bool = False,
     downlink: str | bool | None = None,
     segments: int = 1,
     important: float = 1.0,
 ) -> Run:
     """Fine-tune on clients that already have the initial global model.
+
+    Without ``every_round``, only the final model is evaluated.
 
     With several ``segments``, each client sends a different subset of the arrays in
     each round, round-robin. ``important`` is the fraction of each adapter's entries
@@ -114,7 +114,7 @@ def train(
             load_moments(optimizer, network, message.content)
         own = task.clients[client]
         draws = torch.Generator().manual_seed((seed * 100 + round_) * 100 + client)
-        for _ in range(NUM_STEPS):
+        for _ in range(num_steps):
             chosen = own[torch.randint(len(own), (task.batch,), generator=draws)]
             optimizer.zero_grad()
             found = network(samples.train_x[chosen])
@@ -141,7 +141,8 @@ def train(
 
     @torch.no_grad()
     def evaluate(round_: int, arrays: ArrayRecord) -> None:
-        del round_
+        if not every_round and round_ < num_rounds:
+            return
         load(arrays)
         found = torch.cat([network(x) for x in samples.test_x.split(100)])
         losses.append(float(_loss(found, samples.test_y)))
@@ -149,13 +150,14 @@ def train(
     strategy = Compressed(
         FedAvg(fraction_evaluate=0.0),
         uplink,
+        feedback,
         downlink=downlink,
         moments=moments,
         seed=seed,
     )
     begin = time.process_time()
     with quiet(ERROR):
-        grid = LoopbackGrid(answer, NUM_CLIENTS)
+        grid = LoopbackGrid(answer, len(task.clients))
         strategy.start(grid, first, num_rounds=num_rounds, evaluate_fn=evaluate)
     load(first)
     rows = strategy.ledger.rounds()
@@ -164,8 +166,9 @@ def train(
         / sum(row[f"bytes_{direction}"] for row in rows)
         for direction in ("up", "down")
     )
-    size = fmean(row["bytes_up"] + row["bytes_down"] for row in rows) / NUM_CLIENTS
-    return Run(losses, up, down, size / 1e3, time.process_time() - begin, times.share)
+    size = fmean(row["bytes_up"] + row["bytes_down"] for row in rows)
+    kilobytes = size / len(task.clients) / 1e3
+    return Run(losses, up, down, kilobytes, time.process_time() - begin, times.share)
 
 
 def _loss(found: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
@@ -240,17 +243,6 @@ def _task(trained: Trained, seed: int) -> Task:
     return replace(task, lr=trained.lr or task.lr)
 
 
-def _cached_run(trained: Trained, seed: int, uplink: str, **settings: Any) -> Run:
-    """Return a run's results from the cache in the temporary folder, or run it."""
-    what = json.dumps([asdict(trained), seed, uplink, settings])
-    name = f"fl-lowrank-run-{hashlib.sha256(what.encode()).hexdigest()[:16]}.json"
-    path = Path(tempfile.gettempdir(), name)
-    if not path.exists():
-        run = train(_task(trained, seed), uplink, seed=seed, **settings)
-        path.write_text(json.dumps(asdict(run)), "utf-8")
-    return Run(**json.loads(path.read_text("utf-8")))
-
-
 def main(arguments: Sequence[str] | None = None) -> int:
     """Print a table."""
     parser = argparse.ArgumentParser(
@@ -322,10 +314,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
             "Client time\nnot training",
         ),
     )
-    table, plain = Table(*headers), list[Run]()
+    table, plain, rounds = Table(*headers), list[Run](), {"num_rounds": given.rounds}
     for kind, (uplink, of_row) in product(kinds, rows.items()):
         runs = [
-            _cached_run(kinds[kind], seed, uplink, num_rounds=given.rounds, **of_row)
+            train(_task(kinds[kind], seed), uplink, seed=seed, **of_row, **rounds)
             for seed in range(given.seeds)
         ]
         plain = plain or runs

@@ -26,7 +26,7 @@ from rich.table import Table
 
 from benchmarks.processor_time import CpuTime
 from simulations.runner.processes import marked_processes
-from tests.deployment.counting_proxy import HttpRequest
+from tests.deployment.counting_proxy import HttpRequest, Link
 from tests.deployment.federation import REPOSITORY, Federation
 
 PACKAGES = ("clients", "fl_lowrank", "strategies")
@@ -133,7 +133,7 @@ def measure(
 def _deploy(cases: Sequence[Case], folder: Path, trip_seconds: float) -> list[Exchange]:
     """Deploy the app, and run cases that have the same number of nodes."""
     num_nodes = cases[0].num_nodes
-    with Federation(folder, num_nodes, trip_seconds=trip_seconds) as federation:
+    with Federation(folder, num_nodes, network=Link(trip_seconds)) as federation:
         federation.start_nodes()
         asked = folder / "cases.json"
         asked.write_text(json.dumps([asdict(case) for case in cases]), "utf-8")

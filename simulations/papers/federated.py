@@ -86,7 +86,6 @@ _TARGETS = (
     f"targets: uplink {_MIN_RATIOS['up']:.0f}x, uplink plus downlink "
     f"{_MIN_RATIOS['total']:.0f}x, accuracy -{_MAX_ACCURACY_DROP} percentage points"
 )
-_TIMES = "\N{MULTIPLICATION SIGN}"
 _COALESCED = 0.01  # Flower's overhead in MB per exchange of one coalesced array
 
 
@@ -137,15 +136,6 @@ def _judge(name: str, task: _Task) -> Judge:
                 ]
             ),
             details=_TARGETS,
-            cells=(
-                str(len(gain.values)),
-                f"{figure(_BASELINE, 'final'):.1f}%",
-                f"{sign}{gain:.2f}",
-                *(
-                    f"{ratio:.0f}{_TIMES}"
-                    for ratio in (*ratios.values(), with_overhead)
-                ),
-            ),
         )
 
     return judge
@@ -178,8 +168,4 @@ FEDERATED = Study(
     settings=_settings,
     draw=_draw,
     short=_shorter(),
-    columns=(
-        *("Task", "Seeds", "Uncompressed", "Difference (pp)"),
-        *("Uplink ratio", "Total ratio", "Total ratio with Flower's overhead"),
-    ),
 )

@@ -25,15 +25,12 @@ class Finding:
         All results behind the verdict, one line per comparison.
     cut : str
         How the run was shortened; empty for a full-size run.
-    cells : Sequence[str]
-        The result in the `Study.columns`, if the study has any.
     """
 
     figure: str
     verdict: Verdict
     details: str = ""
     cut: str = ""
-    cells: Sequence[str] = ()
 
 
 #: Formats the result for a claim and judges it; raises `NotMeasured` if the result is
@@ -74,9 +71,6 @@ class Study:
     questions : Sequence[Claim]
         Questions that the paper leaves open, with candidate answers. They appear in the
         terminal, but not in the documentation.
-    columns : Sequence[str]
-        Headings of a table of plain results, which the documentation then shows instead
-        of verdicts. The first column holds the claim's text.
     """
 
     title: str
@@ -86,7 +80,6 @@ class Study:
     draw: Callable[[Measured, Path], None]
     short: Settings = field(default_factory=dict)
     questions: Sequence[Claim] = ()
-    columns: Sequence[str] = ()
 
 
 def or_shorter(full_size: Judge, shorter: Judge, cut: str) -> Judge:

@@ -38,7 +38,7 @@ def terminal_table(name: str, study: Study, measured: Measured) -> Table:
 
 def markdown_table(name: str, study: Study, measured: Measured) -> str:
     """Tabulate a paper's claims in Markdown, each with its main result."""
-    head, *body = (_result_rows if study.columns else _verdict_rows)(study, measured)
+    head, *body = _verdict_rows(study, measured)
     rows = [head, ("---",) * len(head), *body]
     table = "\n".join(f"| {' | '.join(row)} |" for row in rows)
     minutes = max(math.ceil(measured.minutes()), 1)
@@ -67,16 +67,6 @@ def _verdict_rows(study: Study, measured: Measured) -> list[tuple[str, ...]]:
     if any(claim.figure for claim in study.claims):
         return rows
     return [row[:-1] for row in rows]
-
-
-def _result_rows(study: Study, measured: Measured) -> list[tuple[str, ...]]:
-    """Return the study's own headings, and each claim's results under them."""
-    rows = [tuple(study.columns)]
-    for claim in study.claims:
-        found = _found(claim, measured)
-        cut = f" (shortened: {found.cut})" if found and found.cut else ""
-        rows.append((claim.text + cut, *(found.cells if found else [_MISSING])))
-    return rows
 
 
 def _found(claim: Claim, measured: Measured) -> Finding | None:

@@ -119,6 +119,7 @@ _DEFAULTS = {
         "topk(fraction=0.1) >> natural()",
         "waterfill(ratio=0.01)",
         "waterfill(ratio=0.01, nmse=exponential(0.0003, 0.2, rounds=14))",
+        "waterfill(ratio=0.01, nmse=exponential(0.0003, 0.2, rounds=14), most=7000)",
         DEFAULT_UPLINK,
     ),
     "downlink": ("identity()", AUTO),

@@ -21,7 +21,8 @@ def test_run_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setenv(SHARD_BYTES_VARIABLE, "1000000")
     # A run of a single round would be lossless.
-    size, (found, _) = whole_model.measure(whole_model.Setup(Synthetic(1.0), rounds=2))
+    setup = whole_model.Setup(Synthetic(1.0), rounds=2, uplink="waterfill(ratio=0.01)")
+    size, (found, _) = whole_model.measure(setup)
     assert 0.009 * size < found.bytes_up < 0.012 * size
     assert 0.15 * size < found.bytes_down < 0.2 * size
     assert min(found.server_bytes, found.client_bytes) > size

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import socket
 import threading
 import time
@@ -12,6 +13,18 @@ from queue import SimpleQueue
 from types import TracebackType
 
 from tests.deployment.traffic import Traffic
+
+
+@dataclass(frozen=True)
+class Link:
+    """The round-trip time of a simulated link, and its bandwidths in Mbit/s."""
+
+    trip_seconds: float = 0.0
+    mbit_up: float = math.inf
+    mbit_down: float = math.inf
+
+
+LOOPBACK = Link()
 
 
 @dataclass
@@ -36,8 +49,8 @@ class Relay:
     ----------
     target : int
         The port to relay to.
-    trip_seconds : float
-        Simulated round-trip time.
+    link : Link
+        The simulated link, which all connections share.
 
     Attributes
     ----------
@@ -47,11 +60,13 @@ class Relay:
         In the order in which they began. With TLS they have no paths.
     """
 
-    def __init__(self, target: int, trip_seconds: float = 0.0) -> None:
+    def __init__(self, target: int, link: Link = LOOPBACK) -> None:
         self._up = 0
         self._down = 0
         self._target = target
-        self._delay = trip_seconds / 2
+        self._delay = link.trip_seconds / 2
+        self._mbits = {"up": link.mbit_up, "down": link.mbit_down}
+        self._idle_at = dict.fromkeys(self._mbits, 0.0)
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
         self.requests: list[HttpRequest] = []
@@ -109,8 +124,8 @@ class Relay:
                     end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 self._sockets |= {near, far}
                 last: list[HttpRequest] = []
-                back = self._start(self._pump, far, near, self._count_downlink, last)
-                self._pump(near, far, self._count_uplink, last)
+                back = self._start(self._pump, far, near, "down", last)
+                self._pump(near, far, "up", last)
                 back.join()
                 self._sockets -= {near, far}
 
@@ -118,17 +133,21 @@ class Relay:
         self,
         source: socket.socket,
         sink: socket.socket,
-        count: Callable[[bytes, list[HttpRequest]], None],
+        direction: str,
         last: list[HttpRequest],
     ) -> None:
-        """Forward incoming data, each chunk after the simulated latency."""
+        """Forward incoming data, each chunk after its transfer time and the latency."""
+        count = self._count_uplink if direction == "up" else self._count_downlink
         queue: SimpleQueue[tuple[float, bytes]] = SimpleQueue()
         writer = self._start(self._write, queue, sink)
         with suppress(OSError):
             while data := source.recv(1 << 16):
                 with self._lock:
                     count(data, last)
-                queue.put((time.monotonic() + self._delay, data))
+                    sent_at = max(self._idle_at[direction], time.monotonic())
+                    sent_at += 8e-6 * len(data) / self._mbits[direction]
+                    self._idle_at[direction] = sent_at
+                queue.put((sent_at + self._delay, data))
         queue.put((0.0, b""))
         writer.join()
 

@@ -15,6 +15,7 @@ from simulations.results import RunFolder
 from simulations.runner.app_folder import copy_app
 from simulations.runner.flower import to_toml
 from simulations.runner.superlink import CONNECTION, LocalSuperLink
+from tests.deployment.counting_proxy import LOOPBACK, Link
 from tests.deployment.fork_server import start_fork_server
 from tests.deployment.node import TIMEOUT_SECONDS, Node, wait_for
 
@@ -48,7 +49,7 @@ class Federation:
         trust: str = "insecure = true",
         node_options: Callable[[int], Sequence[str]] = lambda _: ("--insecure",),
         before: Sequence[Sequence[str]] = (),
-        trip_seconds: float = 0.0,
+        network: Link = LOOPBACK,
         preload: Sequence[str] = (),
         num_cold_nodes: int = 0,
     ) -> None:
@@ -64,7 +65,7 @@ class Federation:
         self._num_nodes = num_nodes
         self._node_options = node_options
         self._before = before
-        self._trip_seconds = trip_seconds
+        self._network = network
         self._preload = preload
         self._num_cold_nodes = num_cold_nodes
         self._run: subprocess.Popen[bytes] | None = None
@@ -87,7 +88,7 @@ class Federation:
                     partition=i,
                     num_partitions=self._num_nodes,
                     options=self._node_options(i),
-                    trip_seconds=self._trip_seconds,
+                    network=self._network,
                 )
                 last.enter_context(node.relay)
                 self.nodes.append(node)

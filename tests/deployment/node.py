@@ -13,7 +13,7 @@ import psutil
 
 from simulations.runner.local import command, free_port
 from simulations.runner.superlink import LocalSuperLink
-from tests.deployment.counting_proxy import Relay
+from tests.deployment.counting_proxy import Link, Relay
 
 #: Timeout of every wait, long enough for a busy machine.
 TIMEOUT_SECONDS = 1500.0
@@ -34,13 +34,13 @@ class Node:
         partition: int,
         num_partitions: int,
         options: Sequence[str],
-        trip_seconds: float = 0.0,
+        network: Link,
     ) -> None:
         self.key = f"partition-{partition}"
         self.state_folder = folder / "memory"
         self.records_folder = folder / "records"
         self.log_path = folder / "log.txt"
-        self.relay = Relay(link.port, trip_seconds)
+        self.relay = Relay(link.port, network)
         self.records_folder.mkdir(parents=True)
         (folder / "home").mkdir()
         self._folder = link.neutral_folder

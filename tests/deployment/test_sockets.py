@@ -29,7 +29,8 @@ def check_estimate(case: Case, found: Exchange) -> None:
 def test_the_ledger_estimates_socket_traffic_for_few_and_many_arrays(
     tmp_path: Path,
 ) -> None:
-    cases = [Case(), *(replace(WAYS["default"], num_arrays=n) for n in (2, 400))]
+    cases = [Case({"uplink": "waterfill(ratio=0.01)"})]
+    cases += [replace(WAYS["default"], num_arrays=n) for n in (2, 400)]
     cases += [replace(way, num_arrays=20) for way in WAYS.values()]
     measured = list(measure(cases, tmp_path))
     for case, found in zip(cases, measured, strict=True):

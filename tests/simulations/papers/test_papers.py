@@ -24,12 +24,11 @@ def test_figures_round_trip_through_the_file(tmp_path: Path) -> None:
         found.sample("two", "rounds")
 
 
-@pytest.mark.parametrize("page", ["benchmarks.md", "papers.md"])
-def test_the_manual_shows_the_published_figures(page: str) -> None:
-    text = (PUBLISHED.parent / page).read_text(encoding="utf-8")
+def test_the_manual_shows_the_published_figures() -> None:
+    text = (PUBLISHED.parent / "papers.md").read_text(encoding="utf-8")
     assert "<!-- claims:" in text
     assert with_tables(text, published_table) == text, (
-        f"regenerate the tables with python -m simulations papers --write docs/{page}"
+        "regenerate the tables with python -m simulations papers --write docs/papers.md"
     )
 
 

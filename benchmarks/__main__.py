@@ -1,0 +1,48 @@
+"""Measure the figures of the manual, and regenerate its tables and its picture.
+
+Only missing runs are measured: those that ``docs/results`` lacks, or holds with other
+defaults than today's. An interrupted command therefore continues where it stopped.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+
+from .manual.catalog import BENCHMARKS, load_results
+from .manual.measuring import measure_missing
+from .manual.pages import write_pages
+from .manual.results import FOLDER
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Measure, and write the pages; return 1 if other benchmarks still lack runs."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
+    add = parser.add_argument
+    add(
+        "names",
+        nargs="*",
+        metavar="NAME",
+        help=f"{', '.join(BENCHMARKS)}; default: all",
+    )
+    add("--renew", action="store_true", help="discard the stored runs first")
+    add("--jobs", type=int, default=2, help="runs at a time (default: %(default)s)")
+    options = parser.parse_args(arguments)
+    names = options.names or list(BENCHMARKS)
+    if unknown := [name for name in names if name not in BENCHMARKS]:
+        parser.error(f"expected one of {', '.join(BENCHMARKS)}, found {unknown[0]!r}")
+    if options.renew:
+        for name in names:
+            (FOLDER / f"{name}.json").unlink(missing_ok=True)
+    alone = [name for name in names if BENCHMARKS[name].needs_idle_machine]
+    measure_missing([name for name in names if name not in alone], options.jobs)
+    measure_missing(alone, 1)
+    if missing := [name for name in BENCHMARKS if load_results(name).list_missing()]:
+        print(f"To update the manual, also run: {parser.prog} {' '.join(missing)}")
+        return 1
+    write_pages()
+    return 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

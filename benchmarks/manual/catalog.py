@@ -1,0 +1,29 @@
+"""All benchmarks of the manual, by the names of their files in ``docs/results``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from .comparison import COMPARISON
+from .deployment import OVERHEAD, SLOW_LINKS
+from .fine_tuning import EXAMPLE, PRETRAINED
+from .privacy import PRIVACY
+from .ram import RAM
+from .results import FOLDER, Results
+from .training import TRAINING
+
+BENCHMARKS = {
+    "comparison": COMPARISON,
+    "training": TRAINING,
+    "large-models": RAM,
+    "pretrained": PRETRAINED,
+    "example": EXAMPLE,
+    "privacy": PRIVACY,
+    "overhead": OVERHEAD,
+    "slow-links": SLOW_LINKS,
+}
+
+
+def load_results(name: str, folder: Path = FOLDER) -> Results:
+    """Return the stored runs of a benchmark that are still valid."""
+    return Results(folder / f"{name}.json", BENCHMARKS[name].runs)

@@ -1,0 +1,35 @@
+"""Writes the stored results into the README, the manual and the picture."""
+
+from __future__ import annotations
+
+import re
+
+from .catalog import BENCHMARKS, load_results
+from .picture import draw_comparison
+from .results import ROOT
+from .summary import summarize
+
+PAGES = ROOT / "README.md", ROOT / "docs" / "benchmarks.md"
+PICTURE = ROOT / "docs" / "comparison.png"
+_BLOCK = re.compile(r"(<!-- results: ([\w-]+) -->\n).*?(?=<!-- end -->)", re.DOTALL)
+
+
+def fill_blocks(text: str) -> str:
+    """Regenerate the text between each ``<!-- results: NAME -->`` and its end mark."""
+    results = {name: load_results(name) for name in BENCHMARKS}
+
+    def generate(name: str) -> str:
+        if name == "summary":
+            return summarize(results)
+        table, minutes = BENCHMARKS[name].tabulate(results[name]), results[name].minutes
+        command = f"`python -m benchmarks {name} --renew`"
+        return f"{table}\nCommand: {command} (runs of {minutes:.0f} min in total).\n"
+
+    return _BLOCK.sub(lambda found: found[1] + generate(found[2]), text)
+
+
+def write_pages() -> None:
+    """Regenerate all tables and the picture."""
+    for path in PAGES:
+        path.write_text(fill_blocks(path.read_text("utf-8")), "utf-8", newline="\n")
+    draw_comparison(load_results("comparison"), PICTURE)

@@ -1,0 +1,100 @@
+"""Accuracy and traffic of the defaults: the tasks of `benchmarks.accuracy`."""
+
+from __future__ import annotations
+
+from statistics import fmean
+
+from .. import accuracy
+from .results import (
+    SEEDS,
+    Benchmark,
+    Figures,
+    Results,
+    format_mean,
+    format_table,
+    pair_runs,
+)
+
+_LONG_TASKS = {
+    "many_clients": accuracy.Task(
+        optimizer=accuracy.sgd(0.1, decay_after=(80,)),
+        num_samples=12_000,
+        num_clients=100,
+        clients_per_round=10,
+        num_rounds=100,
+    )
+}
+_TASKS = accuracy.TASKS | _LONG_TASKS
+#: The long task is slow, and FedAdagrad's differences vary by 2 points between seeds.
+_SEEDS = {"many_clients": SEEDS[:3], "fedadagrad": range(SEEDS[0], SEEDS[0] + 15)}
+_DESCRIPTIONS = {
+    "sgd": "",
+    "adam": "Adam on the clients",
+    "few_sampled": "4 of 40 clients, 30 rounds",
+    "lr_decay": "digits, 3 of 6 clients, step decay over 24 rounds",
+    "fedavgm": "server momentum 0.9",
+    "fedavgm_short": "server momentum, 3 of 10 clients, 14 rounds",
+    "fedavgm_digits": "server momentum, digits, 14 rounds",
+    "fedadam": "Adam on the server",
+    "fedadagrad": "`FedAdagrad()`, 10 of 20 clients; 15 seeds",
+    "fedyogi": "`FedYogi()`, 10 of 20 clients",
+    "fedbn": "as `batchnorm`, but each client keeps its BatchNorm layers",
+    "segmentation": "Dice score of a U-Net with BatchNorm; Adam, 4 clients, 8 rounds",
+    "batchnorm": "digits, a CNN with BatchNorm, 15 rounds",
+    "frozen_backbone": "two thirds of the parameters frozen, Adam, 15 rounds",
+    "large_model": "a model of 1.4 MB, 15 rounds",
+    "large_fedavgm": "the 1.4 MB model with server momentum",
+    "many_clients": "12,000 images, 10 of 100 clients, 100 rounds; three seeds",
+}
+
+
+def measure(task: str, seed: int, *, compressed: bool) -> Figures:
+    """Return a run's accuracy, bytes and CPU seconds."""
+    found = accuracy.run_task(_TASKS[task], seed, {} if compressed else None)
+    sizes = {"up": found.bytes_up, "down": found.bytes_down}
+    return {"accuracy": found.accuracy, **sizes, "seconds": found.seconds}
+
+
+def list_gaps(results: Results) -> list[float]:
+    """Return each task's mean accuracy minus that of plain Flower, in points."""
+    return [fmean(results.subtract_plain("accuracy", task=task)) for task in _TASKS]
+
+
+def list_ratios(results: Results, *figures: str) -> list[float]:
+    """Return each task's figures without compression, over those with it."""
+    return [results.compute_ratio(*figures, task=task) for task in _TASKS]
+
+
+def list_break_even_speeds(results: Results) -> list[float]:
+    """Return each task's break-even speed in Mbit/s."""
+    return [results.compute_break_even("seconds", task=task) for task in _TASKS]
+
+
+def tabulate(results: Results) -> str:
+    """Return one row per task, and the mean difference."""
+    headings = "Task", "What differs", "Plain Flower", "Difference (pp)"
+    rows = [
+        (
+            *(f"`{task}`", _DESCRIPTIONS[task]),
+            f"{results.average('accuracy', task=task, compressed=False):.1f}%",
+            format_mean(results.subtract_plain("accuracy", task=task), "+.2f"),
+            *results.format_ratios(task=task),
+            f"{1.0 / results.compute_ratio('seconds', task=task):.1f}",
+        )
+        for task in _TASKS
+    ]
+    ratios = "Uplink ratio", "Downlink ratio", "Total ratio", "Relative CPU time"
+    mean = fmean(list_gaps(results))
+    table = format_table((*headings, *ratios), rows)
+    return f"{table}\nThe mean difference is {mean:+.2f} pp.\n"
+
+
+TRAINING = Benchmark(
+    measure,
+    pair_runs(
+        {"task": task, "seed": seed}
+        for task in _TASKS
+        for seed in _SEEDS.get(task, SEEDS)
+    ),
+    tabulate,
+)

@@ -2,30 +2,46 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from statistics import fmean
 
 import pytest
 
-from fl_lowrank.tools.testing import Faults, LoopbackGrid, RandomFaults
+from fl_lowrank.tools.testing import LOST, Fault, Faults, LoopbackGrid
 from simulations.client_app import app as client_app
 from simulations.config import Settings
 from simulations.experiments import EXPERIMENTS
 from simulations.results import RunFolder
 from simulations.server_app import run_federated
 
+#: Not the first round of a server, because a failed registration is repeated by the
+#: wall clock.
+FAULTY_ROUNDS = 2, 3, 4, 5, 8, 9
 
-def _loss(settings: Settings, folder: Path, faults: Faults, *rounds: int) -> float:
-    """Train up to each of `rounds` with a new server, which resumes from a checkpoint.
 
-    Returns the mean of the last five losses, which differ by 0.03 between rounds.
-    """
+@dataclass(frozen=True)
+class _FaultsByRound(Faults):
+    """Every second node suffers the given faults in turn, in `FAULTY_ROUNDS`."""
+
+    folder: RunFolder
+    faults: tuple[Fault, ...]
+
+    def at(self, exchange: int, node: int, attempt: int) -> Fault:
+        number = 1 + max((r["round"] for r in self.folder.read_rounds()), default=0)
+        if number not in FAULTY_ROUNDS or node % 2:
+            return Fault()
+        return self.faults[number % len(self.faults)]
+
+
+def _train(
+    settings: Settings, folder: Path, faults: tuple[Fault, ...], *rounds: int
+) -> list[dict]:
+    """Train up to each of `rounds` with a new server, which resumes a checkpoint."""
     grid = LoopbackGrid(
         client_app,
         EXPERIMENTS["shakespeare"].num_clients,
         run_config=settings.to_run_config(),
-        faults=faults,
+        faults=_FaultsByRound(RunFolder(folder), faults),
     )
     checkpoint = str(folder / "server.ckpt")
     for last in rounds:
@@ -33,24 +49,21 @@ def _loss(settings: Settings, folder: Path, faults: Faults, *rounds: int) -> flo
             grid,
             replace(settings, num_rounds=last, out=str(folder), checkpoint=checkpoint),
         )
-    return fmean(r["loss"] for r in RunFolder(folder).read_rounds()[-5:])
+    return RunFolder(folder).read_rounds()
 
 
-@pytest.mark.slow(minutes=2)
-@pytest.mark.timeout(1800)
-def test_faults_do_not_change_the_loss(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Clients crash, replies are lost, and the server is restarted halfway."""
-    # An evaluation takes longer than a round, and only the last five are needed.
-    monkeypatch.setattr(Settings, "evaluates_after", lambda self, number: number > 25)
+@pytest.mark.slow
+def test_faults_cost_only_the_lost_updates(tmp_path: Path) -> None:
+    """Crashes, lost replies and a restart give the loss of a run with idle clients."""
     settings = next(
-        replace(run.settings, model="transformer", local_steps=8)  # for speed
+        replace(run.settings, model="transformer", local_steps=4, evaluate_every=12)
         for run in EXPERIMENTS["shakespeare"].runs({}, None)
         if run.setting == "compressed"
     )
-    faults = RandomFaults(seed=0, lose_reply=0.05, crash_before_save=0.05)
-    expected = _loss(settings, tmp_path / "without", Faults(), 30)
-    found = _loss(settings, tmp_path / "with", faults, 15, 30)
-    print(f"loss without faults {expected:.4f}, with them {found:.4f}")
-    assert found == pytest.approx(expected, abs=0.02)
+    faults = Fault(reply=LOST), Fault(crash="before_save")
+    expected = _train(settings, tmp_path / "idle", (Fault(request=LOST),), 12)
+    found = _train(settings, tmp_path / "faults", faults, 6, 12)
+    replies = [row["num_replies"] for row in found[1:]]
+    assert replies == [row["num_replies"] for row in expected[1:]]
+    assert sum(replies) < 4 * 12
+    assert found[-1]["loss"] == expected[-1]["loss"] < expected[0]["loss"] - 1.0

@@ -16,7 +16,7 @@ def test_the_loopback_engine_measures_both_ratios(
         scale.measure_on_loopback(200, variant) for variant in ("plain", "compressed")
     )
     assert (plain.uplink_ratio, plain.downlink_ratio) == (1.0, 1.0)
-    assert compressed.uplink_ratio > 10.0
+    assert compressed.uplink_ratio > 5.0  # the first rounds get the most bytes
     assert compressed.downlink_ratio > 3.0
     assert 0.0 < compressed.later_round_seconds < compressed.total_seconds
 

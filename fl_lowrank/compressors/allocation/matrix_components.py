@@ -386,9 +386,9 @@ class WideMatrix(MatrixBatch):
         known = min(self._projected.shape[1] // 2, self._max_rank)
         squares, guessed = self._squares[0], self._estimated_squares[0]
         guessed[:known] = squares[:known]
-        others, left = guessed[known:], self._total - squares[:known].sum()
+        others, left = guessed[known:], max(self._total - squares[:known].sum(), 0.0)
         if others.sum() > left:
-            others *= max(left, 0.0) / others.sum()
+            others *= left / others.sum()
         rest = rest / math.sqrt(energy) if energy else np.ones_like(rest)
         sizes = np.exp2(_LOG_RMS_GRID)[:, None]
         self._residual_bits, errors = estimate_entrywise_cost(

@@ -72,6 +72,16 @@ def test_low_rank_plus_noise_meets_the_size_target() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
+def test_shard_of_exactly_low_rank_is_encoded_without_a_warning(seed: int) -> None:
+    """Rounding can make the energy outside the components negative."""
+    draw = fll.rng.stream(seed, "x")
+    x = 0.01 * draw.child("l").normal(300, 2) @ draw.child("r").normal(2, 300)
+    quantizer = JointQuantizer([x], saves_time=True)
+    payload, _ = Waterfill(ratio=0.05).encode_with(quantizer, {})
+    assert quantizer.nmse_of(payload) < 1e-9
+
+
 def test_residual_of_a_wide_matrix_is_sent_entrywise() -> None:
     """Low-rank factors alone would lose half of the noise, or need a very high rank."""
     draw = RNG.child("wide")

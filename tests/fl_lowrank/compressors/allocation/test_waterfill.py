@@ -71,7 +71,6 @@ def test_low_rank_plus_noise_meets_the_size_target() -> None:
         assert 0.9 * 0.01 * x.nbytes < len(fll.pack(found)) <= 0.01 * x.nbytes
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_shard_of_exactly_low_rank_is_encoded_without_a_warning(seed: int) -> None:
     """Rounding can make the energy outside the components negative."""
@@ -82,6 +81,7 @@ def test_shard_of_exactly_low_rank_is_encoded_without_a_warning(seed: int) -> No
     assert quantizer.nmse_of(payload) < 1e-9
 
 
+@pytest.mark.slow
 def test_residual_of_a_wide_matrix_is_sent_entrywise() -> None:
     """Low-rank factors alone would lose half of the noise, or need a very high rank."""
     draw = RNG.child("wide")

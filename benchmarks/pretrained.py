@@ -314,10 +314,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
             "Client time\nnot training",
         ),
     )
-    table, plain, rounds = Table(*headers), list[Run](), {"num_rounds": given.rounds}
+    table, plain = Table(*headers), list[Run]()
     for kind, (uplink, of_row) in product(kinds, rows.items()):
         runs = [
-            train(_task(kinds[kind], seed), uplink, seed=seed, **of_row, **rounds)
+            train(
+                _task(kinds[kind], seed),
+                uplink,
+                seed=seed,
+                num_rounds=given.rounds,
+                **of_row,
+            )
             for seed in range(given.seeds)
         ]
         plain = plain or runs

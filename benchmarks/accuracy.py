@@ -252,12 +252,17 @@ def _build_strategy(task: Task, seed: int) -> FedAvg:
     return strategy
 
 
+def compute_standard_error(values: Sequence[float]) -> float:
+    """Return the standard error of the mean of two or more values."""
+    return stdev(values) / math.sqrt(len(values))
+
+
 def summarize(
     plain: Sequence[Outcome], compressed: Sequence[Outcome]
 ) -> tuple[float, list[str]]:
     """Return the mean accuracy difference of paired runs, and a row of the table."""
     gaps = [c.accuracy - p.accuracy for p, c in zip(plain, compressed, strict=True)]
-    error = f" ± {stdev(gaps) / math.sqrt(len(gaps)):.2f}" if len(gaps) > 1 else ""
+    error = f" ± {compute_standard_error(gaps):.2f}" if len(gaps) > 1 else ""
     dense, sent = (
         np.sum([(run.bytes_up, run.bytes_down) for run in runs], axis=0)
         for runs in (plain, compressed)

@@ -5,11 +5,12 @@ from __future__ import annotations
 import hashlib
 from itertools import groupby
 from pathlib import Path
-from statistics import fmean, stdev
+from statistics import fmean
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from ..accuracy import compute_standard_error
 from . import comparison
 from .results import Results
 
@@ -54,7 +55,7 @@ def _draw_task(axes: Axes, results: Results, task: str) -> None:
         axes.errorbar(
             [results.average("megabytes", task=task, **m.settings) for m in methods],
             [plain + fmean(x) for x in gaps],
-            [stdev(x) / len(x) ** 0.5 for x in gaps],
+            [compute_standard_error(x) for x in gaps],
             color=color,
             marker=marker,
             markersize={"*": 16, "P": 10}.get(marker, 6),

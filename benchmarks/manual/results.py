@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import inspect
 import json
-import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from statistics import fmean, stdev
+from statistics import fmean
 from typing import Any, TypeAlias
 
 from fl_lowrank import defaults
 from fl_lowrank.model.shards import shard_bytes
 from fl_lowrank.strategies import Compressed
+
+from ..accuracy import compute_standard_error
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "docs" / "results"
@@ -135,7 +136,7 @@ def pair_runs(runs: Iterable[Settings]) -> list[Settings]:
 
 def format_mean(values: Sequence[float], spec: str) -> str:
     """Format the mean of some values, and its standard error."""
-    error = stdev(values) / math.sqrt(len(values))
+    error = compute_standard_error(values)
     return f"{fmean(values):{spec}} ± {error:{spec.lstrip('+')}}"
 
 

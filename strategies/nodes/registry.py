@@ -44,6 +44,9 @@ from .waiting import needs_liveness_polling, send_and_receive
 RETRY_SECONDS = 30.0
 _RETRY_TIMEOUT = 30.0  # timeout of a repeated request, while registered nodes wait
 _IDLE_WAIT_SECONDS = 5.0  # wait for idle nodes before an asynchronous loop
+#: Minimum wait for the other nodes after the first has registered. Even identical nodes
+#: reply several seconds apart, because each polls for messages at its own times.
+_MIN_GRACE_SECONDS = 20.0
 _POLL_SECONDS = 0.5  # between two polls for the first replies
 #: A killed SuperNode counts as connected for up to a minute, and may already be back
 #: under a new ID. If a key is still held after this time, two live nodes report it.
@@ -318,8 +321,8 @@ class ClientRegistry:
         """Register a deployment's new nodes; wait only if none is registered yet.
 
         The nodes that are connected at the start of a run launch their apps at the same
-        time. After the first reply, the other nodes therefore get the same time again.
-        Slower nodes join in a later round.
+        time. After the first reply, the other nodes therefore get the same time again,
+        and at least `_MIN_GRACE_SECONDS`. Slower nodes join in a later round.
         """
         begin, waits = time.monotonic(), not self._keys
         deadline = begin + timeout
@@ -327,7 +330,7 @@ class ClientRegistry:
             connected = self._poll(grid, run_id, timeout, again=True)
             now = time.monotonic()
             if self._keys:
-                deadline = min(deadline, now + (now - begin))
+                deadline = min(deadline, now + max(now - begin, _MIN_GRACE_SECONDS))
             if (
                 not waits
                 or now >= deadline

@@ -76,6 +76,15 @@ class Node:
         """Wait until the SuperNode has connected ``times`` times."""
         wait_for(lambda: len(self.ids()) >= times, f"{self.key} has connected")
 
+    def wait_until_replied(self) -> None:
+        """Wait until the SuperNode has sent a reply since it last connected."""
+
+        def has_replied() -> bool:
+            log = self.log_path.read_text("utf-8")
+            return "Sent successfully" in log.rpartition("SuperNode ID")[2]
+
+        wait_for(has_replied, f"{self.key} has replied")
+
     def ids(self) -> list[str]:
         """Return all node IDs that the SuperNode has had."""
         if not self.log_path.exists():

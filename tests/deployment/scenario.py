@@ -33,7 +33,8 @@ def run_with_two_failures(
     """Kill two of three nodes in round 2, and restart one of them.
 
     The restarted node has saved an update that never arrives. The other node is killed
-    before it saves anything. The third node's reply waits until the first is back.
+    before it saves anything. The third node holds round 2 open until the first is back,
+    and round 3 until the first has replied, so no round depends on the machine's speed.
 
     Returns
     -------
@@ -46,6 +47,7 @@ def run_with_two_failures(
         returning.set_breakpoint("saved", first_round=2)
         dying.set_breakpoint("trained", first_round=2)
         staying.set_breakpoint("trained", first_round=2)
+        staying.set_breakpoint("saved", first_round=3)
         federation.start_nodes()
         # A lossless downlink keeps its compression error out of the model.
         federation.start_run(app, CONFIG | {"downlink": "identity()"} | config)
@@ -57,6 +59,9 @@ def run_with_two_failures(
         dying.kill(permanently=True)
         returning.wait_until_connected(times=2)
         staying.wait_for_breakpoint("trained")
+        staying.resume()
+        staying.wait_for_breakpoint("saved")
+        returning.wait_until_replied()
         staying.resume()
         status = federation.wait_for_end()
         traffic = staying.relay.traffic().since(before)

@@ -30,7 +30,7 @@ DIGITS_MODULES = ("networkx", "sklearn.datasets", "sklearn.model_selection")
 @pytest.mark.slow(minutes=2)
 def test_a_run_without_tls_survives_killed_nodes(tmp_path: Path) -> None:
     federation = Federation(tmp_path, NUM_NODES)
-    rounds = {"num-rounds": 5, "evaluate-every": 5}
+    rounds = {"num-rounds": 4, "evaluate-every": 4}
     traffic = run_with_two_failures(federation, tmp_path, {"feedback": "ef"} | rounds)
     check_recovery(federation, traffic)
     returning = federation.nodes[0]

@@ -304,10 +304,32 @@ def test_a_slow_client_is_waited_for(
     assert [r["num_replies"] for r in strategy.ledger.rounds()] == [3, 3]
 
 
+@pytest.mark.parametrize(
+    ("answers", "num_replies", "start"),
+    [
+        ((1.0, 2.0, 4.5), 3, 4.5),  # SuperNodes poll every three seconds
+        ((1.0, 1.0, 15.0), 3, 15.0),
+        ((40.0, 40.0, 75.0), 3, 75.0),
+        ((1.0, 1.0, math.inf), 2, 21.0),
+        ((40.0, 40.0, math.inf), 2, 80.0),
+    ],
+    ids=str,
+)
+def test_the_first_round_waits_for_connected_clients_for_a_limited_time(
+    answers, num_replies, start, deployed, monkeypatch
+) -> None:
+    """A fast first registration must not shorten the time that the others have."""
+    grid = deployed(monkeypatch, dict(enumerate(answers)))
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0))
+    train(strategy, grid=grid, num_rounds=1)
+    assert strategy.ledger.round(1)["num_replies"] == num_replies
+    assert grid.now == pytest.approx(start, abs=1.0)
+
+
 def test_known_clients_train_while_a_new_one_starts(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    grid = deployed(monkeypatch, {2: math.inf}, {2: (0.0, 10.0)})
+    grid = deployed(monkeypatch, {2: math.inf}, {2: (0.0, 30.0)})
 
     def count(server_round: int, arrays: object) -> None:
         grid.now += 20.0  # the duration of a round

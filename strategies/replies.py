@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from itertools import chain
 from types import MappingProxyType
 from typing import Any, Self
 
 import numpy as np
 import torch
-from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from numpy.typing import NDArray
 from torch import Tensor
 
@@ -159,38 +159,41 @@ class ParsedReply:
                 names.add(name)
         return frozenset(names)
 
-    def lazy_content(self) -> RecordDict:
-        """Return the reply's original content, with arrays that are decoded lazily.
+    def reconstruct_message(self) -> Message:
+        """Return the reply as the client's app wrote it, up to compression error.
 
-        With an aggregated feedback state, as in EF21, the arrays reflect only what this
-        reply sent.
+        Its arrays are built on access; see `build_unread_arrays`. With an aggregated
+        feedback state in a sum, as in EF21, they reflect only what this reply sent.
         """
+        factor = self.scale * self.asked.request.unit / self.weight
+        decode_exact_once = cache(self.decode_exact_arrays)
 
         @cpu_by_default()  # the app's code calls this
-        def restore(key: str) -> ArrayRecord:
-            if not self.update:
-                self.update = self.decode_update()
-            return self.reconstruct_message().content.array_records[key]
+        def build(name: str) -> Array:
+            exact, updates = decode_exact_once(), {}
+            if name in self.parts.lossy:
+                self.update = self.update or self.decode_update()
+                updates = {name: [self.update[name].reshape(-1)]}
+            return _reconstruct_array(
+                name, self.asked.sent, self.parts, exact, updates, factor, [self]
+            )
 
-        arrays = {
-            r.key: LazyArrayRecord(partial(restore, r.key)) for r in self.parts.records
+        flat_name = self.parts.manifest.flat_name
+        records = {
+            r.key: LazyArrayRecord(
+                {n: partial(build, flat_name(r, n)) for n in r.names}
+            )
+            for r in self.parts.records
         }
-        return replace_reply_records(self.message, arrays).content
-
-    def reconstruct_message(self) -> Message:
-        """Return the reply as the client's app wrote it, up to compression error."""
-        updates = {name: _load_flat(self.update, name) for name in self.update}
-        sent = self.asked.sent
-        factor = self.scale * self.asked.request.unit / self.weight
-        records = reconstruct_records(
-            sent, self.parts, self.decode_exact_arrays(), updates, factor, [self]
-        )
         return replace_reply_records(self.message, records)
 
 
-def _load_flat(update: Mapping[str, Tensor], name: str) -> Iterator[Tensor]:
-    """Yield one tensor of an update, which is loaded only when it is needed."""
-    yield update[name].reshape(-1)
+def build_unread_arrays(message: Message) -> Message:
+    """Build a reply's remaining arrays, to release its update and the sent model."""
+    for record in message.content.array_records.values():
+        if isinstance(record, LazyArrayRecord):
+            record.build_all()
+    return message
 
 
 def list_costs(
@@ -233,44 +236,55 @@ def reconstruct_records(
     factor: float = 1.0,
     answers: Sequence[ParsedReply] = (),
 ) -> dict[str, ArrayRecord]:
-    """Reconstruct a reply's records from its exact arrays and its updates.
+    """Reconstruct all records of a reply; see `_reconstruct_array`."""
+    arrays = {
+        name: _reconstruct_array(name, sent, parts, exactly, updates, factor, answers)
+        for name in parts.layout
+    }
+    flat_name = parts.manifest.flat_name
+    return {
+        record.key: ArrayRecord({n: arrays[flat_name(record, n)] for n in record.names})
+        for record in parts.records
+    }
+
+
+def _reconstruct_array(
+    name: str,
+    sent: SentModel,
+    parts: ReplyLayout,
+    exactly: Mapping[str, Tensor],
+    updates: Mapping[str, Iterable[Tensor]],
+    factor: float,
+    answers: Sequence[ParsedReply],
+) -> Array:
+    """Reconstruct one array of a reply from the exact arrays or from its update.
 
     A compressed array is the sent array plus ``factor`` times its update, clamped to
     the range that all clients clamped it to. Each update is flat, comes in slices, and
     is the mean over ``answers``. Unchanged and personalized arrays are those that the
     client was sent.
     """
-    arrays = {}
-    for name, layout in parts.layout.items():
-        before = sent.arrays.get(name)
-        if before is not None and (
-            name in sent.personal or not (name in exactly or name in parts.lossy)
-        ):
-            arrays[name] = before
-            continue
-        if name in exactly:
-            if (opaque := unwrap_opaque(exactly[name].numpy())) is not None:
-                arrays[name] = opaque
-                continue
-            values: Iterable[Tensor] = [exactly[name].reshape(-1)]
-        else:
-            source = parts.plans[name].base
-            base = None if source is None else sent.views.get(source)
-            values = _add_update(base, updates[name], factor)
-            ranges = [a.reply.manifest.ranges.get(name, UNBOUNDED) for a in answers]
-            if UNBOUNDED not in ranges:
-                low, high = enclosing_range(ranges)
-                values = (part.clamp_(low, high) for part in values)
-        is_same = before is not None and sent.layout[name] == layout
-        if before is not None and is_same and not is_opaque(sent.views[name]):
-            arrays[name] = build_array(values, before.dtype, before.shape)
-        else:
-            arrays[name] = build_array(values, *parts.dtype_and_shape(name))
-    flat_name = parts.manifest.flat_name
-    return {
-        record.key: ArrayRecord({n: arrays[flat_name(record, n)] for n in record.names})
-        for record in parts.records
-    }
+    before = sent.arrays.get(name)
+    if before is not None and (
+        name in sent.personal or not (name in exactly or name in parts.lossy)
+    ):
+        return copy(before)  # the strategy may assign to its data
+    if name in exactly:
+        if (opaque := unwrap_opaque(exactly[name].numpy())) is not None:
+            return opaque
+        values: Iterable[Tensor] = [exactly[name].reshape(-1)]
+    else:
+        source = parts.plans[name].base
+        base = None if source is None else sent.views.get(source)
+        values = _add_update(base, updates[name], factor)
+        ranges = [a.reply.manifest.ranges.get(name, UNBOUNDED) for a in answers]
+        if UNBOUNDED not in ranges:
+            low, high = enclosing_range(ranges)
+            values = (part.clamp_(low, high) for part in values)
+    is_same = before is not None and sent.layout[name] == parts.layout[name]
+    if before is not None and is_same and not is_opaque(sent.views[name]):
+        return build_array(values, before.dtype, before.shape)
+    return build_array(values, *parts.dtype_and_shape(name))
 
 
 def _add_update(

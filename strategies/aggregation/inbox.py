@@ -45,7 +45,12 @@ from ..matching import (
     is_from_mod,
     match_by_request_id,
 )
-from ..replies import ParsedReply, list_costs, restore_evaluation_reply
+from ..replies import (
+    ParsedReply,
+    build_unread_arrays,
+    list_costs,
+    restore_evaluation_reply,
+)
 
 Update: TypeAlias = Mapping[str, Tensor]
 #: A decoded reply: a term of the running sum, an individual update, or an error.
@@ -317,7 +322,7 @@ class Inbox:
             if not answer.asked.request.zero_step:
                 staged.append(answer.staged_update)
             self.record_accepted(answer)
-            restored.append(answer.reconstruct_message())
+            restored.append(build_unread_arrays(answer.reconstruct_message()))
             answer.update = {}  # or the server would hold every model twice
             last = answer
         if last is not None:

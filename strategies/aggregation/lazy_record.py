@@ -1,58 +1,69 @@
-"""ArrayRecords of replies that are decoded lazily."""
+"""ArrayRecords of replies whose arrays are built when they are first read."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import Any
 
-from flwr.app import ArrayRecord
+from flwr.app import Array, ArrayRecord
+
+
+class _Unread(Array):
+    """A placeholder that holds the function that builds an array."""
+
+    def __init__(self, build: Callable[[], Array]) -> None:
+        self.build = build
 
 
 class LazyArrayRecord(ArrayRecord):
-    """An ArrayRecord that decodes its arrays when they are first read.
+    """An ArrayRecord that builds each array when the array is first read.
 
     Metrics aggregation functions receive all replies of a round, but rarely read their
-    models. Reconstructing every model would take longer than the aggregation itself.
+    models. Strategies such as ``FedMedian`` pop one array at a time from every reply,
+    so no reply's whole model is ever in RAM.
 
     Parameters
     ----------
-    restore : callable
-        Returns the decoded arrays.
+    builders : Mapping
+        For each array's name, the function that returns the array.
     """
 
-    #: None once the arrays are decoded, and in the copies that `copy` makes.
-    _restore: Callable[[], ArrayRecord] | None = None
-
-    def __init__(self, restore: Callable[[], ArrayRecord]) -> None:
+    def __init__(self, builders: Mapping[str, Callable[[], Array]]) -> None:
         super().__init__()
-        self._restore = restore
+        for name, build in builders.items():
+            self[name] = _Unread(build)
 
-    def _fill(self) -> None:
-        restore, self._restore = self._restore, None
-        if restore is not None:
-            self.update(restore())
+    def __getitem__(self, name: str) -> Array:
+        array = super().__getitem__(name)
+        if isinstance(array, _Unread):
+            array = self[name] = array.build()
+        return array
+
+    def build_all(self) -> None:
+        """Build the unread arrays, which releases the data that they depend on."""
+        for name in self:
+            self[name]
 
     def __reduce__(self) -> tuple[type[ArrayRecord], tuple[dict[str, Any]]]:
         """Pickle the record as an ordinary ArrayRecord."""
         return ArrayRecord, (dict(self),)
 
 
-def _after_filling(name: str) -> Callable[..., Any]:
-    """Wrap a method of ArrayRecord so that it decodes the arrays first."""
+def _after_building(name: str) -> Callable[..., Any]:
+    """Wrap a method of ArrayRecord so that all arrays are built first."""
     inherited = getattr(ArrayRecord, name)
 
     @wraps(inherited)
     def method(self: LazyArrayRecord, *args: Any) -> Any:
-        self._fill()
+        for record in (self, *args):
+            if isinstance(record, LazyArrayRecord):
+                record.build_all()
         return inherited(self, *args)
 
     return method
 
 
-# All methods by which Flower's dictionaries read or change their items.
-for _name in (
-    *("__getitem__", "__setitem__", "__delitem__", "__contains__", "__iter__"),
-    *("__len__", "__eq__", "__repr__", "keys", "values", "items", "copy"),
-):
-    setattr(LazyArrayRecord, _name, _after_filling(_name))
+# The methods by which Flower's dictionaries read their values without ``__getitem__``.
+for _name in ("__eq__", "__repr__", "values", "items", "copy"):
+    setattr(LazyArrayRecord, _name, _after_building(_name))

@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import errno
 import logging
+import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
-from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
-from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, Strategy
+from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, FedTrimmedAvg, Strategy
 
 from fl_lowrank.clients import CompressionMod, FileHome
 from fl_lowrank.clients.storage import file_slot
+from fl_lowrank.flower.arrays import build_array
 from fl_lowrank.model.lazy import LazyTensors
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
 from fl_lowrank.rng import Rng
-from fl_lowrank.strategies import Compressed, advice
+from fl_lowrank.strategies import Compressed, advice, replies
 from fl_lowrank.tools.testing import LoopbackGrid
 
 SHAPE, NUM_LAYERS = (96, 64), 6
@@ -86,6 +89,41 @@ def test_many_shards_train_like_one(
     (distance, sent), (expected_distance, expected_sent) = found
     assert distance < 1.25 * expected_distance < 0.2
     assert sent == pytest.approx(expected_sent, rel=0.05)
+
+
+@pytest.mark.parametrize("inner", [FedMedian, FedTrimmedAvg])
+def test_coordinatewise_strategies_never_hold_all_replies(
+    tmp_path: Path, inner
+) -> None:
+    """Plain Flower holds one model per reply; here, one array per reply suffices."""
+    alive, counts = weakref.WeakValueDictionary(), []
+
+    def record(*arguments: object) -> Array:
+        alive[len(counts)] = array = build_array(*arguments)
+        counts.append(len(alive))
+        return array
+
+    with patch.object(replies, "build_array", record):
+        compress(inner).start(make_grid(tmp_path), ArrayRecord(START), 1)
+    assert len(counts) == 3 * NUM_LAYERS
+    assert max(counts) <= 3
+
+
+def test_replies_that_a_strategy_keeps_unread_hold_only_their_arrays(
+    tmp_path: Path,
+) -> None:
+    """They would otherwise keep a temporary file and an old global model each."""
+    kept = []
+
+    class Buffering(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            kept.extend(replies)
+            return None, None
+
+    compress(Buffering).start(make_grid(tmp_path), ArrayRecord(START), 1)
+    with patch.object(replies, "build_array", None):
+        distances = [remaining(reply.content["arrays"]) for reply in kept]
+    assert distances == pytest.approx([0.25] * 3, abs=0.1)
 
 
 def test_resumed_run_equals_an_uninterrupted_one(tmp_path: Path) -> None:

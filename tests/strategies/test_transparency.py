@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import pickle
 from collections.abc import Iterable
+from functools import partial
 
 import numpy as np
 import pytest
@@ -354,6 +355,8 @@ def test_a_metrics_function_may_read_the_clients_models() -> None:
 ACCESSES = {
     "read": lambda r: r,
     "printed": lambda r: eval(repr(r), {"Array": lambda **a: a}) and r,
+    "read by value": lambda r: ArrayRecord(dict(zip(r, r.values(), strict=True))),
+    "popped": lambda r: ArrayRecord({name: r.pop(name) for name in list(r)}),
     "copied": lambda r: r.copy(),
     "copied by Python": copy.copy,
     "copied deeply": copy.deepcopy,
@@ -365,7 +368,7 @@ ACCESSES = {
 @pytest.mark.parametrize("name", ACCESSES)
 def test_a_lazy_array_record_behaves_like_an_array_record(name: str) -> None:
     eager = record_of(w=np.arange(DIM, dtype=np.float32), b=np.ones(3, np.float32))
-    found = ACCESSES[name](LazyArrayRecord(lambda: eager))
+    found = ACCESSES[name](LazyArrayRecord({n: partial(eager.get, n) for n in eager}))
     assert found == eager
     assert list(found) == ["w", "b"]
     found["w"] = eager["b"]

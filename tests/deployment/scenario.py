@@ -39,7 +39,7 @@ def run_with_two_failures(
     Returns
     -------
     Traffic
-        The third node's traffic after round 1.
+        The third node's traffic, from its reply in round 1 on.
     """
     app = make_app(folder / "app")
     with federation:
@@ -47,18 +47,20 @@ def run_with_two_failures(
         returning.set_breakpoint("saved", first_round=2)
         dying.set_breakpoint("trained", first_round=2)
         staying.set_breakpoint("trained", first_round=2)
-        staying.set_breakpoint("saved", first_round=3)
+        staying.set_breakpoint("saved", first_round=1)
         federation.start_nodes()
         # A lossless downlink keeps its compression error out of the model.
         federation.start_run(app, CONFIG | {"downlink": "identity()"} | config)
-        federation.wait_for_round(1)
+        staying.wait_for_breakpoint("saved")
         before = staying.relay.traffic()
+        staying.resume()
         returning.wait_for_breakpoint("saved")
         returning.kill(permanently=False)
         dying.wait_for_breakpoint("trained")
         dying.kill(permanently=True)
         returning.wait_until_connected(times=2)
         staying.wait_for_breakpoint("trained")
+        staying.set_breakpoint("saved", first_round=3)
         staying.resume()
         staying.wait_for_breakpoint("saved")
         returning.wait_until_replied()
@@ -99,5 +101,5 @@ def check_recovery(federation: Federation, traffic: Traffic) -> None:
     assert not later[0].reply.error_dropped
     assert records.state["book"]["num_resets"] == 0
     ledger = Ledger.resumed(records.state["ledger"])
-    staying_replies = [u.reply for u in records.updates[staying.key] if u.round > 1]
+    staying_replies = [u.reply for u in records.updates[staying.key]]
     print(check_traffic(traffic, ledger, staying.key, staying_replies, after_round=1))

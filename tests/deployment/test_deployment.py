@@ -79,15 +79,16 @@ def test_fedbuff_does_not_wait_for_slow_or_dead_nodes(tmp_path: Path) -> None:
     asynchronous = {"strategy": "fedbuff", "concurrency": 3, "buffer-size": 1}
     with federation:
         fast, slow, dying = federation.nodes
-        for node in (slow, dying):
+        for node in federation.nodes:
             node.set_breakpoint("trained")
         federation.start_nodes()
         federation.start_run(app, CONFIG | asynchronous | {"num-rounds": 6})
         dying.wait_for_breakpoint("trained")
         dying.kill(permanently=True)
         slow.wait_for_breakpoint("trained")
-        before = len(federation.results.read_rounds())
-        federation.wait_for_round(before + 1)  # two more model versions
+        fast.wait_for_breakpoint("trained")
+        fast.resume()
+        federation.wait_for_round(2)
         slow.resume()
         # Pause again: a second reply could arrive with the last one, and stay unused.
         wait_for(lambda: any(slow.records_folder.glob("*.npz")), "the reply is saved")

@@ -38,25 +38,26 @@ def check_traffic(
 ) -> str:
     """Compare a node's socket traffic with the ledger, and return a summary.
 
-    The socket must carry at least the ledger's bytes, plus Flower's bounded overhead. A
-    checkpoint's ledger has only totals per round. All nodes download the same amount,
-    and the node's upload is taken from ``replies``.
+    The socket carries the ledger's bytes plus Flower's bounded overhead. Coalesced
+    messages omit the arrays' headers, so only the models' entries are certain to pass.
+    A checkpoint's ledger has only totals per round. All nodes download the same amount,
+    which counts after round ``after_round``. The node's upload is that of ``replies``.
     """
     up, number = sum(len(reply.pack()) for reply in replies), len(replies)
-    down = sum(
+    downloads = [
         sums.size_bytes / sums.num_messages
         for (round_, direction, _), sums in ledger.totals.items()
         if direction == "down" and round_ > after_round
-    )
+    ]
+    first = ledger.totals[1, "down", "train"]  # its dense size is that of the entries
+    down, entries = sum(downloads), first.dense_bytes / first.num_messages
     overhead_up, overhead_down = traffic.up - up, traffic.down - down
     summary = (
-        f"{client}, {number} exchanges in {traffic.seconds:.0f} s, bytes for each: "
-        f"ledger {up / number:.0f} up and {down / number:.0f} down; socket "
-        f"{traffic.up / number:.0f} and {traffic.down / number:.0f}; overhead "
-        f"{overhead_up / number:.0f} and {overhead_down / number:.0f}"
+        f"{client}, {number} replies in {traffic.seconds:.0f} s: ledger {up} bytes up "
+        f"and {down:.0f} down; overhead {overhead_up} and {overhead_down:.0f}"
     )
     assert overhead_up > 0, summary
-    assert overhead_down > 0, summary
+    assert traffic.down > len(downloads) * entries, summary
     limit = (
         MAX_OVERHEAD_PER_EXCHANGE * number + MAX_OVERHEAD_PER_SECOND * traffic.seconds
     )

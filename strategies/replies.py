@@ -32,7 +32,7 @@ from fl_lowrank.plan.values import is_opaque
 from fl_lowrank.runtime.default_device import cpu_by_default
 from fl_lowrank.wire.requests import Reply
 
-from .aggregation.lazy_record import LazyArrayRecord
+from .aggregation.lazy_record import LazyArrayRecord, make_ordinary
 from .matching import PendingRequest, reply_bytes
 
 #: No genuine array has entries of this magnitude, unless it had them before.
@@ -191,8 +191,7 @@ class ParsedReply:
 def build_unread_arrays(message: Message) -> Message:
     """Build a reply's remaining arrays, to release its update and the sent model."""
     for record in message.content.array_records.values():
-        if isinstance(record, LazyArrayRecord):
-            record.build_all()
+        make_ordinary(record)
     return message
 
 

@@ -35,19 +35,26 @@ class LazyArrayRecord(ArrayRecord):
             self[name] = _Unread(build)
 
     def __getitem__(self, name: str) -> Array:
-        array = super().__getitem__(name)
+        array = ArrayRecord.__getitem__(self, name)
         if isinstance(array, _Unread):
             array = self[name] = array.build()
         return array
 
-    def build_all(self) -> None:
-        """Build the unread arrays, which releases the data that they depend on."""
-        for name in self:
-            self[name]
-
     def __reduce__(self) -> tuple[type[ArrayRecord], tuple[dict[str, Any]]]:
         """Pickle the record as an ordinary ArrayRecord."""
         return ArrayRecord, (dict(self),)
+
+
+def make_ordinary(record: object) -> None:
+    """Build a lazy record's unread arrays, and turn it into an ordinary ArrayRecord.
+
+    Flower serializes a record with the name of its class, which the receiver must know.
+    Other objects are left unchanged.
+    """
+    if isinstance(record, LazyArrayRecord):
+        for name in record:
+            record[name]
+        record.__class__ = ArrayRecord  # type: ignore[assignment]  # its base class
 
 
 def _after_building(name: str) -> Callable[..., Any]:
@@ -57,8 +64,7 @@ def _after_building(name: str) -> Callable[..., Any]:
     @wraps(inherited)
     def method(self: LazyArrayRecord, *args: Any) -> Any:
         for record in (self, *args):
-            if isinstance(record, LazyArrayRecord):
-                record.build_all()
+            make_ordinary(record)
         return inherited(self, *args)
 
     return method

@@ -374,3 +374,11 @@ def test_a_lazy_array_record_behaves_like_an_array_record(name: str) -> None:
     found["w"] = eager["b"]
     del found["b"]
     assert found == {"w": eager["b"]}
+
+
+@pytest.mark.parametrize("name", ["read", "copied"])
+def test_a_lazy_array_record_is_sent_as_an_array_record(name: str) -> None:
+    """A strategy may forward a reply's record, and Flower sends the class's name."""
+    eager = record_of(w=np.arange(DIM, dtype=np.float32))
+    found = ACCESSES[name](LazyArrayRecord({"w": partial(eager.get, "w")}))
+    assert found.deflate() == eager.deflate()

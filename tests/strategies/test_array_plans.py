@@ -150,6 +150,22 @@ def test_the_mean_update_of_a_linear_strategy_respects_the_bound(tmp_path):
     assert 0.19 < max(steps) < 0.2 * (1 + 1e-4)
 
 
+@pytest.mark.parametrize("pruning_client", range(NUM_CLIENTS))
+def test_the_mean_is_right_if_one_client_sends_an_array_exactly(pruning_client):
+    def train(arrays, client):
+        trained = arrays["w"] + np.float32(0.01 * (client + 1))
+        if client == pruning_client:
+            trained[:, ::2] = 0.0
+        return {"w": trained}
+
+    grid = LoopbackGrid(federation.app_of(train), NUM_CLIENTS)
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), "identity()", downlink=None)
+    result = strategy.start(grid, federation.record_of(w=INITIAL[2]), 1)
+    trained = [train({"w": INITIAL[2]}, client)["w"] for client in range(NUM_CLIENTS)]
+    found = result.arrays["w"].numpy()
+    np.testing.assert_allclose(found, np.mean(trained, 0), atol=1e-6)
+
+
 @pytest.mark.parametrize(
     "step",
     [lambda *seed: draw(4), lambda *seed: [0.01 * np.sign(x) for x in draw(*seed)]],

@@ -39,6 +39,7 @@ from fl_lowrank.feedback_state.update_statistics import NormLimit
 from fl_lowrank.flower.arrays import SentModel
 from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.model.compressed_sum import ParsedUpdate, UpdateSum
+from fl_lowrank.model.encoding import split_update
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.strategies.aggregation.round import Round
 from fl_lowrank.strategies.links.run_state import RunState
@@ -135,7 +136,7 @@ def read(sums: UpdateSum, data: Sequence[bytes]) -> list[ParsedUpdate]:
     """Decode and check the bytes of the updates."""
     return [
         _raise_if_error(found)
-        for found in sums.parse_updates((one, LAYOUT) for one in data)
+        for found in sums.parse_updates(split_update(one, LAYOUT) for one in data)
     ]
 
 
@@ -155,7 +156,9 @@ def add(sums: UpdateSum, messages: Sequence[ParsedUpdate]) -> None:
 def read_and_add(data: Sequence[bytes]) -> None:
     """Read and add one reply after the other, as a server does in each round."""
     sums = UpdateSum(LAYOUT)
-    for i, found in enumerate(sums.parse_updates((one, LAYOUT) for one in data)):
+    for i, found in enumerate(
+        sums.parse_updates(split_update(one, LAYOUT) for one in data)
+    ):
         sums.add_update(str(i), _raise_if_error(found))
     sums.finalize()
 
@@ -195,7 +198,7 @@ def server_round(text: str, inner: FedAvg) -> Callable[[], object]:
     round_ = Round(run_state, run_state.uplink, 1, inner)
 
     def run() -> object:
-        accepted, feedback_state = round_.decode_and_stage(matched)
+        accepted, _, feedback_state = round_.accept_and_stage(matched)
         assert len(accepted) == NUM_CLIENTS
         return round_.aggregate_mean(accepted, feedback_state, [])
 

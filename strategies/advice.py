@@ -103,7 +103,7 @@ class Advice:
 
     def warn_of_harmful_rules(self, answer: ParsedReply) -> None:
         """Warn that a rule of the spec string compresses arrays that need all bits."""
-        plans, reason = answer.reply.manifest.plans, Reason.HARMFUL_RULE
+        plans, reason = answer.parts.plans, Reason.HARMFUL_RULE
         if names := [name for name, plan in plans.items() if plan.reason is reason]:
             texts = format_array_names(names), reason.rule.message, reason.rule.setting
             self.warn_once(_HARMFUL_RULE, answer.asked.client, *texts)

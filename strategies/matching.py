@@ -5,8 +5,7 @@ The module `replies` parses the contents of a compressed reply.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection, Hashable, Iterable, Sequence
+from collections.abc import Collection, Hashable, Iterable
 from dataclasses import dataclass
 from logging import WARNING
 from typing import TypeAlias
@@ -171,18 +170,6 @@ def is_compressed(message: Message) -> bool:
     """Return whether `CompressionMod` wrote the arrays of a reply."""
     records = message.content.array_records.values()
     return any(array.stype == STYPE for record in records for array in record.values())
-
-
-def agrees_with_majority(forms: Sequence[Hashable]) -> list[bool]:
-    """Return for each reply whether it has the most common structure.
-
-    Flower aborts the run when replies differ, so the minority is rejected. If no two
-    replies agree, the app is at fault, and all of them are left for Flower to report.
-    """
-    usual, count = max(Counter(forms).items(), key=lambda i: i[1], default=((), 0))
-    if count == 1 and len(forms) > 2:
-        return [True] * len(forms)
-    return [form == usual for form in forms]
 
 
 def metrics_structure(message: Message, *, lengths: bool) -> Hashable:

@@ -1,42 +1,40 @@
-"""Parses compressed replies, and reconstructs the arrays that clients returned."""
+"""Parses replies, each once, for the checks, the aggregation and the ledger."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import math
+from collections.abc import Hashable, Iterable, Mapping
 from copy import copy
 from dataclasses import dataclass, field
-from functools import cache, cached_property, partial
-from itertools import chain
-from types import MappingProxyType
-from typing import Any, Self
+from functools import cached_property
+from typing import Self
 
 import numpy as np
-import torch
-from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
-from numpy.typing import NDArray
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from torch import Tensor
 
 from fl_lowrank.errors import WireError
-from fl_lowrank.feedback_state.server import SLICE, StagedUpdate
+from fl_lowrank.feedback import named
+from fl_lowrank.feedback_state.server import StagedUpdate
 from fl_lowrank.feedback_state.update_statistics import read_num_examples
-from fl_lowrank.flower.arrays import ReplyLayout, SentModel, build_array
-from fl_lowrank.flower.opaque import unwrap_opaque
-from fl_lowrank.model.codec import ModelCodec, read_sizes
-from fl_lowrank.model.encoding import iter_update
-from fl_lowrank.model.exact_arrays import decode_exact
-from fl_lowrank.model.lazy import spill
-from fl_lowrank.model.ranges import UNBOUNDED, enclosing_range
+from fl_lowrank.flower.arrays import ReplyLayout, SentModel
+from fl_lowrank.flower.lazy_record import build_unread_arrays
+from fl_lowrank.model.codec import ModelCodec
+from fl_lowrank.model.encoding import split_update
+from fl_lowrank.model.exact_arrays import iter_exact, split_exact
+from fl_lowrank.model.lazy import NumpyViews, spill
+from fl_lowrank.model.parts import SplitUpdate
 from fl_lowrank.plan.costs import ArrayCost, divide_group_sizes
 from fl_lowrank.plan.rules import Mode, Reason
-from fl_lowrank.plan.values import is_opaque
-from fl_lowrank.runtime.default_device import cpu_by_default
+from fl_lowrank.plan.values import compute_squared_norm, is_opaque
+from fl_lowrank.sampling import Arrays
+from fl_lowrank.types import Tensors
 from fl_lowrank.wire.requests import Reply
 
-from .aggregation.lazy_record import LazyArrayRecord, make_ordinary
+from .aggregation.checks import find_degenerate_arrays
+from .aggregation.reconstruction import Reconstruction
 from .matching import PendingRequest, reply_bytes
 
-#: No genuine array has entries of this magnitude, unless it had them before.
-_MAX_PLAUSIBLE = 1e18
 _NO_EXAMPLES = "it holds a model that was trained on 0 examples"
 
 
@@ -64,18 +62,54 @@ def replace_reply_records(
     return other
 
 
-@dataclass
-class ParsedReply:
-    """A client's reply to a training request, parsed but not yet decoded.
+@dataclass(eq=False)
+class ReceivedReply:
+    """A reply to a training request; an instance of this class is not compressed.
 
     Attributes
     ----------
     asked : PendingRequest
         The client, its request, and the model that it received.
-    message, reply : Message and Reply
-        The message from Flower, and what `CompressionMod` wrote in it.
+    message : Message
+        The message from Flower.
+    degenerate : frozenset of str
+        See `find_degenerate_arrays`. Arrays that the server did not send are left to a
+        strategy that receives individual replies.
+    """
+
+    asked: PendingRequest
+    message: Message
+    degenerate: frozenset[str]
+
+    @classmethod
+    def inspect(
+        cls, asked: PendingRequest, message: Message, sent: Arrays, returned: Arrays
+    ) -> ReceivedReply:
+        """Look at the ``returned`` arrays of an uncompressed reply."""
+        known = {name: x for name, x in returned.items() if name in sent}
+        return cls(asked, message, find_degenerate_arrays(sent, known))
+
+    def reconstruct_message(self) -> Message:
+        """Return the reply as the client's app wrote it."""
+        return self.message
+
+
+@dataclass(eq=False)
+class ParsedReply(ReceivedReply):
+    """A compressed reply whose exact arrays are decoded, but not yet its update.
+
+    Attributes
+    ----------
+    reply : Reply
+        What `CompressionMod` wrote in the message.
     parts : ReplyLayout
         Layouts of the reply's compressed and exact arrays.
+    encoded : SplitUpdate
+        The compressed update.
+    exact : Mapping
+        The exact arrays that have changed.
+    costs : list of ArrayCost
+        The bytes and the plan of each array.
     num_examples : float
         Number of training examples; 1 if the reply has none and the strategy weights
         replies itself.
@@ -87,18 +121,19 @@ class ParsedReply:
         Factor that keeps the decoded update within the clients' clipping bound.
     """
 
-    asked: PendingRequest
-    message: Message
     reply: Reply
     parts: ReplyLayout
+    encoded: SplitUpdate
+    exact: Tensors
+    costs: list[ArrayCost]
     num_examples: float
     weight: float
-    update: Mapping[str, Tensor] = field(default_factory=dict)
+    update: Tensors = field(default_factory=dict)
     scale: float = 1.0
 
     @classmethod
     def parse(cls, asked: PendingRequest, message: Message) -> Self:
-        """Parse a reply's header and manifest, and determine its weights.
+        """Parse a compressed reply, and determine its weights.
 
         Raises
         ------
@@ -112,9 +147,15 @@ class ParsedReply:
         weight = request.weight_of(number) if reply.has_requested_weight else number
         if not weight or not (number or optional):
             raise WireError(_NO_EXAMPLES)
-        (key,) = message.content.array_records
-        parts = asked.sent.reply_layout(reply, key)
-        return cls(asked, message, reply, parts, number, weight)
+        parts, exact, sizes = _read_exact_arrays(asked.sent, message, reply)
+        encoded = split_update(reply.lossy, parts.lossy)
+        costs = _list_costs(parts, sizes + encoded.sizes, asked.bypass)
+        replaced = asked.sent.find_replaced_arrays(parts)
+        degenerate = find_degenerate_arrays(replaced, NumpyViews(exact))
+        if optional:
+            degenerate = degenerate.intersection(replaced)
+        decoded = reply, parts, encoded, exact, costs
+        return cls(asked, message, degenerate, *decoded, number, weight)
 
     @property
     def staged_update(self) -> StagedUpdate:
@@ -127,174 +168,102 @@ class ParsedReply:
         names = ModelCodec(self.asked.request.codec).lossy_names(self.parts.lossy)
         return [name for name in names if self.parts.plans[name].is_lossy]
 
-    def decode_update(self, *, alone: bool = True) -> Mapping[str, Tensor]:
-        """Decode the update, to disk if it is large; see `iter_update`."""
-        lossy = self.parts.lossy
-        return spill(lossy, iter_update(self.reply.lossy, lossy, alone=alone))
-
-    def decode_exact_arrays(self) -> dict[str, Tensor]:
-        """Decode the changed exact arrays; raise `WireError` if they are corrupted."""
-        reply = self.reply
-        return decode_exact(reply.exact, self.parts.exact, reply.manifest.bits)
+    @property
+    def deltas(self) -> list[str]:
+        """Arrays of the model that were compressed without the model as their base."""
+        known = filter(self.asked.sent.arrays.__contains__, self.parts.lossy)
+        return [name for name in known if self.parts.plans[name].base is None]
 
     @cached_property
-    def degenerate_arrays(self) -> frozenset[str]:
-        """Exact arrays in which ordinary values have become NaN, infinite or huge.
+    def opaque(self) -> tuple[str, ...]:
+        """Arrays that the strategy receives as text or bytes."""
+        views, names = self.asked.sent.views, list[str]()
+        for name, t in self.parts.layout.items():
+            if t.dtype.itemsize == 1:
+                x = self.exact[name].numpy() if name in self.exact else views[name]
+                names += [name] * is_opaque(x)
+        return tuple(names)
 
-        No stricter test applies, because counters and running statistics may differ
-        widely between clients.
-        """
-        names = set()
-        for name, tensor in self.decode_exact_arrays().items():
-            with np.errstate(invalid="ignore"):
-                new = np.abs(tensor.numpy().reshape(-1).astype(np.float64))
-                absurd = ~(new < _MAX_PLAUSIBLE)
-                if not absurd.any():
-                    continue
-                old = self.asked.sent.views.get(name, np.empty(0)).reshape(-1)
-                was_sane = len(old) != len(new) or bool(
-                    (np.abs(old[absurd].astype(np.float64)) < _MAX_PLAUSIBLE).any()
-                )
-            if was_sane:
-                names.add(name)
-        return frozenset(names)
+    @property
+    def outline(self) -> Hashable:
+        """The names, shapes and dtypes of the arrays that the strategy receives."""
+        parts = self.parts
+        layouts = tuple(parts.layout.values())
+        return parts.records, layouts, parts.manifest.complex, self.opaque
+
+    def measure_clamping(self) -> float:
+        """Return how far the reported ranges alone move the model, as a norm."""
+        square, views = 0.0, self.asked.sent.views
+        for name, (low, high) in self.reply.manifest.ranges.items():
+            if name in self.parts.lossy:
+                is_based = name in views and self.parts.plans[name].base is not None
+                x = views[name] if is_based else np.zeros(1)
+                x = x[np.isfinite(x)].astype(np.float64)
+                with np.errstate(over="ignore"):
+                    square += compute_squared_norm([x.clip(low, high) - x])
+        return math.sqrt(square)
+
+    def decode_update(self) -> Tensors:
+        """Decode the update, to disk if it is large."""
+        # Only an aggregated feedback state needs bit-identical decoding at both ends.
+        alone = not named(self.asked.request.feedback).has_share
+        return spill(self.parts.lossy, self.encoded.iter_tensors(alone=alone))
 
     def reconstruct_message(self) -> Message:
         """Return the reply as the client's app wrote it, up to compression error.
 
-        Its arrays are built on access; see `build_unread_arrays`. With an aggregated
-        feedback state in a sum, as in EF21, they reflect only what this reply sent.
+        Its arrays are built on access. With an aggregated feedback state in a sum, as
+        in EF21, they reflect only what this reply sent.
         """
+
+        def read_update(name: str) -> Iterable[Tensor]:
+            self.update = self.update or self.decode_update()
+            return [self.update[name].reshape(-1)]
+
         factor = self.scale * self.asked.request.unit / self.weight
-        decode_exact_once = cache(self.decode_exact_arrays)
-
-        @cpu_by_default()  # the app's code calls this
-        def build(name: str) -> Array:
-            exact, updates = decode_exact_once(), {}
-            if name in self.parts.lossy:
-                self.update = self.update or self.decode_update()
-                updates = {name: [self.update[name].reshape(-1)]}
-            return _reconstruct_array(
-                name, self.asked.sent, self.parts, exact, updates, factor, [self]
-            )
-
-        flat_name = self.parts.manifest.flat_name
-        records = {
-            r.key: LazyArrayRecord(
-                {n: partial(build, flat_name(r, n)) for n in r.names}
-            )
-            for r in self.parts.records
-        }
-        return replace_reply_records(self.message, records)
+        sent, ranges = self.asked.sent, self.reply.manifest.ranges
+        arrays = Reconstruction(
+            sent, self.parts, self.exact, read_update, factor, ranges
+        )
+        return replace_reply_records(self.message, arrays.create_records())
 
 
-def build_unread_arrays(message: Message) -> Message:
-    """Build a reply's remaining arrays, to release its update and the sent model."""
-    for record in message.content.array_records.values():
-        make_ordinary(record)
-    return message
+def restore_evaluation_reply(
+    message: Message, sent: SentModel
+) -> tuple[Message, list[ArrayCost]]:
+    """Restore the arrays of a compressed reply to an evaluation; add their costs."""
+    reply = Reply.unpack(reply_bytes(message))
+    parts, exact, sizes = _read_exact_arrays(sent, message, reply)
+    records = Reconstruction(sent, parts, exact).create_records()
+    build_unread_arrays(records)
+    costs = _list_costs(parts, sizes, Reason.OTHER_MESSAGE)
+    return replace_reply_records(message, records), costs
 
 
-def list_costs(
-    reply: Reply, parts: ReplyLayout, bypass: Reason | None
+def _read_exact_arrays(
+    sent: SentModel, message: Message, reply: Reply
+) -> tuple[ReplyLayout, Tensors, list[tuple[tuple[str, ...], int]]]:
+    """Return a reply's layout, its exact arrays, and the sizes of their payloads."""
+    (key,) = message.content.array_records
+    parts = sent.reply_layout(reply, key)
+    split = split_exact(reply.exact, parts.exact, reply.manifest.bits)
+    return parts, spill(parts.exact, iter_exact(split, parts.exact)), split.sizes
+
+
+def _list_costs(
+    parts: ReplyLayout,
+    groups: Iterable[tuple[tuple[str, ...], int]],
+    bypass: Reason | None,
 ) -> list[ArrayCost]:
-    """Attribute the bytes of a valid reply to its arrays, with their plans.
+    """Attribute the bytes of a reply's payloads to its arrays, with their plans.
 
     ``bypass`` is the reason why the arrays are not compressed, if there is one for all.
     """
     dense = {name: t.numel * t.dtype.itemsize for name, t in parts.layout.items()}
-    payloads = (reply.lossy, parts.lossy), (reply.exact, parts.exact)
-    groups = (read_sizes(data, [*names]).items() for data, names in payloads if names)
-    sizes = divide_group_sizes(chain.from_iterable(groups), dense)
-    costs = []
+    sizes, costs = divide_group_sizes(groups, dense), []
     for name, plan in parts.plans.items():
         mode, reason = plan.mode, plan.reason
         if bypass and (plan.is_lossy or bypass is Reason.OTHER_MESSAGE):
             mode, reason = Mode.LOSSLESS if plan.is_lossy else mode, bypass
         costs.append(ArrayCost(name, mode, reason, sizes[name], dense[name]))
     return costs
-
-
-def restore_evaluation_reply(
-    reply: Message, sent: SentModel
-) -> tuple[Message, list[ArrayCost]]:
-    """Restore the arrays of a compressed reply to an evaluation; add their costs."""
-    answer = Reply.unpack(reply_bytes(reply))
-    (key,) = reply.content.array_records
-    parts = sent.reply_layout(answer, key)
-    changed = decode_exact(answer.exact, parts.exact, answer.manifest.bits)
-    restored = replace_reply_records(reply, reconstruct_records(sent, parts, changed))
-    return restored, list_costs(answer, parts, Reason.OTHER_MESSAGE)
-
-
-def reconstruct_records(
-    sent: SentModel,
-    parts: ReplyLayout,
-    exactly: Mapping[str, Tensor],
-    updates: Mapping[str, Iterable[Tensor]] = MappingProxyType({}),
-    factor: float = 1.0,
-    answers: Sequence[ParsedReply] = (),
-) -> dict[str, ArrayRecord]:
-    """Reconstruct all records of a reply; see `_reconstruct_array`."""
-    arrays = {
-        name: _reconstruct_array(name, sent, parts, exactly, updates, factor, answers)
-        for name in parts.layout
-    }
-    flat_name = parts.manifest.flat_name
-    return {
-        record.key: ArrayRecord({n: arrays[flat_name(record, n)] for n in record.names})
-        for record in parts.records
-    }
-
-
-def _reconstruct_array(
-    name: str,
-    sent: SentModel,
-    parts: ReplyLayout,
-    exactly: Mapping[str, Tensor],
-    updates: Mapping[str, Iterable[Tensor]],
-    factor: float,
-    answers: Sequence[ParsedReply],
-) -> Array:
-    """Reconstruct one array of a reply from the exact arrays or from its update.
-
-    A compressed array is the sent array plus ``factor`` times its update, clamped to
-    the range that all clients clamped it to. Each update is flat, comes in slices, and
-    is the mean over ``answers``. Unchanged and personalized arrays are those that the
-    client was sent.
-    """
-    before = sent.arrays.get(name)
-    if before is not None and (
-        name in sent.personal or not (name in exactly or name in parts.lossy)
-    ):
-        return copy(before)  # the strategy may assign to its data
-    if name in exactly:
-        if (opaque := unwrap_opaque(exactly[name].numpy())) is not None:
-            return opaque
-        values: Iterable[Tensor] = [exactly[name].reshape(-1)]
-    else:
-        source = parts.plans[name].base
-        base = None if source is None else sent.views.get(source)
-        values = _add_update(base, updates[name], factor)
-        ranges = [a.reply.manifest.ranges.get(name, UNBOUNDED) for a in answers]
-        if UNBOUNDED not in ranges:
-            low, high = enclosing_range(ranges)
-            values = (part.clamp_(low, high) for part in values)
-    is_same = before is not None and sent.layout[name] == parts.layout[name]
-    if before is not None and is_same and not is_opaque(sent.views[name]):
-        return build_array(values, before.dtype, before.shape)
-    return build_array(values, *parts.dtype_and_shape(name))
-
-
-def _add_update(
-    entries: NDArray[Any] | None, update: Iterable[Tensor], factor: float
-) -> Iterator[Tensor]:
-    """Add ``factor`` times an update to an array, slice by slice, in float64."""
-    begin, entries = 0, None if entries is None else entries.reshape(-1)
-    for part in chain.from_iterable(torch.split(x, SLICE) for x in update):
-        change = part.to(torch.float64).mul(factor)
-        if entries is not None:
-            wide = entries[begin : begin + len(part)].astype(np.float64)
-            change.add_(torch.from_numpy(wide))
-        begin += len(part)
-        yield change

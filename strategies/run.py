@@ -254,19 +254,25 @@ class Run:
 
     @cpu_by_default()
     def decompress(
-        self, replies: Iterable[Message], given_up: Collection[str], round_: int
+        self,
+        replies: Iterable[Message],
+        given_up: Collection[str],
+        round_: int,
+        inbox: Inbox | None = None,
     ) -> list[Message]:
         """Return the replies with full models, and an error for each rejected one.
 
         ``given_up`` holds the IDs of requests whose replies are no longer awaited.
+        ``inbox`` replaces the one for custom loops.
         """
         replies, run_state = list(replies), self.state
-        if self.has_begun and run_state.uplink is not None:
-            return Inbox(run_state).decompress_replies(replies, given_up, round_)
+        inbox = inbox or Inbox(run_state)
+        if run_state.uplink is not None:
+            return inbox.decompress_replies(replies, given_up, round_)
         # Without requests, the replies' bytes are only counted.
         known = {m.message_id for m, _ in run_state.in_flight}
         ours = [m for m in replies if m.metadata.reply_to_message_id in known]
-        Inbox(run_state).match_replies(ours, given_up, round_)
+        inbox.match_replies(ours, given_up, round_)
         for reply in replies:
             if reply.metadata.reply_to_message_id not in known:
                 run_state.count_other_message(reply, "up", round_)

@@ -20,8 +20,6 @@ always replaces format 3, which is up to 2% shorter, and format 4 must save 10%.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from contextlib import suppress
 
 import numpy as np
 import torch
@@ -32,7 +30,7 @@ from ..errors import InputError, WireError
 from .gaps import read_random_gaps, write_random_gaps
 from .numbers import entropy_bits, pack_mask, read_varint, unpack_mask, write_varint
 from .planning import FRAME_BYTES, PATIENCE
-from .rice import MAX_BITS, decode_rice_indices, plan_rice
+from .rice import MAX_BITS, decode_rice, plan_rice
 from .symbols import decode_symbols, plan_stream
 
 _MANY_GAPS = 4096  # limit on the distinct gaps that a table can hold
@@ -130,60 +128,6 @@ def decode_indices(data: bytes, universe: int) -> Tensor:
     return torch.from_numpy(places)
 
 
-def decode_index_sets(
-    sets: Sequence[tuple[bytes, int]],
-) -> list[Tensor | WireError]:
-    """Decode many index sets, batching the Rice-coded sets of equal size.
-
-    Parameters
-    ----------
-    sets : sequence of tuple
-        The ``data`` and ``universe`` of each set, as for :func:`decode_indices`.
-
-    Returns
-    -------
-    list of Tensor or WireError
-        For each set in order, its indices, or the error if its bytes are invalid.
-    """
-    alike: dict[tuple[int, int, int], list[int]] = {}
-    for i, (data, universe) in enumerate(sets):
-        head = _read_rice_header(data, universe)
-        if head is not None:
-            alike.setdefault((universe, *head), []).append(i)
-    found: dict[int, Tensor] = {}
-    for (universe, count, _), members in alike.items():
-        bodies = [sets[i][0][1 + len(write_varint(count)) :] for i in members]
-        with suppress(WireError):  # the loop below finds the invalid set
-            rows = decode_rice_indices(bodies, count, universe)
-            found.update(zip(members, map(torch.from_numpy, rows), strict=True))
-    decoded = list[Tensor | WireError]()
-    for i, one in enumerate(sets):
-        try:
-            decoded.append(found[i] if i in found else decode_indices(*one))
-        except WireError as error:
-            decoded.append(error)
-    return decoded
-
-
-def decoded_size_bound(data: bytes, universe: int) -> int:
-    """Return a bound on the bytes of a decoded set, without decoding it."""
-    head = _read_rice_header(data, universe)
-    return 8 * (universe if head is None else head[0])
-
-
-def _read_rice_header(data: bytes, universe: int) -> tuple[int, int] | None:
-    """Return the count and bit width of a Rice-coded set; None for other formats."""
-    if len(data) < 3 or data[0] != _RICE:
-        return None
-    try:
-        count, pos = read_varint(data, 1)
-    except WireError:
-        return None
-    if 0 < count < universe and pos < len(data):
-        return count, data[pos]
-    return None
-
-
 def _encode_shortest(places: NDArray[np.int64], universe: int, patience: int) -> bytes:
     count = len(places)
     if count in (0, universe):
@@ -223,9 +167,8 @@ def _read_gaps(data: bytes, universe: int, form: int) -> NDArray[np.int64]:
             f"count of {count}; the data are corrupted"
         )
     if form == _RICE:
-        rows = decode_rice_indices([data[pos:]], count, universe)
-        return rows.reshape(-1)
-    if form == _RANDOM:
+        gaps = decode_rice(data[pos:], count).numpy()
+    elif form == _RANDOM:
         gaps = read_random_gaps(data[pos:], count, universe)
     else:
         gaps = decode_symbols(data[pos:], count).numpy()

@@ -8,7 +8,6 @@ values. Raw tensor entries are little-endian, without a header.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -374,8 +373,7 @@ def unpack_uints(data: bytes, width: int, count: int) -> NDArray[np.uint64]:
             f"unpack_uints: expected at least {planes * count} bytes for {count} "
             f"integers, found {len(data)}; the data are truncated"
         )
-    tops = unpack_narrow_rows([data[planes * count :]], rest, count)
-    values: NDArray[np.uint64] = tops[0].astype(np.uint64)
+    values = _unpack_narrow(data[planes * count :], rest, count).astype(np.uint64)
     if planes:
         values <<= np.uint64(8 * planes % 64)
     for plane in range(planes if count else 0):
@@ -415,37 +413,14 @@ def unpack_uneven_uints(data: bytes, widths: NDArray[np.int64]) -> NDArray[np.ui
     return values
 
 
-def unpack_narrow_rows(
-    rows: Sequence[bytes], width: int, count: int
-) -> NDArray[np.uint8]:
-    """Like :func:`unpack_uints`, for a batch of vectors with a width below 8 bits.
-
-    Parameters
-    ----------
-    rows : sequence of bytes
-        One or more complete outputs of :func:`pack_uints`.
-    width : int
-        Bits per value, in ``[0, 7]``.
-    count : int
-        Number of values per row.
-
-    Returns
-    -------
-    ndarray of uint8
-        Shape ``(len(rows), count)``.
-
-    Raises
-    ------
-    WireError
-        If a length is wrong or the padding is not zero.
-    """
-    for row in rows:
-        check_mask(row, width * count)
+def _unpack_narrow(data: bytes, width: int, count: int) -> NDArray[np.uint8]:
+    """Like :func:`unpack_uints`, for a width below 8 bits."""
+    check_mask(data, width * count)
     if width == 0:
-        return np.zeros((len(rows), count), dtype=np.uint8)
+        return np.zeros(count, dtype=np.uint8)
     # Eight values occupy `width` bytes. Read an overlapping 64-bit word for each group.
-    shape, strides = (len(rows), -(-count // 8)), (len(rows[0]), width)
-    words = np.ndarray(shape, "<u8", b"".join(rows) + bytes(8), strides=strides).copy()
+    padded = bytes(data) + bytes(8)
+    words = np.ndarray(-(-count // 8), "<u8", padded, strides=width).copy()
     # Move the halves of each word apart, recursively, until each value has one byte.
     for half in (4, 2, 1):
         ones = (1 << half * width) - 1
@@ -454,4 +429,4 @@ def unpack_narrow_rows(
         high <<= np.uint64(half * (8 - width))
         words &= np.uint64(low)
         words |= high
-    return words.view(np.uint8)[:, :count]
+    return words.view(np.uint8)[:count]

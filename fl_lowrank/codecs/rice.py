@@ -18,10 +18,7 @@ noiseless coding techniques", JPL 79-22, 1979.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
-from itertools import accumulate
-from typing import Any
 
 import numpy as np
 import torch
@@ -33,7 +30,6 @@ from .numbers import (
     pack_mask,
     pack_uints,
     unpack_mask,
-    unpack_narrow_rows,
     unpack_uints,
 )
 from .symbols import StreamPlan
@@ -120,7 +116,20 @@ def decode_rice(data: bytes, count: int) -> Tensor:
     """
     if count == 0 and not data:
         return torch.empty(0, dtype=torch.int64)
-    ((ends,), (low,), width) = _split_rows([data], count)
+    width = data[0] if data else MAX_BITS
+    begin = 1 + width // 8 * count + (width % 8 * count + 7) // 8
+    if count < 1 or width >= MAX_BITS or begin >= len(data):
+        raise WireError(
+            f"decode_rice: expected {count} numbers with {width} low bits, found "
+            f"{len(data)} bytes; the data are truncated or corrupted"
+        )
+    low = unpack_uints(data[1:begin], width, count).view(np.int64)
+    (ends,) = unpack_mask(data[begin:], 8 * (len(data) - begin)).nonzero()
+    if len(ends) != count or not data[-1]:
+        raise WireError(
+            f"decode_rice: expected {count} unary numbers to the last byte, found "
+            f"{len(ends)}; the data are corrupted"
+        )
     high = np.diff(ends, prepend=-1) - 1
     if int(high.max()) >> (MAX_BITS - width):
         raise WireError(
@@ -130,87 +139,3 @@ def decode_rice(data: bytes, count: int) -> Tensor:
     high <<= width
     high += low
     return torch.from_numpy(high)
-
-
-def decode_rice_indices(
-    rows: Sequence[bytes], count: int, universe: int
-) -> NDArray[np.int64]:
-    """Decode a batch of Rice-coded gap vectors to sorted indices in one pass.
-
-    Parameters
-    ----------
-    rows : sequence of bytes
-        One or more complete outputs of :func:`encode_rice`, all with the same first
-        byte (the width).
-    count : int
-        Number of values per row, at least one.
-    universe : int
-        Exclusive upper bound on the indices.
-
-    Returns
-    -------
-    ndarray of int64
-        Shape ``(len(rows), count)``; each row is strictly increasing.
-
-    Raises
-    ------
-    WireError
-        If a row does not hold exactly `count` values, or an index is out of range.
-    """
-    ends, low, width = _split_rows(rows, count)
-    step = 1 << width
-    # If bit e terminates value i, the quotients of values 0 to i sum to e - i.
-    num_steps = int(ends[:, -1].max()) + 1 - count
-    if num_steps << width >= universe or count << width > 1 << 62:
-        raise WireError(
-            f"decode_rice: expected indices below {universe}, found a larger one; the "
-            "data are corrupted"
-        )
-    rest = low - (np.int16(step - 1) if width < 8 else step - 1)
-    rest[:, 0] += step - 1
-    ends <<= width
-    ends += np.add.accumulate(rest, axis=1, dtype=np.int64)
-    if (last := int(ends[:, -1].max())) >= universe:
-        raise WireError(
-            f"decode_rice: expected indices below {universe}, found {last}; the data "
-            "are corrupted"
-        )
-    return ends
-
-
-def _split_rows(
-    rows: Sequence[bytes], count: int
-) -> tuple[NDArray[np.int64], NDArray[np.integer[Any]], int]:
-    """Return each row's unary end positions and low bits, and the shared width."""
-    width = rows[0][0] if rows[0] else MAX_BITS
-    begin = 1 + width // 8 * count + (width % 8 * count + 7) // 8
-    if count < 1 or width >= MAX_BITS or begin >= min(map(len, rows)):
-        raise WireError(
-            f"decode_rice: expected {count} numbers with {width} low bits, found "
-            f"{min(map(len, rows))} bytes; the data are truncated or corrupted"
-        )
-    packed = [row[1:begin] for row in rows]
-    low: NDArray[np.integer[Any]]
-    if width < 8:
-        low = unpack_narrow_rows(packed, width, count)
-    else:
-        uints = [unpack_uints(row, width, count) for row in packed]
-        low = np.stack(uints).view(np.int64)
-    unary = [row[begin:] for row in rows]
-    bits = unpack_mask(b"".join(unary), 8 * sum(map(len, unary)))
-    (found,) = bits.nonzero()
-    starts = np.array([0, *accumulate(8 * len(part) for part in unary)])
-    # Each row must contain ``count`` ones, at least one of them in its last byte.
-    right = len(found) == count * len(rows) and all(part[-1] for part in unary)
-    if right:
-        first, last = found[::count], found[count - 1 :: count]
-        right = not ((first < starts[:-1]) | (last >= starts[1:])).any()
-    if not right:
-        raise WireError(
-            f"decode_rice: expected {count} unary numbers to the last byte, found "
-            f"{len(found) / len(rows):g}; the data are corrupted"
-        )
-    ends: NDArray[np.int64] = found.reshape(len(rows), count)
-    if len(rows) > 1:
-        ends -= starts[:-1, None]
-    return ends, low, width

@@ -293,6 +293,10 @@ class SentModel(Model):
         strange = (unchanged | manifest.bits) - exact.keys()
         strange |= unchanged - self.layout.keys()
         strange |= other_form & (unchanged | lossy.keys())
+        listed = {r.prefix + name for r in manifest.records for name in r.names}
+        strange |= manifest.renamed.keys() - listed
+        strange |= manifest.complex - manifest.new.keys()
+        strange |= {n for n, t in manifest.new.items() if t.dtype is torch.bfloat16}
         if strange:
             msg = (
                 f"reply: its manifest does not match the model in {sorted(strange)[:3]}"
@@ -300,6 +304,24 @@ class SentModel(Model):
             raise WireError(msg)
         exact = {n: t for n, t in exact.items() if n not in unchanged}
         return ReplyLayout(manifest, records, layout, lossy, exact, plans)
+
+    def find_replaced_arrays(self, parts: ReplyLayout) -> dict[str, NDArray[Any]]:
+        """Return the sent array that each array of a reply stands for, by flat name.
+
+        That is the array that it derives from, or else the one whose name the strategy
+        sees it under.
+        """
+        prefixes, replaced = {r.key: r.prefix for r in self.records}, {}
+        for record in parts.records:
+            prefix = prefixes.get(record.key, record.prefix)
+            for name in record.names:
+                flat = parts.manifest.flat_name(record, name)
+                seen = (
+                    name if len(parts.records) == len(prefixes) == 1 else prefix + name
+                )
+                if (x := self.views.get(flat, self.views.get(seen))) is not None:
+                    replaced[flat] = x
+        return replaced
 
     def _plan_of(
         self, name: str, layout: TensorLayout, manifest: Manifest

@@ -12,27 +12,25 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate, pairwise
-from typing import Self, TypeAlias
+from typing import Self
 
 import torch
 from torch import Tensor
 
-from ..codecs.indices import decode_index_sets, decoded_size_bound
 from ..compressors import decoders
 from ..errors import CompressionError, WireError
 from ..numerics.partial_sums import Addend, Dense, Weighted, add_all, merge_addends
 from ..runtime.parallel import map_in_threads
 from ..runtime.system import allocate_pages
-from ..types import Coding, Field, Payload, Tensors
+from ..types import Tensors
 from ..wire.framing import Buffer
-from ..wire.payloads import Later, Layout
-from .encoding import concatenated_layout, read_parts
+from ..wire.payloads import Layout
+from .encoding import concatenated_layout, split_update
 from .lazy import provide
-from .parts import Part, naming_tensor, prefix_error_with_tensor_name
+from .parts import Part, SplitUpdate, naming_tensor, prefix_error_with_tensor_name
 from .shards import Progress, exceeds_shard, map_shards, shard_bytes, split_into_shards
 
 #: Buffered updates may occupy this fraction of the model's float32 size, or this many
@@ -48,21 +46,18 @@ class ParsedUpdate:
     Attributes
     ----------
     parts : tuple
-        For each payload, the names of its tensors and its addend.
+        For each payload and each tied tensor, the names of the tensors and the addend.
     norm : float
         Euclidean norm of the update, excluding any sketches.
-    tied : Mapping
-        Maps each tied tensor to the identical tensor that was sent in its place.
     """
 
     parts: tuple[tuple[tuple[str, ...], Addend], ...]
     norm: float
-    tied: Mapping[str, str]
 
 
 @dataclass(frozen=True)
 class _Postponed(Addend):
-    """A validated part of a large update, whose addend is built when it is added."""
+    """A validated part of an update, whose addend is built when it is added."""
 
     build: Callable[[], Addend]
     square: float
@@ -134,12 +129,6 @@ class _ShardBuffers:
             self._vectors.pop(shard, None)
 
 
-#: The tensor names of a group, its payload, and its index sets that await decoding.
-_Body: TypeAlias = tuple[tuple[str, ...], Payload, Sequence[Later]]
-#: All groups of a message, and its tied tensors.
-_Bodies: TypeAlias = tuple[list[_Body], dict[str, str]]
-
-
 class UpdateSum:
     """Accumulates a weighted sum of encoded updates in float64.
 
@@ -183,13 +172,11 @@ class UpdateSum:
         self._buffer: list[tuple[str, ParsedUpdate, float]] = []
         self._buffer_bytes = 0
         self._failed: dict[str, WireError] = {}
-        #: Tensors that were tied in all updates so far, and are summed only once.
-        self._tied: Mapping[str, str] | None = None
         self._is_large = exceeds_shard(layout)
         #: The parts that are added on access, and their groups by tensor name.
         self._postponed: dict[tuple[str, ...], list[Weighted]] = {}
         self._groups_of: dict[str, list[tuple[str, ...]]] = {}
-        self._parsed_bytes = 0
+        self._kept_bytes = 0  # of the addends among them that are built already
 
     def parse_update(self, data: Buffer) -> ParsedUpdate:
         """Parse and validate one update, without adding it to the sum.
@@ -199,142 +186,78 @@ class UpdateSum:
         WireError
             If the bytes are not exactly one update of the layout.
         """
-        (update,) = self.parse_updates([(data, self._layout)])
-        if isinstance(update, CompressionError):
-            raise update
-        return update
+        return self._validate(split_update(data, self._layout))
 
     def parse_updates(
-        self, messages: Iterable[tuple[Buffer, Layout]]
+        self, updates: Iterable[SplitUpdate]
     ) -> Iterator[ParsedUpdate | CompressionError]:
-        """Parse updates in order, decoding the index sets of several in one batch.
+        """Yield for each update what `parse_update` would return or raise.
 
-        Each message comes with its layout, which may omit some of the tensors. Messages
-        are read ahead until they occupy a fraction of the model's size.
-
-        Yields
-        ------
-        ParsedUpdate or CompressionError
-            For each message, what `parse_update` would return or raise.
+        An update may omit some of the layout's tensors.
         """
-        if self._is_large:
-            yield from map(self._validate, messages)
-            return
-        ahead: list[_Bodies | CompressionError] = []
-        ahead_bytes = 0
-        for bodies in map_in_threads(_parse_bodies, messages, self._dense_bytes):
-            ahead.append(bodies)
-            for _, payload, later in [] if isinstance(bodies, Exception) else bodies[0]:
-                sets = (decoded_size_bound(job.data, job.universe) for job in later)
-                ahead_bytes += payload.num_bytes + sum(sets)
-            if ahead_bytes > self._max_buffer_bytes:
-                yield from self._finish_batch(ahead)
-                ahead, ahead_bytes = [], 0
-        yield from self._finish_batch(ahead)
 
-    def _validate(
-        self, message: tuple[Buffer, Layout]
-    ) -> ParsedUpdate | CompressionError:
-        """Validate a large update shard by shard, and postpone its addends.
+        def validate(update: SplitUpdate) -> ParsedUpdate | CompressionError:
+            try:
+                return self._validate(update)
+            except CompressionError as error:
+                return error
 
-        Payloads stay parsed while the buffer has room. Others are parsed again later.
-        """
-        addends = dict[tuple[str, ...], Addend]()
-        try:
-            parts, tied = read_parts(*message)
-            progress = Progress("validating", sum(p.layout.numel for p in parts))
-            for part, found in map_shards(self._inspect, parts, self._dense_bytes):
-                size = part.payload().num_bytes
-                if self._parsed_bytes + size <= self._max_buffer_bytes:
-                    self._parsed_bytes += size
-                else:
-                    part = replace(part, parsed=None)
-                if isinstance(found, float):
-                    found = _Postponed(partial(self._addend_of_part, part), found)
-                addends[part.names] = found
-                progress.advance(part.layout.numel)
-        except CompressionError as error:
-            return error
-        norm = math.sqrt(sum(addend.squared_norm() for addend in addends.values()))
-        copies = [
-            ((name,), _Postponed(partial(self._piece, names, addend, first), 0.0))
-            for name, first in tied.items()
-            for names, addend in addends.items()
-            if first in names and isinstance(addend, _Postponed)
-        ]
-        in_sketches = {
-            n: first for n, first in tied.items() if (n,) not in dict(copies)
-        }
-        return ParsedUpdate((*addends.items(), *copies), norm, in_sketches)
+        if self._is_large:  # its shards take the threads
+            return map(validate, updates)
+        return map_in_threads(validate, updates, self._dense_bytes)
 
-    def _inspect(self, part: Part) -> tuple[Part, Addend | float]:
-        """Return a parsed part with its squared norm; a sketch with its addend."""
-        with naming_tensor(part.names[0]):
-            part = replace(part, parsed=part.payload())
-            addend = self._addend_of_part(part)
-        return part, addend.squared_norm() if addend.has_known_norm else addend
+    def _validate(self, update: SplitUpdate) -> ParsedUpdate:
+        """Build the addend of each part, one shard at a time."""
+        copies = dict[str, list[str]]()
+        for name, first in update.tied.items():
+            copies.setdefault(first, []).append(name)
 
-    def _addend_of_part(self, part: Part) -> Addend:
-        return self._addend_of(part.payload())
+        def build(part: Part) -> Addend:
+            with naming_tensor(part.names[0]):
+                payload = part.payload()
+                addend = decoders.addend(payload)
+                needs_values = self._norms or not copies.keys().isdisjoint(part.names)
+                if (self._exact and not addend.exact) or (
+                    needs_values and not addend.has_known_norm
+                ):
+                    return Dense(decoders.decode(payload))
+                return addend
 
-    def _addend_of(self, payload: Payload) -> Addend:
-        addend = decoders.addend(payload)
-        dense = self._exact and not addend.exact
-        if dense or (self._norms and not addend.has_known_norm):
-            return Dense(decoders.decode(payload))
-        return addend
+        addends, square = dict[tuple[str, ...], Addend](), 0.0
+        progress = Progress("validating", sum(p.layout.numel for p in update.parts))
+        built = map_shards(build, update.parts, self._dense_bytes)
+        for part in update.parts:
+            addend = next(built)
+            square += (own := addend.squared_norm())
+            if self._is_large and addend.has_known_norm:
+                addend = self._postpone(addend, partial(build, part), own)
+            addends[part.names] = addend
+            for first in filter(copies.__contains__, part.names):
+                piece = _Postponed(partial(self._piece, part.names, addend, first), 0.0)
+                addends |= {(name,): piece for name in copies[first]}
+            progress.advance(part.layout.numel)
+        return ParsedUpdate(tuple(addends.items()), math.sqrt(square))
 
-    def _piece(self, names: tuple[str, ...], addend: _Postponed, name: str) -> Addend:
+    def _postpone(
+        self, addend: Addend, build: Callable[[], Addend], square: float
+    ) -> _Postponed:
+        """Keep an addend while the buffer has room; otherwise build it again later."""
+        if self._kept_bytes + addend.num_bytes > self._max_buffer_bytes:
+            return _Postponed(build, square)
+        self._kept_bytes += addend.num_bytes
+        return _Postponed(lambda: addend, square)
+
+    def _piece(self, names: tuple[str, ...], addend: Addend, name: str) -> Addend:
         """Return the addend of one tensor of a group."""
         if len(names) == 1:
-            return addend.build()
+            return addend.build() if isinstance(addend, _Postponed) else addend
         piece = self._sum_densely(names, [(addend, 1.0)])[name]
         return Dense(piece.view(self._layout[name].shape))
-
-    def _finish_batch(
-        self, ahead: Sequence[_Bodies | CompressionError]
-    ) -> Iterator[ParsedUpdate | CompressionError]:
-        """Decode the index sets of all messages in one batch, then finish each."""
-        read = [message for message in ahead if not isinstance(message, Exception)]
-        jobs = [job for bodies, _ in read for *_, later in bodies for job in later]
-        message = decode_index_sets([(job.data, job.universe) for job in jobs])
-        for job, indices in zip(jobs, message, strict=True):
-            if isinstance(indices, WireError):
-                job.error = indices
-            else:
-                job.fields[job.name] = Field(Coding.INDICES, indices)
-        return map_in_threads(self._to_addends, ahead, self._dense_bytes)
-
-    def _to_addends(
-        self, message: _Bodies | CompressionError
-    ) -> ParsedUpdate | CompressionError:
-        """Convert a message's payloads to addends; return the error if that fails."""
-        if isinstance(message, CompressionError):
-            return message
-        (bodies, tied), parts = message, []
-        for names, payload, later in bodies:
-            try:
-                for job in later:
-                    if job.error is not None:
-                        raise job.error
-                part = self._addend_of(payload)
-            except CompressionError as error:
-                prefix_error_with_tensor_name(error, names[0])
-                return error
-            parts.append((names, part))
-        norm = math.sqrt(sum(part.squared_norm() for _, part in parts))
-        return ParsedUpdate(tuple(parts), norm, tied)
 
     def add_update(
         self, sender: str, message: ParsedUpdate, weight: float = 1.0
     ) -> None:
         """Add ``weight`` times an update to the sum; the addition may be deferred."""
-        if self._tied is None:
-            self._tied = message.tied
-        elif message.tied != self._tied:
-            self._untie()
-        if message.tied != self._tied:
-            self._add_tied(message, weight)
         self._buffer.append((sender, message, weight))
         self._buffer_bytes += sum(part.num_bytes for _, part in message.parts)
         if self._buffer_bytes > self._max_buffer_bytes:
@@ -345,7 +268,7 @@ class UpdateSum:
 
         Only sketches can fail here, since they are decoded last.
         """
-        self._untie()
+        self._flush()
         if not self._is_large:
             sums = {
                 n: self._sums.view(n).view(t.shape) for n, t in self._layout.items()
@@ -384,32 +307,15 @@ class UpdateSum:
                         self._flush()
                 return
         for names, parts in merged:
+            if not self._is_large:
+                self._add(names, parts)
+                continue
             if later := [pair for pair in parts if isinstance(pair[0], _Postponed)]:
                 self._postponed.setdefault(names, []).extend(later)
                 for name in names:
                     self._groups_of.setdefault(name, []).append(names)
             if now := [pair for pair in parts if not isinstance(pair[0], _Postponed)]:
                 self._add(names, now)
-
-    def _untie(self) -> None:
-        """Copy each sum to the tensors that were tied to it, and stop sharing sums."""
-        self._flush()
-        for name, first in (self._tied or {}).items():
-            self._sums.view(name).copy_(self._sums.view(first))
-        self._tied = {}
-
-    def _add_tied(self, message: ParsedUpdate, weight: float) -> None:
-        """Add an update's tied tensors to their own sums, using their originals."""
-        for names, part in message.parts:
-            copies = {n: first for n, first in message.tied.items() if first in names}
-            with suppress(WireError):  # raised again when the update itself is added
-                pieces = (
-                    self._sum_densely(names, merge_addends([(part, weight)]))
-                    if copies
-                    else {}
-                )
-                for name, first in copies.items():
-                    self._sums.view(name).add_(pieces[first])
 
     def _add(self, names: tuple[str, ...], parts: Sequence[Weighted]) -> None:
         if self._sums.are_adjacent(names):
@@ -428,17 +334,3 @@ class UpdateSum:
         add_all(parts, joint)
         sizes = [self._layout[name].numel for name in names]
         return dict(zip(names, torch.split(joint.reshape(-1), sizes), strict=True))
-
-
-def _parse_bodies(message: tuple[Buffer, Layout]) -> _Bodies | CompressionError:
-    """Parse a message, deferring its index sets; return the error if that fails."""
-    bodies = list[_Body]()
-    try:
-        parts, tied = read_parts(*message)
-        for part in parts:
-            later = list[Later]()
-            with naming_tensor(part.names[0]):
-                bodies.append((part.names, part.payload(later), later))
-    except CompressionError as error:
-        return error
-    return bodies, tied

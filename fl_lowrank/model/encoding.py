@@ -47,7 +47,6 @@ from ..types import (
 )
 from ..wire.framing import CHECKSUM_SIZE, Buffer, Reader, open_sealed, seal
 from ..wire.payloads import (
-    Later,
     Layout,
     TensorLayout,
     layout_of,
@@ -56,7 +55,7 @@ from ..wire.payloads import (
     skip_body,
 )
 from ..wire.protocol_versions import TIED
-from .parts import Part, decode_parts, naming_tensor, prefix_error_with_tensor_name
+from .parts import Part, SplitUpdate, naming_tensor, prefix_error_with_tensor_name
 from .shards import exceeds_shard, split_into_shards, track_progress
 from .shared_step import Shard, ShardedEncoder
 from .tied import read_tied, write_tied
@@ -308,7 +307,7 @@ class Encoded(tuple[bytes, State]):
         encoded update.
         """
         parts = [part for group in self.groups for part in group.parts]
-        return decode_parts(parts, layout, self.tied, alone=alone)
+        return SplitUpdate(layout, parts, self.tied).iter_tensors(alone=alone)
 
     def reconstruct(self, layout: Layout, *, alone: bool = False) -> dict[str, Tensor]:
         """Return all tensors of `iter_tensors`, in the order of the layout."""
@@ -510,27 +509,17 @@ def raise_for_invalid_tensor(
 
 
 def read_payloads(
-    data: Buffer,
-    layout: Layout,
-    later: list[Later] | None = None,
-    tied: dict[str, str] | None = None,
+    data: Buffer, layout: Layout
 ) -> Iterator[tuple[tuple[str, ...], Payload]]:
-    """Yield the tensor names and the payload of each group of an encoded update.
-
-    If ``later`` is a list, index sets are appended to it for deferred decoding. If
-    ``tied`` is a dict, it is filled with the tied tensors, which have no payload.
-    """
-    parts, equal = read_parts(data, layout)
-    if tied is not None:
-        tied.update(equal)
-    for part in parts:
+    """Yield the tensor names and the payload of each group of an encoded update."""
+    for part in split_update(data, layout).parts:
         with naming_tensor(part.names[0]):
-            payload = part.payload(later)
+            payload = part.payload()
         yield part.names, payload
 
 
-def read_parts(data: Buffer, layout: Layout) -> tuple[list[Part], dict[str, str]]:
-    """Split an encoded update into unparsed parts; also return its tied tensors."""
+def split_update(data: Buffer, layout: Layout) -> SplitUpdate:
+    """Split an encoded update into unparsed parts; raise `WireError` if that fails."""
     reader = open_sealed(data)
     table, tied = read_group_table(reader, tuple(layout))
     for name, first in tied.items():
@@ -547,7 +536,7 @@ def read_parts(data: Buffer, layout: Layout) -> tuple[list[Part], dict[str, str]
             kind = skip_body(reader, decoders.KINDS, expect)
         parts.append(Part(members, expect, kind, view[begin : len(view) - reader.left]))
     reader.finish()
-    return parts, tied
+    return SplitUpdate(layout, parts, tied)
 
 
 def read_sizes(data: Buffer, names: Sequence[str]) -> dict[tuple[str, ...], int]:
@@ -615,8 +604,7 @@ def iter_update(
 
     The order may differ from that of the layout. See `read_update` for the arguments.
     """
-    parts, tied = read_parts(data, layout)
-    return decode_parts(parts, layout, tied, alone=alone)
+    return split_update(data, layout).iter_tensors(alone=alone)
 
 
 def write_group_table(

@@ -7,12 +7,13 @@ arrays are sent as their bit patterns, viewed as signed integers, and are listed
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import lru_cache
 
 import torch
 from torch import Tensor
 
+from ..errors import WireError
 from ..numerics.entries import working_dtype
 from ..plan.facts import BUFFERS, OTHER_STATISTICS, NameFacts, Patterns, matches
 from ..plan.rules import Mode, plan_by_name
@@ -22,6 +23,8 @@ from ..wire.framing import DTYPES, Buffer
 from ..wire.payloads import Layout, TensorLayout
 from ..wire.protocol_versions import CLASSED
 from .codec import ModelCodec
+from .encoding import split_update
+from .parts import SplitUpdate
 
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
@@ -101,22 +104,32 @@ def as_payload(x: Tensor) -> Tensor:
     return x.view(_INTEGERS[x.element_size()]) if needs_bits else x
 
 
-def decode_exact(
-    data: Buffer, layout: Layout, bits: Collection[str] = ()
-) -> dict[str, Tensor]:
-    """Decode the arrays that `encode_exact` encoded.
+def split_exact(data: Buffer, layout: Layout, bits: Collection[str]) -> SplitUpdate:
+    """Split the bytes of `encode_exact` into their parts.
 
     Raises
     ------
     WireError
         If the bytes do not hold exactly these arrays.
     """
-    coded = {
-        name: TensorLayout(t.shape, _INTEGERS[t.dtype.itemsize]) if name in bits else t
-        for name, t in layout.items()
-    }
-    decoded = ModelCodec.decode(data, coded)
-    return {
-        name: x.view(layout[name].dtype) if name in bits else x
-        for name, x in decoded.items()
-    }
+    coded = dict(layout)
+    for name in coded.keys() & bits:
+        t = layout[name]
+        if t.dtype.itemsize not in _INTEGERS:
+            msg = f"array {name!r}: expected values of {t.dtype}, found bit patterns"
+            raise WireError(msg)
+        coded[name] = TensorLayout(t.shape, _INTEGERS[t.dtype.itemsize])
+    return split_update(data, coded)
+
+
+def iter_exact(split: SplitUpdate, layout: Layout) -> Iterator[tuple[str, Tensor]]:
+    """Decode the result of `split_exact`, and yield each array with its name."""
+    for name, x in split.iter_tensors():
+        yield name, x.view(layout[name].dtype)
+
+
+def decode_exact(
+    data: Buffer, layout: Layout, bits: Collection[str] = ()
+) -> dict[str, Tensor]:
+    """Invert `encode_exact`; raise `WireError` if the bytes hold other arrays."""
+    return dict(iter_exact(split_exact(data, layout, bits), layout))

@@ -13,7 +13,7 @@ from ..compressors import decoders
 from ..errors import CompressionError
 from ..types import Kind, Payload
 from ..wire.framing import Buffer, Reader
-from ..wire.payloads import Later, Layout, TensorLayout, num_bytes, unpack_body
+from ..wire.payloads import Layout, TensorLayout, num_bytes, unpack_body
 from .shards import exceeds_shard, map_shards, track_progress
 
 
@@ -45,41 +45,62 @@ class Part:
     parsed: Payload | None = None
     nmse: float | None = None
 
-    def payload(self, later: list[Later] | None = None) -> Payload:
-        """Return the payload; raise `WireError` if its bytes are invalid.
-
-        If ``later`` is a list, index sets are appended to it for deferred decoding.
-        """
+    def payload(self) -> Payload:
+        """Return the payload; raise `WireError` if its bytes are invalid."""
         if self.parsed is not None:
             return self.parsed
-        return unpack_body(Reader(self.body), decoders.KINDS, self.layout, later=later)
+        return unpack_body(Reader(self.body), decoders.KINDS, self.layout)
 
 
-def decode_parts(
-    parts: Sequence[Part], layout: Layout, tied: Mapping[str, str], *, alone: bool
-) -> Iterator[tuple[str, Tensor]]:
-    """Decode parts one at a time, and yield their tensors; see `read_update`.
+@dataclass(frozen=True)
+class SplitUpdate:
+    """An encoded update whose checksum and table have been read, but no payload.
 
-    Each tensor is preceded by copies for the tensors that are tied to it.
+    Attributes
+    ----------
+    layout : Layout
+        Layout of the update's tensors.
+    parts : sequence of Part
+        The payloads.
+    tied : Mapping
+        Maps each tied tensor to the identical tensor that was sent in its place.
     """
-    copies = dict[str, list[str]]()
-    for name, first in tied.items():
-        copies.setdefault(first, []).append(name)
 
-    def decode(part: Part) -> Tensor:
-        with naming_tensor(part.names[0]):
-            return (decoders.decode_alone if alone else decoders.decode)(part.payload())
+    layout: Layout
+    parts: Sequence[Part]
+    tied: Mapping[str, str]
 
-    decoded = map_shards(decode, parts, num_bytes(layout))
-    if exceeds_shard(layout):
-        decoded = track_progress("decoding", decoded, [p.layout.numel for p in parts])
-    for part in parts:
-        sizes = [layout[name].numel for name in part.names]
-        pieces = list(reversed(torch.split(next(decoded).reshape(-1), sizes)))
-        for name in part.names:  # keep no reference to a tensor that was yielded
-            for copy in copies.get(name, ()):
-                yield copy, pieces[-1].reshape(layout[name].shape).clone()
-            yield name, pieces.pop().reshape(layout[name].shape)
+    @property
+    def sizes(self) -> list[tuple[tuple[str, ...], int]]:
+        """The tensors of each part, with the part's size in bytes."""
+        return [(part.names, len(part.body)) for part in self.parts]
+
+    def iter_tensors(self, *, alone: bool = False) -> Iterator[tuple[str, Tensor]]:
+        """Decode the parts one at a time, and yield each tensor with its name.
+
+        Each tensor is preceded by copies for the tensors that are tied to it. See
+        `read_update` for ``alone``.
+        """
+        layout, parts, copies = self.layout, self.parts, dict[str, list[str]]()
+        for name, first in self.tied.items():
+            copies.setdefault(first, []).append(name)
+        decoder = decoders.decode_alone if alone else decoders.decode
+
+        def decode(part: Part) -> Tensor:
+            with naming_tensor(part.names[0]):
+                return decoder(part.payload())
+
+        decoded = map_shards(decode, parts, num_bytes(layout))
+        if exceeds_shard(layout):
+            counts = [part.layout.numel for part in parts]
+            decoded = track_progress("decoding", decoded, counts)
+        for part in parts:
+            sizes = [layout[name].numel for name in part.names]
+            pieces = list(reversed(torch.split(next(decoded).reshape(-1), sizes)))
+            for name in part.names:  # keep no reference to a tensor that was yielded
+                for copy in copies.get(name, ()):
+                    yield copy, pieces[-1].reshape(layout[name].shape).clone()
+                yield name, pieces.pop().reshape(layout[name].shape)
 
 
 @contextmanager

@@ -17,12 +17,11 @@ from typing import Any, Self
 
 from ..compressors.allocation.joint_payload import JOINT
 from ..compressors.combinators.induced import INDUCED
-from ..wire.framing import Buffer
 from ..wire.manifest import Manifest
-from ..wire.payloads import Layout, TensorLayout, num_bytes
+from ..wire.payloads import TensorLayout, num_bytes
 from ..wire.requests import Request
 from .codec import ModelCodec
-from .encoding import read_parts
+from .parts import SplitUpdate
 
 #: Exponents of the controller's power-law model. Size falls with a power of the step: 1
 #: to 2 for fine steps, and up to 5 for the coarse steps of small models, which a
@@ -38,6 +37,9 @@ _MAX_CHANGE = 1.2
 #: requested, or the error is at least the second factor above its target, as it may be
 #: at first.
 _MAX_CHANGE_WITHOUT_SIZE, _HIGH_ERROR_RATIO = 2.0, 3.0
+#: Limits on the relative step that a client reports. A finer step is below the
+#: precision of float64, and a coarser one rounds every update to zero.
+_MIN_STEP, _MAX_STEP = 1e-15, 1e6
 _REPAYMENT_RATE = 0.25  # fraction of the byte surplus or deficit corrected per round
 #: Limits on the budget balance, in messages of the requested size: the surplus, which
 #: small models may never use, and the deficit, which early rounds incur to keep errors
@@ -83,7 +85,9 @@ class StepController:
         """Record a reply whose size is ``size`` times the requested size."""
         step = manifest.overall or request.relative_step
         if step and (size or manifest.nmse):
-            self.replies.append((step, size, manifest.nmse))
+            step = min(max(step, _MIN_STEP), _MAX_STEP)
+            nmse = manifest.nmse and min(max(manifest.nmse, _MIN_STEP**2), 1.0)
+            self.replies.append((step, size, nmse))
             self.largest = largest
 
     def counts_headers(self, codec: ModelCodec) -> bool:
@@ -143,7 +147,7 @@ class StepController:
 
 
 def sizes_relative_to_target(
-    codec: ModelCodec, data: Buffer, layout: Layout, header_bytes: int = 0
+    codec: ModelCodec, update: SplitUpdate, header_bytes: int = 0
 ) -> tuple[float, float]:
     """Return the size of the payloads with a shared step over the requested size.
 
@@ -154,7 +158,7 @@ def sizes_relative_to_target(
     payload, as from a client of an older release, or in a round whose schedule selects
     another compressor.
     """
-    requested = codec.shared_compressor
+    requested, layout = codec.shared_compressor, update.layout
     if requested is None or not requested.searches:
         return 0.0, 0.0
     # A group may have been split by scale; its size target covers all of its payloads.
@@ -162,7 +166,7 @@ def sizes_relative_to_target(
         n: g.names for g in codec.groups(layout) if g.shares_step for n in g.names
     }
     sent_bytes, own = 0.0, dict[tuple[str, ...], dict[str, TensorLayout]]()
-    for part in read_parts(data, layout)[0]:
+    for part in update.parts:
         if part.kind in _KINDS and (group := groups.get(part.names[0])):
             sent_bytes += len(part.body)
             own.setdefault(group, {}).update({n: layout[n] for n in part.names})

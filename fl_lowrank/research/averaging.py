@@ -26,6 +26,7 @@ from ..errors import CompressionError, InputError, ProtocolError, SettingError
 from ..feedback import Tensors
 from ..model.codec import ModelCodec
 from ..model.compressed_sum import UpdateSum
+from ..model.encoding import split_update
 from ..model.feedback_setup import configure_feedback
 from ..numerics.entries import working_dtype
 from ..parsing.patterns import check_rules
@@ -248,8 +249,8 @@ class CompressedMean:
         """Return the float64 sum of all messages, and this worker's decoded one."""
         exact = self.feedback.has_share
         total, alone = (UpdateSum(self.layout, exact=exact) for _ in range(2))
-        with_layout = ((data, self.layout) for data in messages)
-        for worker, read in enumerate(total.parse_updates(with_layout)):
+        updates = (split_update(data, self.layout) for data in messages)
+        for worker, read in enumerate(total.parse_updates(updates)):
             if isinstance(read, CompressionError):
                 raise read
             for sums in (total, alone) if worker == own else (total,):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from .payloads import (
     MAX_DEPTH,
-    Later,
     TensorLayout,
     pack,
     pack_body,
@@ -14,7 +13,6 @@ from .payloads import (
 
 __all__ = [
     "MAX_DEPTH",
-    "Later",
     "TensorLayout",
     "pack",
     "pack_body",

@@ -108,35 +108,6 @@ def num_bytes(layout: Layout) -> int:
     return sum(t.numel * t.dtype.itemsize for t in layout.values())
 
 
-@dataclass
-class Later:
-    """An index set whose decoding is deferred, so that many can be decoded in a batch.
-
-    Attributes
-    ----------
-    fields : dict
-        Fields of the payload; the one called ``name`` is empty until the indices are
-        decoded.
-    name : str
-        Name of the field that will hold the indices.
-    data : bytes
-        The encoded set, for `indices.decode_index_sets`.
-    universe : int
-        Number of possible indices.
-    error : WireError, optional
-        The reason why the set could not be decoded, if any.
-    """
-
-    fields: dict[str, Field]
-    name: str
-    data: bytes
-    universe: int
-    error: WireError | None = None
-
-
-_DEFERRED_FIELD = Field(Coding.INDICES, torch.empty(0, dtype=torch.int64, device="cpu"))
-
-
 def pack(payload: Payload, *, packed: bool = True, classed: bool = True) -> bytes:
     """Serialize a payload as a self-contained message.
 
@@ -238,12 +209,8 @@ def unpack_body(
     max_entries: int = MAX_ENTRIES,
     *,
     multiplied: bool = False,
-    later: list[Later] | None = None,
 ) -> Payload:
-    """Parse one body; see `unpack`.
-
-    If ``later`` is a list, index sets are appended to it instead of being decoded.
-    """
+    """Parse one body; see `unpack`."""
     if depth > MAX_DEPTH:
         msg = f"wire: payloads nested deeper than {MAX_DEPTH}"
         raise WireError(msg)
@@ -269,14 +236,11 @@ def unpack_body(
         own = Reader(reader.take(reader.varint(reader.left, "a field's length")))
         if found == Coding.NESTED:
             inner = unpack_body(
-                *(own, kinds, None, depth + 1, room), multiplied=multiplied, later=later
+                own, kinds, None, depth + 1, room, multiplied=multiplied
             )
             own.finish()
             room -= inner.numel  # nested payloads share one size limit
             fields[name] = Field(Coding.NESTED, inner)
-        elif coding == Coding.INDICES and later is not None:
-            fields[name] = _DEFERRED_FIELD
-            later.append(Later(fields, name, own.take(), numel))
         else:
             fields[name] = _read_field(coding, own, numel)
     return Payload(kind, shape, dtype, fields)

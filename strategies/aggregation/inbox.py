@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import math
 import time
-from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import partial
 from logging import WARNING
 from typing import TypeAlias
 
@@ -22,15 +19,18 @@ from fl_lowrank.errors import CompressionError, WireError
 from fl_lowrank.feedback import named
 from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
 from fl_lowrank.feedback_state.update_statistics import (
+    NormLimit,
     UpdateNorm,
     decode_and_check_norms,
 )
 from fl_lowrank.flower.arrays import Model
 from fl_lowrank.flower.internals import ErrorCode, log
+from fl_lowrank.flower.lazy_record import build_unread_arrays
 from fl_lowrank.model.compressed_sum import ParsedUpdate, UpdateSum
 from fl_lowrank.plan.costs import list_uncompressed
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.runtime.parallel import map_in_threads
+from fl_lowrank.types import Tensors
 from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.requests import GRADIENTS_KEY
 
@@ -45,26 +45,26 @@ from ..matching import (
     is_from_mod,
     match_by_request_id,
 )
-from ..replies import (
-    ParsedReply,
-    build_unread_arrays,
-    list_costs,
-    restore_evaluation_reply,
-)
+from ..replies import ParsedReply, ReceivedReply, restore_evaluation_reply
+from .checks import find_diverged
 
 Update: TypeAlias = Mapping[str, Tensor]
 #: A decoded reply: a term of the running sum, an individual update, or an error.
 Decoded: TypeAlias = ParsedUpdate | Update | CompressionError
+#: The positions of replies that are rejected, with the reasons.
+Rejections: TypeAlias = Iterable[tuple[int, WireError]]
 
 _DROPPED = "%s: %s discarded its residual, which it could not deliver"
 
 
-@dataclass(frozen=True)
+@dataclass
 class Inbox:
     """Processes the replies that arrived together.
 
-    `decompress_replies` runs all steps for a custom loop, and `Round` runs them for a
-    strategy.
+    `accept_replies` is the sequence that every training reply passes. This class serves
+    a custom loop, which can use any reply. `Round` and `LegacyInbox` override three
+    steps, to say what their strategies need: `parse_reply`, `find_inconsistent` and
+    `create_sum`.
 
     An unusable reply is rejected: the log names the client and the reason, and the
     ledger counts it if the client has trained. The update is not acknowledged, so the
@@ -77,10 +77,16 @@ class Inbox:
     rejected : list of Message
         Errors that replace the rejected replies. Custom loops receive them like any
         other error. Strategies do not, because some would skip the round.
+    sums : UpdateSum, optional
+        Adds up the accepted updates, if they are not needed individually.
+    total : Mapping
+        The result of ``sums``, once all replies have been accepted or rejected.
     """
 
     run_state: RunState
     rejected: list[Message] = field(default_factory=list, init=False)
+    sums: UpdateSum | None = field(default=None, init=False)
+    total: Tensors = field(default_factory=dict, init=False)
 
     def match_replies(
         self,
@@ -158,44 +164,75 @@ class Inbox:
         reason = asked.bypass or Reason.UNSUPPORTED
         ledger.add_arrays("up", list_uncompressed(model.sizes, reason))
 
-    def parse_replies(self, matched: Iterable[MatchedReply]) -> list[ParsedReply]:
-        """Parse the headers and manifests of training replies, without decoding."""
-        answers = []
+    def accept_replies(
+        self, matched: Iterable[MatchedReply]
+    ) -> Iterator[ReceivedReply]:
+        """Parse, compare and decode training replies, and yield the usable ones.
+
+        Each compressed reply keeps its update, or has added it to ``sums``. A yielded
+        reply counts as delivered, whatever the caller does with it. Individual updates
+        are decoded one at a time, so that the caller can release each.
+        """
+        answers = list[ReceivedReply]()
         for asked, message in matched:
             try:
-                answer = ParsedReply.parse(asked, message)
+                answers.append(answer := self.parse_reply(asked, message))
             except CompressionError as error:
                 self.reject(asked, message, error)
                 continue
-            if answer.reply.manifest.records:  # its arrays differ from the request's
-                dense_bytes = num_bytes(answer.parts.layout)
-                self.run_state.ledger.correct(asked, dense_bytes)
-            answers.append(answer)
-        return answers
+            if isinstance(answer, ParsedReply) and answer.reply.manifest.records:
+                self.run_state.ledger.correct(asked, num_bytes(answer.parts.layout))
+        answers = self._reject_all(answers, self.find_inconsistent(answers))
+        diverged = find_diverged([answer.degenerate for answer in answers])
+        answers = self._reject_all(answers, diverged)
+        compressed = [answer for answer in answers if isinstance(answer, ParsedReply)]
+        self.sums = self.create_sum(compressed)
+        decoded = self._decode_updates(compressed)
+        yield from decoded if self.sums is None else self._sum(decoded, self.sums)
+        yield from (a for a in answers if not isinstance(a, ParsedReply))
 
-    def decode_and_validate(
-        self, answers: Sequence[ParsedReply], sums: UpdateSum | None = None
-    ) -> Iterator[ParsedReply]:
-        """Decode and validate replies one at a time, and yield the usable ones.
+    def parse_reply(self, asked: PendingRequest, message: Message) -> ReceivedReply:
+        """Parse a reply; raise `CompressionError` if it is unusable by itself."""
+        if is_compressed(message):
+            return ParsedReply.parse(asked, message)
+        returned = Model(dict(message.content.array_records.items()), asked.sent)
+        return ReceivedReply.inspect(asked, message, asked.sent.views, returned.views)
 
-        Each reply keeps its update, or adds it to ``sums`` if only the sum is needed. A
-        yielded reply counts as delivered, whatever the caller does with it.
-        """
+    def find_inconsistent(self, answers: Sequence[ReceivedReply]) -> Rejections:
+        """Yield the replies that the strategy cannot aggregate with the others."""
+        del answers
+        return ()
+
+    def create_sum(self, answers: Sequence[ParsedReply]) -> UpdateSum | None:
+        """Return an empty sum, or None if the updates are needed individually."""
+        del answers
+        return None
+
+    def _reject_all(
+        self, answers: Sequence[ReceivedReply], rejections: Rejections
+    ) -> list[ReceivedReply]:
+        """Reject some replies, and return the others."""
+        errors = dict(rejections)
+        for i, error in sorted(errors.items()):
+            self.reject(answers[i].asked, answers[i].message, error)
+        return [answer for i, answer in enumerate(answers) if i not in errors]
+
+    def _decode_updates(self, answers: Sequence[ParsedReply]) -> Iterator[ParsedReply]:
+        """Decode the updates, check their norms, and close their requests."""
         self._detect_clipping(answers)
-        decode = partial(self._decode_lazily, sums=sums)
         for answer, update in decode_and_check_norms(
-            answers, decode, self._update_norms
+            answers, self._decode_lazily, self._update_norms
         ):
             try:
                 if isinstance(update, CompressionError):
                     raise update
-                self._close_request(answer, update, answers)
+                self._close_request(answer, update)
                 self._keep_clipping_bound(answer)
             except CompressionError as error:
                 self.reject(answer.asked, answer.message, error)
                 continue
             if isinstance(update, ParsedUpdate):
-                assert sums is not None
+                assert self.sums is not None
                 # Updates for an aggregated feedback state are already weighted. Others
                 # are weighted by their examples here, and converted to model units,
                 # because each client may have its own learning rate.
@@ -203,8 +240,17 @@ class Inbox:
                 if request.zero_step or not named(request.feedback).has_share:
                     factor = answer.num_examples * request.unit / answer.weight
                     factor *= answer.scale
-                sums.add_update(answer.asked.client, update, factor)
+                self.sums.add_update(answer.asked.client, update, factor)
             yield answer
+
+    def _sum(self, added: Iterable[ParsedReply], sums: UpdateSum) -> list[ParsedReply]:
+        """Finish the sum; reject the replies whose sketches cannot be decoded."""
+        accepted = {answer.asked.client: answer for answer in added}
+        self.total, failed = sums.finalize()
+        for client, failure in failed.items():
+            answer = accepted.pop(client)
+            self.reject(answer.asked, answer.message, failure)
+        return list(accepted.values())
 
     def _detect_clipping(self, answers: Sequence[ParsedReply]) -> None:
         """Look for a bound to which clients clip their lossy updates."""
@@ -230,24 +276,20 @@ class Inbox:
             answer.scale = limit / norm
 
     def _close_request(
-        self,
-        answer: ParsedReply,
-        update: ParsedUpdate | Update,
-        others: Sequence[ParsedReply],
+        self, answer: ParsedReply, update: ParsedUpdate | Update
     ) -> None:
-        """Check a reply, close its request, and keep its update if that is needed.
+        """Close a reply's request, and keep its update if that is needed.
 
         Raises
         ------
         CompressionError
-            If the reply has invalid values, or is late or repeated.
+            If the reply is late or repeated.
         """
         feedback_state, individually = (
             self.run_state.feedback_state,
             answer.asked.needs_individual_update,
         )
         zero_step = answer.asked.request.zero_step
-        _check_exact_arrays(answer, others, individually=individually)
         if zero_step:
             check_zero_step(answer.reply)
         feedback_state.close_request(answer.asked.client, answer.reply)
@@ -274,8 +316,7 @@ class Inbox:
                 run_state.ledger.add_gradients(round_, gradients)
         if reply.error_dropped:
             log(WARNING, _DROPPED, run_state.advice.who, answer.asked.client)
-        costs = list_costs(reply, answer.parts, answer.asked.bypass)
-        run_state.ledger.add_arrays("up", costs)
+        run_state.ledger.add_arrays("up", answer.costs)
         run_state.advice.warn_of_harmful_rules(answer)
         run_state.advice.warn_of_error_floor(answer)
         if isinstance(run_state.downlink, Downlink):
@@ -306,30 +347,33 @@ class Inbox:
             run_state.count_other_message(reply, "up", round_)
         matched, errors = self.match_replies(ours, given_up, round_)
         if given_up and errors and not matched:  # the loop has waited for all replies
-            asked = known[errors[0].metadata.reply_to_message_id]
-            if asked.purpose == "train":
-                self.fall_back(errors, ArrayRecord(asked.sent.arrays))
+            failed = (known[error.metadata.reply_to_message_id] for error in errors)
+            first = next((a for a in failed if a.request is not NO_REQUEST), None)
+            if first is not None and first.purpose == "train":
+                self.fall_back(errors, ArrayRecord(first.sent.arrays))
         restored, trained = restored + errors, list[MatchedReply]()
         for asked, message in matched:
-            if asked.purpose != "train":
-                restored += self.restore_evaluation_replies([(asked, message)])
-            elif is_compressed(message):
+            if asked.purpose == "train":
                 trained.append((asked, message))
             else:
-                restored.append(message)
+                restored += self.restore_evaluation_replies([(asked, message)])
         begin, staged, last = time.perf_counter(), [], None
-        for answer in self.decode_and_validate(self.parse_replies(trained)):
+        for answer in self.accept_replies(trained):
+            restored.append(message := answer.reconstruct_message())
+            if not isinstance(answer, ParsedReply):
+                continue
             if not answer.asked.request.zero_step:
                 staged.append(answer.staged_update)
             self.record_accepted(answer)
-            restored.append(build_unread_arrays(answer.reconstruct_message()))
-            answer.update = {}  # or the server would hold every model twice
+            build_unread_arrays(message.content.array_records)
+            # Otherwise the server would hold every model twice.
+            answer.update = answer.exact = {}
             last = answer
         if last is not None:
             run_state.recovery.record_success(None, last.lossy_names)
         if staged:  # in one call, because each call lists all clients' files
             run_state.feedback_state.apply_updates(staged, round_)
-        if trained:
+        if any(is_compressed(message) for _, message in trained):
             seconds = time.perf_counter() - begin
             run_state.ledger.add_seconds(round_, "decode", seconds)
         if matched:
@@ -355,16 +399,21 @@ class Inbox:
         """Restore the arrays of evaluation replies."""
         whole = []
         for asked, message in matched:
-            if is_compressed(message):
-                try:
-                    message, costs = restore_evaluation_reply(message, asked.sent)
-                except CompressionError as error:
-                    self.reject(asked, message, error)
-                    continue
-                self.run_state.ledger.correct(asked, sum(c.dense_bytes for c in costs))
-                self.run_state.ledger.add_arrays("up", costs)
-            whole.append(message)
+            try:
+                whole.append(self.restore_evaluation_reply(asked, message))
+            except CompressionError as error:
+                self.reject(asked, message, error)
         return whole
+
+    def restore_evaluation_reply(
+        self, asked: PendingRequest, message: Message
+    ) -> Message:
+        """Restore one reply to an evaluation; raise `CompressionError` if invalid."""
+        if is_compressed(message):
+            message, costs = restore_evaluation_reply(message, asked.sent)
+            self.run_state.ledger.correct(asked, sum(c.dense_bytes for c in costs))
+            self.run_state.ledger.add_arrays("up", costs)
+        return message
 
     def reject(self, asked: PendingRequest, message: Message, error: Exception) -> None:
         """Log and count an unusable reply, and replace it with an error."""
@@ -377,9 +426,11 @@ class Inbox:
         self.rejected.append(error_reply(message, str(error)))
 
     def _update_norms(self, answer: ParsedReply, update: Decoded) -> list[UpdateNorm]:
-        """Return the norm of an unweighted update, not counting its sketches."""
-        # At learning rate 0, updates have other units.
-        if isinstance(update, CompressionError) or answer.asked.request.zero_step:
+        """Return the norm of an unweighted update, not counting its sketches.
+
+        The ranges in a manifest change the model too, so they count like an update.
+        """
+        if isinstance(update, CompressionError):
             return []
         norm = (
             update.norm if isinstance(update, ParsedUpdate) else _compute_norm(update)
@@ -387,28 +438,24 @@ class Inbox:
         asked = answer.asked
         return [
             UpdateNorm(
-                self.run_state.limit,
+                # At learning rate 0, updates have other units than the typical norm.
+                NormLimit(None) if asked.request.zero_step else self.run_state.limit,
                 asked.client,
-                norm / answer.weight,
+                max(
+                    norm / answer.weight, answer.measure_clamping() / asked.request.unit
+                ),
                 first=answer.reply.base == 0,
                 num_examples=answer.num_examples,
                 model_norm=lambda: asked.sent.norm / asked.request.unit,
             )
         ]
 
-    def _decode_lazily(
-        self, answers: Sequence[ParsedReply], sums: UpdateSum | None
-    ) -> Iterable[Decoded]:
+    def _decode_lazily(self, answers: Sequence[ParsedReply]) -> Iterable[Decoded]:
         """Decode replies lazily, one at a time."""
-        if sums is not None:
-            return sums.parse_updates((a.reply.lossy, a.parts.lossy) for a in answers)
-        # Only an aggregated feedback state needs bit-identical decoding at both ends.
-        alone = not self.run_state.feedback_state.feedback.has_share
-        return map_in_threads(
-            partial(_decode_or_error, alone=alone),
-            answers,
-            _largest_update_bytes(answers),
-        )
+        if self.sums is not None:
+            return self.sums.parse_updates(answer.encoded for answer in answers)
+        largest = max((num_bytes(a.parts.lossy) for a in answers), default=0)
+        return map_in_threads(_decode_or_error, answers, largest)
 
 
 def _compute_norm(update: Update) -> float:
@@ -416,46 +463,8 @@ def _compute_norm(update: Update) -> float:
     return math.hypot(*map(float, parts))
 
 
-def _largest_update_bytes(answers: Sequence[ParsedReply]) -> int:
-    """Return the size of the largest decoded update, in bytes."""
-    return max((num_bytes(a.parts.lossy) for a in answers), default=0)
-
-
-def _check_exact_arrays(
-    answer: ParsedReply, answers: Sequence[ParsedReply], *, individually: bool
-) -> None:
-    """Raise for text, and for NaN, infinite or huge values that most replies lack.
-
-    For a strategy that needs individual updates, arrays that the server did not send
-    are not checked: the strategy can judge them itself.
-    """
-    plans = {} if individually else answer.reply.manifest.plans
-    if opaque := [name for name, plan in plans.items() if plan.reason is Reason.OPAQUE]:
-        msg = (
-            f"array {opaque[0]!r}: expected numbers to average, found text or bytes; "
-            'remove the array, or use a custom strategy with memory="per-node"'
-        )
-        raise WireError(msg)
-    degenerate = answer.degenerate_arrays
-    if individually:
-        degenerate &= answer.asked.sent.arrays.keys()
-    if not degenerate:
-        return
-    counts = Counter[str]()
-    for other in answers:
-        with suppress(CompressionError):
-            counts.update(other.degenerate_arrays)
-    most = max(len(answers) / 2, 1)
-    if strange := [name for name in sorted(degenerate) if counts[name] <= most]:
-        msg = (
-            f"array {strange[0]!r}: finite values have become NaN, infinite or larger "
-            "than 1e18; check whether the client's training has diverged"
-        )
-        raise WireError(msg)
-
-
-def _decode_or_error(answer: ParsedReply, *, alone: bool) -> Update | CompressionError:
+def _decode_or_error(answer: ParsedReply) -> Update | CompressionError:
     try:
-        return answer.decode_update(alone=alone)
+        return answer.decode_update()
     except CompressionError as error:
         return error

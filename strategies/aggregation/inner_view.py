@@ -10,7 +10,8 @@ from flwr.app import Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import Strategy
 
 from ..inner.traits import PRIVATE, unwrap_strategies
-from ..matching import agrees_with_majority, metrics_structure
+from ..matching import metrics_structure
+from .checks import find_minority
 
 MetricsFn = Callable[[list[RecordDict], str], MetricRecord]
 
@@ -53,11 +54,11 @@ def expose_original_replies(
     if owner is not None:
         function: MetricsFn = getattr(owner, _METRICS_FUNCTION)
         is_flowers = function.__module__.startswith("flwr.")
-        usual = agrees_with_majority(
+        odd = find_minority(
             [metrics_structure(m, lengths=is_flowers) for m in messages]
         )
         contents = [m.content for m in messages] if is_flowers else list(whole)
-        chosen = [content for content, ok in zip(contents, usual, strict=True) if ok]
+        chosen = [content for i, content in enumerate(contents) if i not in odd]
         vars(owner)[_METRICS_FUNCTION] = lambda _, key: function(chosen, key)
     getLogger("flwr").addFilter(count)
     try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
@@ -27,7 +27,6 @@ from flwr.app import (
 from flwr.common import Code, Parameters, Status
 
 from fl_lowrank.defaults import DEFAULT_TIMEOUT
-from fl_lowrank.errors import WireError
 from fl_lowrank.flower.arrays import wrap_bytes_in_record
 from fl_lowrank.flower.internals import NUMPY, ErrorCode, log, make_message
 from fl_lowrank.legacy import wire
@@ -41,8 +40,10 @@ from fl_lowrank.runtime.default_device import cpu_by_default
 from fl_lowrank.wire.requests import REQUEST_KEY, STYPE
 
 from ..ledger import Purpose
+from ..matching import is_compressed
 from ..run import Run
-from . import checks
+from .inbox import Exchange, LegacyInbox
+from .pending import PendingParameters, release_parameters
 from .shared_model import SharedModel, find_majority
 
 #: Starts the status of a result that the server has rejected.
@@ -89,25 +90,6 @@ class Call:
     def trains(self) -> bool:
         """Whether the client is asked to train."""
         return self.message.metadata.message_type == "train"
-
-
-class _Pending(Parameters):
-    """The parameters of a result that waits for the other results of its round.
-
-    An update is judged against those of the other clients. A server that reads the
-    parameters earlier has the result judged at that moment.
-    """
-
-    def __init__(self, settle: Callable[[], None]) -> None:
-        self._settle = settle
-
-    def __getattr__(self, name: str) -> Any:
-        if name in ("tensors", "tensor_type"):
-            self._settle()
-        return object.__getattribute__(self, name)
-
-    def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
-        return Parameters, (self.tensors, self.tensor_type)
 
 
 class Calls:
@@ -256,7 +238,7 @@ class Calls:
             call.result = result = copy(result)
             if isinstance(getattr(result, "parameters", None), Parameters):
                 call.returned = result.parameters
-                result.parameters = call.pending = _Pending(self.settle)
+                result.parameters = call.pending = PendingParameters.until(self.settle)
             call.reply = _to_reply(call)
             self._settle_if_last(call)
             return result
@@ -311,62 +293,31 @@ class Calls:
             call for call in self._open if call.message.metadata.message_id not in by_id
         ]
         replies = [call.reply for call in answered if call.reply is not None]
-        restored = self.run.decompress(replies, by_id.keys(), self.round)
+        exchanges = {
+            id_: Exchange(call.sent, list(self.read_model(call.sent)), call.returned)
+            for id_, call in by_id.items()
+            if _has_succeeded(call)
+        }
+        inbox = LegacyInbox(self.run.state, exchanges, self._needs_equal_shapes)
+        restored = self.run.decompress(replies, by_id.keys(), self.round, inbox)
         return {by_id[m.metadata.reply_to_message_id]: m for m in restored}
 
     def _settle(self, calls: Sequence[Call]) -> None:
-        usable, plain = list[Call](), set[Call]()
         restored = self._decompress(calls, calls)
-        for call in calls:
-            if call.result.status.code != Code.OK:
-                continue
+        for call in filter(_has_succeeded, calls):
             if (reply := restored.get(call)) is None:
                 _mark_rejected(call, "its request has expired")
-                continue
-            if reply.has_error():
+            elif reply.has_error():
                 _mark_rejected(call, str(reply.error.reason))
-                continue
-            if (
-                call.has_request
-                and call.returned
-                and call.returned.tensor_type == STYPE
-            ):
-                records = reply.content.array_records.values()
-                tensors = [data for record in records for data in to_tensors(record)]
-                call.returned = Parameters(tensors, NUMPY)
             else:
-                plain.add(call)
-            usable.append(call)
-        if self.run.state.uplink is not None:
-            self._check(usable, plain)
+                self._has_result |= call.trains
+                if call.reply is not None and is_compressed(call.reply):
+                    records = reply.content.array_records.values()
+                    tensors = [t for record in records for t in to_tensors(record)]
+                    call.returned = Parameters(tensors, NUMPY)
         for call in calls:
-            _release_parameters(call)
-        self._has_result |= any(call.trains for call in usable)
-
-    def _check(self, calls: Sequence[Call], plain: set[Call]) -> None:
-        """Reject the results that would end or spoil the run."""
-        for call in calls:
-            try:
-                checks.check_num_examples(getattr(call.result, "num_examples", 0))
-                if call.returned is not None:
-                    is_requested = call.has_request and call in plain
-                    checks.check_tensors(call.returned, is_requested=is_requested)
-            except WireError as error:
-                self._reject(call, error)
-        finders = [checks.find_degenerate] if plain else []
-        finders += [checks.find_inconsistent] if self._needs_equal_shapes else []
-        for find in finders:
-            calls = [c for c in calls if c.trains and c.result.status.code == Code.OK]
-            for i, found in find([(c.sent, c.returned or c.sent) for c in calls]):
-                self._reject(calls[i], found)
-
-    def _reject(self, call: Call, error: WireError) -> None:
-        run_state = self.run.state
-        if call.trains:
-            run_state.ledger.add_dropped(self.round)
-        client = run_state.registry.client_key(call.node)
-        log(WARNING, "Compressed: rejected the reply of %s: %s", client, error)
-        _mark_rejected(call, str(error))
+            if call.pending is not None and call.returned is not None:
+                release_parameters(call.pending, call.returned)
 
     def _message(
         self, node: int, purpose: Purpose, model: ArrayRecord, config: Any
@@ -410,7 +361,8 @@ def _to_reply(call: Call) -> Message:
         return _reply_to(call, error=error)
     examples = float(getattr(call.result, "num_examples", 0))
     content = RecordDict({"metrics": MetricRecord({"num-examples": examples})})
-    if call.has_request and returned and returned.tensor_type == STYPE:
+    is_update = call.has_request and status.code == Code.OK
+    if is_update and returned and returned.tensor_type == STYPE:
         content["arrays"] = wrap_bytes_in_record(b"".join(returned.tensors))
     elif returned is not None:
         content["arrays"] = _as_bytes(returned)
@@ -425,12 +377,8 @@ def _reply_to(call: Call, **body: Any) -> Message:
     return make_message(metadata=metadata, **body)
 
 
-def _release_parameters(call: Call) -> None:
-    """Give a result its final parameters, also where the app holds the pending ones."""
-    if call.pending is not None and call.returned is not None:
-        vars(call.pending).update(vars(call.returned))
-        if call.result.parameters is call.pending:
-            call.result.parameters = call.returned
+def _has_succeeded(call: Call) -> bool:
+    return call.result is not None and call.result.status.code == Code.OK
 
 
 def _mark_rejected(call: Call, reason: str) -> None:

@@ -19,8 +19,8 @@ from ..ledger import Purpose
 from ..run import Run
 from ..settings import Settings
 from .calls import Calls, copy_parameters, is_rejected
-from .checks import uses_flower_aggregation
 from .hooks import watch
+from .inbox import uses_flower_aggregation
 from .transport import Transport, argument, node_id_of
 
 #: Members of `Compressed` that yield to an inner strategy's attribute of the same name.

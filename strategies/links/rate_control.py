@@ -62,7 +62,7 @@ class RateController:
         )
         # The size of an update that was refined says nothing about the shared step.
         is_refined = any(
-            p.reason is Reason.LARGE_UPDATE for p in reply.manifest.plans.values()
+            p.reason is Reason.LARGE_UPDATE for p in answer.parts.plans.values()
         )
         if not is_informative or is_refined or asked.request.zero_step:
             return
@@ -70,5 +70,5 @@ class RateController:
         if self.step.counts_headers(codec):
             parts = len(reply.lossy) + len(reply.exact)
             header_bytes = len(reply_bytes(answer.message)) - parts
-        sizes = sizes_relative_to_target(codec, reply.lossy, layout, header_bytes)
+        sizes = sizes_relative_to_target(codec, answer.encoded, header_bytes)
         self.step.record_reply(asked.request, reply.manifest, *sizes)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+import dataclasses
 from types import SimpleNamespace
 
 import numpy as np
@@ -165,6 +167,32 @@ class CustomMean(Server):
 @pytest.mark.parametrize("server_class", [Server, CustomMean])
 def test_a_wrong_shape_of_a_wrapped_client_is_discarded(server_class):
     assert_discarded(wrapped(WrongShape), server_class)
+
+
+ZEROS = ndarrays_to_parameters([np.zeros_like(x) for x in initial_model()]).tensors
+EDITS = {
+    "assign": lambda p: setattr(p, "tensors", list(ZEROS)) or p,
+    "replace": lambda p: dataclasses.replace(p, tensors=list(ZEROS)),
+    "same type": lambda p: type(p)(list(ZEROS), "numpy.ndarray"),
+    "compare": lambda p: p == copy.deepcopy(p) and Parameters(ZEROS, p.tensor_type),
+}
+
+
+@pytest.mark.parametrize("name", EDITS)
+def test_a_server_may_edit_a_result_before_the_others_have_arrived(name):
+    class Editing(Server):
+        def fit_round(self, server_round, timeout):
+            about, results = (server_round, self.parameters, self._client_manager), []
+            for proxy, ins in self.strategy.configure_fit(*about):
+                res = proxy.fit(ins, timeout, server_round)
+                res.parameters = EDITS[name](res.parameters)
+                assert type(res.parameters) is Parameters
+                results.append((proxy, res))
+            aggregated = self.strategy.aggregate_fit(server_round, results, [])
+            return *aggregated, (results, [])
+
+    model, _ = train(Compressed(fedavg()), wrapped(), 1, Editing)
+    assert not any(x.any() for x in model)
 
 
 def test_a_custom_aggregation_receives_any_shapes():

@@ -13,12 +13,11 @@ import torch
 from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg, Strategy
-from torch import Tensor
 
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.errors import ProtocolError, SettingError, SpecError
 from fl_lowrank.flower.internals import Mod
-from fl_lowrank.model.exact_arrays import decode_exact
+from fl_lowrank.model.exact_arrays import split_exact
 from fl_lowrank.research import topology
 from fl_lowrank.research.mixing import metropolis
 from fl_lowrank.strategies import Compressed, CompressedGrid, Consensus
@@ -139,17 +138,17 @@ def test_nan_arrays_from_all_clients_are_decoded_in_linear_time(
 ) -> None:
     num_nodes, read = 12, list[int]()
 
-    def counted(data: Buffer, *described: Any) -> dict[str, Tensor]:
+    def counted(data: Buffer, *described: Any) -> Any:
         read.append(len(data))
-        return decode_exact(data, *described)
+        return split_exact(data, *described)
 
-    monkeypatch.setattr("fl_lowrank.strategies.replies.decode_exact", counted)
+    monkeypatch.setattr("fl_lowrank.strategies.replies.split_exact", counted)
     empty = set_arrays(w=W, running_mean=W * np.nan)
     app = quadratic_app([CompressionMod(), changing(empty, *range(num_nodes))])
     strategy = Compressed(FedAvg(fraction_evaluate=0.0), uplink="identity()")
     result = train(strategy, app, num_rounds=1, num_nodes=num_nodes)
     assert np.isnan(result.arrays["running_mean"].numpy()).all()
-    assert len(read) == 2 * num_nodes  # once to validate, once to average
+    assert len(read) == num_nodes
 
 
 def test_arrays_in_another_order_are_accepted() -> None:

@@ -24,8 +24,8 @@ from flwr.serverapp.strategy import FedAvg, FedMedian, Result, Strategy
 
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.flower.internals import ClientAppCallable, Mod
+from fl_lowrank.flower.lazy_record import create_lazy_record
 from fl_lowrank.strategies import Compressed, CompressedGrid
-from fl_lowrank.strategies.aggregation.lazy_record import LazyArrayRecord
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.strategies.federation import (
     DIM,
@@ -361,6 +361,8 @@ ACCESSES = {
     "copied by Python": copy.copy,
     "copied deeply": copy.deepcopy,
     "stored": lambda r: pickle.loads(pickle.dumps(r)),
+    "built by its type": lambda r: type(r)(dict(r)),
+    "reversed twice": lambda r: ArrayRecord(dict([*reversed(r.items())][::-1])),
     "as tensors": lambda r: ArrayRecord(r.to_torch_state_dict()),
 }
 
@@ -368,17 +370,21 @@ ACCESSES = {
 @pytest.mark.parametrize("name", ACCESSES)
 def test_a_lazy_array_record_behaves_like_an_array_record(name: str) -> None:
     eager = record_of(w=np.arange(DIM, dtype=np.float32), b=np.ones(3, np.float32))
-    found = ACCESSES[name](LazyArrayRecord({n: partial(eager.get, n) for n in eager}))
+    found = ACCESSES[name](
+        create_lazy_record({n: partial(eager.get, n) for n in eager})
+    )
+    assert type(found) is ArrayRecord
     assert found == eager
+    assert eager == found
     assert list(found) == ["w", "b"]
     found["w"] = eager["b"]
     del found["b"]
     assert found == {"w": eager["b"]}
 
 
-@pytest.mark.parametrize("name", ["read", "copied"])
+@pytest.mark.parametrize("name", ACCESSES)
 def test_a_lazy_array_record_is_sent_as_an_array_record(name: str) -> None:
     """A strategy may forward a reply's record, and Flower sends the class's name."""
     eager = record_of(w=np.arange(DIM, dtype=np.float32))
-    found = ACCESSES[name](LazyArrayRecord({"w": partial(eager.get, "w")}))
+    found = ACCESSES[name](create_lazy_record({"w": partial(eager.get, "w")}))
     assert found.deflate() == eager.deflate()

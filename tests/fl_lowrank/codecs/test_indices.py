@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable, Iterable
 
 import numpy as np
@@ -14,9 +13,7 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from fl_lowrank.codecs.indices import (
-    decode_index_sets,
     decode_indices,
-    decoded_size_bound,
     encode_indices,
 )
 from fl_lowrank.codecs.numbers import write_varint
@@ -281,37 +278,6 @@ def test_rice_codes_cannot_overflow() -> None:
     data = bytes([RICE]) + write_varint(count) + bytes([39]) + low_bits
     with pytest.raises(WireError, match="indices below"):
         decode_indices(data + b"\xff" * (count // 8), 2**40)
-
-
-def test_batch_decoding_matches_decoding_each_set() -> None:
-    """The sets differ in size, density and format, and some are corrupted."""
-    draws = np.random.default_rng(7)
-    sizes = [
-        (UNIVERSE, 10_486),
-        (1000, 20),
-        (1000, 21),
-        (50, 25),
-        (10**5, 10**4),
-        (9, 0),
-    ]
-    sets = []
-    for i in range(120):
-        universe, count = sizes[i % len(sizes)]
-        positions = torch.from_numpy(random_positions(universe, count, i))
-        data = bytearray(encode_indices(positions, universe))
-        if i % 4 == 3:
-            data[draws.integers(len(data))] ^= 1 << draws.integers(8)
-        sets.append((bytes(data), universe))
-    decoded = decode_index_sets(sets)
-    for (data, universe), found in zip(sets, decoded, strict=True):
-        assert decoded_size_bound(data, universe) <= 8 * universe
-        if isinstance(found, WireError):
-            with pytest.raises(WireError, match=re.escape(str(found))):
-                decode_indices(data, universe)
-        else:
-            assert torch.equal(found, decode_indices(data, universe))
-    assert 5 < sum(isinstance(found, WireError) for found in decoded) < 30
-    assert decode_index_sets([]) == []
 
 
 @pytest.mark.parametrize(

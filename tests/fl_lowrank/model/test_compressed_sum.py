@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import re
 
 import pytest
 import torch
@@ -14,7 +13,7 @@ from fl_lowrank.compressors.sketch import payload as sketch_parts
 from fl_lowrank.errors import CompressionError, SketchError, WireError
 from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.model.compressed_sum import ParsedUpdate, UpdateSum
-from fl_lowrank.model.encoding import read_payloads, write_group_table
+from fl_lowrank.model.encoding import read_payloads, split_update, write_group_table
 from fl_lowrank.rng import Rng, stream
 from fl_lowrank.wire.framing import open_sealed, seal
 from fl_lowrank.wire.payloads import pack_body
@@ -99,44 +98,22 @@ def test_norm_equals_the_norm_of_the_decoded_update(spec: str) -> None:
         assert found == pytest.approx(float(expected), rel=1e-5)
 
 
-def have_same_effect(one: ParsedUpdate, other: ParsedUpdate) -> bool:
-    """Return whether both updates add the same values and fail in the same way."""
-    results = []
-    for parsed in (one, other):
-        sums = UpdateSum(LAYOUT)
-        sums.add_update("", parsed)
-        total, failed = sums.finalize()
-        results.append((torch.cat([x.reshape(-1) for x in total.values()]), failed))
-    (total, failed), (other_total, other_failed) = results
-    errors = [str(error) for error in failed.values()]
-    return torch.equal(total, other_total) and errors == list(
-        map(str, other_failed.values())
-    )
-
-
-@pytest.mark.slow
-def test_batch_parsing_matches_parsing_each_update() -> None:
-    """Order, results and errors do not depend on the other updates in a batch.
-
-    Bits are flipped under a valid checksum: in tables, headers, values and index sets.
-    Index sets of equal size are decoded in one pass.
-    """
-    specs = 2 * [*SPECS, "topk(fraction=0.2)", "topk(fraction=0.1) >> natural()"]
-    sent = list(messages(specs).values())
-    rng = random.Random(5)
-    corrupted = []
-    for i in range(400):
+def test_a_corrupted_update_is_rejected_or_summed_as_it_decodes() -> None:
+    """Bits are flipped under a valid checksum: in tables, values and index sets."""
+    sent, rng, num_rejected = list(messages(SPECS).values()), random.Random(5), 0
+    for i in range(200):
         body = bytearray(open_sealed(sent[i % len(sent)]).take())
         body[i % len(body)] ^= 1 << rng.randrange(8)
-        corrupted.append(seal(bytes(body)) if i % 3 else sent[i % len(sent)])
-    parsed = list(UpdateSum(LAYOUT).parse_updates((d, LAYOUT) for d in corrupted))
-    for data, found in zip(corrupted, parsed, strict=True):
-        if isinstance(found, ParsedUpdate):
-            assert have_same_effect(found, UpdateSum(LAYOUT).parse_update(data))
-        else:
-            with pytest.raises(CompressionError, match=re.escape(str(found))):
-                UpdateSum(LAYOUT).parse_update(data)
-    assert 60 < sum(isinstance(found, WireError) for found in parsed) < 270
+        data, sums = seal(bytes(body)), UpdateSum(LAYOUT, exact=True)
+        try:
+            sums.add_update("", sums.parse_update(data))
+        except CompressionError:
+            num_rejected += 1
+            continue
+        total, failed = sums.finalize()
+        for name, x in ({} if failed else decoded(data)).items():
+            assert torch.equal(total[name], x)
+    assert 0 < num_rejected < 200
 
 
 def test_truncated_update_adds_nothing() -> None:
@@ -228,7 +205,9 @@ def test_updates_are_weighted_and_may_omit_tensors() -> None:
     }
     layouts = {"all": LAYOUT, "some": layout_of(part)}
     sums = UpdateSum(LAYOUT)
-    parsed = sums.parse_updates((data[sender], layouts[sender]) for sender in data)
+    parsed = sums.parse_updates(
+        split_update(data[sender], layouts[sender]) for sender in data
+    )
     for sender, weight, message in zip(data, (1.0, 0.25), parsed, strict=True):
         assert isinstance(message, ParsedUpdate)
         sums.add_update(sender, message, weight)

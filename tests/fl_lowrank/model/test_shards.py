@@ -21,7 +21,7 @@ from fl_lowrank.flower.serialization import Packed, pack, unpack
 from fl_lowrank.model import shards as sharding
 from fl_lowrank.model.codec import ModelCodec, layout_of, read_sizes
 from fl_lowrank.model.compressed_sum import UpdateSum
-from fl_lowrank.model.encoding import iter_update
+from fl_lowrank.model.encoding import iter_update, split_update
 from fl_lowrank.model.lazy import LazyTensors, provide, spill
 from fl_lowrank.model.parts import Part
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE, split_into_shards
@@ -318,7 +318,7 @@ def test_dense_residual_has_no_indices_and_is_decoded_only_by_the_receiver(
         factors, residual = (field.value for field in payload.fields.values())
         assert factors.count("matrices")
         assert residual.kind.name == "levels"
-    size, _ = sizes_relative_to_target(codec, data, layout)
+    size, _ = sizes_relative_to_target(codec, split_update(data, layout))
     assert size == pytest.approx(len(data) / (0.01 * num_bytes(layout)), rel=0.01)
     sums = UpdateSum(layout)
     sums.add_update("client", sums.parse_update(data), 2.0)

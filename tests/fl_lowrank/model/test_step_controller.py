@@ -10,7 +10,7 @@ import torch
 import fl_lowrank as fll
 from fl_lowrank.compressors import F16, Waterfill
 from fl_lowrank.model.codec import ModelCodec, layout_of
-from fl_lowrank.model.encoding import Distortion
+from fl_lowrank.model.encoding import Distortion, split_update
 from fl_lowrank.model.step_controller import StepController, sizes_relative_to_target
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.payloads import pack
@@ -114,7 +114,9 @@ def test_message_size_stays_near_the_requested_share(share: float) -> None:
     spec = "waterfill(ratio=0.05, nmse=0.5)"
     codec = ModelCodec(spec, told=Waterfill(overall=2.0), share=share)
     data, _ = codec.encode(update, {}, draws)
-    found, _ = sizes_relative_to_target(ModelCodec(spec), data, layout_of(update))
+    found, _ = sizes_relative_to_target(
+        ModelCodec(spec), split_update(data, layout_of(update))
+    )
     assert 1 / 1.25 < found / share < 1.25
 
 
@@ -133,7 +135,8 @@ def test_large_headers_leave_room_for_the_update() -> None:
     data, _ = codec.encode(update, {}, fll.rng.stream(8))
     layout = layout_of(update)
     shares = [
-        sizes_relative_to_target(codec, data, layout, n)[0] for n in (0, 100, 9999)
+        sizes_relative_to_target(codec, split_update(data, layout), n)[0]
+        for n in (0, 100, 9999)
     ]
     assert shares[1:] == pytest.approx([shares[0] + 0.1, shares[0] + 0.25])
 

@@ -1,0 +1,77 @@
+"""Checks that compare the replies which arrived together, compressed or not.
+
+One odd reply would end the run, or be averaged into the model. What most replies have
+in common, however, is the app's own affair.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fl_lowrank.errors import WireError
+from fl_lowrank.sampling import Arrays
+
+#: No genuine array has entries of this magnitude, unless it had them before.
+_MAX_PLAUSIBLE = 1e18
+
+
+def find_degenerate_arrays(sent: Arrays, returned: Arrays) -> frozenset[str]:
+    """Return the arrays in which ordinary values have become NaN, infinite or huge.
+
+    A value is also too large if it overflows the dtype that the array was sent in. No
+    stricter test applies, because counters and running statistics may differ widely
+    between clients.
+    """
+    names = set()
+    for name, x in returned.items():
+        old, limit = sent.get(name, np.empty(0)).reshape(-1), _MAX_PLAUSIBLE
+        if old.dtype.kind == "f":
+            limit = min(limit, float(np.finfo(old.dtype).max))
+        if not x.size or (-limit <= float(x.min()) and float(x.max()) <= limit):
+            continue
+        if (
+            len(old) != x.size
+            or (_are_within(old, limit) > _are_within(x, limit)).any()
+        ):
+            names.add(name)
+    return frozenset(names)
+
+
+def _are_within(x: NDArray[Any], limit: float) -> NDArray[np.bool_]:
+    with np.errstate(invalid="ignore"):
+        return np.asarray(np.abs(x.reshape(-1).astype(np.float64)) <= limit)
+
+
+def find_diverged(found: Sequence[frozenset[str]]) -> Iterator[tuple[int, WireError]]:
+    """Yield the replies with a degenerate array that most replies do not have."""
+    counts = Counter(name for names in found for name in names)
+    most = max(len(found) / 2, 1)
+    for i, names in enumerate(found):
+        if strange := [name for name in sorted(names) if counts[name] <= most]:
+            msg = (
+                f"array {strange[0]!r}: finite values have become NaN, infinite or "
+                "larger than 1e18; check whether the client's training has diverged"
+            )
+            yield i, WireError(msg)
+
+
+def find_minority(
+    forms: Sequence[Hashable], as_sent: Sequence[bool] = ()
+) -> Mapping[int, int]:
+    """Map each reply that lacks the most common structure to a reply that has it.
+
+    Flower aborts the run when replies differ, so the minority is rejected. In a tie,
+    replies that have the structure of their request (``as_sent``) win, and then the
+    first. If that singles out none of three or more different replies, the app is at
+    fault, and all of them are left for Flower to report.
+    """
+    counts, as_sent = Counter(forms), as_sent or [False] * len(forms)
+    if len(counts) <= 1 or (len(counts) == len(forms) > 2 and sum(as_sent) != 1):
+        return {}
+    usual = max(range(len(forms)), key=lambda i: (counts[forms[i]], as_sent[i]))
+    return {i: usual for i, form in enumerate(forms) if form != forms[usual]}

@@ -1,0 +1,120 @@
+"""Reconstructs the arrays that a strategy sees: those of one reply, or of the mean."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from copy import copy
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import chain
+from typing import Any
+
+import numpy as np
+import torch
+from flwr.app import Array, ArrayRecord
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fl_lowrank.feedback_state.server import SLICE
+from fl_lowrank.flower.arrays import ReplyLayout, SentModel, build_array
+from fl_lowrank.flower.lazy_record import create_lazy_record
+from fl_lowrank.flower.opaque import unwrap_opaque
+from fl_lowrank.model.ranges import Range
+from fl_lowrank.plan.values import is_opaque
+from fl_lowrank.runtime.default_device import cpu_by_default
+from fl_lowrank.types import Tensors
+
+
+@dataclass(frozen=True)
+class Reconstruction:
+    """What the arrays of a reply are built from.
+
+    A compressed array is its base plus ``factor`` times its update, within its range.
+    Unchanged and personalized arrays are those that the client was sent.
+
+    Attributes
+    ----------
+    sent : SentModel
+        The model of the request.
+    parts : ReplyLayout
+        The reply's records, and the plan of each array.
+    exact : Mapping
+        The values of the exact arrays that have changed.
+    read_update : callable
+        Returns the flat update of a compressed array, in slices.
+    factor : float
+        Converts an update to the units of the model.
+    ranges : Mapping
+        The ranges to which arrays were clamped.
+    """
+
+    sent: SentModel
+    parts: ReplyLayout
+    exact: Tensors
+    read_update: Callable[[str], Iterable[Tensor]] = lambda _: ()
+    factor: float = 1.0
+    ranges: Mapping[str, Range] = field(default_factory=dict)
+
+    def create_records(self) -> dict[str, ArrayRecord]:
+        """Return the reply's records, whose arrays are built on access."""
+        flat_name = self.parts.manifest.flat_name
+        return {
+            r.key: create_lazy_record(
+                {n: partial(self.build_array, flat_name(r, n)) for n in r.names}
+            )
+            for r in self.parts.records
+        }
+
+    @cpu_by_default()  # the app's code calls this
+    def build_array(self, name: str) -> Array:
+        """Build the array with a flat name."""
+        sent, parts = self.sent, self.parts
+        before = sent.arrays.get(name)
+        if before is not None and (
+            name in sent.personal or not (name in self.exact or name in parts.lossy)
+        ):
+            return copy(before)  # the strategy may assign to its data
+        if name in parts.lossy:
+            values = self._compute_values(name)
+        else:
+            x = self.exact[name]
+            if (opaque := unwrap_opaque(x.numpy())) is not None:
+                return opaque
+            values = iter([x.reshape(-1)])
+        is_same = before is not None and sent.layout[name] == parts.layout[name]
+        if before is not None and is_same and not is_opaque(sent.views[name]):
+            return build_array(values, before.dtype, before.shape)
+        return build_array(values, *parts.dtype_and_shape(name))
+
+    def _compute_values(self, name: str) -> Iterator[Tensor]:
+        """Yield a compressed array in slices, in float64.
+
+        The client's values were finite where the base is, so compression error must not
+        make them overflow their dtype.
+        """
+        largest = torch.finfo(self.parts.layout[name].dtype).max
+        base = (
+            self.sent.views.get(name)
+            if self.parts.plans[name].base is not None
+            else None
+        )
+        for part in _add_update(base, self.read_update(name), self.factor):
+            if name in self.ranges:
+                part.clamp_(*self.ranges[name])
+            if len(part) and not all(abs(end) <= largest for end in part.aminmax()):
+                part = torch.where(part.isinf(), part, part.clamp(-largest, largest))
+            yield part
+
+
+def _add_update(
+    entries: NDArray[Any] | None, update: Iterable[Tensor], factor: float
+) -> Iterator[Tensor]:
+    """Add ``factor`` times an update to an array, slice by slice, in float64."""
+    begin, entries = 0, None if entries is None else entries.reshape(-1)
+    for part in chain.from_iterable(torch.split(x, SLICE) for x in update):
+        change = part.to(torch.float64).mul(factor)
+        if entries is not None:
+            wide = entries[begin : begin + len(part)].astype(np.float64)
+            change.add_(torch.from_numpy(wide))
+        begin += len(part)
+        yield change

@@ -58,7 +58,7 @@ def main() -> int:
         "--functions",
         action="store_true",
         help=f"print the library functions called in round {ROUND}, by file; only "
-        "for runs that use Compressed",
+        "for runs that use Compressed on the Message API",
     )
     arguments = parser.parse_args()
     if arguments.write and arguments.names:
@@ -90,7 +90,7 @@ def main() -> int:
         print(json.dumps({name: transcript_or_error(name) for name in names}))
     else:
         for name in names:
-            print(f"{name:22}{summary(record_transcript(TRAININGS[name]))}", flush=True)
+            print(f"{name:24}{summary(record_transcript(TRAININGS[name]))}", flush=True)
     return 0
 
 
@@ -125,7 +125,7 @@ def compare(commit: str, names: Sequence[str]) -> int:
         num_different += bool(difference)
         # The transcript of a failed run is a single line with the error.
         equal = summary(after[name]) if len(after[name]) > 1 else after[name][0]
-        print(f"{name:22}{difference or f'equal, {equal}'}")
+        print(f"{name:24}{difference or f'equal, {equal}'}")
     print(f"{num_different} of {len(names)} differ from {commit}")
     return int(num_different > 0)
 

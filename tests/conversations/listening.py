@@ -5,14 +5,13 @@ from __future__ import annotations
 import hashlib
 import random
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from flwr.app import Array, Message, RecordDict
-from flwr.serverapp.strategy import Result
+from flwr.app import Array
 
-from fl_lowrank.flower.coalescing import is_coalesced, separate
+from tests.conversations.legacy import Records
 from tests.conversations.trainings import Training
 
 #: Start time of all runs. It must stay ahead of the real clock, which Flower uses.
@@ -81,22 +80,12 @@ def record_transcript(training: Training) -> list[str]:
     lines = []
     world = World()
 
-    def record(message: Message) -> None:
+    def record(label: str, content: Records) -> None:
         world.next_message()
-        metadata = message.metadata
-        if not metadata.reply_to_message_id:
-            label = f"{metadata.message_type} request to node {metadata.dst_node_id}"
-        elif message.has_error():
-            label = f"error {message.error.code} from node {metadata.src_node_id}"
-        else:
-            label = f"{metadata.message_type} reply from node {metadata.src_node_id}"
-        content = message.content if message.has_content() else RecordDict()
-        if is_coalesced(content):
-            content = separate(content)
         lines.append(_line(label, content))
 
     with world.entered():
-        lines.append(_line("result", dict(_records(training.run(record)))))
+        lines.append(_line("result", training.run(record)))
     return lines
 
 
@@ -106,7 +95,7 @@ def summary(lines: list[str]) -> str:
     return f"{len(lines) - 1} messages, {digest[:32]}"
 
 
-def _line(who: str, records: Mapping[str, Mapping[str, object]]) -> str:
+def _line(who: str, records: Records) -> str:
     """Describe records by their size and a hash of their contents."""
     digest, size = hashlib.sha256(), 0
     for name, record in sorted(records.items()):
@@ -119,11 +108,3 @@ def _line(who: str, records: Mapping[str, Mapping[str, object]]) -> str:
                 value = None
             digest.update(repr((name, key, value)).encode())
     return f"{who}: {size} bytes of arrays, {digest.hexdigest()[:16]}"
-
-
-def _records(result: Result) -> Iterator[tuple[str, Mapping[str, object]]]:
-    """Yield the final model, and the metrics of all rounds."""
-    yield "arrays", result.arrays
-    for name in ("train_metrics_clientapp", "evaluate_metrics_clientapp"):
-        for round_, metrics in getattr(result, name).items():
-            yield f"{name} {round_}", metrics

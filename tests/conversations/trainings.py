@@ -7,11 +7,13 @@ alike.
 
 from __future__ import annotations
 
+import os
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -42,6 +44,7 @@ from clients import (
     moments_of,
 )
 from fl_lowrank import topology
+from fl_lowrank.flower.coalescing import is_coalesced, separate
 from fl_lowrank.mixing import metropolis
 from simulations.loopback import Faults, LoopbackGrid, RandomFaults
 from strategies import (
@@ -53,9 +56,14 @@ from strategies import (
     Gossip,
     Moments,
 )
+from tests.conversations.legacy import Listener, Records, run_legacy_api
 
 LR = 0.25
 NUM_STEPS = 3
+#: Width of a model that is large enough for the default downlink to compress it.
+WIDE = 128
+#: Splits that model into four shards, one of them a single larger array.
+SHARD_BYTES = 12_000
 FAULTS = RandomFaults(
     seed=5,
     lose_request=0.1,
@@ -87,6 +95,10 @@ class Training:
         Builds the optimizer of clients that exchange moments; by default, plain SGD.
     settings
         Arguments of a `CompressedGrid` that wraps the grid; None for no wrapper.
+    width
+        Width of an additional square layer; 0 for a model without one.
+    shard_bytes
+        Size of a shard; None for the default, which no model here exceeds.
     """
 
     strategy: Callable[[], Strategy]
@@ -96,22 +108,73 @@ class Training:
     lr: float = LR
     optimizer: Optimizer | None = None
     settings: Mapping[str, Any] | None = None
+    width: int = 0
+    shard_bytes: int | None = None
 
-    def run(self, on_message: Callable[[Message], None]) -> Result:
-        """Train, and call ``on_message`` for each delivered message."""
+    def run(self, listen: Listener) -> Records:
+        """Train, and report each delivered message; return the model and metrics."""
+        with patch.dict(os.environ, FL_LOWRANK_SHARD_BYTES=str(self.shard_bytes or "")):
+            return self._train(listen)
+
+    def _train(self, listen: Listener) -> Records:
         grid = LoopbackGrid(
-            client_app(self.optimizer),
+            client_app(self.optimizer, self.width),
             self.num_nodes,
             faults=self.faults,
             node_ids=range(101, 101 + self.num_nodes),
         )
-        grid.on_request = grid.on_reply = on_message
-        return self.strategy().start(
+        grid.on_request = grid.on_reply = lambda m: listen(*describe_message(m))
+        result = self.strategy().start(
             grid if self.settings is None else CompressedGrid(grid, **self.settings),
-            ArrayRecord(make_model().state_dict()),
+            ArrayRecord(make_model(self.width).state_dict()),
             num_rounds=self.num_rounds,
             train_config=ConfigRecord({"lr": self.lr}),
         )
+        return dict(list_records(result))
+
+
+class LegacyTraining(Training):
+    """A run on the legacy API, in which ``settings`` are those of `Compressed`."""
+
+    def _train(self, listen: Listener) -> Records:
+        initial = make_model(self.width).state_dict()
+
+        def fit(arrays: list[np.ndarray], partition: int) -> list[np.ndarray]:
+            trained = dict(zip(initial, arrays, strict=True))
+            for name, x in trained.items():
+                if name.endswith(("weight", "bias")):
+                    optimum = numbers(f"{name} of {partition}", initial[name].shape)
+                    trained[name] = x - self.lr * (x - optimum.numpy())
+            trained["1.running_mean"] = trained["1.running_mean"] + partition
+            trained["1.num_batches_tracked"] = trained["1.num_batches_tracked"] + 1
+            return list(trained.values())
+
+        arrays, settings = [x.numpy() for x in initial.values()], self.settings or {}
+        sizes = self.num_nodes, self.num_rounds
+        return run_legacy_api(arrays, fit, settings, *sizes, listen)
+
+
+def describe_message(message: Message) -> tuple[str, Records]:
+    """Return a label for a message, and its records."""
+    metadata = message.metadata
+    if not metadata.reply_to_message_id:
+        label = f"{metadata.message_type} request to node {metadata.dst_node_id}"
+    elif message.has_error():
+        label = f"error {message.error.code} from node {metadata.src_node_id}"
+    else:
+        label = f"{metadata.message_type} reply from node {metadata.src_node_id}"
+    content = message.content if message.has_content() else RecordDict()
+    if is_coalesced(content):
+        content = separate(content)
+    return label, content
+
+
+def list_records(result: Result) -> Iterator[tuple[str, Mapping[str, object]]]:
+    """Yield the final model, and the metrics of all rounds."""
+    yield "arrays", result.arrays
+    for name in ("train_metrics_clientapp", "evaluate_metrics_clientapp"):
+        for round_, metrics in getattr(result, name).items():
+            yield f"{name} {round_}", metrics
 
 
 @cache
@@ -119,17 +182,22 @@ def numbers(name: str, shape: torch.Size) -> Tensor:
     """Draw values between -8 and 8, seeded by a name and equal on every machine.
 
     Ties are rare, which matters because `topk` breaks them differently on different
-    CPUs.
+    CPUs. A wide square matrix is nearly of rank 1, so that `waterfill` sends factors.
     """
     data = random.Random(name).randbytes(4 * shape.numel())
     drawn = (np.frombuffer(data, "<i4") >> 8).astype(np.float32) / 2**20
-    return torch.from_numpy(drawn).reshape(shape)
+    x = torch.from_numpy(drawn).reshape(shape)
+    return (x[:, :1] * x[:1] + x) / 16 if shape == (WIDE, WIDE) else x
 
 
-def make_model() -> nn.Module:
+def make_model(width: int = 0) -> nn.Module:
     """Return a model with weights, biases, BatchNorm statistics and a counter."""
+    hidden = width or 60
     model = nn.Sequential(
-        nn.Linear(20, 60, **KIND), nn.BatchNorm1d(60, **KIND), nn.Linear(60, 10, **KIND)
+        nn.Linear(20, hidden, **KIND),
+        nn.BatchNorm1d(hidden, **KIND),
+        *([nn.Linear(width, width, **KIND)] if width else []),
+        nn.Linear(hidden, 10, **KIND),
     )
     with torch.no_grad():
         for name, parameter in model.named_parameters():
@@ -149,7 +217,7 @@ def gradient(
     }
 
 
-def client_app(optimizer: Optimizer | None) -> ClientApp:
+def client_app(optimizer: Optimizer | None, width: int = 0) -> ClientApp:
     """Return an app that takes a few steps towards a client's own optimum."""
     home = ContextHome()
     mods = [CompressionMod(gradient=gradient, memory=home), ConsensusMod(memory=home)]
@@ -160,7 +228,7 @@ def client_app(optimizer: Optimizer | None) -> ClientApp:
         (key,) = message.content.array_records.keys() - {"moments"}
         (config,) = message.content.config_records.values()
         partition = int(context.node_config["partition-id"])
-        model = make_model()
+        model = make_model(width)
         model.load_state_dict(message.content[key].to_torch_state_dict())
         parameters = dict(model.named_parameters())
         steps = None if optimizer is None else optimizer(model)
@@ -236,8 +304,25 @@ def adamw(model: nn.Module) -> torch.optim.Optimizer:
 
 
 UNBIASED = "sparse_dithering_unbiased(omega=0.25)"
+DEFAULT = Training(lambda: Compressed(fedavg()), num_rounds=4, width=WIDE)
+LEGACY = LegacyTraining(fedavg, num_rounds=4, width=WIDE)
+#: Runs with the default compressors on both links.
+DEFAULTS = {
+    "default": DEFAULT,
+    "default-faults": replace(DEFAULT, num_rounds=7, faults=FAULTS),
+    "default-fedadam": replace(DEFAULT, strategy=lambda: Compressed(fedavg(FedAdam))),
+    "default-median": replace(DEFAULT, strategy=lambda: Compressed(fedavg(FedMedian))),
+    "default-grid": replace(DEFAULT, strategy=fedavg, settings={}),
+    "default-legacy": LEGACY,
+}
+DEFAULTS |= {
+    f"{name}-shards": replace(training, shard_bytes=SHARD_BYTES)
+    for name, training in DEFAULTS.items()
+}
+BOTH_LINKS = {"uplink": TOPK, "downlink": "topk(fraction=0.2)"}
 
 TRAININGS = {
+    **DEFAULTS,
     "ef": compressed(),
     "ef-faults": compressed(num_rounds=7, faults=FAULTS),
     "ef21": compressed(feedback="ef21"),
@@ -281,6 +366,10 @@ TRAININGS = {
         fedavg, num_rounds=7, faults=LOSSES, settings={"uplink": TOPK}
     ),
     "grid-ef21": Training(fedavg, settings={"uplink": TOPK, "feedback": "ef21"}),
+    "shards-faults": replace(
+        compressed(**BOTH_LINKS, num_rounds=7, faults=FAULTS), shard_bytes=2_000
+    ),
+    "legacy": replace(LEGACY, width=0, settings=BOTH_LINKS),
     "consensus": decentralised(
         lambda: Consensus(metropolis(topology.cycle(4)), 2, evaluate_every=3)
     ),
@@ -295,6 +384,7 @@ TRAININGS = {
 
 #: Runs with matrix products or optimizer steps, whose rounding depends on the CPU.
 ROUNDED = {
+    *DEFAULTS,
     "low-rank",
     "waterfill",
     "budget",

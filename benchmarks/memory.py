@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import resource
 import statistics
 import sys
 import tempfile
@@ -36,6 +35,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.cnn_client import LR, cnn_app, cnn_arrays
+from benchmarks.peak_memory import measure_peak_bytes
 from fl_lowrank.clients import CompressionMod, ContextHome, FileHome
 from fl_lowrank.errors import quiet
 from fl_lowrank.strategies import Compressed
@@ -187,7 +187,7 @@ def simulate(
 
 
 def _peak_gibibytes() -> float:
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20
+    return measure_peak_bytes() / 2**30
 
 
 def describe(found: Simulated, console: Console) -> list[str]:

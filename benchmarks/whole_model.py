@@ -19,7 +19,6 @@ import argparse
 import multiprocessing
 import os
 import pickle
-import resource
 import sys
 import tempfile
 import time
@@ -41,6 +40,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.large_models import Pretrained, Synthetic, parse_model
+from benchmarks.peak_memory import measure_peak_bytes
 from fl_lowrank import ModelCodec
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.defaults import DEFAULT_UPLINK
@@ -91,12 +91,6 @@ class Round:
     moved: Entries = field(default_factory=lambda: np.empty(0))
 
 
-def _peak_bytes() -> int:
-    """Return this process's peak RAM."""
-    unit = 1 if sys.platform == "darwin" else 1024
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit
-
-
 def _in_new_process(function: Callable[..., _T], *arguments: object) -> _T:
     """Call a function in a process that has only imported the library."""
     context = multiprocessing.get_context("forkserver")
@@ -140,7 +134,7 @@ def _serve_client(setup: Setup, path: Path) -> tuple[float, int]:
     message, context = _load(path)
     begin = time.process_time()
     reply = app(message, context)
-    figures = time.process_time() - begin - training[0], _peak_bytes() - base
+    figures = time.process_time() - begin - training[0], measure_peak_bytes() - base
     _dump(path, (reply, context.state))
     return figures
 
@@ -180,6 +174,8 @@ class _FileGrid(LoopbackGrid):
 
 def _run_server(setup: Setup, folder: Path) -> tuple[int, list[Round]]:
     """Train, and return the size of the model and the figures of each round."""
+    import resource  # Windows lacks it, but can still time the threads
+
     torch.set_num_threads(1)
     os.environ[STATE_FOLDER_VARIABLE] = str(folder / "state")
     most = int(setup.max_gigabytes * 1e9)
@@ -197,7 +193,7 @@ def _run_server(setup: Setup, folder: Path) -> tuple[int, list[Round]]:
 
     def observe(round_: int, arrays: ArrayRecord) -> None:
         if round_:
-            server = time.process_time() - last[0], _peak_bytes() - base
+            server = time.process_time() - last[0], measure_peak_bytes() - base
             seconds, sizes = zip(*grid.figures[-setup.clients :], strict=True)
             moved = sample(arrays) - sample(initial)
             rounds.append(Round(*server, max(seconds), max(sizes), size, size, moved))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from benchmarks import whole_model
 from benchmarks.large_models import Pretrained, Synthetic, parse_model
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
 
@@ -17,8 +18,6 @@ def test_models_are_named_by_size_or_by_name() -> None:
 @pytest.mark.slow
 def test_run_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("resource", reason="Windows has no resource limits")
-    from benchmarks import whole_model
-
     monkeypatch.setenv(SHARD_BYTES_VARIABLE, "1000000")
     # A run of a single round would be lossless.
     setup = whole_model.Setup(Synthetic(1.0), rounds=2, uplink="waterfill(ratio=0.01)")
@@ -29,8 +28,5 @@ def test_run_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_threads_are_timed_with_the_default_uplink() -> None:
-    pytest.importorskip("resource", reason="Windows has no resource limits")
-    from benchmarks import whole_model
-
     table = whole_model.measure_threads(Synthetic(0.1), whole_model.Setup.uplink, 1)
     assert list(table.columns[0].cells) == ["encoding", "decoding"]

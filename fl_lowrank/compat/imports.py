@@ -48,12 +48,17 @@ class _Alias(Loader):
     def __init__(self, target: str) -> None:
         self.target = target
 
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        """Return the finished target, so that no thread ever finds a placeholder."""
+        if spec.name.removeprefix("fl_lowrank.") in _RENAMED:
+            warn_deprecated(spec.name, self.target)
+        module = import_module(self.target)
+        self._target_spec = module.__spec__
+        return module
+
     def exec_module(self, module: ModuleType) -> None:
-        """Replace the empty module with the target."""
-        old = module.__name__
-        if old.removeprefix("fl_lowrank.") in _RENAMED:
-            warn_deprecated(old, self.target)
-        sys.modules[old] = import_module(self.target)
+        """Restore the target's spec, which the import system has overwritten."""
+        module.__spec__ = self._target_spec
 
     def get_code(self, name: str) -> CodeType:
         """Return the code that ``python -m`` runs for the old name."""
@@ -72,7 +77,13 @@ class Finder(MetaPathFinder):
         if top == "fl_lowrank" and rest in _SIBLINGS and path:
             return PathFinder.find_spec(name, [*path, str(Path(path[0]).parent)])
         current = _find_current_name(top, rest)
-        if current is None or find_spec(current) is None:
+        if current is None:
+            return None
+        # A finder holds the global import lock, and would deadlock if it waited for
+        # another thread's import. `find_spec` imports the parent package, so it is used
+        # only for modules inside a package that the old path has already imported.
+        is_listed = top == "fl_lowrank" and "." not in rest
+        if not is_listed and find_spec(current) is None:
             return None
         return ModuleSpec(name, _Alias(current))
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import importlib
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 import fl_lowrank
+from fl_lowrank.compat import imports
 from fl_lowrank.compat.imports import MOVED, WITH_OLD_NAMES
 from fl_lowrank.research import consensus
 
@@ -63,6 +65,22 @@ def test_renamed_module_warns_at_the_callers_line(monkeypatch):
         from fl_lowrank.spec import parse
     assert parse is fl_lowrank.parse
     assert seen[0].filename == __file__
+
+
+def test_second_thread_waits_for_the_module_of_an_old_path(monkeypatch):
+    old, second = "fl_lowrank.theory", []
+
+    def import_slowly(name):
+        second.append(pool.submit(__import__, old, fromlist=["*"]))
+        with pytest.raises(TimeoutError):
+            second[0].result(timeout=0.1)
+        return importlib.import_module(name)
+
+    monkeypatch.delitem(sys.modules, old, raising=False)
+    monkeypatch.setattr(imports, "import_module", import_slowly)
+    with ThreadPoolExecutor(1) as pool:
+        first = importlib.import_module(old)
+    assert first is second[0].result() is sys.modules["fl_lowrank.research.theory"]
 
 
 @pytest.mark.slow

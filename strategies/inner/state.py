@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from copy import copy, deepcopy
+from copy import copy
+from enum import Enum
+from functools import partial
+from inspect import isroutine
 from itertools import chain, repeat
-from logging import WARNING
+from logging import WARNING, Logger
+from pathlib import PurePath
 from typing import Any
 
 import numpy as np
 import torch
-from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import Strategy
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -17,12 +20,21 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.internals import log
 from fl_lowrank.flower.serialization import is_serializable
 
+from .plain_values import from_plain, to_plain
 from .traits import unwrap_strategies
 
 #: Objects that are saved through their ``state_dict``.
 _STATEFUL = (torch.nn.Module, torch.optim.Optimizer, LRScheduler)
 #: Key that marks the ``state_dict`` of such an object among the saved attributes.
 _STATE_DICT = "__state_dict__"
+#: Key that lists the attributes that could not be saved.
+_UNSAVED = "__unsaved__"
+#: Objects that cannot be saved, but have no state that changes in a run.
+_CONSTANT = (type, partial, Enum, PurePath, Logger, np.dtype, torch.device, torch.dtype)
+_NOT_SAVED = (
+    "Compressed: the checkpoint does not hold %s, so any changes before the restart "
+    "are lost; keep such state in arrays, numbers, lists, dicts or Flower's records"
+)
 _NOT_RESTORED = (
     "Compressed: the checkpoint holds the state of %s.%s, but the strategy has no such "
     "module, optimizer or scheduler yet, so that state is lost; create it in __init__"
@@ -32,10 +44,11 @@ _NOT_RESTORED = (
 class InnerState:
     """Saves and restores the attributes of a strategy and of the strategies it wraps.
 
-    An attribute is saved if it holds arrays (server momentum, the current model), a
-    plain value that has changed since the start (an adaptive clipping norm), or a
-    PyTorch module, optimizer or learning rate scheduler. Frozen parameters of a module,
-    settings and functions are not saved: the resuming strategy provides them.
+    An attribute is saved if it holds arrays (server momentum, the current model) or
+    Flower's records, a plain value that has changed since the start (an adaptive
+    clipping norm), or a PyTorch module, optimizer or learning rate scheduler. Frozen
+    parameters of a module, settings and functions are not saved: the resuming strategy
+    provides them. Any other attribute is named in a warning on resume.
 
     Parameters
     ----------
@@ -57,20 +70,12 @@ class InnerState:
                     "cannot be saved; remove checkpoint= or accountant="
                 )
                 raise SettingError(msg)
-        # Deep copies, because a list may grow in place.
-        self._first = [
-            {
-                name: deepcopy(value)
-                for name, value in vars(layer).items()
-                if is_serializable(value) and not _holds_arrays(value)
-            }
-            for layer in self._layers
-        ]
+        self._first = [_record_initial_values(layer) for layer in self._layers]
 
     def state_dict(self) -> list[list[Any]]:
         """Return the class name and the saved attributes of each strategy."""
         return [
-            [type(layer).__name__, _saved_attributes(layer, first)]
+            [type(layer).__name__, _save_attributes(layer, first)]
             for layer, first in zip(self._layers, self._first, strict=True)
         ]
 
@@ -90,26 +95,57 @@ class InnerState:
             )
             raise SettingError(msg)
         for layer, (_, values) in zip(self._layers, plain, strict=True):
-            for name, saved in values.items():
-                _restore_attribute(layer, name, saved)
+            _restore_attributes(layer, values)
 
     @property
     def _names(self) -> list[str]:
         return [type(layer).__name__ for layer in self._layers]
 
 
-def _saved_attributes(strategy: object, initial: dict[str, Any]) -> dict[str, Any]:
-    """Select the attributes to save, given their ``initial`` values."""
-    saved = dict[str, Any]()
-    for name, value in vars(strategy).items():
+def _list_attributes(strategy: object) -> dict[str, Any]:
+    """Return a strategy's attributes, except the strategy that it wraps."""
+    wrapped = {id(layer) for layer in unwrap_strategies(strategy)}
+    return {k: v for k, v in vars(strategy).items() if id(v) not in wrapped}
+
+
+def _record_initial_values(strategy: object) -> dict[str, Any]:
+    """Return the attributes that need no saving while they stay as they are."""
+    return {
+        name: to_plain(value)  # a copy, because a list may grow in place
+        for name, value in _list_attributes(strategy).items()
+        if _is_setting(value)
+    }
+
+
+def _save_attributes(strategy: object, initial: dict[str, Any]) -> dict[str, Any]:
+    """Return the attributes that differ from the ``initial`` ones, in plain form."""
+    saved, unsaved = dict[str, Any](), list[str]()
+    for name, value in _list_attributes(strategy).items():
         if isinstance(value, _STATEFUL):
-            if is_serializable(state := _state_dict(value)):
-                saved[name] = {_STATE_DICT: state}
-        elif is_serializable(value) and (
-            _holds_arrays(value) or name not in initial or value != initial[name]
-        ):
-            saved[name] = value
-    return saved
+            plain = {_STATE_DICT: to_plain(_state_dict(value))}
+        else:
+            plain = to_plain(value)
+        if name in initial and _is_setting(value) and plain == initial[name]:
+            continue
+        if is_serializable(plain):
+            saved[name] = plain
+        else:
+            unsaved.append(name)
+    return saved | {_UNSAVED: unsaved} if unsaved else saved
+
+
+def _restore_attributes(strategy: object, saved: dict[str, Any]) -> None:
+    """Restore the saved attributes, and warn of state that the checkpoint lacks."""
+    lost = set(saved.get(_UNSAVED, ()))
+    # Earlier releases saved fewer types, and did not list what they left out.
+    attributes = _list_attributes(strategy).items()
+    lost |= {n for n, value in attributes if n not in saved and not _is_setting(value)}
+    for name, plain in saved.items():
+        if name != _UNSAVED:
+            _restore_attribute(strategy, name, from_plain(plain))
+    if lost:
+        names = ", ".join(f"{type(strategy).__name__}.{name}" for name in sorted(lost))
+        log(WARNING, _NOT_SAVED, names)
 
 
 def _state_dict(owner: Any) -> dict[str, Any]:
@@ -154,15 +190,18 @@ def _restore_into(current: Any, saved: Any) -> Any:
         for key, value in saved.items():
             restored[key] = _restore_into(current.get(key), value)
         return restored
-    elif type(current) in (list, tuple) and isinstance(saved, list):
-        padded = chain(current, repeat(None))
-        return type(current)(map(_restore_into, padded, saved))
+    elif type(current) in (list, tuple) and isinstance(saved, list | tuple):
+        # Earlier releases saved tuples as lists.
+        kind = tuple if isinstance(saved, tuple) else type(current)
+        return kind(map(_restore_into, chain(current, repeat(None)), saved))
     return saved
 
 
-def _holds_arrays(value: object) -> bool:
+def _is_setting(value: object) -> bool:
+    """Return whether a value is small, and a comparison would show a change."""
     if isinstance(value, dict):
-        return any(map(_holds_arrays, value.values()))
+        return all(map(_is_setting, value.values()))
     if isinstance(value, list | tuple):
-        return any(map(_holds_arrays, value))
-    return isinstance(value, np.ndarray | torch.Tensor | ArrayRecord)
+        return all(map(_is_setting, value))
+    is_scalar = isinstance(value, bool | int | float | str | np.generic | None)
+    return is_scalar or isinstance(value, _CONSTANT) or isroutine(value)

@@ -15,6 +15,7 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.internals import NUMPY, log
 from fl_lowrank.legacy.arrays import to_tensors
 
+from ..inner.traits import unwrap_strategies
 from ..ledger import Purpose
 from ..run import Run
 from ..settings import Settings
@@ -69,16 +70,22 @@ class LegacyStrategy(Strategy):
                 return initial
             self._transport = None
             transport = self._enter(manager)
+        models = [
+            (layer, getattr(layer, "initial_parameters", None))
+            for layer in unwrap_strategies(self.inner)
+        ]
         self._set_initial_model(transport.calls, initial)
         saved = transport.calls.run.progress.arrays
         if not self._resumed_round or not saved:
             return initial
         resumed = Parameters(to_tensors(saved), NUMPY)
-        layer = self.inner
-        while layer is not None:  # FedAvgM keeps the current model in this attribute
-            if isinstance(getattr(layer, "initial_parameters", None), Parameters):
-                layer.initial_parameters = resumed
-            layer = getattr(layer, "strategy", None)
+        # FedAvgM keeps the current model in an attribute that earlier releases omitted.
+        for layer, model in models:
+            if (
+                isinstance(model, Parameters)
+                and vars(layer).get("initial_parameters") is model
+            ):
+                vars(layer)["initial_parameters"] = resumed
         return resumed
 
     def configure_fit(self, *args: Any, **kwargs: Any) -> Any:

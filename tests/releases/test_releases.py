@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
 from tests.releases.app import NUM_CLIENTS, Model, initial_model, train_uncompressed
 from tests.releases.peers import OldPeer, Peer, start_release, train
 
@@ -24,6 +25,7 @@ RELEASES = {
     "f0e9148": ["message"],
     "8c0c662": ["message"],
     "1d53238": ["message", "legacy"],
+    "ae123ea": ["message", "legacy"],
 }
 NUM_ROUNDS = 4
 OTHER_VERSION = " runs fl-lowrank "
@@ -42,10 +44,21 @@ def distance(a: Model, b: Model) -> float:
 
 
 @pytest.fixture
+def shard_bytes() -> int | None:
+    """Keep the default size of a shard, unless a test is parametrized with another."""
+    return None
+
+
+@pytest.fixture
 def old(
-    request: pytest.FixtureRequest, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    request: pytest.FixtureRequest,
+    shard_bytes: int | None,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> Iterator[OldPeer]:
     """Start a release, and check that the only warnings are about the versions."""
+    monkeypatch.setenv(SHARD_BYTES_VARIABLE, str(shard_bytes or ""))
     with start_release(request.param, tmp_path / "release") as peer:
         yield peer
         warnings = peer.take_warnings()
@@ -105,9 +118,17 @@ def test_old_and_new_releases_train_together(
                 np.testing.assert_allclose(found, expected[array], 1e-5, 1e-6)
 
 
-@pytest.mark.parametrize("old", ["1d53238"], indirect=True)
-def test_a_legacy_run_resumes_from_the_files_of_a_release(
-    old: OldPeer, tmp_path: Path
+@pytest.mark.parametrize(
+    ("old", "api", "shard_bytes"),
+    [
+        ("1d53238", "legacy", None),
+        ("ae123ea", "legacy", 50_000),
+        ("ae123ea", "message", 50_000),
+    ],
+    indirect=["old"],
+)
+def test_a_run_resumes_from_the_files_of_a_release(
+    old: OldPeer, api: str, shard_bytes: int | None, tmp_path: Path
 ) -> None:
     """The checkpoint restores the model, and the state folder the residuals."""
     settings = {"uplink": TOPK, "downlink": "ecsq(nmse=0.05)"}
@@ -116,12 +137,17 @@ def test_a_legacy_run_resumes_from_the_files_of_a_release(
     def resume(name: str, server: Peer, clients: Peer, state: str = "state") -> Model:
         folder = shutil.copytree(written, tmp_path / name)
         paths = dict.fromkeys(["checkpoint", "resume"], folder / "run.ckpt")
-        peers = server, clients, "legacy", folder / state
+        peers = server, clients, api, folder / state
         return train(*peers, settings | paths, NUM_ROUNDS).model
 
     written.mkdir()
     checkpoint = {"checkpoint": written / "run.ckpt"}
-    train(old, old, "legacy", written / "state", settings | checkpoint, first)
+    train(old, old, api, written / "state", settings | checkpoint, first)
+    if shard_bytes:
+        # The files of the reference model have a hyphen in their names.
+        residuals = [path for path in written.rglob("*.full") if "-" not in path.name]
+        assert len(residuals) == NUM_CLIENTS
+        assert all(path.stat().st_size > 2 * shard_bytes for path in residuals)
     expected = resume("all old", old, old)
     assert not old.take_warnings()
     without_state = distance(resume("without state", old, old, "empty"), expected)

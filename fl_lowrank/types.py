@@ -37,6 +37,7 @@ from .codecs.packed_symbols import PackedSymbols
 from .errors import InputError
 from .numerics.partial_sums import Addend, Coded, Dense
 from .rng import Rng
+from .runtime.default_device import cpu_by_default
 from .runtime.mps import with_cpu_fallback
 
 State: TypeAlias = dict[str, Tensor]
@@ -325,6 +326,19 @@ class Importance:
         return Importance(prefix + self.weights, prefix + self.age, self.steps)
 
 
+#: The methods of a compressor that may compute with tensors.
+_COMPUTING_METHODS = frozenset(
+    ("init", "encode", "encode_all", "decode", "addend", "add", "guarantee", "chained")
+)
+
+
+def _isolate_method(method: Any) -> Any:
+    """Make a method of any kind run under `cpu_by_default`."""
+    if isinstance(method, staticmethod | classmethod):
+        return type(method)(cpu_by_default()(method.__func__))
+    return cpu_by_default()(method)
+
+
 class Compressor(ABC):
     """Base class of compressors: a pure lossy function with a declared error bound.
 
@@ -354,11 +368,17 @@ class Compressor(ABC):
     joins: ClassVar[bool] = False
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Make the subclass encode MPS tensors on the CPU, since MPS has no float64."""
+        """Make the subclass encode MPS tensors on the CPU, since MPS has no float64.
+
+        Built-in compressors are also isolated from the settings of the calling app.
+        """
         super().__init_subclass__(**kwargs)
         for name in ("encode", "encode_all"):
             if isfunction(method := vars(cls).get(name)):
                 setattr(cls, name, with_cpu_fallback(method))
+        if cls.__module__.startswith("fl_lowrank."):
+            for name in vars(cls).keys() & _COMPUTING_METHODS:
+                setattr(cls, name, _isolate_method(vars(cls)[name]))
 
     @property
     def elementwise(self) -> bool:

@@ -672,12 +672,16 @@ class Compressed(Strategy):
     ) -> list[Message]:
         run_state, inner = self._require_run().state, self.inner
         settings, trains = self._require_run().settings, purpose == "train"
-        configure = inner.configure_train if trains else inner.configure_evaluate
-        configure = device_of_app()(configure)
+        method = inner.configure_train if trains else inner.configure_evaluate
+
+        @device_of_app()
+        def configure(nodes: Grid) -> list[Message]:
+            return list(method(round_, arrays, config, nodes))  # perhaps a generator
+
         number = round_ - trains  # the rounds that have produced this model
         grid = ClientSelectionGrid(grid, run_state, round_, arrays, number)
         if run_state.uplink is None:
-            messages = list(configure(round_, arrays, config, grid))
+            messages = configure(grid)
             run_state.attach_requests(messages, purpose, round_)
             return messages
         # Registration uses train messages even if a resumed run starts with an
@@ -685,8 +689,7 @@ class Compressed(Strategy):
         run_id, wait = run_state.feedback_state.run_id, settings.node_timeout
         seen = OrderedGrid(grid, run_state.registry, run_id, wait, run_state.timeout)
         messages = seen.configure_messages(
-            lambda nodes: configure(round_, arrays, config, nodes),
-            stream(settings.seed, purpose, round_),
+            configure, stream(settings.seed, purpose, round_)
         )
         asked = run_state.attach_requests(
             messages, purpose, round_, arrays, seen.num_nodes, number

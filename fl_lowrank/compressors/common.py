@@ -11,12 +11,14 @@ from ..errors import InputError, SettingError, WireError
 from ..numerics.entries import largest_magnitude, working_dtype
 from ..numerics.partial_sums import Addend, Dense, Factors, LowRankPlusSparse, add_all
 from ..rng import Rng
+from ..runtime.default_device import cpu_by_default
 from ..types import Coding, Field, Payload, all_finite
 from .registry import DECODERS
 
 _MAX_BYTES = 1 << 62
 
 
+@cpu_by_default()
 def decode(payload: Payload) -> Tensor:
     """Reconstruct the tensor, with the payload's shape and dtype.
 
@@ -29,6 +31,7 @@ def decode(payload: Payload) -> Tensor:
     return cls.decode(payload if cls.reads_nested else decode_nested_fields(payload))
 
 
+@cpu_by_default()
 def addend(payload: Payload) -> Addend:
     """Convert a payload to a term that can be accumulated into a dense sum.
 
@@ -41,6 +44,7 @@ def addend(payload: Payload) -> Addend:
     return cls.addend(payload if cls.reads_nested else decode_nested_fields(payload))
 
 
+@cpu_by_default()
 def decode_alone(payload: Payload) -> Tensor:
     """Reconstruct a tensor that need not be bit-identical on other machines.
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 
+import torch
 from torch import Tensor
 
 from ..errors import InputError, WireError
 from ..numerics.partial_sums import add_all, merge_addends
 from ..rng import stream
+from ..runtime.default_device import cpu_by_default
 from ..runtime.mps import move_off_mps
 from ..types import Additive, Compressor, Payload, State, all_finite
 from ..wire import payloads as wire
@@ -35,6 +38,7 @@ def received(compressor: Compressor, x: Tensor, state: State | None = None) -> T
     return decode(compressor.encode(x, before, stream(0))[0])
 
 
+@cpu_by_default()
 def unpack(data: bytes, expect: TensorLayout | None = None) -> Payload:
     """Parse a message that `wire.pack` serialized.
 
@@ -54,6 +58,7 @@ def unpack(data: bytes, expect: TensorLayout | None = None) -> Payload:
     return wire.unpack(data, KINDS, expect)
 
 
+@cpu_by_default()
 def accumulate(
     payloads: Sequence[Payload], weights: Sequence[float], out: Tensor
 ) -> None:
@@ -69,11 +74,13 @@ def accumulate(
         decoded; ``out`` is then unchanged. Also if the sum overflows, which leaves
         ``out`` invalid.
     """
-    parts = zip(map(addend, payloads), weights, strict=True)
-    total = move_off_mps(out)
-    add_all(merge_addends(list(parts)), total)
-    if total is not out:
-        out.copy_(total)
+    parts = list(zip(map(addend, payloads), weights, strict=True))
+    # A tensor from inference mode can be modified only in that mode.
+    with torch.inference_mode() if out.is_inference() else nullcontext():
+        total = move_off_mps(out)
+        add_all(merge_addends(parts), total)
+        if total is not out:
+            out.copy_(total)
     if not all_finite(total):
         msg = (
             f"accumulate: the sum of {len(payloads)} payloads overflows {out.dtype}; "

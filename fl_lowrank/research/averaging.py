@@ -207,6 +207,7 @@ class CompressedMean:
             "compressors": self._compressors,
         }
 
+    @cpu_by_default()
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Restore the state from `state_dict`; the compressor may differ.
 

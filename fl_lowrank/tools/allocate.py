@@ -18,6 +18,7 @@ from torch import Tensor
 from ..compressors import Budget, decoders
 from ..model.codec import ModelCodec
 from ..rng import Rng
+from ..runtime.default_device import cpu_by_default
 from ..runtime.mps import with_cpu_fallback
 from ..types import Compressor
 from ..wire import payloads as wire
@@ -45,6 +46,7 @@ class Allotment:
     error: float
 
 
+@cpu_by_default()
 @with_cpu_fallback
 def settings(
     update: Mapping[str, Tensor],

@@ -158,4 +158,5 @@ def estimate_by_median(edges: Edges, rest: Tensor) -> Tensor:
     Each signed cell is an unbiased estimate, over the random signs of the other
     entries.
     """
-    return (edges.signs * rest[edges.cells]).median(0).values
+    # On CUDA, `median` raises if the app demands deterministic algorithms.
+    return (edges.signs * rest[edges.cells]).sort(0).values[1]

@@ -12,6 +12,7 @@ from flwr.app import Context, Error, Message, RecordDict, UserConfig, UserConfig
 from flwr.clientapp import ClientApp
 
 from ...flower.internals import ErrorCode
+from ...runtime.default_device import device_of_app
 from .faults import Fault
 from .process import in_new_process, make_picklable
 from .records import EventKind
@@ -113,6 +114,7 @@ def call_client(
     return reply
 
 
+@device_of_app()  # a strategy may send messages from library code
 def _call_app(
     app: ClientApp,
     request: Message,

@@ -1,0 +1,169 @@
+"""The description of a generated app. Its ``repr`` can be pasted into a test."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass, fields
+
+#: Methods in which the server keeps an aggregated feedback state, with the fraction of
+#: each message that is added to the client's shared vector.
+SHARE_RATES = {
+    "ef21": 1.0,
+    "ef21sgdm(momentum=0.5)": 1.0,
+    "efdiana(rate=0.25)": 0.25,
+    "diana(rate=0.5)": 0.5,
+    "dasha(rate=0.5)": 1.0,
+}
+OPTIMIZERS = ("FedAvgM", "FedAdam")
+
+
+class Literal:
+    """A dataclass whose ``repr`` omits the fields that have their defaults."""
+
+    def __repr__(self) -> str:
+        values = ((field, getattr(self, field.name)) for field in fields(self))
+        given = (f"{f.name}={value!r}" for f, value in values if value != f.default)
+        return f"{type(self).__name__}({', '.join(given)})"
+
+
+@dataclass(frozen=True, repr=False)
+class ArraySpec(Literal):
+    """One array of the model.
+
+    Attributes
+    ----------
+    behavior, other : str
+        What training does to the array; see `behaviors.BEHAVIORS`. ``other`` replaces
+        ``behavior`` for the clients ``who`` in the rounds ``when``.
+    start : str
+        The initial values: ``usual`` for the behavior, ``zeros``, or ``infinite``.
+    role : str
+        ``weight``, or what sets the array apart. Its name: ``statistic``. A setting:
+        ``exact``, ``personal``, ``uplink rule``, ``lossless rule``, ``downlink rule``.
+        The replies: ``new`` if the initial model lacks it, ``flattened`` if clients
+        return it as a vector. Its content: ``text``.
+    """
+
+    shape: tuple[int, ...] = (16, 16)
+    dtype: str = "float32"
+    behavior: str = "trained"
+    other: str = "trained"
+    who: str = "nobody"
+    when: str = "always"
+    start: str = "usual"
+    role: str = "weight"
+
+    @property
+    def is_float(self) -> bool:
+        return self.dtype.startswith(("float", "complex")) and self.role != "text"
+
+    def select_behavior(self, client: int, round_: int) -> str:
+        who = {
+            "nobody": False,
+            "first": client == 0,
+            "others": client > 0,
+            "odd": client % 2 == 1,
+            "all": True,
+        }
+        when = {
+            "always": True,
+            "from 3": round_ >= 3,
+            "until 2": round_ <= 2,
+            "even": round_ % 2 == 0,
+        }
+        return self.other if who[self.who] and when[self.when] else self.behavior
+
+
+@dataclass(frozen=True, repr=False)
+class Mishap(Literal):
+    """A fault in one round of a client; with FedBuff, in its job of that number.
+
+    ``kind`` is ``lost reply``, ``late reply``, ``lost request`` or ``restart``.
+    """
+
+    kind: str
+    round: int
+    client: int
+
+
+@dataclass(frozen=True, repr=False)
+class App(Literal):
+    """A federation, and everything that happens to it.
+
+    Attributes
+    ----------
+    front_end : str
+        ``Compressed``, ``CompressedGrid``, ``legacy`` or ``FedBuff``.
+    strategy : str
+        A strategy of Flower, or ``custom``. FedBuff ignores it.
+    storage : str
+        Where clients keep their state: ``context``, which a restart erases, or
+        ``file``.
+    rates : str
+        The learning rate: ``constant``, ``decaying``, or ``paused`` (0 in round 3).
+    edit : str
+        What the server does to the model after even rounds; see `behaviors.EDITS`.
+    resume_after : int
+        The round after which the server resumes from its checkpoint; 0 for none.
+    is_killed : bool
+        Whether the server stops only after the clients have trained the next round.
+    seed : int
+        Selects the values of the arrays, the sampled clients and the order of replies.
+    """
+
+    arrays: tuple[ArraySpec, ...] = (ArraySpec(),)
+    front_end: str = "Compressed"
+    strategy: str = "FedAvg"
+    uplink: str = "auto"
+    downlink: str | bool | None = None
+    feedback: str = "ef"
+    memory: str = "sum"
+    max_norm: float | None = 1000.0
+    shard_bytes: int | None = None
+    num_threads: int = 1
+    storage: str = "context"
+    num_clients: int = 2
+    num_rounds: int = 3
+    is_sampled: bool = False
+    evaluates: bool = False
+    rates: str = "constant"
+    examples_vary: bool = False
+    edit: str = "none"
+    mishaps: tuple[Mishap, ...] = ()
+    resume_after: int = 0
+    is_killed: bool = False
+    seed: int = 0
+
+    @property
+    def has_share(self) -> bool:
+        return self.feedback in SHARE_RATES
+
+    @property
+    def gets_mean(self) -> bool:
+        """Whether the strategy receives one mean instead of the individual replies."""
+        is_linear = self.strategy in ("FedAvg", *OPTIMIZERS)
+        return self.front_end == "Compressed" and is_linear
+
+    def name_array(self, index: int) -> str:
+        if self.front_end == "legacy":
+            return str(index)
+        return f"a{index}" + ".running_var" * (self.arrays[index].role == "statistic")
+
+    def select_arrays(self, role: str) -> list[int]:
+        return [i for i, spec in enumerate(self.arrays) if spec.role == role]
+
+    def sample_clients(self, round_: int) -> list[int]:
+        count = max(self.num_clients - 2, 2) if self.is_sampled else self.num_clients
+        rng = random.Random(f"{self.seed}/{round_}")
+        return rng.sample(range(self.num_clients), count)
+
+    def count_examples(self, client: int, round_: int) -> int:
+        return 10 + 7 * client + self.examples_vary * 2 * ((round_ + client) % 3)
+
+    def compute_rate(self, round_: int) -> float:
+        if self.rates == "paused" and round_ == 3:
+            return 0.0
+        return 0.3 * (0.7**round_ if self.rates == "decaying" else 1.0)
+
+    def find_mishaps(self, client: int, round_: int) -> set[str]:
+        return {m.kind for m in self.mishaps if (m.client, m.round) == (client, round_)}

@@ -1,0 +1,71 @@
+"""Checks all properties of an app, and counts the checks.
+
+To add a property, write a generator that reads a `Record`, raises `Violation`, and
+yields a label for each check that it has made. Then list it in `PROPERTIES`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from tests.generated.app import App
+from tests.generated.process import observe_app
+from tests.generated.properties.conservation import check_conservation
+from tests.generated.properties.lossless import check_lossless
+from tests.generated.properties.nothing_left import check_leftovers
+from tests.generated.properties.one_mean import check_one_mean
+from tests.generated.properties.one_model import check_one_model
+from tests.generated.properties.true_ledger import check_ledger
+
+PROPERTIES = {
+    "one model": check_one_model,
+    "conservation": check_conservation,
+    "one mean": check_one_mean,
+    "lossless is plain": check_lossless,
+    "true ledger": check_ledger,
+    "nothing left": check_leftovers,
+}
+
+
+@dataclass
+class Tally:
+    """What a number of federations have covered.
+
+    Attributes
+    ----------
+    checks : dict
+        By property, the number of checks with each label.
+    reasons : Counter
+        By array rule, the number of federations whose ledger lists it.
+    """
+
+    num_apps: int = 0
+    checks: dict[str, Counter[str]] = field(
+        default_factory=lambda: {name: Counter() for name in PROPERTIES}
+    )
+    reasons: Counter[str] = field(default_factory=Counter)
+
+    def __str__(self) -> str:
+        lines = [f"{self.num_apps} federations"]
+        for name, counts in self.checks.items():
+            parts = ", ".join(f"{label}: {n}" for label, n in sorted(counts.items()))
+            lines.append(f"{name}: {counts.total()} checks ({parts})")
+        return "\n".join(lines)
+
+
+def check_app(app: App, tally: Tally | None = None) -> None:
+    """Run an app, and check all properties; a failure shows the app as a literal."""
+    tally = Tally() if tally is None else tally
+    tally.num_apps += 1
+    try:
+        record = observe_app(app)
+        tally.reasons.update({row["reason"] for row in record.ledger.arrays()})
+        for name, check in PROPERTIES.items():
+            with np.errstate(invalid="ignore"):  # differences of infinite entries
+                tally.checks[name].update(check(record))
+    except Exception as error:
+        error.add_note(f"To reproduce: check_app({app!r})")
+        raise

@@ -1,0 +1,163 @@
+"""The clients of a generated app, which record their calls and their stored state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.client import Client, NumPyClient
+from flwr.clientapp import ClientApp
+
+from fl_lowrank.clients import CompressedClient, CompressionMod, ContextHome, FileHome
+from fl_lowrank.clients.storage import Home
+from fl_lowrank.feedback_state.client import unpack_pending
+from tests.generated.app import App
+from tests.generated.behaviors import Model, train_model
+from tests.generated.record import Broadcast, Call, Record, read_index
+
+
+def to_record(app: App, model: Model) -> ArrayRecord:
+    return ArrayRecord({app.name_array(i): Array(x) for i, x in model.items()})
+
+
+def to_model(arrays: Mapping[str, Any]) -> Model:
+    """Copy the arrays of a record, or tensors."""
+    return {read_index(name): x.numpy().copy() for name, x in arrays.items()}
+
+
+class WatchedHome(Home):
+    """Remembers which parts of a state were opened, so that they can be read later."""
+
+    def __init__(self, home: Home) -> None:
+        self.home = home
+        self.opened: dict[str, tuple[Context, bytes]] = {}
+
+    def peek(self, context, fid):
+        return self.home.peek(context, fid)
+
+    def open(self, context, fid, part="memory"):
+        self.opened[part] = context, fid
+        return self.home.open(context, fid, part)
+
+    def copy_state(self, call: Call) -> None:
+        """Add the stored state to the record of a call."""
+        for part, (context, run_id) in self.opened.items():
+            with self.home.open(context, run_id, part) as slot:
+                if (stored := slot.memory) is None:
+                    continue
+                if part == "reference":
+                    call.reference = to_model(stored.tensors)
+                    continue
+                for key, x in stored.tensors.items():
+                    prefix = key.rpartition("/")[0]
+                    call.state.setdefault(prefix, {}).update(to_model({key: x}))
+                if stored.pending and stored.pending[1]:
+                    layout, _ = unpack_pending(stored.pending[1], {})
+                    call.updated = set(map(read_index, layout))
+
+
+class Clients:
+    """All clients of a run, in both APIs.
+
+    Attributes
+    ----------
+    describe_broadcast : callable
+        Returns the server's side of the message that is being delivered.
+    restarted : set of int
+        The clients that have lost their state since their last call.
+    """
+
+    def __init__(
+        self,
+        record: Record,
+        folder: Path,
+        describe_broadcast: Callable[[], Broadcast],
+        *,
+        compresses: bool,
+    ) -> None:
+        self.record, self.app = record, record.app
+        self.describe_broadcast = describe_broadcast
+        self.compresses = compresses
+        self.restarted: set[int] = set()
+        in_files = self.app.storage == "file"
+        self.home = WatchedHome(
+            FileHome(folder / "clients", durable=False) if in_files else ContextHome()
+        )
+
+    def restart(self, client: int, context: Context) -> None:
+        context.state = RecordDict()
+        if self.app.storage == "context":
+            self.restarted.add(client)
+
+    def answer(
+        self, client: int, received: Model, round_: int, *, trains: bool
+    ) -> tuple[Model, dict[str, int]]:
+        """Train or evaluate; the metric ``call`` identifies the reply."""
+        trained = train_model(self.app, received, client, round_) if trains else {}
+        call = Call(client, round_, self.describe_broadcast(), received, trained)
+        if trains and client in self.restarted:
+            call.has_restarted = True
+            self.restarted.remove(client)
+        self.record.calls.append(call)
+        examples = self.app.count_examples(client, round_)
+        return trained, {"num-examples": examples, "call": len(self.record.calls) - 1}
+
+    @contextmanager
+    def watch_state(self) -> Iterator[None]:
+        """Record the stored state after a message that has reached the app."""
+        self.home.opened.clear()
+        num_calls = len(self.record.calls)
+        yield
+        for call in self.record.calls[num_calls:]:
+            self.home.copy_state(call)
+
+    def create_client_app(self) -> ClientApp:
+        def watch(message, context, call_next):
+            with self.watch_state():
+                return call_next(message, context)
+
+        def handle(message: Message, context: Context) -> Message:
+            trained, metrics = self.answer(
+                int(context.node_config["partition-id"]),
+                to_model(message.content["arrays"]),
+                message.content["config"]["server-round"],
+                trains=message.metadata.message_type == "train",
+            )
+            content = RecordDict({"metrics": MetricRecord(metrics)})
+            if trained:
+                content["arrays"] = to_record(self.app, trained)
+            return Message(content, reply_to=message)
+
+        mods = [watch, CompressionMod(memory=self.home)] if self.compresses else []
+        client_app = ClientApp(mods=mods)
+        client_app.train()(handle)
+        client_app.evaluate()(handle)
+        return client_app
+
+    def create_legacy_client(self, index: int, context: Context) -> Client:
+        client = _LegacyClient(self, index)
+        if not self.compresses:
+            return client.to_client()
+        return CompressedClient(client, context=context, memory=self.home)
+
+
+class _LegacyClient(NumPyClient):
+    def __init__(self, clients: Clients, index: int) -> None:
+        self.clients, self.index = clients, index
+
+    def _answer(self, parameters, config, *, trains):
+        received = dict(enumerate(map(np.array, parameters)))
+        round_ = config["server-round"]
+        return self.clients.answer(self.index, received, round_, trains=trains)
+
+    def fit(self, parameters, config):
+        trained, metrics = self._answer(parameters, config, trains=True)
+        return list(trained.values()), metrics["num-examples"], metrics
+
+    def evaluate(self, parameters, config):
+        _, metrics = self._answer(parameters, config, trains=False)
+        return 0.0, metrics["num-examples"], metrics

@@ -1,0 +1,143 @@
+"""The Hypothesis strategy of apps. The first of each list of choices is the simplest."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from hypothesis import strategies as st
+
+from tests.generated.app import OPTIMIZERS, SHARE_RATES, App, ArraySpec, Mishap
+from tests.generated.behaviors import BEHAVIORS, EDITS, FOLLOWERS
+
+
+def _choose(*values: Any, weight: int = 1) -> st.SearchStrategy[Any]:
+    """Draw one of the values; the first is ``weight`` times as likely as any other."""
+    return st.sampled_from([values[0]] * weight + [*values[1:]])
+
+
+_ARRAYS = st.builds(
+    ArraySpec,
+    shape=_choose((16, 16), (9, 40), (200,), (6, 4, 3, 3), (72, 64), (), weight=3)
+    | st.lists(st.integers(0, 9), max_size=4).map(tuple),
+    dtype=_choose(
+        *("float32", "float16", "float64", "complex64", "complex128"),
+        *("int64", "uint8", "bool"),
+        weight=9,
+    ),
+    behavior=_choose(*BEHAVIORS, weight=14),
+    other=_choose(*BEHAVIORS, "frozen", "pruned", "recomputed"),
+    who=_choose("nobody", "first", "others", "odd", "all", weight=2),
+    when=_choose("always", "from 3", "until 2", "even"),
+    start=_choose("usual", "zeros", "zeros", "infinite", weight=14),
+    role=_choose(
+        *("weight", "statistic", "exact", "personal", "new", "flattened", "text"),
+        *("uplink rule", "lossless rule", "downlink rule"),
+        weight=14,
+    ),
+)
+_MISHAPS = st.builds(
+    Mishap,
+    kind=_choose("lost reply", "late reply", "lost request", "restart"),
+    round=_choose(2, 1, 3, 4, weight=2),
+    client=st.integers(0, 3),
+)
+_APPS = st.builds(
+    App,
+    arrays=st.lists(_ARRAYS, min_size=1, max_size=5).map(tuple),
+    front_end=_choose("Compressed", "CompressedGrid", "legacy", "FedBuff", weight=3),
+    strategy=_choose("FedAvg", "custom", "FedMedian", *OPTIMIZERS, weight=4),
+    uplink=_choose(
+        *("auto", "identity()", "identity()", "topk(fraction=0.2)", "sign()"),
+        *("waterfill(ratio=0.03, nmse=0.3)", "powersgd(rank=1)"),
+        "topk(fraction=0.3) >> natural()",
+        weight=3,
+    ),
+    downlink=_choose(None, True, True, "auto", "f16()", "topk(fraction=0.3)", weight=2),
+    feedback=_choose(
+        *("ef", "ef(ahead=0)", "ef(ahead=1)", "ef(decay=0.5)", "plain"),
+        *("ef(precision=bfloat16)", "ef21", *SHARE_RATES),
+        weight=9,
+    ),
+    memory=_choose("sum", "per-node"),
+    max_norm=_choose(1000.0, None, weight=4),
+    shard_bytes=_choose(None, 1, 1500, 5000, weight=4),
+    num_threads=_choose(1, 2, weight=3),
+    storage=_choose("context", "file", weight=3),
+    num_clients=_choose(2, 3, 3, 4),
+    num_rounds=_choose(1, 2, 3, 3, 4, 4, 4, 5, 5),
+    is_sampled=_choose(False, True, weight=2),
+    evaluates=_choose(False, True, weight=3),
+    rates=_choose("constant", "decaying", "decaying", "paused", weight=2),
+    examples_vary=st.booleans(),
+    edit=_choose(*EDITS, weight=5),
+    mishaps=st.lists(_MISHAPS, max_size=3).map(tuple),
+    resume_after=_choose(0, 1, 2, 3, weight=6),
+    is_killed=st.booleans(),
+    seed=st.integers(0, 999),
+)
+
+
+def draw_apps(*arrays: ArraySpec, **settings: Any) -> st.SearchStrategy[App]:
+    """Draw apps that begin with the given arrays, and have the given settings."""
+
+    def complete(app: App) -> App:
+        own = arrays + app.arrays[len(arrays) :]
+        return make_valid(replace(app, arrays=own, **settings))
+
+    return _APPS.map(complete)
+
+
+def make_valid(app: App) -> App:
+    """Change what Flower or the manual does not allow, and what has no effect."""
+    if app.front_end == "FedBuff":
+        # A version has no moment at which all of its clients have trained.
+        app = replace(app, strategy="FedAvg", is_killed=False)
+    if app.feedback.startswith(("diana", "dasha")) and app.uplink != "identity()":
+        app = replace(app, uplink="randk(fraction=0.5)")
+    if not (app.has_share and app.gets_mean):
+        app = replace(app, memory="per-node" if app.has_share else "sum")
+    if not 0 < app.resume_after < app.num_rounds:
+        app = replace(app, resume_after=0, is_killed=False)
+    mishaps = {
+        replace(mishap, client=mishap.client % app.num_clients): None
+        for mishap in app.mishaps
+        if mishap.round <= app.num_rounds
+    }
+    if app.front_end == "legacy":
+        # If all calls of a round fail, the server turns compression off.
+        mishaps = [m for m in mishaps if m.client != app.sample_clients(m.round)[0]]
+    if app.has_share and any(mishap.kind == "restart" for mishap in mishaps):
+        # After a reset, the server estimates each client's typical number of examples.
+        app = replace(app, examples_vary=False)
+    arrays = [_make_array_valid(app, spec, i) for i, spec in enumerate(app.arrays)]
+    arrays.sort(key=lambda spec: spec.role == "new")  # a list can only grow at its end
+    if any("masked" in (spec.behavior, spec.other) for spec in arrays):
+        app = replace(app, max_norm=None)  # a mask may exceed the norm limit
+    return replace(app, arrays=tuple(arrays), mishaps=tuple(mishaps))
+
+
+def _make_array_valid(app: App, spec: ArraySpec, index: int) -> ArraySpec:
+    is_legacy = app.front_end == "legacy"
+    subtracts = app.front_end == "FedBuff" or app.strategy in OPTIMIZERS
+    is_allowed = {
+        "text": app.strategy == "custom",
+        "new": index > 0 and not subtracts,
+        "flattened": not (subtracts or is_legacy),
+        "statistic": index > 0 and not is_legacy,
+        "personal": index > 0,
+        "uplink rule": spec.is_float,
+        "lossless rule": spec.is_float,
+        "downlink rule": spec.is_float and app.downlink is not None,
+    }
+    if not is_allowed.get(spec.role, True):
+        spec = replace(spec, role="weight")
+    if spec.who == "nobody":
+        spec = replace(spec, other="trained", when="always")
+    if spec.behavior in FOLLOWERS or spec.other in FOLLOWERS:
+        spec = replace(spec, shape=app.arrays[0].shape)
+    if spec.start == "infinite" and (subtracts or not spec.dtype.startswith("float")):
+        spec = replace(spec, start="usual")
+    if app.strategy in ("FedMedian", "FedAdam") and spec.dtype.startswith("complex"):
+        spec = replace(spec, dtype="float32")  # neither is continuous in such numbers
+    return spec

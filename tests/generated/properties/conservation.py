@@ -1,0 +1,154 @@
+"""Conservation: what a client has trained is what was delivered plus its residual.
+
+The state before a call is the state after the client's last call that arrived, so a
+wrong commit or rollback breaks the balance too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+
+from tests.generated.app import SHARE_RATES, App
+from tests.generated.behaviors import to_real
+from tests.generated.properties.compare import (
+    compute_rounding,
+    find_bounds,
+    find_clamped,
+    find_close,
+    is_identical,
+    may_be_delta,
+    require,
+    require_close,
+)
+from tests.generated.properties.history import Turn, list_turns
+from tests.generated.record import Call, Record
+
+
+def read_state(call: Call | None, index: int, prefix: str = "") -> np.ndarray | float:
+    """Return a stored vector of an array after a call; 0 if there is none."""
+    stored = {} if call is None else call.state.get(prefix, {})
+    return to_real(stored[index]) if index in stored else 0.0
+
+
+def read_message(app: App, turn: Turn, index: int) -> np.ndarray:
+    """Return what a reply has added to the shared vector, in the stored units."""
+    call = turn.call
+    change = to_real(call.decoded[index]) - to_real(call.sent.model[index])
+    change *= turn.weight / app.compute_rate(call.round)
+    # An individual reply holds the shared vector too.
+    return change if app.gets_mean else change - read_state(call, index)
+
+
+def check_conservation(record: Record) -> Iterator[str]:
+    app = record.app
+    turns = {turn.call: turn for turn in list_turns(record)}
+    for call, turn in turns.items():
+        is_seen = call.decoded is not None
+        # FedBuff drops the replies that arrive together with its last version.
+        if is_seen or app.front_end != "FedBuff":
+            require(is_seen == turn.is_accepted, "reply accepted or rejected", call)
+        if not app.compute_rate(call.round):
+            continue  # sent without error feedback; the next call checks the state
+        for index in call.trained:
+            if app.has_share and app.arrays[index].is_float:
+                yield from _check_shared_vector(app, turn, turns.get(turn.last), index)
+            if is_seen:
+                yield from _check_array(app, turn, index)
+
+
+def _check_array(app: App, turn: Turn, index: int) -> Iterator[str]:
+    call, spec = turn.call, app.arrays[index]
+    where, decoded = f"{call}, array {index}", call.decoded[index]
+    if spec.role == "personal":
+        is_kept = _is_as_sent(app, call, index)
+        require(is_kept, "a personal array has changed", where)
+        return
+    is_update = index in (call.updated if app.has_share else call.state.get("", {}))
+    must_be_exact = not spec.is_float or spec.role in ("exact", "statistic")
+    if app.feedback == "plain" and not must_be_exact:
+        require(not call.state, "a residual without error feedback", where)
+    elif must_be_exact or not is_update:
+        # An array that is sent exactly drops its residual. If training has not changed
+        # it, the server keeps its own values.
+        trained = call.trained[index]
+        is_unchanged = is_identical(trained, call.received.get(index, np.array([None])))
+        is_exact = _is_equal(app, index, decoded, trained) or (
+            is_unchanged and _is_as_sent(app, call, index)
+        )
+        require(is_exact, "an array without a residual is not exact", where)
+        yield "exact array"
+    elif not app.has_share:
+        _check_residual(app, turn, index)
+        yield "residual"
+
+
+def _is_equal(app: App, index: int, a: np.ndarray, b: np.ndarray) -> bool:
+    """Compare in the app's dtype, since Flower's strategies may widen a float."""
+    spec = app.arrays[index]
+    dtype = spec.dtype if spec.is_float else None
+    return is_identical(np.asarray(a, dtype), np.asarray(b, dtype))
+
+
+def _is_as_sent(app: App, call: Call, index: int) -> bool:
+    return _is_equal(app, index, call.decoded[index], call.sent.model[index])
+
+
+def _check_residual(app: App, turn: Turn, index: int) -> None:
+    call, spec, rate = turn.call, app.arrays[index], app.compute_rate(turn.call.round)
+    decoded, trained = to_real(call.decoded[index]), to_real(call.trained[index])
+    sent, received = (to_real(m[index]) for m in (call.sent.model, call.received))
+    decay = 0.5 if "decay" in app.feedback else 1.0
+    before = rate * decay * read_state(turn.last, index)
+    after = rate * read_state(call, index)
+    tolerance = compute_rounding(spec, decoded, trained, sent, received, before, after)
+    bases = [(sent, received)] + [(0.0, 0.0)] * may_be_delta(app, call)
+    candidates = [to + trained - start + before - after for to, start in bases]
+    if "bfloat16" in app.feedback:  # the sum and the residual are rounded to 8 bits
+        sums = (np.abs(trained - start + before) + np.abs(after) for _, start in bases)
+        tolerance += 2.0**-8 * max(x.max(initial=0.0) for x in sums)
+    if (trained >= 0.0).all() and not np.any(after):
+        # A lossless update drops a residual that would make the array negative.
+        owed = trained + before
+        candidates += [x - before for x in candidates if (owed <= tolerance).any()]
+    # The server keeps an array within the bounds that its client has clamped it to.
+    is_clamped = find_clamped(call, index)
+    low, high = find_bounds(trained)
+    candidates = [np.where(is_clamped, x.clip(low, high), x) for x in candidates]
+    best = max(candidates, key=lambda x: find_close(decoded, x, tolerance).sum())
+    where = f"{call}, array {index}"
+    require_close(decoded, best, tolerance, "the residual does not balance", where)
+
+
+def _check_shared_vector(
+    app: App, turn: Turn, last: Turn | None, index: int
+) -> Iterator[str]:
+    """Check that the client has added to its vector what the server has received.
+
+    Such a client stores its state before the commit, so each call shows the last one.
+    """
+    call, spec, where = turn.call, app.arrays[index], f"{turn.call}, array {index}"
+    if index not in call.updated or spec.role == "personal":
+        return
+    found, message, exempt, terms = read_state(call, index), 0.0, False, []
+    shared, error = (read_state(turn.last, index, key) for key in ("", "error"))
+    if last is not None and index in last.call.updated:
+        if last.call.decoded is None:
+            return
+        message, exempt = read_message(app, last, index), find_clamped(last.call, index)
+        error = error - shared - message
+        factor = last.weight / app.compute_rate(last.call.round)
+        models = last.call.decoded, last.call.sent.model
+        terms = [factor * to_real(model[index]) for model in models]
+    expected = shared + SHARE_RATES[app.feedback] * message + np.zeros_like(found)
+    tolerance = compute_rounding(spec, found, shared, *terms)
+    require_close(found, expected, tolerance, "shared vectors differ", where, exempt)
+    yield "shared vector"
+    if app.feedback.startswith("efdiana"):
+        factor = turn.weight / app.compute_rate(call.round)
+        y, x = (factor * to_real(m[index]) for m in (call.trained, call.received))
+        found, kind = read_state(call, index, "error"), "the residual does not balance"
+        tolerance = compute_rounding(spec, found, shared, error, x, y, *terms)
+        require_close(found, error + y - x, tolerance, kind, where, exempt)
+        yield "residual"

@@ -1,0 +1,66 @@
+"""What the protocol promises about each training call, given the calls before it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from tests.generated.record import Call, Record
+
+
+@dataclass(frozen=True)
+class Turn:
+    """A training call in its context.
+
+    Attributes
+    ----------
+    last : Call, optional
+        The client's last committed call, whose state this call must start from.
+    previous : Call, optional
+        The client's last call at a nonzero learning rate, committed or not.
+    weight : float
+        The weight of the client in an aggregated feedback state.
+    is_accepted : bool
+        Whether the server must accept the reply.
+    members : dict
+        By client, the last committed turn that is in the aggregated feedback state
+        when this call begins.
+    """
+
+    call: Call
+    last: Call | None
+    previous: Call | None
+    weight: float
+    is_accepted: bool
+    members: dict[int, Turn]
+
+
+def list_turns(record: Record) -> Iterator[Turn]:
+    """Follow the commits, rollbacks and resets that the manual describes."""
+    app = record.app
+    members: dict[int, Turn] = {}
+    previous: dict[int, Call] = {}
+    lost: set[int] = set()  # members that have lost their state
+    reset_after = None  # the round in which the server has learned of such a loss
+    for call in record.trainings:
+        client = call.client
+        if reset_after is not None and call.round != reset_after:
+            members, lost, reset_after = {}, set(), None
+        if call.has_restarted and client in members:
+            lost.add(client)
+        member = None if client in lost else members.get(client)
+        is_accepted = call.has_arrived
+        if is_accepted and client in lost and app.has_share and app.memory == "sum":
+            is_accepted, reset_after = False, call.round
+        weight = 1.0
+        if app.has_share and app.gets_mean:  # a client keeps its first weight
+            examples = app.count_examples(client, call.round)
+            weight = members[client].weight if client in members else examples
+        last = member and member.call
+        turn = Turn(call, last, previous.get(client), weight, is_accepted, dict(members))
+        yield turn
+        if app.compute_rate(call.round):  # at rate 0, no state changes
+            previous[client] = call
+            if is_accepted:
+                members[client] = turn
+                lost.discard(client)

@@ -1,0 +1,114 @@
+"""What was observed in a run: at the clients, at the strategy, and in transit."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from typing import Any
+
+from tests.generated.app import App
+from tests.generated.behaviors import Model
+
+
+@dataclass(frozen=True)
+class Broadcast:
+    """The server's side of a message to a client.
+
+    Attributes
+    ----------
+    model : Model
+        The global model that the strategy has sent.
+    reference : Model
+        The server's reference model; empty without one.
+    is_ahead : bool
+        Whether a further delta follows the reference, under partial participation.
+    """
+
+    model: Model
+    reference: Model = field(default_factory=dict)
+    is_ahead: bool = False
+
+
+@dataclass(eq=False)
+class Call:
+    """One call of a client's training or evaluation function.
+
+    Attributes
+    ----------
+    received, trained : Model
+        Input and result of the function; ``trained`` is empty for an evaluation.
+    has_restarted : bool
+        Whether the client has lost its state since its last call.
+    state : dict
+        The stored error-feedback state after the call, by the prefix of its keys.
+    updated : set of int
+        The arrays in the pending update, if the method has a shared vector.
+    reference : Model
+        The stored reference model after the call.
+    has_arrived : bool
+        Whether the reply has reached the server in time.
+    decoded : Model, optional
+        The reply as the strategy has seen it.
+    """
+
+    client: int
+    round: int
+    sent: Broadcast
+    received: Model
+    trained: Model
+    has_restarted: bool = False
+    state: dict[str, Model] = field(default_factory=dict)
+    updated: set[int] = field(default_factory=set)
+    reference: Model = field(default_factory=dict)
+    has_arrived: bool = False
+    decoded: Model | None = None
+
+    def __str__(self) -> str:
+        return f"round {self.round}, client {self.client}"
+
+
+@dataclass(frozen=True)
+class Transfer:
+    """One message with arrays; ``purpose`` is train, evaluate or late."""
+
+    round: int
+    direction: str
+    purpose: str
+    num_bytes: int
+    dense_bytes: int
+
+
+@dataclass
+class Record:
+    """All observations of one run.
+
+    Attributes
+    ----------
+    calls, transfers : list
+        In order. The transfers omit what a killed server has not checkpointed.
+    means : dict
+        By round, the mean that the strategy has received instead of the replies.
+    models : dict
+        By round, the global model before the server's edit.
+    ledger : Ledger
+        The ledger at the end of the run; None for plain Flower.
+    leftovers : list of str
+        How the process differs from before the run.
+    """
+
+    app: App
+    calls: list[Call] = field(default_factory=list)
+    transfers: list[Transfer] = field(default_factory=list)
+    means: dict[int, Model] = field(default_factory=dict)
+    models: dict[int, Model] = field(default_factory=dict)
+    ledger: Any = None
+    leftovers: list[str] = field(default_factory=list)
+
+    @property
+    def trainings(self) -> list[Call]:
+        return [call for call in self.calls if call.trained]
+
+
+def read_index(name: str) -> int:
+    """Return the index in an array's name, as in ``a1`` or ``error/1.appended``."""
+    return int(re.findall(r"\d+", name)[0])

@@ -1,0 +1,204 @@
+"""The strategies of a generated app, which record what they send and receive."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from flwr.app import ArrayRecord, MetricRecord, RecordDict
+from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
+from flwr.server import strategy as legacy
+from flwr.serverapp import strategy as flower
+
+from fl_lowrank.strategies import FedBuff
+from tests.generated.app import OPTIMIZERS
+from tests.generated.behaviors import Model, create_model, edit_model
+from tests.generated.clients import to_model, to_record
+from tests.generated.record import Broadcast, Record
+from tests.generated.transport import ServerKilled
+
+_OPTIONS: dict[str, dict[str, float]] = {
+    "FedAvgM": {"server_momentum": 0.5},
+    "FedAdam": {"eta": 0.05, "tau": 0.05},
+}
+
+
+class Server:
+    """The app's side of the server, which outlives its strategies.
+
+    Attributes
+    ----------
+    model : Model
+        The global model that is being sent.
+    wrapper : Compressed or CompressedGrid, optional
+        The current wrapper.
+    """
+
+    def __init__(self, record: Record) -> None:
+        self.record, self.app = record, record.app
+        self.model: Model = {}
+        self.wrapper: Any = None
+
+    def describe_broadcast(self) -> Broadcast:
+        """Read the server's reference model, in the form that checkpoints store."""
+        members = {} if self.wrapper is None else vars(self.wrapper)
+        run = members.get("_run") or members.get("_current_run")
+        if run is None or run.state.downlink is None:
+            return Broadcast(self.model)
+        state = run.state.downlink.state_dict()
+        reference = to_model(state["tensors"] or {})
+        return Broadcast(self.model, reference, is_ahead=len(state["step"]) > 0)
+
+    def note_reply(self, content: RecordDict) -> None:
+        call = self.record.calls[content["metrics"]["call"]]
+        call.decoded = call.decoded or to_model(content["arrays"])
+
+    def end_round(self, round_: int, arrays: ArrayRecord) -> None:
+        """Record the global model, and edit it in place; used as ``evaluate_fn``."""
+        model = self.record.models[round_] = to_model(arrays)
+        edits = edit_model(self.app, model, round_)
+        arrays.update(to_record(self.app, edits))
+        self.model = model | edits
+
+
+def average_models(models: Sequence[Model], weights: Sequence[float]) -> Model:
+    """Aggregate as a custom strategy might: in the replies' dtypes, and keep text."""
+    mean = dict(models[0])
+    for index, x in mean.items():
+        if x.dtype.kind in "fc":
+            wide = np.result_type(x, np.float64)
+            pairs = zip(models, weights, strict=True)
+            total = sum(model[index].astype(wide) * weight for model, weight in pairs)
+            mean[index] = np.array(total / sum(weights), x.dtype)
+    return mean
+
+
+class _SampledNodes:
+    """A view of a grid that lists only some nodes."""
+
+    def __init__(self, grid: Any, nodes: Sequence[int]) -> None:
+        self.grid, self.nodes = grid, nodes
+
+    def get_node_ids(self) -> list[int]:
+        return [node for node in self.grid.get_node_ids() if node in self.nodes]
+
+
+def create_strategy(server: Server, node_ids: Sequence[int]) -> flower.Strategy:
+    """Return the strategy of an app on the Message API."""
+    app = server.app
+
+    def note_replies(contents: list[RecordDict], key: str) -> MetricRecord:
+        """Flower passes each reply to this function, also if it gets only a mean."""
+        for content in contents:
+            if content.array_records:
+                server.note_reply(content)
+        return MetricRecord()
+
+    is_buffered = app.front_end == "FedBuff"
+    base = FedBuff if is_buffered else getattr(flower, app.strategy, flower.FedAvg)
+
+    class Sampling(base):
+        def configure_train(self, server_round, arrays, config, grid):
+            server.model = to_model(arrays)
+            config["lr"] = app.compute_rate(server_round)
+            nodes = [node_ids[client] for client in app.sample_clients(server_round)]
+            sampled = _SampledNodes(grid, nodes)
+            return super().configure_train(server_round, arrays, config, sampled)
+
+        def configure_evaluate(self, server_round, arrays, config, grid):
+            server.model = to_model(arrays)
+            return super().configure_evaluate(server_round, arrays, config, grid)
+
+    class Individual(Sampling):
+        """For strategies that do not pass the arrays to the metrics function."""
+
+        def aggregate_train(self, server_round, replies):
+            note_replies([m.content for m in replies if m.has_content()], "")
+            return super().aggregate_train(server_round, replies)
+
+    class Optimizer(Sampling):
+        def aggregate_train(self, server_round, replies):
+            for message in replies:
+                if app.gets_mean and message.has_content():
+                    mean = to_model(message.content["arrays"])
+                    server.record.means[server_round] = mean
+            arrays, metrics = super().aggregate_train(server_round, replies)
+            # A new record, or the server's edits would change the optimizer's state.
+            return arrays and ArrayRecord(dict(arrays)), metrics
+
+    class Custom(Sampling):
+        def aggregate_train(self, server_round, replies):
+            contents = [m.content for m in replies if m.has_content()]
+            if not contents:
+                return None, None
+            contents.sort(key=lambda content: content["metrics"]["num-examples"])
+            models = [to_model(content["arrays"]) for content in contents]
+            weights = [content["metrics"]["num-examples"] for content in contents]
+            mean = average_models(models, weights)
+            return to_record(app, mean), note_replies(contents, "")
+
+    options = _OPTIONS.get(app.strategy, {}) | {
+        "fraction_evaluate": float(app.evaluates),
+        "train_metrics_aggr_fn": note_replies,
+    }
+    if is_buffered:
+        return Individual(concurrency=app.num_clients, buffer_size=2, **options)
+    classes = {"FedAvg": Sampling, "FedMedian": Individual, "custom": Custom}
+    return classes.get(app.strategy, Optimizer)(**options)
+
+
+def create_legacy_strategy(server: Server, fatal_round: int) -> legacy.Strategy:
+    """Return the strategy of a legacy app, which is killed in ``fatal_round``."""
+    app, record = server.app, server.record
+
+    def read_model(parameters) -> Model:
+        return dict(enumerate(parameters_to_ndarrays(parameters)))
+
+    def write_model(model: Model):
+        return ndarrays_to_parameters(list(model.values()))
+
+    class Watched(getattr(legacy, app.strategy, legacy.FedAvg)):
+        def configure_fit(self, server_round, parameters, client_manager):
+            server.model = read_model(parameters)
+            pairs = super().configure_fit(server_round, parameters, client_manager)
+            by_client = {proxy.index: (proxy, ins) for proxy, ins in pairs}
+            return [by_client[client] for client in app.sample_clients(server_round)]
+
+        def configure_evaluate(self, server_round, parameters, client_manager):
+            server.model = read_model(parameters)
+            pairs = super().configure_evaluate(server_round, parameters, client_manager)
+            return sorted(pairs, key=lambda pair: pair[0].index)
+
+        def aggregate_fit(self, server_round, results, failures):
+            for failure in failures:  # Flower hides the exceptions of clients here
+                is_error = isinstance(failure, BaseException)
+                if is_error and not isinstance(failure, TimeoutError):
+                    raise failure
+            if server_round == fatal_round:
+                for _, result in results:
+                    record.calls[result.metrics["call"]].has_arrived = False
+                raise ServerKilled
+            if not results:
+                return None, {}
+            results = sorted(results, key=lambda pair: pair[0].index)
+            models = [read_model(result.parameters) for _, result in results]
+            for (_, result), model in zip(results, models, strict=True):
+                record.calls[result.metrics["call"]].decoded = model
+            if app.strategy == "custom":
+                model = average_models(models, [r.num_examples for _, r in results])
+            else:
+                model = read_model(super().aggregate_fit(server_round, results, [])[0])
+            record.models[server_round] = model
+            return write_model(model | edit_model(app, model, server_round)), {}
+
+    def configure(round_: int) -> dict[str, float]:
+        return {"server-round": round_, "lr": app.compute_rate(round_)}
+
+    return Watched(
+        fraction_evaluate=float(app.evaluates),
+        initial_parameters=write_model(create_model(app)),
+        on_fit_config_fn=configure,
+        on_evaluate_config_fn=configure,
+        **_OPTIONS.get(app.strategy, {}),
+    )

@@ -1,0 +1,226 @@
+"""The network of a generated app, which injects its faults and counts its bytes."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Iterable
+
+from flwr.app import Array, Context, Message, RecordDict
+
+from fl_lowrank.legacy.wire import REQUEST_TYPE, unpack_request
+from fl_lowrank.tools.testing import LOST, Fault, Faults, LoopbackGrid, TimedGrid, late
+from tests.generated.behaviors import Model
+from tests.generated.clients import Clients
+from tests.generated.record import Call, Transfer
+from tests.legacy.federation import LocalProxy
+
+
+class ServerKilled(Exception):
+    """Ends the server after the clients have trained, before it aggregates."""
+
+
+def _count_bytes(arrays: Iterable[Array]) -> int:
+    """Count the bytes of a record; Flower sends equal arrays once."""
+    return sum(map(len, {array.data for array in arrays}))
+
+
+def _count_dense_bytes(model: Model) -> int:
+    distinct = {(x.dtype, x.shape, x.tobytes()): x for x in model.values()}
+    return sum(x.nbytes for x in distinct.values())
+
+
+def _count_dense_reply(call: Call) -> int:
+    """Count a reply's arrays in the precision that they were received in."""
+    sent, returned = (
+        [(x.dtype.kind, x.shape) for x in model.values()]
+        for model in (call.received, call.trained)
+    )
+    if sent == returned:
+        # The server assumes that the same arrays are equal as in the request.
+        pairs = call.sent.model.items()
+        return _count_dense_bytes({i: x.astype(call.received[i].dtype) for i, x in pairs})
+    old = {i: x for i, x in call.received.items() if x.dtype.kind == "f"}
+    return sum(
+        y.size * (old.get(i, y) if y.dtype.kind == "f" else y).itemsize
+        for i, y in call.trained.items()
+    )
+
+
+class _Network(Faults):
+    """The faults of the current exchange, by client, and the order of arrivals."""
+
+    def __init__(self, seed: int) -> None:
+        self.rng = random.Random(seed)
+        self.faults: dict[int, Fault] = {}
+
+    def at(self, exchange, node, attempt):
+        return self.faults.get(node, Fault())
+
+    def shuffle(self, exchange, direction, arrivals):
+        self.rng.shuffle(arrivals)
+
+
+class WatchedGrid(LoopbackGrid):
+    """The grid of the synchronous front ends of the Message API.
+
+    Attributes
+    ----------
+    fatal_round : int
+        The round whose replies kill the server, once.
+    """
+
+    def __init__(self, clients: Clients, **options) -> None:
+        app = clients.app
+        super().__init__(
+            clients.create_client_app(),
+            app.num_clients,
+            faults=_Network(app.seed),
+            raise_errors=True,
+            **options,
+        )
+        self.clients, self.record = clients, clients.record
+        self.fatal_round = 0
+        self.round = 0
+        self.is_registering = False
+        self.on_reply = self._count_reply
+
+    def number_job(self, client: int) -> int:
+        """Return the number by which a `Mishap` refers to a training job."""
+        return self.round
+
+    def select_fault(self, mishaps: set[str]) -> Fault:
+        if "lost request" in mishaps:
+            return Fault(request=LOST)
+        # Flower's real grids never return a reply to an earlier call.
+        if "late reply" in mishaps and self.clients.compresses:
+            return Fault(reply=late(1))
+        return Fault(reply=LOST) if mishaps - {"restart"} else Fault()
+
+    def dispatch(self, requests):
+        self.faults.faults.clear()
+        self.is_registering = not any(m.content.array_records for m in requests)
+        for message in requests:
+            if message.content.array_records:
+                self._prepare_request(message)
+        return super().dispatch(requests)
+
+    def _prepare_request(self, message: Message) -> None:
+        node, purpose = message.metadata.dst_node_id, message.metadata.message_type
+        self.round = message.content["config"]["server-round"]
+        size = _count_bytes(message.content["arrays"].values())
+        dense = _count_dense_bytes(self.clients.describe_broadcast().model)
+        self.record.transfers.append(Transfer(self.round, "down", purpose, size, dense))
+        if purpose == "train":
+            client = self.node_ids.index(node)
+            mishaps = self.record.app.find_mishaps(client, self.number_job(client))
+            self.faults.faults[client] = self.select_fault(mishaps)
+            if "restart" in mishaps:
+                self.clients.restart(client, self.contexts[node])
+
+    def is_awaited(self, call_number: int) -> bool:
+        call = self.record.calls[call_number]
+        mishaps = self.record.app.find_mishaps(call.client, call.round)
+        return "late reply" not in mishaps
+
+    def collect(self, wanted, message_ids):
+        if self.round == self.fatal_round > 0:
+            self.fatal_round = 0
+            # The replies are fetched, and die with the server.
+            self.on_reply = None
+            super().collect(wanted, message_ids)
+            self.on_reply = self._count_reply
+            raise ServerKilled
+        return super().collect(wanted, message_ids)
+
+    def _count_reply(self, reply: Message) -> None:
+        if reply.has_error() or not reply.content.array_records:
+            return
+        number = reply.content["metrics"]["call"]
+        call = self.record.calls[number]
+        call.has_arrived = self.is_awaited(number)
+        if self.is_registering and not call.has_arrived:
+            return  # a resumed server has fetched it before its first round
+        purpose = "train" if call.has_arrived else "late"
+        size = _count_bytes(reply.content["arrays"].values())
+        dense = _count_dense_reply(call)
+        self.record.transfers.append(Transfer(self.round, "up", purpose, size, dense))
+
+
+class WatchedTimedGrid(WatchedGrid, TimedGrid):
+    """The grid of FedBuff. Clients differ in speed, and no two jobs end together."""
+
+    #: Virtual seconds after which a job is lost.
+    TIMEOUT = 3600.0
+
+    def __init__(self, clients: Clients) -> None:
+        super().__init__(clients, seconds=lambda client: 700.0 * (client + 1.1) ** 0.5)
+        self.num_jobs: Counter[int] = Counter()
+
+    def number_job(self, client: int) -> int:
+        self.num_jobs[client] += 1
+        return self.num_jobs[client]
+
+    def select_fault(self, mishaps: set[str]) -> Fault:
+        # A reply after the timeout has expired, and is lost.
+        return super().select_fault({m.replace("late", "lost") for m in mishaps})
+
+    def is_awaited(self, call_number: int) -> bool:
+        return True
+
+
+class WatchedProxy(LocalProxy):
+    """The connection to a legacy client, where a late reply is a timeout too."""
+
+    def __init__(self, clients: Clients, index: int) -> None:
+        self.context = Context(1, index + 2, {"partition-id": index}, RecordDict(), {})
+        super().__init__(
+            str(index), lambda: clients.create_legacy_client(index, self.context)
+        )
+        self.clients, self.record, self.index = clients, clients.record, index
+
+    def connect_again(self) -> WatchedProxy:
+        """Return a new connection to the same client."""
+        proxy = WatchedProxy(self.clients, self.index)
+        proxy.context = self.context
+        return proxy
+
+    def _count_instruction(self, ins, purpose: str) -> None:
+        tensors = ins.parameters.tensors
+        size = sum(map(len, set(tensors)))
+        if ins.parameters.tensor_type == REQUEST_TYPE:
+            size = _count_bytes(unpack_request(tensors)[1].values())
+        app, model = self.record.app, self.clients.describe_broadcast().model
+        if app.uplink != "identity()" or app.select_arrays("uplink rule"):
+            # With a lossy uplink, floats are sent in their initial dtypes.
+            floats = (i for i in model if app.arrays[i].dtype.startswith("float"))
+            floats = [i for i in floats if app.arrays[i].is_float]
+            model = model | {i: model[i].astype(app.arrays[i].dtype) for i in floats}
+        dense = _count_dense_bytes(model)
+        round_ = ins.config["server-round"]
+        self.record.transfers.append(Transfer(round_, "down", purpose, size, dense))
+
+    def evaluate(self, ins, timeout, group_id):
+        self._count_instruction(ins, "evaluate")
+        with self.clients.watch_state():
+            return super().evaluate(ins, timeout, group_id)
+
+    def fit(self, ins, timeout, group_id):
+        self._count_instruction(ins, "train")
+        round_ = ins.config["server-round"]
+        mishaps = self.record.app.find_mishaps(self.index, round_)
+        if "restart" in mishaps:
+            self.clients.restart(self.index, self.context)
+        if "lost request" in mishaps:
+            raise TimeoutError
+        with self.clients.watch_state():
+            result = super().fit(ins, timeout, group_id)
+        if mishaps - {"restart"}:
+            raise TimeoutError
+        if "call" in result.metrics:
+            call = self.record.calls[result.metrics["call"]]
+            call.has_arrived = True
+            size = sum(map(len, set(result.parameters.tensors)))
+            dense = _count_dense_reply(call)
+            self.record.transfers.append(Transfer(round_, "up", "train", size, dense))
+        return result

@@ -15,7 +15,7 @@ export FLWR_DISABLE_UPDATE_CHECK := 1
 # of them takes minutes.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: run test slow flowers check docs reference
+.PHONY: run test slow soak flowers check docs reference
 
 run: $(READY)
 	$(BIN)/python -m simulations $(ARGS)
@@ -29,6 +29,10 @@ test: $(READY)
 slow: flowers
 	$(BIN)/python -m pytest --numprocesses logical --maxprocesses 4 --dist worksteal \
 	-m "slow and not gpu" $(ARGS)
+
+# Generated federations, for as long as asked: ARGS="--minutes 30" or ARGS="--count 5000".
+soak: $(READY)
+	$(BIN)/python -m tests.generated $(ARGS)
 
 flowers: $(FLOWERS)
 

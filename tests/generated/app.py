@@ -118,6 +118,7 @@ class App(Literal):
     downlink: str | bool | None = None
     feedback: str = "ef"
     memory: str = "sum"
+    has_memory_dir: bool = False
     max_norm: float | None = 1000.0
     shard_bytes: int | None = None
     num_threads: int = 1

@@ -54,7 +54,9 @@ class WatchedHome(Home):
                     continue
                 for key, x in stored.tensors.items():
                     prefix = key.rpartition("/")[0]
-                    call.state.setdefault(prefix, {}).update(to_model({key: x}))
+                    call.state.setdefault(prefix, {}).update(
+                        to_model({key: x.double()})
+                    )
                 if stored.pending and stored.pending[1]:
                     layout, _ = unpack_pending(stored.pending[1], {})
                     call.updated = set(map(read_index, layout))

@@ -60,6 +60,7 @@ _APPS = st.builds(
         weight=9,
     ),
     memory=_choose("sum", "per-node"),
+    has_memory_dir=st.booleans(),
     max_norm=_choose(1000.0, None, weight=4),
     shard_bytes=_choose(None, 1, 1500, 5000, weight=4),
     num_threads=_choose(1, 2, weight=3),
@@ -97,6 +98,8 @@ def make_valid(app: App) -> App:
         app = replace(app, uplink="randk(fraction=0.5)")
     if not (app.has_share and app.gets_mean):
         app = replace(app, memory="per-node" if app.has_share else "sum")
+    if app.memory == "sum":
+        app = replace(app, has_memory_dir=False)
     if not 0 < app.resume_after < app.num_rounds:
         app = replace(app, resume_after=0, is_killed=False)
     mishaps = {
@@ -140,4 +143,6 @@ def _make_array_valid(app: App, spec: ArraySpec, index: int) -> ArraySpec:
         spec = replace(spec, start="usual")
     if app.strategy in ("FedMedian", "FedAdam") and spec.dtype.startswith("complex"):
         spec = replace(spec, dtype="float32")  # neither is continuous in such numbers
+    if is_legacy and subtracts and spec.dtype == "bool":
+        spec = replace(spec, dtype="int64")  # NumPy does not subtract booleans
     return spec

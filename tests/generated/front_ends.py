@@ -67,6 +67,8 @@ def run_app(app: App, folder: Path, *, compresses: bool) -> Record:
         network = (WatchedTimedGrid if is_timed else WatchedGrid)(clients)
     run = _RUNNERS[app.front_end]
     settings = list_settings(app) if compresses else {}
+    if compresses and app.has_memory_dir:
+        settings["memory_dir"] = folder / "vectors"
     if compresses and app.resume_after:
         settings["checkpoint"] = folder / "run.ckpt"
         last_round = app.resume_after + app.is_killed

@@ -12,7 +12,6 @@ from flwr.server import strategy as legacy
 from flwr.serverapp import strategy as flower
 
 from fl_lowrank.strategies import FedBuff
-from tests.generated.app import OPTIMIZERS
 from tests.generated.behaviors import Model, create_model, edit_model
 from tests.generated.clients import to_model, to_record
 from tests.generated.record import Broadcast, Record

@@ -39,7 +39,9 @@ def _count_dense_reply(call: Call) -> int:
     if sent == returned:
         # The server assumes that the same arrays are equal as in the request.
         pairs = call.sent.model.items()
-        return _count_dense_bytes({i: x.astype(call.received[i].dtype) for i, x in pairs})
+        return _count_dense_bytes(
+            {i: x.astype(call.received[i].dtype) for i, x in pairs}
+        )
     old = {i: x for i, x in call.received.items() if x.dtype.kind == "f"}
     return sum(
         y.size * (old.get(i, y) if y.dtype.kind == "f" else y).itemsize
@@ -82,7 +84,6 @@ class WatchedGrid(LoopbackGrid):
         self.clients, self.record = clients, clients.record
         self.fatal_round = 0
         self.round = 0
-        self.is_registering = False
         self.on_reply = self._count_reply
 
     def number_job(self, client: int) -> int:
@@ -92,14 +93,15 @@ class WatchedGrid(LoopbackGrid):
     def select_fault(self, mishaps: set[str]) -> Fault:
         if "lost request" in mishaps:
             return Fault(request=LOST)
-        # Flower's real grids never return a reply to an earlier call.
-        if "late reply" in mishaps and self.clients.compresses:
+        # Plain Flower never sees a late reply, nor does a server that has stopped.
+        app = self.record.app
+        is_last = self.round == app.resume_after + app.is_killed
+        if "late reply" in mishaps and self.clients.compresses and not is_last:
             return Fault(reply=late(1))
         return Fault(reply=LOST) if mishaps - {"restart"} else Fault()
 
     def dispatch(self, requests):
         self.faults.faults.clear()
-        self.is_registering = not any(m.content.array_records for m in requests)
         for message in requests:
             if message.content.array_records:
                 self._prepare_request(message)
@@ -139,8 +141,6 @@ class WatchedGrid(LoopbackGrid):
         number = reply.content["metrics"]["call"]
         call = self.record.calls[number]
         call.has_arrived = self.is_awaited(number)
-        if self.is_registering and not call.has_arrived:
-            return  # a resumed server has fetched it before its first round
         purpose = "train" if call.has_arrived else "late"
         size = _count_bytes(reply.content["arrays"].values())
         dense = _count_dense_reply(call)

@@ -41,6 +41,13 @@ def read_message(app: App, turn: Turn, index: int) -> np.ndarray:
     return change if app.gets_mean else change - read_state(call, index)
 
 
+def may_be_update(app: App, call: Call, index: int) -> bool:
+    """Return False if the stored state shows that an array was sent exactly."""
+    if app.feedback == "plain" or not app.compute_rate(call.round):
+        return True
+    return index in (call.updated if app.has_share else call.state.get("", {}))
+
+
 def check_conservation(record: Record) -> Iterator[str]:
     app = record.app
     turns = {turn.call: turn for turn in list_turns(record)}
@@ -65,11 +72,10 @@ def _check_array(app: App, turn: Turn, index: int) -> Iterator[str]:
         is_kept = _is_as_sent(app, call, index)
         require(is_kept, "a personal array has changed", where)
         return
-    is_update = index in (call.updated if app.has_share else call.state.get("", {}))
     must_be_exact = not spec.is_float or spec.role in ("exact", "statistic")
     if app.feedback == "plain" and not must_be_exact:
         require(not call.state, "a residual without error feedback", where)
-    elif must_be_exact or not is_update:
+    elif must_be_exact or not may_be_update(app, call, index):
         # An array that is sent exactly drops its residual. If training has not changed
         # it, the server keeps its own values.
         trained = call.trained[index]

@@ -57,7 +57,9 @@ def list_turns(record: Record) -> Iterator[Turn]:
             examples = app.count_examples(client, call.round)
             weight = members[client].weight if client in members else examples
         last = member and member.call
-        turn = Turn(call, last, previous.get(client), weight, is_accepted, dict(members))
+        turn = Turn(
+            call, last, previous.get(client), weight, is_accepted, dict(members)
+        )
         yield turn
         if app.compute_rate(call.round):  # at rate 0, no state changes
             previous[client] = call

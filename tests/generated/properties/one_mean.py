@@ -20,7 +20,11 @@ from tests.generated.properties.compare import (
     require,
     require_close,
 )
-from tests.generated.properties.conservation import read_message, read_state
+from tests.generated.properties.conservation import (
+    may_be_update,
+    read_message,
+    read_state,
+)
 from tests.generated.properties.history import Turn, list_turns
 from tests.generated.record import Record
 
@@ -56,8 +60,8 @@ def _check_array(
         return "mean of integers"
     sent = to_real(calls[0].sent.model.get(index, np.zeros(())))
     # The server clamps each individual reply, but the mean only as a whole.
-    exempt = np.any([find_clamped(call, index) for call in calls], axis=0)
-    exempt &= any(not is_identical(c.decoded[index], c.trained[index]) for c in calls)
+    updates = (call for call in calls if may_be_update(app, call, index))
+    exempt = np.any([find_clamped(call, index) for call in updates], axis=0)
     has_estimate = app.has_share and app.compute_rate(calls[0].round)
     terms, kind = [], "mean"
     if has_estimate and any(index in call.updated for call in calls):
@@ -66,9 +70,13 @@ def _check_array(
         trained = [to_real(call.trained[index]) for call in calls]
         ends = min(x.min(initial=np.inf) for x in trained)
         ends = ends, max(x.max(initial=-np.inf) for x in trained)
-        exempt |= unknown | (np.isin(found, ends) & (expected.clip(*ends) == found))
+        exempt = (
+            exempt | unknown | (np.isin(found, ends) & (expected.clip(*ends) == found))
+        )
     tolerance = compute_rounding(spec, sent, found, *replies, *terms)
-    require_close(found, np.asarray(expected), tolerance, f"wrong {kind}", where, exempt)
+    require_close(
+        found, np.asarray(expected), tolerance, f"wrong {kind}", where, exempt
+    )
     return kind
 
 

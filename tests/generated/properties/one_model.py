@@ -49,15 +49,19 @@ def _check_received(
     app: App, call: Call, turn: Turn | None, index: int, largest: float
 ) -> Iterator[str]:
     spec, where = app.arrays[index], f"{call}, array {index}"
+    is_compressed = call.reference and index in call.sent.reference
     if not spec.is_float:
+        if is_compressed and call.sent.model[index].dtype.kind == "f":
+            return  # Flower's own mean has turned these integers into floats
         is_same = is_identical(call.received[index], call.sent.model[index])
         require(is_same, "an exact array has changed", where)
         return
     found, sent = to_real(call.received[index]), to_real(call.sent.model[index])
-    is_compressed = call.reference and index in call.sent.reference
     is_compressed = is_compressed and spec.role not in ("exact", "statistic")
     shift = _compute_shift(app, turn, index)
     tolerance = compute_rounding(spec, found, sent, shift)
+    if "bfloat16" in app.feedback:  # the shift is computed in float32
+        tolerance += 2.0**-23 * np.abs(shift).max(initial=0.0)
     is_precise = app.downlink == "f16()" and spec.role != "downlink rule"
     if is_compressed and is_precise and call.round > 1 and not np.any(shift):
         # So precise a downlink shows whether clients follow the global model.

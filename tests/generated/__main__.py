@@ -1,0 +1,127 @@
+"""Checks generated federations for as long as asked, and lists each kind of failure."""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import math
+import os
+import secrets
+import sys
+import time
+import traceback
+import warnings
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from unittest import mock
+
+import torch
+from hypothesis.strategies import SearchStrategy
+
+from tests.generated.app import App
+from tests.generated.checking import Tally, check_app
+from tests.generated.drawing import draw_apps
+from tests.generated.properties.compare import Violation
+from tests.generated.rules import APPS_BY_RULE
+from tests.generated.sampling import check_sample
+
+_BATCH_SIZE = 20
+
+
+def _parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="make soak", description=__doc__)
+    parser.add_argument("--minutes", type=float, help="10 unless --count is given")
+    parser.add_argument("--count", type=int, help="the number of federations")
+    parser.add_argument("--seed", default=secrets.token_hex(3), help="default: random")
+    parser.add_argument("--no-shrink", action="store_true", help="saves minutes")
+    return parser.parse_args()
+
+
+def _list_strategies() -> Iterator[SearchStrategy[App]]:
+    """Alternate between unrestricted apps and those for one array rule."""
+    while True:
+        for apps in APPS_BY_RULE.values():
+            yield draw_apps()
+            yield apps
+
+
+def _classify_failure(error: Exception) -> str:
+    if isinstance(error, Violation):
+        return error.kind
+    frame = traceback.extract_tb(error.__traceback__)[-1]
+    return f"{type(error).__name__} at {Path(frame.filename).name}:{frame.lineno}"
+
+
+class Soak:
+    """The counts of a soak test, and its failures by kind."""
+
+    def __init__(self, *, shrinks: bool) -> None:
+        self.shrinks = shrinks
+        self.tally = Tally()
+        self.failures: dict[str, list[App]] = defaultdict(list)
+
+    def run_batch(self, apps: SearchStrategy[App], num_apps: int, seed: str) -> None:
+        known = set(self.failures)
+        check_sample(self._record_failure, apps, num_apps, seed)
+        for kind in sorted(self.failures.keys() - known) if self.shrinks else ():
+            self._shrink_failure(kind, apps, num_apps, seed)
+
+    def _record_failure(self, app: App) -> None:
+        try:
+            check_app(app, self.tally)
+        except Exception as error:
+            self.failures[_classify_failure(error)].append(app)
+            print(f"{type(error).__name__}: {error}\n    {app!r}", flush=True)
+
+    def _shrink_failure(
+        self, kind: str, apps: SearchStrategy[App], num_apps: int, seed: str
+    ) -> None:
+        """Repeat a batch, in which only one kind of failure counts."""
+        failing = []
+
+        def check(app: App) -> None:
+            try:
+                check_app(app)
+            except Exception as error:
+                if _classify_failure(error) == kind:
+                    failing.append(app)
+                    raise
+
+        with suppress(Exception):  # the failure, which `failing` records
+            check_sample(check, apps, num_apps, seed)
+        if failing:
+            self.failures[kind][0] = failing[-1]
+
+    def print_summary(self) -> None:
+        print(self.tally)
+        missed = [rule for rule in APPS_BY_RULE if not self.tally.reasons[rule]]
+        print(f"array rules not reached: {', '.join(missed) or 'none'}")
+        for kind, apps in self.failures.items():
+            smallest = min(map(repr, apps), key=len)
+            print(f"\nFAILED {len(apps)} times: {kind}\n    check_app({smallest})")
+
+
+def main() -> int:
+    arguments = _parse_arguments()
+    minutes = arguments.minutes or (math.inf if arguments.count else 10.0)
+    end, wanted = time.monotonic() + 60.0 * minutes, arguments.count or sys.maxsize
+    print(f"seed {arguments.seed}", flush=True)
+    soak = Soak(shrinks=not arguments.no_shrink)
+    torch.set_num_threads(1)
+    warnings.simplefilter("error")
+    gc.freeze()  # Flower runs the collector when it converts arrays
+    with mock.patch.object(os, "fsync", lambda fd: None), suppress(KeyboardInterrupt):
+        for batch, apps in enumerate(_list_strategies()):
+            left = wanted - soak.tally.num_apps
+            if not left or time.monotonic() > end:
+                break
+            soak.run_batch(apps, min(left, _BATCH_SIZE), f"{arguments.seed}/{batch}")
+    gc.unfreeze()
+    soak.print_summary()
+    return 1 if soak.failures else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,53 @@
+"""For each array rule, apps that are likely to reach it; the rest of each is drawn."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from hypothesis.strategies import SearchStrategy
+
+from tests.generated.app import App, ArraySpec
+from tests.generated.drawing import draw_apps
+
+
+def _draw_with(settings: dict[str, Any] | None = None, **array: Any) -> SearchStrategy:
+    """Draw apps whose first array is ordinary, and whose second is as given."""
+    return draw_apps(ArraySpec(), ArraySpec(**array), **(settings or {}))
+
+
+_LOSSY = {"uplink": "auto", "num_rounds": 4}
+_DOWNLINK = {"downlink": True, "num_rounds": 3}
+
+APPS_BY_RULE: dict[str, SearchStrategy[App]] = {
+    "opaque": _draw_with({"strategy": "custom"}, role="text"),
+    "integer": _draw_with(dtype="int64"),
+    "statistic": _draw_with(role="statistic", behavior="variances"),
+    "appended": _draw_with({"front_end": "legacy"}, role="new"),
+    "listed": _draw_with(role="exact"),
+    "reshaped": _draw_with(role="flattened"),
+    "new": _draw_with(role="new"),
+    "infinite": _draw_with(start="infinite"),
+    "personal": _draw_with(role="personal"),
+    "no-saving": draw_apps(ArraySpec(shape=(40, 40)), uplink="topk(fraction=0.999)"),
+    "harmful-rule": _draw_with(role="uplink rule", behavior="variances"),
+    "named": _draw_with(role="uplink rule"),
+    "masked": _draw_with(other="masked", who="odd"),
+    "copy": _draw_with(other="copied", who="first"),
+    "binary": _draw_with(behavior="binary"),
+    "pruned": _draw_with(other="pruned", who="first"),
+    "recomputed": _draw_with(_LOSSY, other="recomputed", who="others"),
+    "squares": _draw_with(behavior="squares"),
+    "symmetric": _draw_with(behavior="symmetric"),
+    "moments": _draw_with(behavior="moments"),
+    "probabilities": _draw_with(_DOWNLINK, shape=(4, 9), behavior="probabilities"),
+    "scalar": _draw_with(_DOWNLINK, shape=()),
+    "one-sign": _draw_with(_LOSSY, shape=(200,), behavior="variances"),
+    "from-zero": _draw_with(_LOSSY, behavior="uneven", start="zeros"),
+    "uneven": _draw_with(_LOSSY, behavior="uneven"),
+    "large-update": _draw_with(
+        {"uplink": "waterfill(ratio=0.03, nmse=0.3)"}, behavior="noisy"
+    ),
+    "delta": _draw_with(_LOSSY, behavior="delta"),
+    "initial": _draw_with(_DOWNLINK, shape=(72, 64)),
+    "default": _draw_with(),
+}

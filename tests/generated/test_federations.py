@@ -1,0 +1,59 @@
+"""All properties hold in seeded samples of generated federations."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+
+from fl_lowrank.plan.rules import Reason
+from tests.generated.checking import PROPERTIES, Tally, check_app
+from tests.generated.drawing import draw_apps
+from tests.generated.rules import APPS_BY_RULE
+from tests.generated.sampling import check_sample
+
+FRONT_ENDS = ("Compressed", "CompressedGrid", "legacy", "FedBuff")
+
+
+def test_a_small_sample_has_all_properties() -> None:
+    tally = Tally()
+    check = partial(check_app, tally=tally)
+    check_sample(check, draw_apps(), 70, "small")
+    check_sample(check, draw_apps(uplink="identity()", downlink=None), 10, "lossless")
+    assert [name for name in PROPERTIES if not tally.checks[name]] == []
+    labels = {label for counts in tally.checks.values() for label in counts}
+    assert labels >= {"residual", "shared vector", "mean", "reference", "step-ahead"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("front_end", FRONT_ENDS)
+def test_lossless_runs_equal_plain_flower(front_end: str) -> None:
+    tally = Tally()
+    apps = draw_apps(front_end=front_end, uplink="identity()", downlink=None)
+    check_sample(partial(check_app, tally=tally), apps, 25, front_end)
+    assert tally.checks["lossless is plain"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("memory", ["sum", "per-node"])
+@pytest.mark.parametrize("feedback", ["ef21", "diana(rate=0.5)"])
+def test_the_server_estimates_the_mean(feedback: str, memory: str) -> None:
+    tally = Tally()
+    settings = {"front_end": "Compressed", "strategy": "FedAvg", "num_rounds": 5}
+    apps = draw_apps(feedback=feedback, memory=memory, **settings)
+    check_sample(partial(check_app, tally=tally), apps, 20, f"{feedback}/{memory}")
+    assert tally.checks["one mean"]["estimate"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rule", APPS_BY_RULE)
+def test_a_sample_reaches_the_rule_and_has_all_properties(rule: str) -> None:
+    tally = Tally()
+    check_sample(partial(check_app, tally=tally), APPS_BY_RULE[rule], 20, rule)
+    assert tally.reasons[rule]
+
+
+def test_every_array_rule_has_a_sample() -> None:
+    rules = list(Reason)
+    array_rules = rules[: rules.index(Reason.DEFAULT) + 1]
+    assert set(APPS_BY_RULE) == set(map(str, array_rules))

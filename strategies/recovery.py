@@ -8,10 +8,12 @@ succeeds, the others are assumed to fail for reasons of their own.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
+from functools import partial
 from logging import WARNING
+from typing import TypeAlias
 
 import torch
 from flwr.app import Array, ArrayRecord, Message
@@ -23,6 +25,9 @@ from fl_lowrank.model.lazy import TensorStore
 
 from .advice import format_array_names
 from .matching import is_unanswered
+
+#: The dtype, shape and serialization type of an array, and the reader of its bytes.
+_StoredArray: TypeAlias = tuple[str, tuple[int, ...], str, Callable[[], bytes]]
 
 _FAILED = (
     "%s: all %s responding clients failed on a model that compression had changed "
@@ -178,7 +183,11 @@ def _store_model(model: ArrayRecord) -> Callable[[], ArrayRecord]:
         name: (a.dtype, a.shape, a.stype, store.add_bytes(a.data))
         for name, a in model.items()
     }
-    return lambda: ArrayRecord(
+    return partial(_read_model, stored)
+
+
+def _read_model(stored: Mapping[str, _StoredArray]) -> ArrayRecord:
+    return ArrayRecord(
         {
             name: Array(d, shape, s, read())
             for name, (d, shape, s, read) in stored.items()

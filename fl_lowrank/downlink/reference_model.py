@@ -23,7 +23,6 @@ import torch
 from ..errors import ProtocolError
 from ..model.codec import Layout, ModelCodec
 from ..model.lazy import NumpyViews, TensorStore, merge, provide_zeros, spill
-from ..model.shards import exceeds_shard
 from ..plan.downlink import plan_initial_arrays
 from ..plan.rules import ArrayPlan
 from ..rng import Rng
@@ -40,8 +39,6 @@ START = "ecsq(nmse=0.0005)"
 START_RATIO = 0.2
 #: Smaller models are sent uncompressed, because their metadata would cost as much.
 MIN_MODEL_BYTES = 1 << 14
-#: Each delta on disk has an open file, so only the larger ones are kept there.
-_MAX_STORED_LINKS = 128
 
 
 def fingerprint(tensors: Tensors) -> int:
@@ -127,7 +124,7 @@ class ReferenceChain:
     Attributes
     ----------
     tensors : Mapping
-        The reference. A large one is kept on disk, and so are its large deltas.
+        The reference. A large one is kept on disk, and so are its deltas.
     links : list of Link
         The most recent deltas; in total at most as large as the reference.
     end : int
@@ -158,10 +155,7 @@ class ReferenceChain:
         return cls(spill(layout_of(model), model.items()), list(links))
 
     def _store_link(self, before: int, data: bytes) -> Link:
-        layout = layout_of(self.tensors)
-        if exceeds_shard(layout) and _MAX_STORED_LINKS * len(data) >= self.num_bytes:
-            return Link(before, TensorStore(layout).add_bytes(data))
-        return Link(before, data)
+        return Link(before, TensorStore(layout_of(self.tensors)).add_bytes(data))
 
     @classmethod
     def approximating(

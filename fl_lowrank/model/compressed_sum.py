@@ -29,11 +29,18 @@ from ..runtime.parallel import map_in_threads
 from ..runtime.system import allocate_pages
 from ..types import Coding, Field, Payload, Tensors
 from ..wire.framing import Buffer
-from ..wire.payloads import Later, Layout
+from ..wire.payloads import Later, Layout, num_bytes
 from .encoding import concatenated_layout, read_parts
 from .lazy import provide
 from .parts import Part, naming_tensor, prefix_error_with_tensor_name
-from .shards import Progress, exceeds_shard, map_shards, shard_bytes, split_into_shards
+from .shards import (
+    Progress,
+    exceeds_shard,
+    limit_shards_in_progress,
+    map_shards,
+    shard_bytes,
+    split_into_shards,
+)
 
 #: Buffered updates may occupy this fraction of the model's float32 size, or this many
 #: bytes if that is more.
@@ -66,6 +73,7 @@ class _Postponed(Addend):
 
     build: Callable[[], Addend]
     square: float
+    model_bytes: int
 
     @property
     def num_bytes(self) -> int:
@@ -78,13 +86,15 @@ class _Postponed(Addend):
 
     def scaled(self, factor: float) -> _Postponed:
         """See `Addend`."""
-        return _Postponed(lambda: self.build().scaled(factor), self.square * factor**2)
+        square = self.square * factor**2
+        return replace(self, build=lambda: self.build().scaled(factor), square=square)
 
     @classmethod
     def add_many(cls, parts: Sequence[tuple[Self, float]], out: Tensor) -> None:
         """Add the parts in batches of about a shard's size."""
         batch, size = list[Weighted](), 0
-        built = map_in_threads(lambda pair: pair[0].build(), parts, out.nbytes)
+        most = limit_shards_in_progress(parts[0][0].model_bytes)
+        built = map_in_threads(lambda pair: pair[0].build(), parts, out.nbytes, most)
         for addend, (_, weight) in zip(built, parts, strict=True):
             batch.append((addend, weight))
             size += addend.num_bytes
@@ -250,14 +260,14 @@ class UpdateSum:
                 else:
                     part = replace(part, parsed=None)
                 if isinstance(found, float):
-                    found = _Postponed(partial(self._addend_of_part, part), found)
+                    found = self._postpone(partial(self._addend_of_part, part), found)
                 addends[part.names] = found
                 progress.advance(part.layout.numel)
         except CompressionError as error:
             return error
         norm = math.sqrt(sum(addend.squared_norm() for addend in addends.values()))
         copies = [
-            ((name,), _Postponed(partial(self._piece, names, addend, first), 0.0))
+            ((name,), self._postpone(partial(self._piece, names, addend, first), 0.0))
             for name, first in tied.items()
             for names, addend in addends.items()
             if first in names and isinstance(addend, _Postponed)
@@ -266,6 +276,9 @@ class UpdateSum:
             n: first for n, first in tied.items() if (n,) not in dict(copies)
         }
         return ParsedUpdate((*addends.items(), *copies), norm, in_sketches)
+
+    def _postpone(self, build: Callable[[], Addend], square: float) -> _Postponed:
+        return _Postponed(build, square, num_bytes(self._layout))
 
     def _inspect(self, part: Part) -> tuple[Part, Addend | float]:
         """Return a parsed part with its squared norm; a sketch with its addend."""

@@ -57,7 +57,12 @@ from ..wire.payloads import (
 )
 from ..wire.protocol_versions import TIED
 from .parts import Part, decode_parts, naming_tensor, prefix_error_with_tensor_name
-from .shards import exceeds_shard, split_into_shards, track_progress
+from .shards import (
+    exceeds_shard,
+    limit_shards_in_progress,
+    split_into_shards,
+    track_progress,
+)
 from .shared_step import Shard, ShardedEncoder
 from .tied import read_tied, write_tied
 
@@ -402,7 +407,8 @@ class UpdateWriter:
         self._table_bytes = len(table)
         single = [group for group in new if len(shards[group]) == 1]
         sizes = [group.layout.numel for group in single]
-        encoded = map_in_threads(self._encode, single, 8 * max(sizes, default=0))
+        most = limit_shards_in_progress(num_bytes(self._layout))
+        encoded = map_in_threads(self._encode, single, 8 * max(sizes, default=0), most)
         if self._is_large:
             encoded = track_progress("encoding", encoded, sizes)
         self._cache.update((result.group, result) for result in encoded)

@@ -6,21 +6,17 @@ The latter two return a plain dict if all tensors are in RAM, as for a small mod
 
 from __future__ import annotations
 
-import tempfile
-import threading
-import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from io import BufferedIOBase, FileIO
+from io import BufferedIOBase
 from typing import Any, TypeAlias
 
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from ..runtime.system import user_temp_folder
+from ..runtime.blocks import Block, write_block
 from ..types import Tensors
 from ..wire.payloads import Layout, TensorLayout
 from .shards import exceeds_shard
@@ -28,10 +24,21 @@ from .shards import exceeds_shard
 
 @dataclass(frozen=True, eq=False)
 class Deferred:
-    """The shape and dtype of a tensor, and a function that returns its values."""
+    """The shape and dtype of a tensor, and a function that returns its values.
+
+    A copy or a pickle is the tensor itself, because the function may depend on an open
+    file or be a closure.
+    """
 
     layout: TensorLayout
     load: Callable[[], Tensor]
+
+    def __reduce__(self) -> tuple[Callable[[Tensor], Tensor], tuple[Tensor]]:
+        return _return_unchanged, (self.load(),)
+
+
+def _return_unchanged(x: Tensor) -> Tensor:
+    return x
 
 
 Source: TypeAlias = Tensor | Deferred
@@ -128,9 +135,9 @@ class NumpyViews(Mapping[str, NDArray[Any]]):
 class TensorStore:
     """Holds the tensors of a model: in a temporary file if the model exceeds a shard.
 
-    The file has no name, so it disappears with the last tensor that refers to it, or
-    with the process. Tensors that cannot be written, as on a full disk, stay in RAM.
-    Several threads may read the tensors.
+    All stores share one file; see `fl_lowrank.runtime.blocks`. Tensors that cannot be
+    written, as on a full disk, stay in RAM. Other threads and forked processes may read
+    the tensors.
 
     Parameters
     ----------
@@ -139,47 +146,30 @@ class TensorStore:
     """
 
     def __init__(self, layout: Layout) -> None:
-        self._file: FileIO | None = None
-        self._lock, self._size = threading.Lock(), 0
-        if exceeds_shard(layout):
-            folder = user_temp_folder("fl-lowrank").parent
-            with suppress(OSError):
-                # The file outlives this call, so a finalizer closes it.
-                self._file = tempfile.TemporaryFile(buffering=0, dir=folder)  # noqa: SIM115
-                weakref.finalize(self, self._file.close)
+        self._is_large = exceeds_shard(layout)
+        self._size = 0  # bytes written to the file
 
     def add(self, x: Tensor) -> Source:
         """Store a CPU tensor, and return its source."""
-        if self._file is None or (offset := self._write(bytes_of(x))) is None:
+        if not self._is_large or (block := self._write(bytes_of(x))) is None:
             return x
         layout = TensorLayout(tuple(x.shape), x.dtype)
-        return Deferred(layout, partial(self._read, offset, layout))
+        return Deferred(layout, partial(self._read, block, layout))
 
     def add_bytes(self, data: bytes) -> Callable[[], bytes]:
-        """Store bytes, and return a function that reads them."""
-        if self._file is None or (offset := self._write(memoryview(data))) is None:
-            return lambda: data
-        read = partial(self._read, offset, TensorLayout((len(data),), torch.uint8))
-        return lambda: bytes(bytes_of(read()))
+        """Store bytes, and return a function that reads them and can be pickled."""
+        block = self._write(memoryview(data)) if self._is_large else None
+        return partial(bytes, block or data)
 
-    def _write(self, data: memoryview) -> int | None:
-        """Append data to the file; return their offset, or None if that fails."""
-        assert self._file is not None
-        if not data:
-            return None
-        with self._lock, suppress(OSError):
-            offset = self._file.seek(self._size)
-            while data:
-                data = data[self._file.write(data) :]
-            self._size = self._file.tell()
-            return offset
-        return None
+    def _write(self, data: memoryview) -> Block | None:
+        if (block := write_block(data)) is not None:
+            self._size += len(data)
+        return block
 
-    def _read(self, offset: int, layout: TensorLayout) -> Tensor:
-        assert self._file is not None  # something was written
-        with self._lock:
-            self._file.seek(offset)
-            return read_tensor(self._file, layout)
+    def _read(self, block: Block, layout: TensorLayout) -> Tensor:
+        x = torch.empty(layout.shape, dtype=layout.dtype, device="cpu")
+        block.read_into(bytes_of(x))
+        return x
 
 
 def spill(layout: Layout, tensors: Iterable[tuple[str, Tensor]]) -> Tensors:
@@ -201,7 +191,7 @@ def bytes_of(x: Tensor) -> memoryview:
     return x.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data
 
 
-def read_tensor(file: BufferedIOBase | FileIO, layout: TensorLayout) -> Tensor:
+def read_tensor(file: BufferedIOBase, layout: TensorLayout) -> Tensor:
     """Read a tensor at a file's position; raise `OSError` if the file ends early."""
     x = torch.empty(layout.shape, dtype=layout.dtype, device="cpu")
     rest = bytes_of(x)

@@ -69,11 +69,17 @@ def map_shards(
     function: Callable[[Item], Result], items: Iterable[Item], model_bytes: int
 ) -> Iterator[Result]:
     """Apply a function to the shards of a model, in threads if there are several."""
+    if (most := limit_shards_in_progress(model_bytes)) is None:
+        return map(function, items)
+    return map_in_threads(function, items, shard_bytes(), most)
+
+
+def limit_shards_in_progress(model_bytes: int) -> int | None:
+    """Return how many shards may be in progress at a time; None for a single shard."""
     size = shard_bytes()
     if model_bytes <= size:
-        return map(function, items)
-    most = max(model_bytes // (_SHARDS_PER_THREAD * size), 2)
-    return map_in_threads(function, items, size, most)
+        return None
+    return max(model_bytes // (_SHARDS_PER_THREAD * size), 2)
 
 
 class Progress:

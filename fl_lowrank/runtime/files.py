@@ -6,6 +6,8 @@ import errno
 import os
 import secrets
 import shutil
+import time
+import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -16,6 +18,9 @@ from .system import retry_while_in_use, sync_folder
 STATE_FOLDER_VARIABLE = "FL_LOWRANK_MEMORY_DIR"
 #: Suffix of files that are being written.
 TEMPORARY = ".tmp"
+_PREFIX = "fl-lowrank-"
+#: No write takes this long, so an older temporary file is that of a killed process.
+_MAX_WRITE_SECONDS = 86_400.0
 _BUFFER_BYTES = 1 << 16
 _FSYNC_UNSUPPORTED = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP)
 _OUT_OF_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
@@ -41,7 +46,7 @@ def write_atomically(
     OSError
         If the file cannot be written; the old version is then unchanged.
     """
-    fd, temporary = _create_temporary(path.parent)
+    fd, temporary = _create_temporary(path)
     try:
         with open(fd, "wb", buffering=_BUFFER_BYTES) as file:
             file.writelines(parts)
@@ -55,6 +60,20 @@ def write_atomically(
         raise
     if durable:
         sync_folder(path.parent)
+
+
+def remove_leftovers(folder: Path, name: str = "") -> None:
+    """Remove the files that killed processes left half-written in a folder.
+
+    Other processes may be writing there, so a file is removed only after a day, or at
+    once if it was to replace the file ``name``, which only the caller writes.
+    """
+    with suppress(OSError):  # a leftover only takes disk space
+        for path in folder.glob(f"{_PREFIX}*{TEMPORARY}"):
+            with suppress(OSError):
+                is_old = time.time() - path.lstat().st_mtime > _MAX_WRITE_SECONDS
+                if is_old or path.name.startswith(_prefix_of(name)):
+                    path.unlink()
 
 
 def is_out_of_space(error: OSError) -> bool:
@@ -72,7 +91,7 @@ def describe_write_error(
 
 @contextmanager
 def temporary_folder(parent: Path, prefix: str) -> Iterator[Path]:
-    """Create a folder for the length of a block; see `_create_temporary` for why."""
+    """Create a folder for the length of a block; see `name_temporary_file`."""
     folder = parent / f"{prefix}{secrets.token_hex(8)}"
     folder.mkdir()
     try:
@@ -81,15 +100,25 @@ def temporary_folder(parent: Path, prefix: str) -> Iterator[Path]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def _create_temporary(folder: Path) -> tuple[int, Path]:
-    """Create a private file with a random name; return its descriptor and its path.
+def name_temporary_file(path: Path) -> Path:
+    """Return a random path next to ``path``, which `remove_leftovers` recognizes.
 
-    On Windows with Python 3.11 and 3.12, ``tempfile.mkstemp`` retries for hours if the
-    folder is not writable (CPython issue 66305). This function tries one name.
+    On Windows with Python 3.11 and 3.12, ``tempfile`` retries for hours if the folder
+    is not writable (CPython issue 66305), so the library tries only this one name.
     """
-    path = folder / f"{secrets.token_hex(8)}{TEMPORARY}"
+    return path.parent / f"{_prefix_of(path.name)}{secrets.token_hex(8)}{TEMPORARY}"
+
+
+def _create_temporary(path: Path) -> tuple[int, Path]:
+    """Create a private file to replace ``path``; return its descriptor and its path."""
+    temporary = name_temporary_file(path)
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | getattr(os, "O_BINARY", 0)
-    return os.open(path, flags, 0o600), path
+    return os.open(temporary, flags, 0o600), temporary
+
+
+def _prefix_of(name: str) -> str:
+    # A hash, because the name itself may be as long as the file system allows.
+    return f"{_PREFIX}{zlib.crc32(os.fsencode(name)):08x}"
 
 
 def _sync_file(fd: int) -> None:

@@ -25,6 +25,7 @@ _T = TypeVar("_T")
 #: How long an operation is retried while another process has the file open.
 _IN_USE_SECONDS = 5.0 if sys.platform == "win32" else 0.0
 _POLL_SECONDS = 0.01
+_MAX_READ_BYTES = 2**30  # macOS rejects reads of 2 GB or more
 
 #: Signals that ask a process to exit, other than Ctrl+C.
 if sys.platform == "win32":
@@ -66,6 +67,53 @@ def open_no_follow(path: Path, flags: int) -> int:
         return os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
 
 
+def open_unnamed_file(path: Path) -> io.FileIO:
+    """Create a private file that disappears when it is closed, or its process dies."""
+    flags = os.O_RDWR | os.O_CREAT | os.O_EXCL
+    if sys.platform == "win32":
+        fd = os.open(path, flags | os.O_BINARY | os.O_TEMPORARY, 0o600)
+    else:
+        fd = os.open(path, flags, 0o600)
+        with suppress(OSError):
+            path.unlink()
+    return io.FileIO(fd, "r+")
+
+
+def read_at(file: io.FileIO, buffer: memoryview, offset: int) -> int:
+    """Read from an offset into a buffer, and return the number of bytes read.
+
+    On POSIX systems this does not use the file's position, which forked processes
+    share. On Windows it does, so the caller must exclude other threads.
+    """
+    if sys.platform == "win32":
+        file.seek(offset)
+        return file.readinto(buffer) or 0
+    else:  # noqa: RET505 - type checkers skip only explicit platform branches
+        return os.preadv(file.fileno(), [buffer[:_MAX_READ_BYTES]], offset)
+
+
+def call_around_fork(
+    before: Callable[[], None],
+    in_parent: Callable[[], None],
+    in_child: Callable[[], None],
+) -> None:
+    """Register functions to call before and after each fork; Windows has no fork."""
+    if sys.platform != "win32":
+        os.register_at_fork(
+            before=before, after_in_parent=in_parent, after_in_child=in_child
+        )
+
+
+def has_writer(pipe: int) -> bool:
+    """Return whether any process holds the writing end of an empty POSIX pipe."""
+    if sys.platform != "win32":
+        os.set_blocking(pipe, False)
+    try:
+        return bool(os.read(pipe, 1))
+    except BlockingIOError:
+        return True
+
+
 def sync_folder(path: Path) -> None:
     """Flush the entries of a folder to disk, where that is supported.
 
@@ -104,15 +152,18 @@ def user_temp_folder(name: str) -> Path:
     """Return a per-user path for large temporary files; the folder is not created.
 
     On POSIX systems it is ``<name>-<user id>`` in ``$TMPDIR``, or else in ``/var/tmp``,
-    since ``/tmp`` is often kept in RAM. The last choice is `tempfile.gettempdir`. On
-    Windows it is ``<name>`` in that folder, which is already separate for each user.
+    since ``/tmp`` is often kept in RAM. A folder that is missing or not writable is
+    skipped, and the last choice is `tempfile.gettempdir`. On Windows it is ``<name>``
+    in that folder, which is already separate for each user.
     """
-    parent = os.environ.get("TMPDIR")
+    parents = [os.environ.get("TMPDIR", "")]
     if sys.platform != "win32":
         name = f"{name}-{os.geteuid()}"
-        if parent is None and os.access("/var/tmp", os.W_OK | os.X_OK):
-            parent = "/var/tmp"
-    return Path(parent or tempfile.gettempdir()) / name
+        parents.append("/var/tmp")
+    for parent in parents:
+        if os.path.isdir(parent) and os.access(parent, os.W_OK | os.X_OK):
+            return Path(parent).absolute() / name
+    return Path(tempfile.gettempdir()) / name
 
 
 def is_private(status: os.stat_result) -> bool:

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import copy
 import errno
+import io
 import logging
-import tempfile
+import pickle
+import threading
+import time
 import weakref
 from collections import Counter
 from collections.abc import Iterator
 from itertools import pairwise
+from pathlib import Path
 
 import pytest
 import torch
@@ -21,12 +26,13 @@ from fl_lowrank.flower.serialization import Packed, pack, unpack
 from fl_lowrank.model import shards as sharding
 from fl_lowrank.model.codec import ModelCodec, layout_of, read_sizes
 from fl_lowrank.model.compressed_sum import UpdateSum
-from fl_lowrank.model.encoding import iter_update
+from fl_lowrank.model.encoding import UpdateWriter, iter_update
 from fl_lowrank.model.lazy import LazyTensors, provide, spill
 from fl_lowrank.model.parts import Part
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE, split_into_shards
 from fl_lowrank.model.step_controller import sizes_relative_to_target
 from fl_lowrank.rng import Rng
+from fl_lowrank.runtime import blocks
 from fl_lowrank.wire.framing import open_sealed, seal
 from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.protocol_versions import TIED
@@ -244,26 +250,61 @@ def test_spilled_tensors_are_read_back_and_checkpointed() -> None:
         assert all(torch.equal(found[name], x) for name, x in tensors.items())
 
 
-def test_tensors_stay_in_ram_if_the_disk_fills(monkeypatch: pytest.MonkeyPatch) -> None:
-    create = tempfile.TemporaryFile
+def test_copies_of_lazy_tensors_hold_the_values() -> None:
+    update = make_update()
+    for lazy in spill(LAYOUT, update.items()), provide(LAYOUT, lambda n: update[n] + 0):
+        for found in copy.deepcopy(lazy), pickle.loads(pickle.dumps(lazy)):
+            assert list(found) == list(update)
+            assert all(torch.equal(found[name], x) for name, x in update.items())
 
-    def small_file(**settings: object) -> object:
-        file = create(**settings)
-        write = file.write
 
-        def write_while_room(data: memoryview) -> int:
-            if file.tell() >= MODEL_BYTES // 2:
+def test_tensors_stay_in_ram_if_the_disk_fills(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    class SmallFile(io.FileIO):
+        def write(self, data: memoryview) -> int:
+            if self.tell() >= MODEL_BYTES // 2:
                 raise OSError(errno.ENOSPC, "No space left on device")
-            return write(data[:5000])
+            return super().write(data[:5000])
 
-        file.write = write_while_room
-        return file
-
-    monkeypatch.setattr(tempfile, "TemporaryFile", small_file)
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setattr(blocks, "open_unnamed_file", lambda path: SmallFile(path, "w+"))
     update = make_update()
     spilled = spill(LAYOUT, update.items())
     assert all(torch.equal(spilled[name], x) for name, x in update.items())
     assert 0 < sum(spilled[name] is x for name, x in update.items()) < len(update)
+    assert sum("stay in RAM" in line for line in caplog.messages) == 1
+
+
+@pytest.mark.parametrize("step", ["encoding", "summation"])
+def test_two_shards_are_in_progress_at_a_time(
+    monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    owner, name = {
+        "encoding": (UpdateWriter, "_encode"),
+        "summation": (UpdateSum, "_addend_of_part"),
+    }[step]
+    process, active, counts = getattr(owner, name), set[int](), list[int]()
+
+    def count(*arguments: object) -> object:
+        active.add(threading.get_ident())
+        time.sleep(0.005)  # so that all threads overlap
+        counts.append(len(active))
+        active.remove(threading.get_ident())
+        return process(*arguments)
+
+    monkeypatch.setattr(owner, name, count)
+    update, threads = dict(list(make_update().items())[:8]), torch.get_num_threads()
+    torch.set_num_threads(6)
+    try:
+        data, _ = ModelCodec("powersgd(rank=1)").encode(update, {}, Rng(0))
+        sums = UpdateSum(layout_of(update))
+        for client in "abcd":
+            sums.add_update(client, sums.parse_update(data))
+        dict(sums.finalize()[0])
+    finally:
+        torch.set_num_threads(threads)
+    assert max(counts) == 2
 
 
 def test_long_work_is_logged(

@@ -6,11 +6,18 @@ import errno
 import os
 import stat
 import tempfile
+import time
 from pathlib import Path
 
 import pytest
 
-from fl_lowrank.runtime.files import temporary_folder, write_atomically
+from fl_lowrank.runtime.blocks import write_block
+from fl_lowrank.runtime.files import (
+    name_temporary_file,
+    remove_leftovers,
+    temporary_folder,
+    write_atomically,
+)
 from tests.platforms import posix_only
 
 
@@ -76,7 +83,7 @@ def test_a_folder_that_is_not_writable_is_tried_once(
 
     def deny(path: object, *args: object) -> None:
         attempts.append(path)
-        assert len(attempts) <= 2
+        assert len(attempts) <= 3
         raise PermissionError(errno.EACCES, "Access is denied")
 
     with monkeypatch.context() as patch:
@@ -88,4 +95,17 @@ def test_a_folder_that_is_not_writable_is_tried_once(
             write_atomically(tmp_path / "file", [b"a"])
         with pytest.raises(PermissionError), temporary_folder(tmp_path, "a"):
             pass
-    assert len(attempts) == 2
+        patch.setenv("TMPDIR", str(tmp_path))
+        assert write_block(memoryview(b"a")) is None
+    assert len(attempts) == 3
+
+
+def test_only_leftovers_that_nobody_is_writing_are_removed(tmp_path: Path) -> None:
+    own, busy, old = (name_temporary_file(tmp_path / name) for name in "abc")
+    foreign, then = tmp_path / "0123456789abcdef.tmp", time.time() - 2 * 86_400
+    for path in own, busy, old, foreign:
+        path.touch()
+    for path in old, foreign:
+        os.utime(path, (then, then))
+    remove_leftovers(tmp_path, "a")
+    assert set(tmp_path.iterdir()) == {busy, foreign}

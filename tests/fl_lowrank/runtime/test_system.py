@@ -76,6 +76,8 @@ def test_temp_folder_is_on_disk_and_separate_for_each_user(
     name = f"app-{os.geteuid()}"
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     assert system.user_temp_folder("app") == tmp_path / name
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "missing"))
+    assert system.user_temp_folder("app") == Path("/var/tmp") / name
     monkeypatch.delenv("TMPDIR")
     assert system.user_temp_folder("app") == Path("/var/tmp") / name
     monkeypatch.setattr(os, "access", lambda path, mode: False)

@@ -185,7 +185,7 @@ class Compressed(Strategy):
         Legacy strategies and those that override ``start`` always use ``"per-node"``.
     memory_dir : str or Path, optional
         The folder of the vectors of ``memory="per-node"``. By default it is next to the
-        checkpoint, or a temporary folder if there is no checkpoint.
+        checkpoint, or a temporary file if there is no checkpoint.
     evict_after : int, optional
         The number of rounds without an accepted update after which a client is removed
         from the aggregated feedback state. With ``memory="sum"`` this resets the state
@@ -454,7 +454,7 @@ class Compressed(Strategy):
         run_state = run.state
         # A client may have to evaluate before it trains.
         run.set_timeout(timeout and timeout * (1 + overlaps))
-        run.progress = run.begin(initial_arrays)
+        run.progress = run.begin(initial_arrays, grid)
         self._current_run = run
         # Subclasses need the fitted uplink to read replies.
         self._run_settings.uplink = uplink = run_state.uplink

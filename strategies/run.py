@@ -9,6 +9,7 @@ from logging import INFO
 from typing import Any
 
 from flwr.app import ArrayRecord, Message
+from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 from fl_lowrank.defaults import DEFAULT_TIMEOUT
@@ -20,6 +21,7 @@ from fl_lowrank.feedback_state.update_statistics import NormLimit
 from fl_lowrank.flower.arrays import snapshot
 from fl_lowrank.flower.internals import log
 from fl_lowrank.runtime.default_device import cpu_by_default
+from fl_lowrank.runtime.simulated_state import remove_with
 
 from .advice import Advice
 from .aggregation.inbox import Inbox
@@ -36,6 +38,7 @@ from .links.model_cache import ClientModelCache
 from .links.run_state import RunState
 from .loop import TrainingProgress
 from .nodes.registry import ClientRegistry
+from .nodes.waiting import unwrap_grid
 from .settings import Settings
 
 
@@ -112,8 +115,11 @@ class Run:
         self._model_number, self._last_sent = -1, ArrayRecord()
 
     @cpu_by_default()
-    def begin(self, initial: ArrayRecord) -> TrainingProgress:
+    def begin(self, initial: ArrayRecord, grid: Grid | None = None) -> TrainingProgress:
         """Fit the settings to the model, and restore the checkpoint if there is one.
+
+        The temporary state of simulated clients is removed with the ``grid``, or with
+        this object if no checkpoint could continue the run.
 
         Returns
         -------
@@ -145,9 +151,14 @@ class Run:
                 raise SettingError(msg)
             progress = read_progress(settings.who, settings.resume, state, initial)
             self._inner_state.load_state_dict(state["inner"])
-        folder = settings.memory_dir
         run_state.feedback_state = create_server_state(
-            feedback, folder, state.get("book")
+            feedback, settings.memory_dir, state.get("book"), settings.memory
+        )
+        is_saved = settings.checkpoint is not None or settings.resume is not None
+        remove_with(
+            run_state.feedback_state.run_id,
+            None if grid is None else unwrap_grid(grid),
+            None if is_saved else self,
         )
         self._protect_client_vectors()
         if run_state.uplink is not None:

@@ -65,7 +65,7 @@ def _describe_ram(large: Results) -> str:
     return (
         f"With GPT-2 and FedAvg, the server needs {server:.0%} of plain Flower's RAM, "
         f"and a client {client:.0%}. Clients [store](docs/client-state.md) two to "
-        "three copies of the model on disk."
+        "three copies of the model on disk, and two temporary ones of a large model."
     )
 
 

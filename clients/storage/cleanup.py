@@ -17,6 +17,8 @@ from . import locked_files
 #: state, and the complete state before the last update.
 FOLDER, MEMORY, STATE, BEFORE = ".memory", ".full", ".state", ".before"
 LOCK = "lock"  # name of the lock file
+#: Folder of the reference models that clients share, next to the clients' folders.
+SHARED = "models"
 #: Files are kept for this long after a run's last use, since the run may be resumed.
 MAX_AGE_SECONDS = 30 * 86_400.0
 #: Maximum number of other clients' folders that one call removes.
@@ -32,6 +34,15 @@ def remove_temporary_files(folder: Path) -> None:
     for path in _files(folder):
         if path.suffix == TEMPORARY:
             path.unlink(missing_ok=True)
+
+
+def remove_unused_models(shared: Path) -> None:
+    """Remove half-written models and those without a link, unless a client is there."""
+    with suppress(OSError, ProtocolError), locked_files.locked(shared / LOCK, 0.0):
+        remove_temporary_files(shared)
+        for path in shared.glob(f"*{MEMORY}"):
+            if path.stat().st_nlink == 1:
+                path.unlink()
 
 
 def remove_old(path: Path) -> None:

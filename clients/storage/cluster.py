@@ -63,6 +63,6 @@ def check_shared(home: FileHome | None, context: Context, fid: bytes) -> None:
         home.peek(context, fid)  # creates the client's folder, or raises an error
         name = f"{fid.hex()}-marker-{secrets.token_hex(8)}{STATE}"
         with suppress(OSError):  # saving the state reports a full disk
-            home.path(context, fid).with_name(name).touch()
+            home.path(context, fid).with_name(name).touch(mode=0o600)
             markers[fid.hex()] = [str(home.folder), name]
             context.state[_MARKERS_KEY] = markers

@@ -18,7 +18,15 @@ from fl_lowrank.runtime.system import user_state_folder
 
 from . import locked_files
 from .base import NODE_KEY, VARIABLE, Home, Slot, StateKind, client_key
-from .cleanup import FOLDER, LOCK, MEMORY, remove_old, remove_temporary_files
+from .cleanup import (
+    FOLDER,
+    LOCK,
+    MEMORY,
+    SHARED,
+    remove_old,
+    remove_temporary_files,
+    remove_unused_models,
+)
 from .file_slot import FileSlot
 from .reference import ReferenceSlot
 
@@ -129,6 +137,7 @@ class FileHome(Home):
                     remove_temporary_files(path.parent)
                     if not path.exists():
                         remove_old(path)
+                        remove_unused_models(self.folder / SHARED)
             slot.load()
             yield slot
         finally:

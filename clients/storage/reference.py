@@ -18,11 +18,8 @@ from fl_lowrank.feedback_state.client import ClientState
 
 from . import locked_files
 from .base import Slot
-from .cleanup import LOCK, MEMORY
+from .cleanup import LOCK, MEMORY, SHARED, remove_unused_models
 from .file_slot import FileSlot
-
-#: Folder of the shared files, next to the clients' folders.
-SHARED = "models"
 
 
 class ReferenceSlot(Slot):
@@ -79,8 +76,7 @@ class ReferenceSlot(Slot):
                 # save tries again.
                 with suppress(OSError):
                     old.unlink()
-        with suppress(OSError, ProtocolError), locked_files.locked(shared / LOCK, 0.0):
-            _remove_unused(shared)
+        remove_unused_models(shared)
 
     def _link_to_shared(
         self, client_state: ClientState, link: Path, shared: Path
@@ -113,10 +109,3 @@ def _shared_part(client_state: ClientState) -> ClientState:
         base=client_state.base,
         tensors=client_state.tensors,
     )
-
-
-def _remove_unused(shared: Path) -> None:
-    """Remove models that no client links to; the caller must hold the lock."""
-    for path in shared.glob(f"*{MEMORY}"):
-        if path.stat().st_nlink == 1:
-            path.unlink()

@@ -9,11 +9,13 @@ import secrets
 import shutil
 import stat
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from pathlib import Path
 
 from fl_lowrank.errors import ProtocolError, SettingError
-from fl_lowrank.runtime.system import is_private, user_temp_folder
+from fl_lowrank.runtime.simulated_state import call_before_removal, locate_folder
+from fl_lowrank.runtime.system import is_private
 
 from . import locked_files
 from .cleanup import LOCK, age
@@ -34,7 +36,9 @@ ABANDONED_AFTER_SECONDS = 3_600.0
 class Scratch:
     """Provide a temporary folder for each run, and remove folders that are not in use.
 
-    Each process that uses a folder locks its own marker file in the folder. A process
+    The server removes the folder of a run that has ended; see
+    `fl_lowrank.runtime.simulated_state`. It may be killed or be of an earlier release,
+    so each process that uses a folder also locks its own marker file there. A process
     releases the folder when it exits, or when it requests a new folder and the old one
     has been idle for a day. The last process to release a folder removes it. Folders of
     killed processes are removed by the same user's simulations an hour or more later.
@@ -52,28 +56,27 @@ class Scratch:
         #: Path and descriptor of this process's marker in each folder.
         self._held: dict[Path, tuple[Path, int]] = {}
         self._pid = os.getpid()
+        atexit.register(self.close)
 
     def folder(self, fid: bytes) -> Path:
         """Return the folder of a run, which exists while this process uses it."""
         if os.getpid() != self._pid:  # after a fork, the locks belong to the parent
             self._held, self._pid = {}, os.getpid()
-        root = user_temp_folder("fl-lowrank") if self._root is None else self._root
-        folder = root / fid.hex()
-        if folder not in self._held:
+        folder = locate_folder(fid) if self._root is None else self._root / fid.hex()
+        if not self._touch_marker(folder):
+            root = folder.parent
             with locked_files.require_usable_folder(
                 root, lambda: os.path.isdir(folder)
             ):
                 _make_private(root)
-                if not self._held:
-                    atexit.register(self.close)
-                for held in list(self._held):
-                    if _idle_seconds(held) > MAX_IDLE_SECONDS:
+                for held, (marker, _) in self._held.copy().items():
+                    if not marker.exists() or _idle_seconds(held) > MAX_IDLE_SECONDS:
                         self._release(held)
-                self._held[folder] = _claim(folder)
+                claim = _claim(folder)
+                if self._held.setdefault(folder, claim) is not claim:  # another thread
+                    locked_files.release(claim[1])
+                call_before_removal(fid, partial(self._discard, folder))
                 _remove_abandoned(root)
-        if folder in self._held:
-            with suppress(OSError):
-                os.utime(self._held[folder][0])
         return folder
 
     def close(self) -> None:
@@ -82,9 +85,31 @@ class Scratch:
             for folder in list(self._held):
                 self._release(folder)
 
+    def _touch_marker(self, folder: Path) -> bool:
+        """Record a use of a folder; return whether this process still holds it."""
+        try:
+            os.utime(self._held[folder][0])
+        except OSError as error:
+            return not isinstance(error, FileNotFoundError)
+        except KeyError:
+            return False
+        return True
+
     def _release(self, folder: Path) -> None:
-        locked_files.release(self._held.pop(folder)[1])
+        self._close_marker(folder)
         _remove_if_unused(folder)
+
+    def _discard(self, folder: Path) -> None:
+        """Remove the folder of a run that has ended.
+
+        This takes no lock, because the garbage collector may call it at any time.
+        """
+        self._close_marker(folder)
+        shutil.rmtree(folder, ignore_errors=True)
+
+    def _close_marker(self, folder: Path) -> None:
+        if (held := self._held.pop(folder, None)) is not None:
+            locked_files.release(held[1])
 
 
 SCRATCH = Scratch()

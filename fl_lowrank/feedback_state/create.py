@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
-import shutil
-import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Literal, TypeAlias, cast, get_args
@@ -14,7 +11,7 @@ from ..feedback import Feedback
 from ..parsing.values import parse_choice
 from .per_client import PerClientFeedbackState
 from .server import ServerFeedbackState, new_run_id
-from .vector_files import VectorFiles
+from .vector_files import TemporaryVectors, VectorFiles
 
 MemoryMode: TypeAlias = Literal["sum", "per-node"]
 
@@ -28,7 +25,7 @@ def parse_memory_mode(given: str) -> MemoryMode:
 def choose_state_folder(
     mode: MemoryMode, folder: Path | None, checkpoint: Path | None
 ) -> Path | None:
-    """Choose the folder for the per-client state; None in mode ``sum``.
+    """Choose the folder for the per-client state; None if the run needs none.
 
     Raises
     ------
@@ -45,28 +42,26 @@ def choose_state_folder(
         return None
     if folder is None and checkpoint is not None:
         return Path(f"{checkpoint}.memories")
-    if folder is None:
-        folder = Path(tempfile.mkdtemp(prefix="fl-lowrank-"))
-        atexit.register(shutil.rmtree, folder, ignore_errors=True)
     return folder
 
 
 def create_server_state(
-    feedback: Feedback, folder: Path | None, plain: Mapping[str, Any] | None
+    feedback: Feedback,
+    folder: Path | None,
+    plain: Mapping[str, Any] | None,
+    mode: MemoryMode = "sum",
 ) -> ServerFeedbackState:
     """Create the state of a new run, or restore it from the state dict ``plain``."""
-    if folder is None or not feedback.has_share:
+    if (folder is None and mode == "sum") or not feedback.has_share:
         return (
             ServerFeedbackState.from_state_dict(feedback, plain)
             if plain
             else ServerFeedbackState(feedback)
         )
+    run_id = bytes.fromhex(plain["fid"]) if plain else new_run_id()
+    files = TemporaryVectors() if folder is None else VectorFiles(folder, run_id)
     if not plain:
-        run_id = new_run_id()
-        return PerClientFeedbackState(
-            feedback, run_id, files=VectorFiles(folder, run_id)
-        )
-    files = VectorFiles(folder, bytes.fromhex(plain["fid"]))
+        return PerClientFeedbackState(feedback, run_id, files=files)
     feedback_state = PerClientFeedbackState.from_state_dict(
         feedback, plain, files=files
     )

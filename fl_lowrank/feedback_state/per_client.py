@@ -18,7 +18,7 @@ from .server import (
     StagedUpdate,
     paired_slices,
 )
-from .vector_files import VectorFiles
+from .vector_files import TemporaryVectors, VectorFiles
 
 
 @dataclass
@@ -31,11 +31,11 @@ class PerClientFeedbackState(ServerFeedbackState):
 
     Attributes
     ----------
-    files : VectorFiles
+    files : VectorFiles or TemporaryVectors
         The clients' vectors.
     """
 
-    files: VectorFiles = field(kw_only=True)
+    files: VectorFiles | TemporaryVectors = field(kw_only=True)
     _lost: set[str] = field(default_factory=set)
     _before: dict[str, Tensor] = field(default_factory=dict)
     _change: dict[str, Tensor] = field(default_factory=dict)

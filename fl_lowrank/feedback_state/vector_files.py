@@ -6,6 +6,8 @@ to. Only the files of participating clients are touched.
 
 If the disk is full, a client's vectors are lost. The server notices at the next read,
 resets the state of all clients, and continues the run.
+
+A run that has neither a checkpoint nor a folder uses `TemporaryVectors` instead.
 """
 
 from __future__ import annotations
@@ -20,7 +22,15 @@ from torch import Tensor
 
 from ..errors import ProtocolError, SettingError, WireError, log
 from ..flower.serialization import pack, unpack
-from ..runtime.files import describe_write_error, is_out_of_space, write_atomically
+from ..runtime.blocks import Block, write_block
+from ..runtime.files import (
+    describe_write_error,
+    is_out_of_space,
+    remove_leftovers,
+    write_atomically,
+)
+
+_LOST = "the server's copy of the state of %s is lost (%s)"
 
 
 class VectorFiles:
@@ -44,7 +54,8 @@ class VectorFiles:
         self._in_checkpoint: set[Path] = set()
         self._has_warned = False
         try:
-            self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            for path in folder, self.folder:
+                path.mkdir(parents=True, exist_ok=True, mode=0o700)
         except OSError as error:
             if not is_out_of_space(error):
                 msg = (
@@ -52,6 +63,8 @@ class VectorFiles:
                     f"{folder}, found: {error}; choose another with memory_dir="
                 )
                 raise SettingError(msg) from error
+        for earlier_run in folder.glob("[0-9a-f]" * len(self.folder.name)):
+            remove_leftovers(earlier_run)
 
     def write(self, client: str, turn: int, vectors: Mapping[str, Tensor]) -> None:
         """Write a client's vectors after an update; log the first failure."""
@@ -79,8 +92,7 @@ class VectorFiles:
         try:
             vectors: dict[str, Tensor] = unpack(self._path(client, turn).read_bytes())
         except (OSError, WireError) as error:
-            msg = f"the server's copy of the state of {client} is lost ({error})"
-            raise ProtocolError(msg) from error
+            raise ProtocolError(_LOST % (client, error)) from error
         return vectors
 
     def has(self, client: str, turn: int) -> bool:
@@ -106,3 +118,38 @@ class VectorFiles:
         # The client chooses its key, so the key is not safe as a file name.
         name = hashlib.sha256(client.encode()).hexdigest()[:32]
         return self.folder / f"{name}-{turn:016x}"
+
+
+class TemporaryVectors:
+    """The clients' vectors in the process's temporary file; see `VectorFiles`.
+
+    The vectors disappear with this object or its process, and a copy or a pickle of the
+    object contains them. Vectors that do not fit on the disk stay in RAM.
+    """
+
+    def __init__(self) -> None:
+        self._packed: dict[tuple[str, int], Block | bytes] = {}
+
+    def write(self, client: str, turn: int, vectors: Mapping[str, Tensor]) -> None:
+        """Write a client's vectors after an update."""
+        data = b"".join(pack(dict(vectors)))
+        self._packed[client, turn] = write_block(memoryview(data)) or data
+
+    def read(self, client: str, turn: int) -> dict[str, Tensor]:
+        """Read a client's vectors; raise `ProtocolError` if they are lost."""
+        try:
+            vectors: dict[str, Tensor] = unpack(bytes(self._packed[client, turn]))
+        except (KeyError, OSError, WireError) as error:
+            raise ProtocolError(_LOST % (client, error)) from error
+        return vectors
+
+    def has(self, client: str, turn: int) -> bool:
+        """Return whether the vectors of a client's update exist."""
+        return (client, turn) in self._packed
+
+    def protect_checkpoint_files(self, turns: Mapping[str, int]) -> None:
+        """Do nothing, because no checkpoint refers to these vectors."""
+
+    def keep_only(self, turns: Mapping[str, int]) -> None:
+        """Remove all vectors except those of these updates."""
+        self._packed = {k: v for k, v in self._packed.items() if k in turns.items()}

@@ -13,7 +13,7 @@ from fl_lowrank.compat.checkpoints import upgrade_checkpoint
 from fl_lowrank.errors import ProtocolError, SettingError, WireError
 from fl_lowrank.flower.internals import log
 from fl_lowrank.flower.serialization import Packed, unpack_file
-from fl_lowrank.runtime.files import is_out_of_space, write_atomically
+from fl_lowrank.runtime.files import is_out_of_space, remove_leftovers, write_atomically
 
 from ..loop import TrainingProgress
 
@@ -62,6 +62,7 @@ def write_checkpoint(
     parts = Packed(state)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
+        remove_leftovers(path.parent, path.name)
         write_atomically(path, parts)
     except OSError as error:
         refusal = f"{path} of {parts.num_bytes} bytes ({error.strerror or error})"

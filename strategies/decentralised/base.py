@@ -40,6 +40,7 @@ from fl_lowrank.research.topology import Topology
 from fl_lowrank.rng import Rng, stream
 from fl_lowrank.runtime.default_device import cpu_by_default
 from fl_lowrank.runtime.lazy_names import warn_deprecated
+from fl_lowrank.runtime.simulated_state import remove_with
 from fl_lowrank.types import all_finite
 from fl_lowrank.wire.requests import EVALUATE, TRAIN
 
@@ -47,6 +48,7 @@ from ..checkpoint.decentralised import resume_relay, save_relay
 from ..ledger import Ledger
 from ..loop import EvaluateFn, Patience, RunArguments, ShouldStop, TrainingProgress
 from ..nodes.coalescing import with_coalescing
+from ..nodes.waiting import unwrap_grid
 from .client_metrics import average_metrics, scalar_metrics
 from .evaluation import Evaluation
 from .exchange import RelayExchange
@@ -274,6 +276,8 @@ class Decentralised(Clocked):
                 self.name, path, relay, initial_arrays
             )
             self.restore_clock(clock)
+        is_saved = self.checkpoint is not None or path is not None
+        remove_with(relay.run_id, unwrap_grid(grid), None if is_saved else relay)
 
         def save() -> None:
             if self.checkpoint is not None:

@@ -16,7 +16,7 @@ from flwr.serverapp import Grid
 from fl_lowrank.defaults import DEFAULT_TIMEOUT
 from fl_lowrank.flower.internals import log, retry_invoker
 
-from .waiting import ForwardingGrid
+from .waiting import unwrap_grid
 
 _PAUSE_SECONDS = 1.0
 _WARNING = (
@@ -38,9 +38,7 @@ def retry_on_server_errors(grid: Grid, timeout: float | None) -> None:
     timeout : float, optional
         Seconds after which the error ends the run; None retries for a day.
     """
-    while isinstance(grid, ForwardingGrid):
-        grid = grid._grid
-    if (invoker := retry_invoker(grid)) is not None:
+    if (invoker := retry_invoker(unwrap_grid(grid))) is not None:
         invoker.invoke = _RetryOnServerError(
             invoker, DEFAULT_TIMEOUT if timeout is None else timeout
         )

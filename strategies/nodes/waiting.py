@@ -65,10 +65,16 @@ def send_and_receive(
     return in_flight.receive(timeout)
 
 
-def needs_liveness_polling(grid: Grid) -> bool:
-    """Return whether the grid is ``HttpGrid``, which may not report dead nodes."""
+def unwrap_grid(grid: Grid) -> Grid:
+    """Return the grid inside this library's wrappers."""
     while isinstance(grid, ForwardingGrid):
         grid = grid._grid
+    return grid
+
+
+def needs_liveness_polling(grid: Grid) -> bool:
+    """Return whether the grid is ``HttpGrid``, which may not report dead nodes."""
+    grid = unwrap_grid(grid)
     is_http = is_http_grid_method(grid, "send_and_receive")
     return is_http and hasattr(grid, "get_nodes")  # added in Flower 1.38
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
@@ -96,6 +97,17 @@ def test_folders_idle_for_a_day_are_released(root: Path) -> None:
     assert list(root.iterdir()) == []
     again = mine.folder(run_id(1))
     assert again.exists()
+    mine.close()
+
+
+@posix_only("Windows cannot remove an open marker")
+def test_folders_that_the_server_has_removed_are_released(root: Path) -> None:
+    mine = Scratch(root)
+    for folder in [mine.folder(run_id(i)) for i in range(3)]:
+        shutil.rmtree(folder)
+    resumed = mine.folder(run_id(1))
+    assert list(mine._held) == [resumed]
+    assert (resumed / "in-use-0").exists()
     mine.close()
 
 

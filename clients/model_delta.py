@@ -33,6 +33,7 @@ from fl_lowrank.wire.payloads import TensorLayout
 from fl_lowrank.wire.requests import Request, UpdateNorms
 
 _NUMPY = {torch.float32: np.float32, torch.float64: np.float64}
+_MAX_FACTOR = 1e100  # of an update; its square must be a finite, positive float
 _NORM_CHUNK = 1 << 16  # entries whose float64 copy fits the CPU cache
 _MAX_FLOAT32 = float(np.finfo(np.float32).max)
 
@@ -111,6 +112,13 @@ def compute_update(
     if request.is_from_older_server:
         servers.check_layout(received.layout, layout, request)
     planner, factor = UplinkPlanner(arrays, settings, last), weight / request.unit
+    if not 1.0 / _MAX_FACTOR < factor < _MAX_FACTOR:
+        msg = (
+            "expected a ratio of weight to learning rate between 1e-100 and 1e100, "
+            f"found {weight:g} / {request.unit:g}; check the server's learning rate "
+            "and the number of examples"
+        )
+        raise InputError(msg)
     trained = TrainingResult(arrays, layout, renamed, planner, factor)
     before, after = dict(arrays.before), arrays.after
     for name, plan in trained.plans.items():

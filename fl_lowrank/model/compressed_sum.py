@@ -27,11 +27,18 @@ from ..runtime.parallel import map_in_threads
 from ..runtime.system import allocate_pages
 from ..types import Tensors
 from ..wire.framing import Buffer
-from ..wire.payloads import Layout
+from ..wire.payloads import Layout, num_bytes
 from .encoding import concatenated_layout, split_update
 from .lazy import provide
 from .parts import Part, SplitUpdate, naming_tensor, prefix_error_with_tensor_name
-from .shards import Progress, exceeds_shard, map_shards, shard_bytes, split_into_shards
+from .shards import (
+    Progress,
+    exceeds_shard,
+    limit_shards_in_progress,
+    map_shards,
+    shard_bytes,
+    split_into_shards,
+)
 
 #: Buffered updates may occupy this fraction of the model's float32 size, or this many
 #: bytes if that is more.
@@ -61,6 +68,7 @@ class _Postponed(Addend):
 
     build: Callable[[], Addend]
     square: float
+    model_bytes: int
 
     @property
     def num_bytes(self) -> int:
@@ -73,13 +81,15 @@ class _Postponed(Addend):
 
     def scaled(self, factor: float) -> _Postponed:
         """See `Addend`."""
-        return _Postponed(lambda: self.build().scaled(factor), self.square * factor**2)
+        square = self.square * factor**2
+        return replace(self, build=lambda: self.build().scaled(factor), square=square)
 
     @classmethod
     def add_many(cls, parts: Sequence[tuple[Self, float]], out: Tensor) -> None:
         """Add the parts in batches of about a shard's size."""
         batch, size = list[Weighted](), 0
-        built = map_in_threads(lambda pair: pair[0].build(), parts, out.nbytes)
+        most = limit_shards_in_progress(parts[0][0].model_bytes)
+        built = map_in_threads(lambda pair: pair[0].build(), parts, out.nbytes, most)
         for addend, (_, weight) in zip(built, parts, strict=True):
             batch.append((addend, weight))
             size += addend.num_bytes
@@ -172,6 +182,7 @@ class UpdateSum:
         self._buffer: list[tuple[str, ParsedUpdate, float]] = []
         self._buffer_bytes = 0
         self._failed: dict[str, WireError] = {}
+        self._model_bytes = num_bytes(layout)
         self._is_large = exceeds_shard(layout)
         #: The parts that are added on access, and their groups by tensor name.
         self._postponed: dict[tuple[str, ...], list[Weighted]] = {}
@@ -233,7 +244,8 @@ class UpdateSum:
                 addend = self._postpone(addend, partial(build, part), own)
             addends[part.names] = addend
             for first in filter(copies.__contains__, part.names):
-                piece = _Postponed(partial(self._piece, part.names, addend, first), 0.0)
+                copy = partial(self._piece, part.names, addend, first)
+                piece = _Postponed(copy, 0.0, self._model_bytes)
                 addends |= {(name,): piece for name in copies[first]}
             progress.advance(part.layout.numel)
         return ParsedUpdate(tuple(addends.items()), math.sqrt(square))
@@ -243,9 +255,9 @@ class UpdateSum:
     ) -> _Postponed:
         """Keep an addend while the buffer has room; otherwise build it again later."""
         if self._kept_bytes + addend.num_bytes > self._max_buffer_bytes:
-            return _Postponed(build, square)
+            return _Postponed(build, square, self._model_bytes)
         self._kept_bytes += addend.num_bytes
-        return _Postponed(lambda: addend, square)
+        return _Postponed(lambda: addend, square, self._model_bytes)
 
     def _piece(self, names: tuple[str, ...], addend: Addend, name: str) -> Addend:
         """Return the addend of one tensor of a group."""

@@ -27,6 +27,7 @@ from fl_lowrank.flower.arrays import Model
 from fl_lowrank.flower.internals import ErrorCode, log
 from fl_lowrank.flower.lazy_record import build_unread_arrays
 from fl_lowrank.model.compressed_sum import ParsedUpdate, UpdateSum
+from fl_lowrank.model.shards import exceeds_shard
 from fl_lowrank.plan.costs import list_uncompressed
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.runtime.parallel import map_in_threads
@@ -454,6 +455,8 @@ class Inbox:
         """Decode replies lazily, one at a time."""
         if self.sums is not None:
             return self.sums.parse_updates(answer.encoded for answer in answers)
+        if any(exceeds_shard(answer.parts.lossy) for answer in answers):
+            return map(_decode_or_error, answers)  # the shards take the threads
         largest = max((num_bytes(a.parts.lossy) for a in answers), default=0)
         return map_in_threads(_decode_or_error, answers, largest)
 

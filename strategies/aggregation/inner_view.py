@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from logging import LogRecord, getLogger
+from threading import get_ident
 
 from flwr.app import Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import Strategy
@@ -42,9 +43,11 @@ def expose_original_replies(
     whole : iterable of RecordDict
         The replies' contents as the clients wrote them, for a custom metrics function.
     """
+    thread = get_ident()  # other threads may run other strategies
 
     def count(record: LogRecord) -> bool:
-        if record.msg == _RECEIVED and isinstance(record.args, tuple):
+        is_own = record.thread == thread and record.msg == _RECEIVED
+        if is_own and isinstance(record.args, tuple):
             record.args = (record.args[0], len(messages), *record.args[2:])
         return True
 

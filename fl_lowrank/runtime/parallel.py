@@ -8,9 +8,11 @@ they share their cores.
 from __future__ import annotations
 
 import ctypes
+import os
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from functools import cache
 from typing import TypeVar
 
@@ -64,6 +66,23 @@ def map_in_threads(
                 yield ahead.popleft().result()
         while ahead:
             yield ahead.popleft().result()
+
+
+@contextmanager
+def one_thread_if_forked(parent_id: int) -> Iterator[None]:
+    """Compute in a single thread unless this is the process with that ID.
+
+    A forked process would wait forever for the threads of its parent's OpenMP pool.
+    """
+    if os.getpid() == parent_id:
+        yield
+        return
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(threads)
 
 
 def _set_up_worker(num_threads: int, is_grad_enabled: bool) -> None:

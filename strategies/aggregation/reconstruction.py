@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import copy
 from dataclasses import dataclass, field
@@ -22,6 +23,7 @@ from fl_lowrank.flower.opaque import unwrap_opaque
 from fl_lowrank.model.ranges import Range
 from fl_lowrank.plan.values import is_opaque
 from fl_lowrank.runtime.default_device import cpu_by_default
+from fl_lowrank.runtime.parallel import one_thread_if_forked
 from fl_lowrank.types import Tensors
 
 
@@ -54,19 +56,24 @@ class Reconstruction:
     read_update: Callable[[str], Iterable[Tensor]] = lambda _: ()
     factor: float = 1.0
     ranges: Mapping[str, Range] = field(default_factory=dict)
+    _process_id: int = field(default_factory=os.getpid, init=False)
 
     def create_records(self) -> dict[str, ArrayRecord]:
         """Return the reply's records, whose arrays are built on access."""
         flat_name = self.parts.manifest.flat_name
         return {
             r.key: create_lazy_record(
-                {n: partial(self.build_array, flat_name(r, n)) for n in r.names}
+                {n: partial(self._build_for_app, flat_name(r, n)) for n in r.names}
             )
             for r in self.parts.records
         }
 
-    @cpu_by_default()  # the app's code calls this
-    def build_array(self, name: str) -> Array:
+    def _build_for_app(self, name: str) -> Array:
+        """Build an array on access, whatever the app's settings and process."""
+        with cpu_by_default(), one_thread_if_forked(self._process_id):
+            return self._build_array(name)
+
+    def _build_array(self, name: str) -> Array:
         """Build the array with a flat name."""
         sent, parts = self.sent, self.parts
         before = sent.arrays.get(name)

@@ -112,7 +112,7 @@ def main() -> int:
     torch.set_num_threads(1)
     warnings.simplefilter("error")
     gc.freeze()  # Flower runs the collector when it converts arrays
-    with mock.patch.object(os, "fsync", lambda fd: None), suppress(KeyboardInterrupt):
+    with mock.patch.object(os, "fsync", id), suppress(KeyboardInterrupt):
         for batch, apps in enumerate(_list_strategies()):
             left = wanted - soak.tally.num_apps
             if not left or time.monotonic() > end:

@@ -1,4 +1,4 @@
-"""The Hypothesis strategy of apps. The first of each list of choices is the simplest."""
+"""The Hypothesis strategy of apps. The first of any choices is the simplest."""
 
 from __future__ import annotations
 

@@ -61,7 +61,7 @@ def _is_like_plain(app: App, index: int) -> bool:
 
 
 def _compute_round_rounding(plain: Record, index: int) -> float:
-    """Return the rounding of one round, in which Flower adds each reply in its dtype."""
+    """Return the rounding of a round, in which Flower adds each reply in its dtype."""
     app, spec = plain.app, plain.app.arrays[index]
     follows = {spec.behavior, spec.other} & {*FOLLOWERS} and app.arrays[0].is_float
     models = [model for call in plain.calls for model in (call.received, call.trained)]

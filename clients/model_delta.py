@@ -78,7 +78,12 @@ class TrainingResult:
 
 
 def compute_update(
-    received: Model, model: Model, request: Request, last: Findings, weight: float = 1.0
+    received: Model,
+    model: Model,
+    request: Request,
+    last: Findings,
+    weight: float = 1.0,
+    stored: Collection[str] = (),
 ) -> tuple[TrainingResult, Tensors]:
     """Plan each array of a reply, and compute the update.
 
@@ -92,6 +97,8 @@ def compute_update(
         The valid findings of the client's last update.
     weight : float
         The client's weight.
+    stored : collection of str
+        The keys of the client's error-feedback state.
 
     Returns
     -------
@@ -107,6 +114,8 @@ def compute_update(
         If training has produced non-finite values.
     """
     settings = _read_settings(request)
+    if settings.keeps_updates:
+        settings = replace(settings, shared=stored)
     arrays, renamed = _match_arrays(received, model, request, settings)
     layout = layout_of_views(arrays.after)
     if request.is_from_older_server:
@@ -225,19 +234,19 @@ def measure_norms(
     trained: TrainingResult, update: Mapping[str, Tensor]
 ) -> UpdateNorms | None:
     """Return the norms of a client's change to the model; None if one is not finite."""
-    encoded = absolute = exact = 0.0
+    encoded = quartic = exact = 0.0
     for x in update.values():
         for part in torch.split(x.reshape(-1), _NORM_CHUNK):
             wide = part.to(torch.float64) / trained.factor
-            encoded += float(wide.dot(wide))
-            absolute += float(wide.abs_().sum())
+            encoded += float(wide.square_().sum())
+            quartic += float(wide.dot(wide))
     before, after = trained.arrays.before, trained.arrays.after
     for name in after.keys() - update.keys():
         if trained.plans[name].reason not in (Reason.OPAQUE, Reason.INFINITE):
             with np.errstate(invalid="ignore", over="ignore"):
                 change = np.subtract(after[name], before[name], dtype=np.float64)
                 exact += float(np.vdot(change, change))
-    norms = UpdateNorms(math.sqrt(encoded), math.sqrt(encoded + exact), absolute)
+    norms = UpdateNorms(math.sqrt(encoded), math.sqrt(encoded + exact), quartic**0.25)
     return norms if all(norm < _MAX_FLOAT32 for norm in norms) else None
 
 

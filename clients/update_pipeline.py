@@ -216,7 +216,9 @@ def compress_update(
             slot.memory, request, group.layout
         )
         client_state, last = _recall_findings(client_state, received, request)
-        trained, update = compute_update(received, model, request, last, weight)
+        trained, update = compute_update(
+            received, model, request, last, weight, client_state.tensors.keys()
+        )
         norms = None if request.is_from_older_server else measure_norms(trained, update)
         if request.zero_step:  # learning rate 0: the residual is not sent or changed
             request = replace(request, feedback=feedbacks.Plain.name)
@@ -370,7 +372,7 @@ def add_residual(
     stored = _drop_residuals(client_state.tensors, feedback, exact)
     shapes = {key: t.shape for key, t in layout_of(stored).items()}
     store = TensorStore(layout_of(update))
-    sources, kept = dict[str, Source](), dict[str, Source]()
+    sources, kept, backups = (dict[str, Source]() for _ in range(3))
     for name, value in update.items():
         keys = feedback.keys([name])
         fits = all(shapes.get(key) == value.shape for key in keys)
@@ -379,9 +381,12 @@ def add_residual(
         sources[name] = store.add(sent[name])
         for key, x in state.items():
             kept[key] = sources[name] if x is sent[name] else store.add(x)
+        for key in (slot + name for slot in feedback.residual_slots):
+            backups[protocol.ROLLBACK + key] = store.add(own[key])
     to_send = from_sources(sources)
     remembered = select(from_sources(kept), feedback.keys(update))
-    pending_state = replace(client_state, tensors=merge(stored, remembered))
+    tensors = merge(stored, remembered, from_sources(backups))
+    pending_state = replace(client_state, tensors=tensors)
     if feedback.has_share:
         return pending_state, to_send, remembered
     # If this update is lost, the previous residuals are restored.

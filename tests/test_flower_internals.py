@@ -15,13 +15,14 @@ from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
-from flwr.app import Error, Message, RecordDict
+from flwr.app import Array, Error, Message, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.errors import MissingPackageError
-from fl_lowrank.flower import internals
+from fl_lowrank.flower import internals, lazy_record
 from fl_lowrank.flower.compatibility import LAST_TESTED, is_older_than
 from fl_lowrank.flower.internals import HTTP_GRID_MODULE, PRIVATE_NAMES
 from fl_lowrank.strategies import Compressed, matching
@@ -51,6 +52,9 @@ LEGACY = (
     "strategies/legacy/",
     "fl_lowrank/legacy/",
     "tests/legacy/",
+    "tests/conversations/legacy.py",
+    "tests/generated/",
+    "tests/strategies/checkpoint/test_flower_types.py",
     "tests/strategies/list_apps.py",
     "examples/numpy-client/",
     "benchmarks/legacy",
@@ -207,6 +211,15 @@ def test_without_activation_times() -> None:
     grid = SimpleNamespace(get_nodes=lambda: [SimpleNamespace(node_id=7)])
     with expect_one_warning("last_activated_at"):
         assert internals.activation_times(grid) == {7: ""}
+
+
+def test_without_the_dictionary_of_a_record(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lazy_record, "_DICTIONARY", "_former")
+    array = Array(np.ones(2))
+    with expect_one_warning("ArrayRecord._former"):
+        assert dict(lazy_record.create_lazy_record({"w": lambda: array})) == {
+            "w": array
+        }
 
 
 def http_grid(old: str, new: str) -> object:

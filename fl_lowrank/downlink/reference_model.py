@@ -18,11 +18,9 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-import torch
-
 from ..errors import ProtocolError
 from ..model.codec import Layout, ModelCodec
-from ..model.lazy import NumpyViews, TensorStore, merge, provide_zeros, spill
+from ..model.lazy import NumpyViews, TensorStore, bytes_of, merge, provide_zeros, spill
 from ..plan.downlink import plan_initial_arrays
 from ..plan.rules import ArrayPlan
 from ..rng import Rng
@@ -49,7 +47,7 @@ def fingerprint(tensors: Tensors) -> int:
     digest = hashlib.blake2b(digest_size=8)
     for name, tensor in tensors.items():
         digest.update(repr((name, str(tensor.dtype), tuple(tensor.shape))).encode())
-        digest.update(tensor.contiguous().reshape(-1).view(torch.uint8).numpy().data)
+        digest.update(bytes_of(tensor))
     return int.from_bytes(digest.digest(), "little") or 1
 
 

@@ -39,6 +39,9 @@ class Feedback(ABC):
     #: Key prefixes of the state vectors kept per tensor; the vector that ``share``
     #: updates has the empty prefix.
     slots: ClassVar[tuple[str, ...]] = ("",)
+    #: Those of `slots` that hold a residual although the method has a shared vector.
+    #: They include the update while it is in flight, so a rollback must restore them.
+    residual_slots: ClassVar[tuple[str, ...]] = ()
     #: Names of the settings whose values are strings; all others are numbers.
     words: ClassVar[tuple[str, ...]] = ()
 

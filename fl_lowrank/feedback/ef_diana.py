@@ -45,6 +45,7 @@ class EFDiana(Diana):
 
     name: ClassVar[str] = "efdiana"
     slots: ClassVar[tuple[str, ...]] = ("", "error/")
+    residual_slots: ClassVar[tuple[str, ...]] = ("error/",)
 
     rate: float | None = 0.1
 

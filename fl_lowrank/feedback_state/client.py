@@ -24,12 +24,14 @@ from ..errors import ProtocolError, WireError, log
 from ..feedback import Feedback, Tensors, named
 from ..model.codec import Layout, layout_of
 from ..model.encoding import Encoded, iter_update
-from ..model.lazy import merge, select, spill
+from ..model.lazy import from_sources, merge, select, sources_of, spill
 from ..wire.manifest import Manifest
 from ..wire.requests import Request, RequestId
 
 #: Stored instead of a method's name if the state is the downlink's reference model.
 REFERENCE = "reference"
+#: Prefix of the tensors that replace others if a pending payload is lost.
+ROLLBACK = "\x01rollback/"
 _LAYOUT_MAGIC = b"FN"  # marks a pending payload that begins with its layout
 
 
@@ -155,9 +157,10 @@ def commit_or_roll_back(
         or _has_other_shapes(client_state, feedback, layout)
     ):
         client_state = _emptied(client_state)
-    client_state = replace(client_state, generation=request.generation)
+    tensors, backups = _split_backups(client_state.tensors)
+    client_state = replace(client_state, generation=request.generation, tensors=tensors)
     if client_state.pending is not None and request.applied == client_state.pending[0]:
-        (update_id, data), tensors = client_state.pending, client_state.tensors
+        update_id, data = client_state.pending
         try:
             if data:
                 sent, payload = unpack_pending(data, layout)
@@ -173,14 +176,27 @@ def commit_or_roll_back(
         return replace(settled, pending=None, before=None)
     if request.applied != client_state.base:
         return _restart_from_applied(client_state, request, feedback)
-    tensors = client_state.tensors
-    if client_state.pending is not None and client_state.before is not None:
+    if backups:
+        tensors = merge(tensors, backups)
+    elif client_state.pending is not None and client_state.before is not None:
         try:
             tensors = merge(client_state.before)
         except WireError as error:
             log_state_lost("CompressionMod", error)
             return _restart_from_applied(client_state, request, feedback)
     return replace(client_state, tensors=tensors, pending=None, before=None)
+
+
+def _split_backups(stored: Tensors) -> tuple[Tensors, Tensors]:
+    """Return the state's own tensors, and those under `ROLLBACK` without the prefix."""
+    own = [key for key in stored if not key.startswith(ROLLBACK)]
+    if len(own) == len(stored):
+        return stored, {}
+    sources = sources_of(stored).items()
+    backups = {
+        k.removeprefix(ROLLBACK): x for k, x in sources if k.startswith(ROLLBACK)
+    }
+    return select(stored, own), from_sources(backups)
 
 
 def mark_pending(

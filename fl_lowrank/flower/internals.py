@@ -3,8 +3,8 @@
 Classes and functions are listed in `PRIVATE_NAMES` and imported on first use, so a
 missing name affects only the modules that need it. To add a name, list it there, in
 ``__all__`` and under ``TYPE_CHECKING``. Private attributes are read by the functions
-below, by `arriving` and by `testing.transport`. ``tests/test_flower_internals.py``
-removes each name in turn.
+below, by `arriving`, `lazy_record` and `testing.transport`.
+``tests/test_flower_internals.py`` removes each name in turn.
 """
 
 from __future__ import annotations

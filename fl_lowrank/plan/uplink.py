@@ -60,6 +60,8 @@ class UplinkSettings:
     keeps_updates : bool
         Whether the server's feedback state needs an update of each array in every
         round, because nothing can be removed from that state.
+    shared : collection of str
+        The arrays for which that state has a vector of this client.
     allows_deltas : bool
         Whether the strategy may add replies to its model, instead of averaging them.
     allows_renaming : bool
@@ -70,6 +72,7 @@ class UplinkSettings:
     has_error_target: bool = False
     allows_exact: bool = True
     keeps_updates: bool = False
+    shared: Collection[str] = ()
     allows_deltas: bool = False
     allows_renaming: bool = True
 
@@ -155,7 +158,11 @@ class UplinkPlanner:
         if plan.mode is not Mode.EXACT or expected.mode is Mode.EXACT:
             return plan
         is_recomputed = plan.reason is Reason.RECOMPUTED
-        if is_recomputed and (settings.keeps_updates or not settings.allows_exact):
+        # The server would add the client's vector to an exact array.
+        is_shared = facts.name in settings.shared and facts.name in self._new
+        if (is_shared and plan.reason is not Reason.INFINITE) or (
+            is_recomputed and (settings.keeps_updates or not settings.allows_exact)
+        ):
             return ArrayPlan(Mode.LOSSLESS, plan.reason, facts.name)
         return plan if settings.allows_exact else expected
 

@@ -16,8 +16,8 @@ from fl_lowrank.wire.requests import UpdateNorms
 
 _NUM_EQUAL = 3  # two norms agree by chance in long runs
 _TOLERANCE = 1e-4  # relative; apps compute their norms in float32
-#: Updates differ if their sums of absolute values differ by this multiple of what their
-#: norms do. Repeated updates and updates of signs have equal norms without clipping.
+#: Updates differ if another of their norms varies this much more than the equal one.
+#: Repeated updates and updates of signs have equal norms without clipping.
 _DIFFERENT, _MIN_DIFFERENCE = 10.0, 1e-5
 _HISTORY_LENGTH = 64  # for rounds with few clients, and replies that arrive one by one
 
@@ -64,7 +64,15 @@ def _find_bound(updates: Sequence[UpdateNorms], i: int) -> float:
     equal = [norms for norms in updates if norms[i] > (1.0 - _TOLERANCE) * top]
     if len(equal) < _NUM_EQUAL:
         return 0.0
-    sums = [norms.absolute for norms in equal]
-    spread = 1.0 - min(norms[i] for norms in equal) / top
-    least = max(_DIFFERENT * spread, _MIN_DIFFERENCE) * max(sums)
-    return top if max(sums) - min(sums) > least else 0.0
+    spread = _measure_spread([norms[i] for norms in equal], top)
+    if i:  # equal counters may outweigh the encoded arrays, and hide their differences
+        difference = _measure_spread([norms.encoded for norms in equal], top)
+    else:
+        quartic = [norms.quartic for norms in equal]
+        difference = _measure_spread(quartic, max(quartic))
+    return top if difference > max(_DIFFERENT * spread, _MIN_DIFFERENCE) else 0.0
+
+
+def _measure_spread(norms: Sequence[float], scale: float) -> float:
+    """Return the range of the squared norms, relative to the squared scale."""
+    return (max(norms) ** 2 - min(norms) ** 2) / scale**2 if scale else 0.0

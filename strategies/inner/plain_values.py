@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-import flwr.common
+import flwr
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
 _TYPE, _CONTENT = "__saved_type__", "content"
 #: The legacy API's model, if Flower still has that API.
-_PARAMETERS: Any = getattr(flwr.common, "Parameters", None)
+_PARAMETERS: Any = getattr(getattr(flwr, "common", None), "Parameters", None)
 
 #: For the name of each type: its class, a function that returns the content of a value,
 #: and a function that builds the value from its content.

@@ -13,7 +13,6 @@ from hypothesis.internal.conjecture import providers
 from hypothesis.strategies import SearchStrategy
 
 from tests.generated.app import App
-from tests.generated.known_faults import avoid_known_faults
 
 #: Examples of one Hypothesis run, of which about a quarter are checked.
 _BATCH_SIZE = 100
@@ -63,7 +62,7 @@ def check_sample(
         report_multiple_bugs=False,
         suppress_health_check=list(HealthCheck),
     )
-    @hypothesis.given(apps.map(avoid_known_faults))
+    @hypothesis.given(apps)
     def check_batch(app: App) -> None:
         sample.offer(app)
 

@@ -4,28 +4,35 @@ from __future__ import annotations
 
 import pytest
 
-from tests.generated.app import App, ArraySpec
+from tests.generated.app import App, ArraySpec, Mishap
 from tests.generated.checking import Tally, check_app
-from tests.generated.known_faults import KNOWN_FAULTS
 
 REGRESSIONS = {
     "the first client sends exactly what another compresses": App(
         arrays=(ArraySpec(other="pruned", who="first"),), num_rounds=2
     ),
+    "an empty array ends a run with a downlink": App(
+        arrays=(ArraySpec(), ArraySpec(shape=(0,))), downlink=True, num_rounds=2
+    ),
+    "the mean counts an exact array and its stale shared vector": App(
+        arrays=(ArraySpec(other="pruned", who="first", when="from 3"),),
+        uplink="identity()",
+        feedback="ef21",
+    ),
+    "efdiana sends a lost update again": App(
+        feedback="efdiana(rate=0.25)", mishaps=(Mishap("lost reply", 2, 0),)
+    ),
+    "integer arrays look like clipping": App(
+        arrays=(ArraySpec(), ArraySpec(dtype="bool", start="zeros")), num_clients=4
+    ),
+    "the temporary folder of per-node memory outlives the run": App(
+        feedback="ef21", memory="per-node"
+    ),
 }
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        *REGRESSIONS,
-        *(
-            pytest.param(name, marks=pytest.mark.xfail(strict=True))
-            for name in KNOWN_FAULTS
-        ),
-    ],
-)
+@pytest.mark.parametrize("name", REGRESSIONS)
 def test_the_app_has_all_properties(name: str) -> None:
     tally = Tally()
-    check_app((REGRESSIONS | KNOWN_FAULTS)[name], tally)
+    check_app(REGRESSIONS[name], tally)
     assert tally.checks["conservation"]

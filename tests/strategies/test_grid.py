@@ -222,7 +222,7 @@ def load_client_states(grid: LoopbackGrid) -> list[state_format.ClientState]:
 
 
 def test_client_vector_files_are_scanned_once_per_round(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """A scan per reply would take minutes with thousands of clients."""
     scans, keep_only = [], VectorFiles.keep_only
@@ -232,7 +232,8 @@ def test_client_vector_files_are_scanned_once_per_round(
         keep_only(files, turns)
 
     monkeypatch.setattr(VectorFiles, "keep_only", counted)
-    grid = CompressedGrid(LoopbackGrid(quadratic_app(), NUM_NODES), UPLINK, "ef21")
+    nodes = LoopbackGrid(quadratic_app(), NUM_NODES)
+    grid = CompressedGrid(nodes, UPLINK, "ef21", memory_dir=tmp_path)
     custom_loop(grid, 3)
     assert scans == [0] + 3 * [NUM_NODES]
 

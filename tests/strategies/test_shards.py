@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import logging
+import multiprocessing
+import sys
 import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -11,6 +13,7 @@ from unittest.mock import patch
 
 import numpy as np
 import pytest
+import torch
 from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, FedTrimmedAvg, Strategy
@@ -21,8 +24,10 @@ from fl_lowrank.flower.arrays import build_array
 from fl_lowrank.model.lazy import LazyTensors
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
 from fl_lowrank.rng import Rng
-from fl_lowrank.strategies import Compressed, advice, replies
+from fl_lowrank.strategies import Compressed, advice
+from fl_lowrank.strategies.aggregation import reconstruction
 from fl_lowrank.tools.testing import LoopbackGrid
+from tests.strategies.federation import app_of
 
 SHAPE, NUM_LAYERS = (96, 64), 6
 UPLINK, DOWNLINK = "waterfill(ratio=0.05)", "waterfill(ratio=0.1, nmse=0.3)"
@@ -103,7 +108,7 @@ def test_coordinatewise_strategies_never_hold_all_replies(
         counts.append(len(alive))
         return array
 
-    with patch.object(replies, "build_array", record):
+    with patch.object(reconstruction, "build_array", record):
         compress(inner).start(make_grid(tmp_path), ArrayRecord(START), 1)
     assert len(counts) == 3 * NUM_LAYERS
     assert max(counts) <= 3
@@ -121,9 +126,37 @@ def test_replies_that_a_strategy_keeps_unread_hold_only_their_arrays(
             return None, None
 
     compress(Buffering).start(make_grid(tmp_path), ArrayRecord(START), 1)
-    with patch.object(replies, "build_array", None):
+    with patch.object(reconstruction, "build_array", None):
         distances = [remaining(reply.content["arrays"]) for reply in kept]
     assert distances == pytest.approx([0.25] * 3, abs=0.1)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="forks the test process")
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_a_forked_worker_reads_a_reply_after_the_server_used_threads(
+    tmp_path: Path,
+) -> None:
+    """The worker would wait forever for the threads of its parent."""
+    context, found = multiprocessing.get_context("fork"), []
+
+    class Forking(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            arrays, (ours, theirs) = replies[0].content["arrays"], context.Pipe()
+            torch.ones(2**20).sum()  # starts the threads
+            worker = context.Process(target=lambda: theirs.send(dict(arrays)))
+            worker.start()
+            found.append(ours.poll(30) and ours.recv() == dict(arrays))
+            worker.kill()
+            return None, None
+
+    torch.set_num_threads(2)
+    try:
+        model = ArrayRecord({name: Array(np.ones((400, 400), "f4")) for name in "vw"})
+        app = app_of(lambda a, _: {n: 0.9 * x for n, x in a.items()})
+        compress(Forking).start(LoopbackGrid(app, 2), model, 1)
+    finally:
+        torch.set_num_threads(1)
+    assert found == [True]
 
 
 def test_resumed_run_equals_an_uninterrupted_one(tmp_path: Path) -> None:

@@ -276,7 +276,7 @@ def test_rice_codes_cannot_overflow() -> None:
     count = 2**16
     low_bits = b"\xff" * (39 * count // 8)
     data = bytes([RICE]) + write_varint(count) + bytes([39]) + low_bits
-    with pytest.raises(WireError, match="indices below"):
+    with pytest.raises(WireError, match="sum to at most"):
         decode_indices(data + b"\xff" * (count // 8), 2**40)
 
 

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from fl_lowrank import Waterfill
+from fl_lowrank.compressors import decoders
 from fl_lowrank.compressors.allocation.joint_quantizer import JointQuantizer
 from fl_lowrank.errors import InputError, SettingError, WireError
 from fl_lowrank.flower.serialization import Packed, pack, unpack
@@ -282,7 +283,7 @@ def test_two_shards_are_in_progress_at_a_time(
 ) -> None:
     owner, name = {
         "encoding": (UpdateWriter, "_encode"),
-        "summation": (UpdateSum, "_addend_of_part"),
+        "summation": (decoders, "addend"),
     }[step]
     process, active, counts = getattr(owner, name), set[int](), list[int]()
 

@@ -228,7 +228,6 @@ def test_a_forged_reply_costs_only_its_sender(server, changes, manifest, client)
     assert all(f"of partition-{client}:" in line for line in rejected)
 
 
-@settings(phases=["generate"], max_examples=150)  # TMP
 @given(some_of(REQUEST_FIELDS, least=1))
 def test_a_client_answers_a_forged_request_or_says_why_not(changes):
     errors = []

@@ -10,6 +10,7 @@ from flwr.app import Array, Context, Message, RecordDict
 
 from fl_lowrank.legacy.wire import REQUEST_TYPE, unpack_request
 from fl_lowrank.tools.testing import LOST, Fault, Faults, LoopbackGrid, TimedGrid, late
+from tests.generated.app import App
 from tests.generated.behaviors import Model
 from tests.generated.clients import Clients
 from tests.generated.record import Call, Transfer
@@ -30,11 +31,14 @@ def _count_dense_bytes(model: Model) -> int:
     return sum(x.nbytes for x in distinct.values())
 
 
-def _count_dense_reply(call: Call) -> int:
+def _count_dense_reply(app: App, call: Call) -> int:
     """Count a reply's arrays in the precision that they were received in."""
+    trained = call.trained | {
+        i: call.received[i] for i in app.select_arrays("personal")
+    }
     sent, returned = (
         [(x.dtype.kind, x.shape) for x in model.values()]
-        for model in (call.received, call.trained)
+        for model in (call.received, trained)
     )
     if sent == returned:
         # The server assumes that the same arrays are equal as in the request.
@@ -45,7 +49,7 @@ def _count_dense_reply(call: Call) -> int:
     old = {i: x for i, x in call.received.items() if x.dtype.kind == "f"}
     return sum(
         y.size * (old.get(i, y) if y.dtype.kind == "f" else y).itemsize
-        for i, y in call.trained.items()
+        for i, y in trained.items()
     )
 
 
@@ -143,7 +147,7 @@ class WatchedGrid(LoopbackGrid):
         call.has_arrived = self.is_awaited(number)
         purpose = "train" if call.has_arrived else "late"
         size = _count_bytes(reply.content["arrays"].values())
-        dense = _count_dense_reply(call)
+        dense = _count_dense_reply(self.record.app, call)
         self.record.transfers.append(Transfer(self.round, "up", purpose, size, dense))
 
 
@@ -221,6 +225,6 @@ class WatchedProxy(LocalProxy):
             call = self.record.calls[result.metrics["call"]]
             call.has_arrived = True
             size = sum(map(len, set(result.parameters.tensors)))
-            dense = _count_dense_reply(call)
+            dense = _count_dense_reply(self.record.app, call)
             self.record.transfers.append(Transfer(round_, "up", "train", size, dense))
         return result

@@ -12,7 +12,7 @@ import numpy as np
 
 from ..sampling import Arrays, Entries, sample_entries
 from .facts import DownlinkFacts, NameFacts, Patterns
-from .findings import Finding, identify_arrays, select_valid
+from .findings import Finding, identify_arrays, is_same_array, select_valid
 from .rules import REASONS, ArrayPlan, Mode, Reason, plan_array, plan_by_name
 
 #: Rounds for which one client's report of a recomputed array holds. A client needs two
@@ -77,7 +77,7 @@ class DownlinkPlanner:
         """Record the plans of a reply to a model whose arrays have these identities."""
         for name in plans.keys() & identities.keys():
             votes = self._votes.get(name)
-            if votes is None or votes.identity != identities[name]:
+            if votes is None or not is_same_array(votes.identity, identities[name]):
                 votes = self._votes[name] = _Votes(identities[name])
             votes.num_replies += 1
             if plans[name].reason.rule.is_shared:
@@ -87,7 +87,7 @@ class DownlinkPlanner:
         """Renew the reports that the replies have confirmed, and age the others."""
         for name, votes in self._votes.items():
             old = self.reports.get(name)
-            if old is not None and old.identity != votes.identity:
+            if old is not None and not is_same_array(old.identity, votes.identity):
                 old = None
             if Reason.RECOMPUTED in votes.reasons:
                 reason, lifetime = Reason.RECOMPUTED, _RECOMPUTED_ROUNDS
@@ -118,7 +118,8 @@ class DownlinkPlanner:
         reported = {
             name: report.reason
             for name, report in self.reports.items()
-            if report.age < report.lifetime and identities.get(name) == report.identity
+            if report.age < report.lifetime
+            and is_same_array(identities.get(name), report.identity)
         }
         plans = {
             name: plan_array(

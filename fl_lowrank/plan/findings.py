@@ -19,6 +19,7 @@ from ..sampling import Arrays, Entries
 from .relations import Samples
 from .rules import REASONS, Reason
 
+_HALF_BITS = 32  # of an identity
 _MIN_MOVED = 4  # minimum number of moved entries for an estimate
 _MIN_SLOPE = 0.2  # an array with a smaller slope is recomputed
 _CERTAINTY = 8.0  # width of the confidence interval, in standard errors
@@ -56,22 +57,39 @@ def identify_arrays(model: Arrays) -> dict[str, int]:
     """Return a number for each floating-point array that changes if the array does.
 
     A name and a shape identify an array. An index names another array as soon as the
-    list before it changes, so its identity covers all earlier shapes too.
+    list before it changes, so its identity covers the earlier shapes too: in its low
+    half those of floating-point arrays, and in its high half all of them. Compare
+    identities with `is_same_array`.
     """
-    identities, earlier = dict[str, int](), 0
+    identities, floats, every = dict[str, int](), 0, 0
     for name, x in model.items():
+        shape = repr(x.shape).encode()
+        every = zlib.crc32(shape, every)
         if x.dtype.kind == "f":
-            shape = repr(x.shape).encode()
-            earlier = zlib.crc32(shape, earlier)
-            identities[name] = earlier if name.isdigit() else zlib.crc32(shape)
+            floats = zlib.crc32(shape, floats)
+            in_list = every << _HALF_BITS | floats
+            identities[name] = in_list if name.isdigit() else zlib.crc32(shape)
     return identities
+
+
+def is_same_array(identity: int | None, other: int) -> bool:
+    """Return whether two identities agree in one half.
+
+    Earlier arrays may change in harmless ways: text grows, and Flower's mean turns
+    integers into floats.
+    """
+    if identity is None:
+        return False
+    ours, theirs = (divmod(x, 1 << _HALF_BITS) for x in (identity, other))
+    return ours[1] == theirs[1] or ours[0] == theirs[0] != 0
 
 
 def select_valid(
     findings: Findings, identities: Mapping[str, int]
 ) -> dict[str, Finding]:
     """Return the findings whose names still refer to the same arrays."""
-    return {n: f for n, f in findings.items() if identities.get(n) == f.identity}
+    found = findings.items()
+    return {n: f for n, f in found if is_same_array(identities.get(n), f.identity)}
 
 
 def pack_findings(findings: Findings) -> bytes:

@@ -21,6 +21,7 @@ _PARAMETERS: Any = getattr(getattr(flwr, "common", None), "Parameters", None)
 _TYPES: dict[str, tuple[Any, Callable[[Any], Any], Callable[[Any], Any]]] = {
     "tuple": (tuple, list, tuple),
     "set": (set, list, set),
+    "number": (np.number, np.array, lambda x: x[()]),  # as sums of 0-d arrays are
     "bytes": (bytes, lambda data: np.frombuffer(data, np.uint8), np.ndarray.tobytes),
     "Array": (Array, lambda x: ArrayRecord({"array": x}), lambda x: x["array"]),
     "ConfigRecord": (ConfigRecord, dict, ConfigRecord),

@@ -36,6 +36,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--count", type=int, help="the number of federations")
     parser.add_argument("--seed", default=secrets.token_hex(3), help="default: random")
     parser.add_argument("--no-shrink", action="store_true", help="saves minutes")
+    parser.add_argument("--exitfirst", action="store_true", help="end at a failure")
     return parser.parse_args()
 
 
@@ -115,7 +116,8 @@ def main() -> int:
     with mock.patch.object(os, "fsync", id), suppress(KeyboardInterrupt):
         for batch, apps in enumerate(_list_strategies()):
             left = wanted - soak.tally.num_apps
-            if not left or time.monotonic() > end:
+            has_failed = arguments.exitfirst and soak.failures
+            if not left or has_failed or time.monotonic() > end:
                 break
             soak.run_batch(apps, min(left, _BATCH_SIZE), f"{arguments.seed}/{batch}")
     gc.unfreeze()

@@ -9,6 +9,7 @@ import pytest
 from fl_lowrank.plan.rules import Reason
 from tests.generated.checking import PROPERTIES, Tally, check_app
 from tests.generated.drawing import draw_apps
+from tests.generated.faults import FAULTS, insert_fault
 from tests.generated.rules import APPS_BY_RULE
 from tests.generated.sampling import check_sample
 
@@ -51,6 +52,11 @@ def test_a_sample_reaches_the_rule_and_has_all_properties(rule: str) -> None:
     tally = Tally()
     check_sample(partial(check_app, tally=tally), APPS_BY_RULE[rule], 20, rule)
     assert tally.reasons[rule]
+
+
+def test_the_inserted_faults_still_fit_the_code() -> None:
+    for fault in FAULTS:
+        assert fault["new"] in insert_fault(fault)
 
 
 def test_every_array_rule_has_a_sample() -> None:

@@ -28,6 +28,15 @@ REGRESSIONS = {
     "the temporary folder of per-node memory outlives the run": App(
         feedback="ef21", memory="per-node"
     ),
+    "an integer array that becomes floats costs later arrays their residuals": App(
+        arrays=(ArraySpec(dtype="int64"), ArraySpec()), front_end="legacy"
+    ),
+    "a resume loses the server momentum of a scalar": App(
+        arrays=(ArraySpec(shape=(), dtype="complex64"),),
+        front_end="legacy",
+        strategy="FedAvgM",
+        resume_after=2,
+    ),
 }
 
 

@@ -1,0 +1,56 @@
+"""Puts one-line faults into a copy of the library, and counts those that are caught."""
+
+from __future__ import annotations
+
+import argparse
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+FAULTS = tomllib.loads(Path(__file__).with_suffix(".toml").read_text("utf-8"))["fault"]
+_FOLDERS = "fl_lowrank", "clients", "strategies", "tests"
+
+
+def insert_fault(fault: dict[str, str]) -> str:
+    """Return the source of a fault's file, with the fault."""
+    source = (ROOT / fault["file"]).read_text("utf-8")
+    assert source.count(fault["old"]) == 1, f"adapt to the code: {fault['name']}"
+    return source.replace(fault["old"], fault["new"])
+
+
+def find_failure(fault: dict[str, str], count: int) -> str | None:
+    """Run generated federations with a fault; describe their first failure."""
+    with tempfile.TemporaryDirectory() as copy:
+        for folder in _FOLDERS:
+            shutil.copytree(ROOT / folder, Path(copy, folder))
+        Path(copy, fault["file"]).write_text(insert_fault(fault), "utf-8")
+        options = f"--count {count} --seed faults --no-shrink --exitfirst".split()
+        command = [sys.executable, "-m", "tests.generated", *options]
+        output = subprocess.run(
+            command, cwd=copy, capture_output=True, text=True
+        ).stdout
+    (num_apps,) = re.findall(r"^(\d+) federations", output, re.MULTILINE)
+    kinds = re.findall(r"^FAILED \d+ times: (.*)", output, re.MULTILINE)
+    return f"{kinds[0]}, within {num_apps} federations" if kinds else None
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--count", type=int, default=800, help="federations per fault")
+    parser.add_argument("numbers", type=int, nargs="*", help="of faults; default: all")
+    arguments, caught = parser.parse_args(), 0
+    numbers = arguments.numbers or range(len(FAULTS))
+    for number in numbers:
+        failure = find_failure(FAULTS[number], arguments.count)
+        print(f"{number}. {FAULTS[number]['name']}: {failure or 'MISSED'}", flush=True)
+        caught += failure is not None
+    print(f"caught {caught} of {len(numbers)}")
+
+
+if __name__ == "__main__":
+    main()

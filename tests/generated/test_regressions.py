@@ -29,7 +29,9 @@ REGRESSIONS = {
         feedback="ef21", memory="per-node"
     ),
     "an integer array that becomes floats costs later arrays their residuals": App(
-        arrays=(ArraySpec(dtype="int64"), ArraySpec()), front_end="legacy"
+        arrays=(ArraySpec(dtype="int64"), ArraySpec()),
+        front_end="legacy",
+        strategy="FedMedian",
     ),
     "a resume loses the server momentum of a scalar": App(
         arrays=(ArraySpec(shape=(), dtype="complex64"),),

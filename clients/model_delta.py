@@ -30,6 +30,7 @@ from fl_lowrank.plan.values import violates_non_negativity
 from fl_lowrank.sampling import Arrays
 from fl_lowrank.types import Tensors, all_finite
 from fl_lowrank.wire.payloads import TensorLayout
+from fl_lowrank.wire.protocol_versions import CORRECTIONS
 from fl_lowrank.wire.requests import Request, UpdateNorms
 
 _NUMPY = {torch.float32: np.float32, torch.float64: np.float64}
@@ -66,6 +67,24 @@ class TrainingResult:
     def plans(self) -> Mapping[str, ArrayPlan]:
         """The plan of each array."""
         return self.planner.plans
+
+    def read_base(self, name: str) -> NDArray[Any]:
+        """Return the array to which an update is added; zeros if it stands alone."""
+        before = self.arrays.before[name]
+        return _zeros_like(before) if self.plans[name].base is None else before
+
+    def find_zeros(self, name: str) -> NDArray[np.bool_] | None:
+        """Return the entries that must arrive as exact zeros; None if there are none.
+
+        For a delta, these are the pruned weights that it leaves at zero.
+        """
+        after = self.arrays.after[name]
+        if not self.planner.settings.takes_corrections or after.all():
+            return None
+        zeros = np.asarray(after == 0.0)
+        if self.planner.is_delta(name):
+            zeros &= self.arrays.before[name] == 0.0
+        return zeros if zeros.any() else None
 
     @property
     def lossy(self) -> Layout:
@@ -153,6 +172,8 @@ def _read_settings(request: Request) -> UplinkSettings:
         ),
         has_error_target=shared is not None and shared.nmse is not None,
         keeps_updates=has_share,
+        shows_replies=request.needs_individual_update,
+        takes_corrections=request.protocol_version >= CORRECTIONS,
         # A strategy that does not weight the replies itself gets the mean model.
         allows_deltas=request.needs_individual_update
         and not (has_share or request.zero_step),

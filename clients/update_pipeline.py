@@ -7,57 +7,35 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
-from copy import copy
 from dataclasses import dataclass, replace
-from functools import cache
-from typing import Any
 
 import numpy as np
 import torch
 from flwr.app import Array, ArrayRecord, Context, Message
-from numpy.typing import NDArray
 from torch import Tensor
 
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.compat import servers
 from fl_lowrank.compat.plans import convert_findings
-from fl_lowrank.compressors import Waterfill
-from fl_lowrank.compressors.quantization.sparse_dithering import MIN_ERROR
-from fl_lowrank.feedback import Feedback, Tensors
 from fl_lowrank.feedback_state import client as protocol
 from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.flower.arrays import Model, build_array, copy_to_tensors
-from fl_lowrank.flower.coalescing import NPY_HEADER_BYTES
 from fl_lowrank.model.codec import Layout, ModelCodec, layout_of
-from fl_lowrank.model.encoding import Encoded
 from fl_lowrank.model.exact_arrays import encode_exact, is_exact
-from fl_lowrank.model.lazy import (
-    Source,
-    TensorStore,
-    from_sources,
-    merge,
-    select,
-    spill,
-)
 from fl_lowrank.model.ranges import UNBOUNDED, detect_clamp_range
+from fl_lowrank.model.review import encode_and_review
 from fl_lowrank.plan.findings import (
     Findings,
     pack_findings,
     select_valid,
     unpack_findings,
 )
-from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
 from fl_lowrank.plan.values import (
-    MAX_MODEL_NMSE,
+    MAX_STEP_AHEAD,
     all_entries_satisfy,
-    compute_finer_nmse,
-    compute_squared_norm,
-    is_negligible,
+    find_positive_runs,
 )
-from fl_lowrank.rng import Rng
-from fl_lowrank.sampling import Entries, sample_entries
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.requests import Reply, Request
 
@@ -65,11 +43,11 @@ from .importance import ImportanceUpdater
 from .model_delta import (
     TrainingResult,
     compute_update,
-    drop_residual_if_negative,
     has_request_layout,
     measure_norms,
 )
 from .storage.base import Home, Slot, StateKind
+from .update_encoding import UpdateDraft, add_residual, drop_residuals
 
 
 @dataclass(frozen=True)
@@ -126,7 +104,7 @@ def _recall_findings(
     moved = (stored.keys() & received.identities.keys()) - valid.keys()
     if moved and not feedback.has_share:
         client_state = replace(
-            client_state, tensors=_drop_residuals(client_state.tensors, feedback, moved)
+            client_state, tensors=drop_residuals(client_state.tensors, feedback, moved)
         )
     return client_state, valid
 
@@ -169,10 +147,19 @@ def apply_step_ahead(group: ArrayGroup, received: Model, message: Message) -> bo
 
 
 def _shift_array(model: Model, name: str, shift: Tensor) -> Array:
-    """Add to an array; a non-negative or clamped array stays in its range."""
+    """Add to an array, except at entries where that would break a guarantee.
+
+    Zeros stay zero, no others arise, possible variances hardly change, and a
+    non-negative or clamped array stays in its range.
+    """
     array, view = model.arrays[name], model.views[name]
     sent, (low, high) = torch.from_numpy(view.copy("C")), detect_clamp_range(view)
-    ahead = sent + shift
+    ahead = (sent + shift).to(sent.dtype)
+    if not (view.all() and ahead.all()):
+        ahead = torch.where((sent == 0.0) | (ahead == 0.0), sent, ahead)
+    if (runs := find_positive_runs(view)) is not None:
+        is_far = torch.as_tensor(runs) & (shift.abs() > MAX_STEP_AHEAD * sent)
+        ahead = torch.where(is_far, sent, ahead)
     if all_entries_satisfy(view, lambda x: x >= 0.0):
         low = max(low, 0.0)
     if (low, high) != UNBOUNDED:
@@ -224,21 +211,21 @@ def compress_update(
             request = replace(request, feedback=feedbacks.Plain.name)
             client_state = replace(client_state, state={})
         client_state, to_send, known = add_residual(
-            client_state, request, update, trained.plans
+            client_state, request, update, trained.plans, trained.find_zeros
         )
         if weighing is not None and not request.zero_step:
             state = weighing.refresh_weights(
                 trained, client_state.state, to_send, known
             )
             client_state = replace(client_state, state=state)
-        client_state, reply, changes = _encode_and_review(
-            trained, client_state, request, to_send, known, codec
-        )
+        draft = UpdateDraft(trained, request, client_state, to_send, known)
+        encode_and_review(draft, codec)
         findings = pack_findings(trained.planner.collect_findings())
-        client_state = replace(client_state, findings=findings)
-        reply = complete_reply(replace(reply, norms=norms), trained, model, request)
+        client_state = replace(draft.pending, findings=findings)
+        reply = replace(draft.reply, norms=norms)
+        reply = complete_reply(reply, trained, model, request)
         if codec.shared_compressor is not None and not request.zero_step:
-            loss = changes.measure_distortion()
+            loss = draft.encoded.measure_distortion()
             step, overall = loss.step / weight, loss.overall
             manifest = replace(
                 reply.manifest, step=step, overall=overall, nmse=loss.nmse
@@ -247,182 +234,6 @@ def compress_update(
         seconds = time.perf_counter() - begin
         slot.save(kept if request.zero_step else client_state)
     return replace(reply, encode_seconds=seconds)
-
-
-def _encode_and_review(
-    trained: TrainingResult,
-    client_state: ClientState,
-    request: Request,
-    to_send: Tensors,
-    known: Tensors,
-    codec: ModelCodec,
-) -> tuple[ClientState, Reply, Encoded]:
-    """Encode an update, plan again with the result, and encode again if a plan changes.
-
-    ``known`` is the part of the update that the server already has in its aggregated
-    feedback state, as with EF21. Nothing can be removed from that state.
-    """
-    first, factor, lossy = dict(trained.plans), trained.factor, trained.lossy
-    feedback, settings = feedbacks.named(request.feedback), trained.planner.settings
-
-    def encode() -> tuple[ClientState, Reply, Encoded]:
-        nonlocal to_send
-        for name in () if known else to_send:
-            if trained.plans[name].mode is Mode.LOSSLESS:
-                x = to_send[name]
-                if (safe := drop_residual_if_negative(trained, name, x)) is not x:
-                    to_send = merge(to_send, {name: safe})
-        return encode_update(client_state, request, to_send, codec, trained.plans)
-
-    pending, reply, changes = encode()
-    residuals = select(pending.tensors, () if known else feedback.keys(to_send))
-    decoded = cache(lambda: spill(lossy, changes.iter_tensors(lossy, alone=True)))
-
-    def compute_error(name: str) -> Tensor:
-        # A residual that is stored in full precision saves decoding the payload.
-        if name in residuals and (x := residuals[name]).dtype == lossy[name].dtype:
-            return x
-        return to_send[name] - decoded()[name]
-
-    def decode(name: str) -> NDArray[Any]:
-        change = (to_send[name] - compute_error(name) + known.get(name, 0.0)) / factor
-        return np.asarray(trained.arrays.before[name] + change.numpy())
-
-    def sample_error(name: str) -> Entries | None:
-        if name not in residuals:
-            return None
-        return sample_entries(residuals[name].to(torch.float32).numpy()) / factor
-
-    finer = None
-    if settings.has_error_target:
-        finer = _find_finer_compressor(trained, to_send, changes, compute_error)
-    plain_size = sum(trained.arrays.after[n].nbytes + NPY_HEADER_BYTES for n in to_send)
-    may_leave = settings.allows_exact and not settings.keeps_updates
-    trained.planner.review(
-        decode,
-        sample_error,
-        exceeds_error_limit=finer is not None,
-        exceeds_plain_size=may_leave and 0 < plain_size < len(reply.lossy),
-    )
-    if finer is None and all(p.mode is first[n].mode for n, p in trained.plans.items()):
-        return pending, reply, changes
-    if finer is not None:
-        codec = copy(codec)
-        codec.server_compressor, codec.size_factor = finer, 0.0
-    exact = to_send.keys() - trained.lossy.keys()
-    to_send = select(to_send, (name for name in to_send if name not in exact))
-    client_state = replace(
-        client_state, tensors=_drop_residuals(client_state.tensors, feedback, exact)
-    )
-    return encode()
-
-
-def _find_finer_compressor(
-    trained: TrainingResult,
-    to_send: Tensors,
-    changes: Encoded,
-    compute_error: Callable[[str], Tensor],
-) -> Waterfill | None:
-    """Return a compressor that keeps the error small relative to the model.
-
-    Returns None if the error is small enough already, or if the model is zero.
-    """
-    reasons = Reason.DEFAULT, Reason.DELTA
-    names = [name for name in to_send if trained.plans[name].reason in reasons]
-    model = [trained.arrays.before[name] for name in names]
-    if is_negligible(changes.squared_norm / trained.factor**2, model):
-        return None
-    size = compute_squared_norm(model)
-    size *= trained.factor**2
-    error = compute_squared_norm(compute_error(name).numpy() for name in names)
-    if not 0.0 < MAX_MODEL_NMSE * size < error:
-        return None
-    signal = compute_squared_norm(to_send[name].numpy() for name in names)
-    return Waterfill(
-        nmse=max(compute_finer_nmse(error / size, signal / size), MIN_ERROR)
-    )
-
-
-def _drop_residuals(
-    stored: Tensors, feedback: Feedback, names: Iterable[str]
-) -> Tensors:
-    """Return the stored tensors without those of the named arrays."""
-    dropped = {*feedback.keys(names)}
-    return select(stored, (key for key in stored if key not in dropped))
-
-
-def add_residual(
-    client_state: ClientState,
-    request: Request,
-    update: Tensors,
-    plans: Mapping[str, ArrayPlan] = {},
-) -> tuple[ClientState, Tensors, Tensors]:
-    """Add the stored residuals to an update.
-
-    Returns the state while the update is in flight, the tensors to compress, and the
-    part of the update that the server already has in its aggregated feedback state.
-    Residuals of arrays that the update omits stay in the state. An array that is new or
-    has changed its shape starts from zero.
-    """
-    feedback = feedbacks.named(request.feedback)
-    # Nothing can be removed from an aggregated feedback state.
-    exact = (
-        n for n, p in plans.items() if p.mode is Mode.EXACT and not feedback.has_share
-    )
-    stored = _drop_residuals(client_state.tensors, feedback, exact)
-    shapes = {key: t.shape for key, t in layout_of(stored).items()}
-    store = TensorStore(layout_of(update))
-    sources, kept, backups = (dict[str, Source]() for _ in range(3))
-    for name, value in update.items():
-        keys = feedback.keys([name])
-        fits = all(shapes.get(key) == value.shape for key in keys)
-        own = {k: stored[k] for k in keys} if fits else feedback.init({name: value})
-        state, sent = feedback.prepare(own, {name: value})
-        sources[name] = store.add(sent[name])
-        for key, x in state.items():
-            kept[key] = sources[name] if x is sent[name] else store.add(x)
-        for key in (slot + name for slot in feedback.residual_slots):
-            backups[protocol.ROLLBACK + key] = store.add(own[key])
-    to_send = from_sources(sources)
-    remembered = select(from_sources(kept), feedback.keys(update))
-    tensors = merge(stored, remembered, from_sources(backups))
-    pending_state = replace(client_state, tensors=tensors)
-    if feedback.has_share:
-        return pending_state, to_send, remembered
-    # If this update is lost, the previous residuals are restored.
-    return replace(pending_state, before=client_state.tensors), to_send, {}
-
-
-def encode_update(
-    client_state: ClientState,
-    request: Request,
-    to_send: Tensors,
-    codec: ModelCodec,
-    plans: Mapping[str, ArrayPlan] = {},
-) -> tuple[ClientState, Reply, Encoded]:
-    """Compress the tensors into a reply, and record the update as pending."""
-    update_id, rng = protocol.new_update_id(), Rng(request.seed)
-    lossless, relative = (
-        [name for name in to_send if name in plans and plans[name].mode is mode]
-        for mode in (Mode.LOSSLESS, Mode.RELATIVE)
-    )
-    changes = codec.encode(to_send, client_state.state, rng, lossless, relative)
-    payload, state = changes
-    client_state = replace(client_state, state=state)
-    feedback = feedbacks.named(request.feedback)
-    if feedback.has_memory:
-        layout = layout_of(to_send)
-        client_state = protocol.mark_pending(
-            client_state, feedback, update_id, layout, changes
-        )
-    reply = Reply.to(
-        request,
-        base=client_state.base,
-        update_id=update_id,
-        error_dropped=client_state.error_dropped,
-        lossy=payload,
-    )
-    return client_state, reply, changes
 
 
 def complete_reply(

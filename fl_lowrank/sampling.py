@@ -32,3 +32,19 @@ def spread_indices(size: int, most: int) -> NDArray[np.int64]:
 def sample_entries(x: NDArray[Any], most: int = 256) -> Entries:
     """Return up to ``most`` evenly spread entries of an array, as float64."""
     return x.reshape(-1)[spread_indices(x.size, most)].astype(np.float64)
+
+
+def find_levels(x: NDArray[Any], most: int) -> NDArray[Any] | None:
+    """Return an array's distinct values in order; None if there are more than ``most``.
+
+    A sample rules out most arrays, and usually has all values of the others.
+    """
+    flat = x.reshape(-1)
+    levels = np.unique(flat[spread_indices(flat.size, 4 * most)])
+    if not 0 < len(levels) <= most:
+        return None
+    others = flat[~np.isin(flat, levels)]
+    if len(np.unique(others[: 4 * most])) > most:  # as in a sparse array
+        return None
+    levels = np.union1d(levels, others)
+    return levels if len(levels) <= most else None

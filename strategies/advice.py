@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from logging import INFO, WARNING
+from operator import attrgetter
 from typing import Any
 
 from fl_lowrank.feedback import EF, named
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.codec import ModelCodec
+from fl_lowrank.plan.costs import ArrayCost
 from fl_lowrank.plan.rules import REASONS, Reason
 
 from .error_floor import WINDOW, ErrorFloorDetector
@@ -39,6 +41,13 @@ _CLIPPED = (
     'feedback="plain" and uplink="*: topk(fraction=0.3)". If updates are not clipped, '
     "max_norm=None turns the scaling off"
 )
+_EXCEEDED_LIMIT = (
+    "%s: a message on the {} takes %s bytes, although budget() allows %s: %s. The "
+    "limit applies to one compressed update or delta. This is logged once"
+)
+_WITHIN_LIMIT = Reason.DEFAULT, Reason.NAMED, Reason.DELTA
+_LARGE_MASKS = "the masks of its pruned arrays need more than half of the limit"
+_CATCHING_UP = "its client has missed rounds, or " + _LARGE_MASKS
 _NOT_IN_SUMS = ", except where the server keeps only the sum of a feedback state"
 _INITIAL_MODEL = (
     "%s: the initial model makes up %s of the %s sent so far. If clients can load it "
@@ -107,6 +116,20 @@ class Advice:
         if names := [name for name, plan in plans.items() if plan.reason is reason]:
             texts = format_array_names(names), reason.rule.message, reason.rule.setting
             self.warn_once(_HARMFUL_RULE, answer.asked.client, *texts)
+
+    def warn_of_exceeded_limit(
+        self, direction: Direction, codec: ModelCodec, costs: Sequence[ArrayCost]
+    ) -> None:
+        """Warn that a message exceeds the limit of a `Budget`, and name the cause."""
+        limit, size = codec.size_limit, sum(cost.size_bytes for cost in costs)
+        if limit is not None and size > limit:
+            outside = [cost for cost in costs if cost.reason not in _WITHIN_LIMIT]
+            cause = _CATCHING_UP if direction == "down" else _LARGE_MASKS
+            if outside:
+                cost = max(outside, key=attrgetter("size_bytes"))
+                cause = f"{cost.name[:_MAX_NAME]!r} {cost.reason.rule.message}"
+            template = _EXCEEDED_LIMIT.format(_LINKS[direction])
+            self.warn_once(template, size, limit, cause)
 
     def warn_of_clipping(self, bound: float, *, has_share: bool) -> None:
         """Warn that clients clip their updates, and say what becomes of the bound."""

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from copy import copy
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Self
+from typing import Any, Self
 
 import numpy as np
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from numpy.typing import NDArray
 from torch import Tensor
 
 from fl_lowrank.errors import WireError
@@ -20,6 +21,7 @@ from fl_lowrank.feedback_state.update_statistics import read_num_examples
 from fl_lowrank.flower.arrays import ReplyLayout, SentModel
 from fl_lowrank.flower.lazy_record import build_unread_arrays
 from fl_lowrank.model.codec import ModelCodec
+from fl_lowrank.model.corrections import Corrections
 from fl_lowrank.model.encoding import split_update
 from fl_lowrank.model.exact_arrays import iter_exact, split_exact
 from fl_lowrank.model.lazy import NumpyViews, spill
@@ -31,7 +33,7 @@ from fl_lowrank.sampling import Arrays
 from fl_lowrank.types import Tensors
 from fl_lowrank.wire.requests import Reply
 
-from .aggregation.checks import find_degenerate_arrays
+from .aggregation.checks import check_correction, find_degenerate_arrays
 from .aggregation.reconstruction import Reconstruction
 from .matching import PendingRequest, reply_bytes
 
@@ -106,6 +108,8 @@ class ParsedReply(ReceivedReply):
         Layouts of the reply's compressed and exact arrays.
     encoded : SplitUpdate
         The compressed update.
+    corrections : Corrections
+        The corrections of the compressed arrays.
     exact : Mapping
         The exact arrays that have changed.
     costs : list of ArrayCost
@@ -124,6 +128,7 @@ class ParsedReply(ReceivedReply):
     reply: Reply
     parts: ReplyLayout
     encoded: SplitUpdate
+    corrections: Corrections
     exact: Tensors
     costs: list[ArrayCost]
     num_examples: float
@@ -149,12 +154,16 @@ class ParsedReply(ReceivedReply):
             raise WireError(_NO_EXAMPLES)
         parts, exact, sizes = _read_exact_arrays(asked.sent, message, reply)
         encoded = split_update(reply.lossy, parts.lossy)
-        costs = _list_costs(parts, sizes + encoded.sizes, asked.bypass)
+        corrections = Corrections(reply.corrections, parts.lossy, asked.sent.views)
+        for name, correction in corrections.items():
+            check_correction(name, correction)
+        sizes += encoded.sizes + corrections.sizes
+        costs = _list_costs(parts, sizes, asked.bypass)
         replaced = asked.sent.find_replaced_arrays(parts)
         degenerate = find_degenerate_arrays(replaced, NumpyViews(exact))
         if optional:
             degenerate = degenerate.intersection(replaced)
-        decoded = reply, parts, encoded, exact, costs
+        decoded = reply, parts, encoded, corrections, exact, costs
         return cls(asked, message, degenerate, *decoded, number, weight)
 
     @property
@@ -193,21 +202,53 @@ class ParsedReply(ReceivedReply):
 
     def measure_clamping(self) -> float:
         """Return how far the reported ranges alone move the model, as a norm."""
-        square, views = 0.0, self.asked.sent.views
+        square = 0.0
         for name, (low, high) in self.reply.manifest.ranges.items():
             if name in self.parts.lossy:
-                is_based = name in views and self.parts.plans[name].base is not None
-                x = views[name] if is_based else np.zeros(1)
+                x = self.read_base(name)
                 x = x[np.isfinite(x)].astype(np.float64)
                 with np.errstate(over="ignore"):
                     square += compute_squared_norm([x.clip(low, high) - x])
         return math.sqrt(square)
 
-    def decode_update(self) -> Tensors:
-        """Decode the update, to disk if it is large."""
+    def measure_corrections(self) -> float:
+        """Return how far the corrections move the model, as a norm."""
+        square = 0.0
+        for name, correction in self.corrections.items():
+            base = self.read_base(name).astype(np.float64)
+            base[~np.isfinite(base)] = 0.0
+            square += compute_squared_norm([correction.apply(base) - base])
+        return math.sqrt(square)
+
+    def read_base(self, name: str) -> NDArray[Any]:
+        """Return the flat array to which an update is added."""
+        views = self.asked.sent.views
+        if name in views and self.parts.plans[name].base is not None:
+            return views[name].reshape(-1)
+        return np.zeros(self.parts.layout[name].numel)
+
+    def decode_update(self, names: Collection[str] | None = None) -> Tensors:
+        """Decode the update, or that of some arrays; to disk if it is large."""
         # Only an aggregated feedback state needs bit-identical decoding at both ends.
         alone = not named(self.asked.request.feedback).has_share
-        return spill(self.parts.lossy, self.encoded.iter_tensors(alone=alone))
+        layout, encoded = self.parts.lossy, self.encoded
+        if names is not None:
+            layout = {name: t for name, t in layout.items() if name in names}
+            encoded = encoded.select(layout)
+        found = encoded.iter_tensors(alone=alone)
+        return spill(layout, (pair for pair in found if pair[0] in layout))
+
+    def reconstruct(self, read_update: Callable[[str], Tensor]) -> Reconstruction:
+        """Return what builds the reply's arrays from its decoded update."""
+        return Reconstruction(
+            self.asked.sent,
+            self.parts,
+            self.exact,
+            lambda name: [read_update(name).reshape(-1)],
+            self.scale * self.asked.request.unit / self.weight,
+            self.reply.manifest.ranges,
+            self.corrections,
+        )
 
     def reconstruct_message(self) -> Message:
         """Return the reply as the client's app wrote it, up to compression error.
@@ -216,16 +257,12 @@ class ParsedReply(ReceivedReply):
         in EF21, they reflect only what this reply sent.
         """
 
-        def read_update(name: str) -> Iterable[Tensor]:
+        def read_update(name: str) -> Tensor:
             self.update = self.update or self.decode_update()
-            return [self.update[name].reshape(-1)]
+            return self.update[name]
 
-        factor = self.scale * self.asked.request.unit / self.weight
-        sent, ranges = self.asked.sent, self.reply.manifest.ranges
-        arrays = Reconstruction(
-            sent, self.parts, self.exact, read_update, factor, ranges
-        )
-        return replace_reply_records(self.message, arrays.create_records())
+        records = self.reconstruct(read_update).create_records()
+        return replace_reply_records(self.message, records)
 
 
 def restore_evaluation_reply(

@@ -31,7 +31,7 @@ _FALLBACK = "ecsq(nmse=0.05)"
 def downgrade_downlink_spec(spec: str, protocol_version: int) -> str:
     """Return ``spec``, or a fallback if that protocol version cannot decode it."""
     names = BUILTIN_NAMES.intersection(re.findall(r"(\w+)\(", spec))
-    versions = (_FIRST_VERSION.get(name, protocol_versions.NEWEST) for name in names)
+    versions = (_FIRST_VERSION.get(name, protocol_versions.PLANS) for name in names)
     return (
         _FALLBACK if any(version > protocol_version for version in versions) else spec
     )

@@ -47,7 +47,8 @@ _FLAGS = (*_VERSIONS, "fades", "tells")  # release 0.5 sent the last two
 
 def _read_old_fields(old: object, current: type[Any]) -> dict[str, Any]:
     return {
-        f.name: getattr(old, _OLD_NAMES.get(f.name, f.name)) for f in fields(current)
+        f.name: getattr(old, _OLD_NAMES.get(f.name, f.name), f.default)
+        for f in fields(current)
     }
 
 

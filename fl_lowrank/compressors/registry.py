@@ -61,7 +61,7 @@ def register(cls: _Class) -> _Class:
         )
         raise SettingError(msg)
     if cls.kind is not None:
-        _register_kind(cls.kind, cls)
+        register_kind(cls.kind, cls)
     COMPRESSORS[name] = cls
     return cls
 
@@ -85,7 +85,7 @@ def list_examples(name: str) -> tuple[str, ...]:
     return declared or (f"{name}()",)
 
 
-def _register_kind(kind: Kind, cls: type[Compressor]) -> None:
+def register_kind(kind: Kind, cls: type[Compressor]) -> None:
     """Register as decoder the class that defines a payload kind, not a subclass."""
     owner = next(base for base in cls.__mro__ if "kind" in vars(base))
     other = KINDS.get(kind.code)  # does not load plugins

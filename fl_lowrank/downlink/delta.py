@@ -2,24 +2,49 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from dataclasses import dataclass
-from functools import lru_cache
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
 from itertools import starmap
+from typing import Any, TypeAlias
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
-from ..compressors.allocation.waterfill import Waterfill
-from ..compressors.quantization.sparse_dithering import MIN_ERROR
 from ..model.codec import Layout, ModelCodec
-from ..model.encoding import iter_update
-from ..model.lazy import provide, spill
-from ..plan.values import MAX_MODEL_NMSE, compute_finer_nmse, is_negligible
+from ..model.corrections import (
+    Correction,
+    Corrections,
+    find_mask,
+    pack_corrections,
+    zero_entries,
+)
+from ..model.encoding import iter_update, read_sizes
+from ..model.lazy import (
+    NumpyViews,
+    Source,
+    TensorStore,
+    from_sources,
+    merge,
+    provide,
+    spill,
+)
+from ..model.review import Draft, encode_and_review
+from ..plan.rules import ArrayPlan, Mode
+from ..plan.values import find_endangered
 from ..rng import Rng
+from ..sampling import Arrays
 from ..types import State, Tensors, all_finite
+from ..wire.framing import Buffer, prefix_with_length, split_by_length
 from ..wire.payloads import TensorLayout, num_bytes
+from ..wire.protocol_versions import CORRECTIONS
 
+Plans: TypeAlias = Mapping[str, ArrayPlan]
+
+#: Begins a delta whose corrections precede its update.
+_CORRECTED = b"FC"
 #: Decoded deltas are cached for small models, where decoding takes as long as training.
 _MAX_CACHED_MODEL_BYTES, _NUM_CACHED_DELTAS = 1_000_000, 8
 
@@ -46,25 +71,47 @@ def difference(model: Tensors, reference: Tensors, layout: Layout) -> Tensors:
     return provide(layout, subtract)
 
 
+def split_delta(data: bytes) -> tuple[Buffer, Buffer]:
+    """Return the packed corrections of a delta, which may be empty, and its update."""
+    if data.startswith(_CORRECTED):
+        return split_by_length(memoryview(data)[len(_CORRECTED) :])
+    return b"", data
+
+
+def list_sizes(data: bytes, layout: Layout) -> list[tuple[tuple[str, ...], int]]:
+    """Return the arrays of each part of a delta, with the part's size in bytes."""
+    packed, update = split_delta(data)
+    sizes = read_sizes(update, tuple(layout)).items() if update else ()
+    return [*sizes, *Corrections(packed, layout, {}).sizes]
+
+
 def apply_delta(reference: Tensors, data: bytes, layout: Layout) -> Tensors:
     """Decode a delta and return the reference with the delta added; see `spill`.
 
     Raises
     ------
     WireError
-        If ``data`` is not exactly one encoded update with this layout.
+        If ``data`` is not exactly one encoded delta with this layout.
     """
+    packed, update = split_delta(data)
     changes: Iterable[tuple[str, Tensor]]
     if num_bytes(layout) <= _MAX_CACHED_MODEL_BYTES:
-        changes = _decode_cached(data, tuple(layout.items())).items()
+        changes = _decode_cached(bytes(update), tuple(layout.items())).items()
     else:
-        changes = iter_update(data, layout)
+        changes = iter_update(update, layout)
+    corrections = Corrections(packed, layout, NumpyViews(reference))
 
     def add(name: str, change: Tensor) -> tuple[str, Tensor]:
-        old = reference[name]
-        return name, (old.to(change.dtype) + change).to(old.dtype)
+        x = _add_change(reference[name], change)
+        if name in corrections:
+            x = torch.from_numpy(corrections[name].apply(x.numpy()))
+        return name, x
 
     return spill(layout, starmap(add, changes))
+
+
+def _add_change(old: Tensor, change: Tensor) -> Tensor:
+    return (old.to(change.dtype) + change).to(old.dtype)
 
 
 @lru_cache(maxsize=_NUM_CACHED_DELTAS)
@@ -75,92 +122,116 @@ def _decode_cached(
     return dict(iter_update(data, dict(layout)))
 
 
-@dataclass(frozen=True)
-class CompressedDelta:
-    """A compressed delta and the model that it reconstructs.
+@dataclass
+class Delta(Draft):
+    """The delta from a reference to a model, which `compress` encodes.
 
     Attributes
     ----------
-    data : bytes
-        The delta, encoded by `ModelCodec`.
-    state : State
-        State of the compressors after encoding.
-    model : Mapping
+    reference : Mapping
+        The arrays that the receivers hold.
+    layout : Layout
+        Layout of the payload.
+    select_target : callable
+        Returns the arrays that the receivers should get under the given plans.
+    plan_again : callable
+        Returns new plans, given the last ones and the decoded arrays.
+    state, rng
+        See `ModelCodec.encode`. After `compress`, ``state`` is the new state.
+    lossless : collection of str
+        Arrays that are sent losslessly whatever their plans are.
+    result : Mapping
         The reference plus the decoded delta.
     """
 
-    data: bytes
-    state: State
-    model: Tensors
+    reference: Tensors
+    layout: Layout
+    select_target: Callable[[Plans], Tensors]
+    plans: Plans
+    plan_again: Callable[[Plans, Arrays], Plans]
+    state: State = field(default_factory=dict)
+    rng: Rng = field(default_factory=lambda: Rng(0))
+    lossless: Collection[str] = ()
+    limits_error: bool = False
+    result: Tensors = field(init=False)
 
+    def compress(self, codec: ModelCodec) -> bytes | None:
+        """Return the encoded delta; None if an infinite or NaN entry has changed."""
+        self._takes_corrections = codec.reads >= CORRECTIONS
+        self.limits_error &= codec.shared_compressor is not None
+        try:
+            encode_and_review(self, codec)
+        except _NotFiniteError:
+            return None
+        self.state = self._next_state
+        if not self.corrections:
+            return self.data
+        return _CORRECTED + prefix_with_length(self.corrections) + self.data
 
-def compress_delta(
-    model: Tensors,
-    reference: Tensors,
-    layout: Layout,
-    codec: ModelCodec,
-    state: State,
-    rng: Rng,
-    lossless: Collection[str] = (),
-    relative: Collection[str] = (),
-    *,
-    limits_error: bool = True,
-) -> CompressedDelta | None:
-    """Compress the delta from a reference to a model.
+    def encode(self, codec: ModelCodec) -> None:
+        """See `Draft`."""
+        target = self.select_target(self.plans)
+        self.model = NumpyViews(target)
+        change = difference(target, self.reference, self.layout)
+        lossless = {*self.lossless, *self.select_names(Mode.LOSSLESS)}
+        if self._takes_corrections:
+            self._input = provide(self.layout, partial(self._omit_corrected, change))
+        else:
+            self._input = change
+            lossless.update(self.select_names(Mode.EXACT))
+        relative = {*self.select_names(Mode.RELATIVE)} - lossless
+        encoded = codec.encode(self._input, self.state, self.rng, lossless, relative)
+        (self.data, self._next_state), self.signal = encoded, encoded.squared_norm
+        decoded = encoded.iter_tensors(self.layout)
+        added = ((name, _add_change(self.reference[name], x)) for name, x in decoded)
+        self.result = spill(self.layout, added)
 
-    Parameters
-    ----------
-    model, reference : Mapping
-        The arrays of the layout.
-    layout : Layout
-        Layout of the payload.
-    codec : ModelCodec
-        Compresses all arrays except the ``lossless`` ones.
-    state, rng, lossless, relative
-        See `ModelCodec.encode`.
-    limits_error : bool
-        Whether to encode again if the error exceeds `MAX_MODEL_NMSE`. This happens, for
-        example, with adapters that are initialized to zero.
+    def _omit_corrected(self, change: Tensors, name: str) -> Tensor:
+        """Return a delta without the entries that corrections will set."""
+        if self.plans[name].mode is Mode.EXACT:
+            return torch.zeros(self.layout[name].shape, dtype=self.layout[name].dtype)
+        x = self.model[name]
+        return change[name] if x.all() else zero_entries(change[name], x == 0.0)
 
-    Returns
-    -------
-    CompressedDelta or None
-        None if the delta is not finite, that is, if an infinite or NaN entry changed.
-    """
-    try:
-        change = difference(model, reference, layout)
-        encoded = codec.encode(change, state, rng, lossless, relative)
-    except _NotFiniteError:
-        return None
-    (data, after), signal = encoded, encoded.squared_norm
-    del encoded  # with its parsed payloads
-    decoded = apply_delta(reference, data, layout)
-    arrays = (model[name].numpy() for name in layout)
-    if (
-        not limits_error
-        or codec.shared_compressor is None
-        or is_negligible(signal, arrays)
-    ):
-        return CompressedDelta(data, after, decoded)
-    size = _squared_norm(model[n] for n in layout)
+    def read_input(self, name: str) -> NDArray[Any]:
+        """See `Draft`."""
+        return self._input[name].numpy()
 
-    def nmse_of(other: Tensors) -> float:
-        errors = (other[name] - model[name] for name in layout)
-        return _squared_norm(errors) / size if size else 0.0
+    def compute_error(self, name: str) -> NDArray[Any]:
+        """See `Draft`."""
+        return np.asarray(self.model[name] - self._decode(name))
 
-    error = nmse_of(decoded)
-    if error > MAX_MODEL_NMSE:
-        nmse = compute_finer_nmse(error, nmse_of(reference))
-        finer = Waterfill(nmse=max(nmse, MIN_ERROR))
-        codec = ModelCodec(finer, reads=codec.reads)
-        data, after = codec.encode(change, state, rng, lossless, relative)
-        decoded = apply_delta(reference, data, layout)
-    return CompressedDelta(data, after, decoded)
+    def _decode(self, name: str) -> NDArray[Any]:
+        """Return an array of the result, with the zeros that its mask will restore."""
+        x, true = self.result[name].numpy(), self.model[name]
+        return x if true.all() or not self._takes_corrections else x * (true != 0.0)
 
+    def review(self, *, is_refined: bool) -> None:
+        """See `Draft`."""
+        del is_refined
+        decoded = provide(self.layout, lambda n: torch.as_tensor(self._decode(n)))
+        self.plans = self.plan_again(self.plans, NumpyViews(decoded))
 
-def _squared_norm(tensors: Iterable[Tensor]) -> float:
-    """Return the sum of the squares of all entries, computed in float64."""
-    total = 0.0
-    for x in tensors:
-        total += float(torch.linalg.vector_norm(x, dtype=torch.float64)) ** 2
-    return total
+    def correct(self) -> None:
+        """See `Draft`."""
+        packed, corrected = dict[str, bytes](), dict[str, Source]()
+        store = TensorStore(self.layout)
+        for name, t in self.layout.items() if self._takes_corrections else ():
+            decoded = self.result[name].numpy()
+            if not (correction := self._find_correction(name, decoded)).is_empty:
+                packed[name] = correction.pack(self.reference[name].numpy(), t.dtype)
+                corrected[name] = store.add(torch.from_numpy(correction.apply(decoded)))
+        self.corrections = pack_corrections(packed, self.layout)
+        self.result = merge(self.result, from_sources(corrected))
+
+    def _find_correction(self, name: str, decoded: NDArray[Any]) -> Correction:
+        true, zeros = self.model[name], None
+        if self.plans[name].mode is Mode.EXACT:
+            differs = (decoded != true).reshape(-1)
+            # Listing all entries costs no more than their values.
+            places = np.flatnonzero(differs | (differs.sum() > true.size / 8))
+        else:
+            places = find_endangered(true, decoded)
+            if not (true.all() and decoded.all()):
+                zeros = find_mask(true == 0.0, decoded)
+        return Correction(true.size, zeros, places, true.reshape(-1)[places])

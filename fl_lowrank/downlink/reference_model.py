@@ -15,24 +15,26 @@ every machine. If references diverge nevertheless, `fingerprint` detects it.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
+from ..compressors import Ecsq
 from ..errors import ProtocolError
 from ..model.codec import Layout, ModelCodec
 from ..model.lazy import NumpyViews, TensorStore, bytes_of, merge, provide_zeros, spill
 from ..plan.downlink import plan_initial_arrays
-from ..plan.rules import ArrayPlan
-from ..rng import Rng
-from ..types import Tensors
+from ..types import Compressor, Contractive, Exact, Tensors
 from ..wire.payloads import layout_of, num_bytes
-from .delta import CompressedDelta, apply_delta, compress_delta
+from ..wire.protocol_versions import CORRECTIONS
+from .delta import Delta, apply_delta
 from .message import MAX_LINKS, Link
 
 #: Fingerprint that stands for an all-zero reference, which need not be sent.
 ZERO_MODEL = 0
 #: Compresses the initial model to about six bits per entry; later deltas correct it.
-START = "ecsq(nmse=0.0005)"
+START_NMSE = 0.0005
+START = Ecsq(nmse=START_NMSE)
 #: Upper bound on the size of the compressed initial model, as a fraction of its bytes.
 START_RATIO = 0.2
 #: Smaller models are sent uncompressed, because their metadata would cost as much.
@@ -115,6 +117,13 @@ def apply_links(
     return tensors
 
 
+def _choose_start(compressor: Compressor) -> Compressor:
+    """Return `START`, unless a compressor guarantees a smaller error."""
+    found = compressor.guarantee((MIN_MODEL_BYTES,))
+    is_precise = isinstance(found, Contractive) and 1.0 - found.delta < START_NMSE
+    return compressor if is_precise or isinstance(found, Exact) else START
+
+
 @dataclass
 class ReferenceChain:
     """The server's reference model, and the deltas that lead to it from earlier ones.
@@ -157,30 +166,31 @@ class ReferenceChain:
 
     @classmethod
     def approximating(
-        cls, model: Tensors, layout: Layout, reads: int
+        cls, model: Tensors, layout: Layout, codec: ModelCodec
     ) -> ReferenceChain | None:
         """Start a chain with a delta from zero that approximates the model.
 
-        The delta takes about a fifth of the model's bytes. Returns None if the model is
-        small (see `MIN_MODEL_BYTES`) or has non-finite values. For ``reads``, see
-        `ModelCodec`.
+        The delta takes about a fifth of the model's bytes. Rules of ``codec`` hold
+        where they are more precise. Returns None if the model is small (see
+        `MIN_MODEL_BYTES`) or has non-finite values.
         """
         if num_bytes(layout_of(model)) < MIN_MODEL_BYTES:
             return None
-        zeros, arrays = provide_zeros(layout_of(model)), NumpyViews(model)
-        codec, plans = ModelCodec(START, reads=reads), plan_initial_arrays(arrays)
-
-        def compress(plans: Mapping[str, ArrayPlan]) -> CompressedDelta | None:
-            lossless = [name for name, plan in plans.items() if not plan.is_lossy]
-            return compress_delta(model, zeros, layout, codec, {}, Rng(0), lossless)
-
-        if (change := compress(plans)) is not None:
-            decoded = NumpyViews(change.model)
-            if (reviewed := plan_initial_arrays(arrays, decoded)) != plans:
-                change = compress(reviewed)
-        if change is None:
-            return None
-        return cls(change.model, [Link(ZERO_MODEL, change.data)])
+        plan = partial(
+            plan_initial_arrays,
+            NumpyViews(model),
+            takes_corrections=codec.reads >= CORRECTIONS,
+        )
+        delta = Delta(
+            provide_zeros(layout_of(model)),
+            layout,
+            lambda _: model,
+            plan(),
+            lambda _, decoded: plan(decoded),
+            lossless=layout.keys() - codec.lossy_names(layout),
+        )
+        data = delta.compress(codec.with_compressors(_choose_start))
+        return None if data is None else cls(delta.result, [Link(ZERO_MODEL, data)])
 
     @property
     def num_bytes(self) -> int:

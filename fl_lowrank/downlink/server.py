@@ -19,20 +19,21 @@ from ..errors import WireError
 from ..flower.arrays import Model, copy_to_tensors, provide_tensors
 from ..model.codec import Layout, ModelCodec, layout_of, read_sizes
 from ..model.exact_arrays import encode_exact, split_lossy_and_exact
-from ..model.lazy import NumpyViews, merge, provide_zeros, select
+from ..model.lazy import merge, provide_zeros, select
 from ..parsing.scheduled import Scheduled
 from ..plan.costs import ArrayCost, divide_group_sizes
 from ..plan.downlink import DownlinkPlanner, review_plans
 from ..plan.facts import IMPLIED_PATTERNS, MessageFacts, Patterns
 from ..plan.rules import ArrayPlan, Mode, Reason, plan_message
 from ..rng import Rng, stream
+from ..sampling import Arrays
 from ..types import State, Tensors, all_finite
 from ..wire import protocol_versions
 from ..wire.framing import open_sealed
 from ..wire.manifest import Manifest
 from ..wire.payloads import TensorLayout
 from .clients import MAX_REFUSALS, ClientReferences
-from .delta import CompressedDelta, compress_delta, difference
+from .delta import Delta, Plans, difference, list_sizes, split_delta
 from .initial import InitialModel
 from .lineage import Lineage
 from .message import Broadcast, Link
@@ -152,6 +153,8 @@ class Downlink:
         State of the compressors (warm starts).
     reads : int
         Lowest protocol version of all recipients so far; see `ModelCodec`.
+    keeps_zeros : bool
+        Whether clients receive the last encoded model with exactly its zeros.
     slopes : Mapping
         Only used in runs that started with release 0.5; see
         `compat.model_interpolation`.
@@ -169,6 +172,7 @@ class Downlink:
     initial: InitialModel = field(default_factory=InitialModel)
     state: State = field(default_factory=dict)
     reads: int = protocol_versions.NEWEST
+    keeps_zeros: bool = True
     slopes: Mapping[str, float] = field(default_factory=dict)
 
     @property
@@ -195,6 +199,7 @@ class Downlink:
             "number": current.number,
             "model": 0 if current.bypass else current.digest,
             "shares": self.slopes,
+            "keeps_zeros": self.keeps_zeros,
             "asked": clients.num_sent,
             "last_asked": clients.num_recipients,
             "held": clients.held,
@@ -229,6 +234,7 @@ class Downlink:
         self.planner = DownlinkPlanner.from_state_dict(plain)
         self.initial = InitialModel(*plain["initial"])
         self.state, self.slopes = plain["state"], plain["shares"]
+        self.keeps_zeros = plain.get("keeps_zeros", False)
 
     def plan_model(self, model: Model, digest: int) -> Reason | None:
         """Plan a model before it is sent; return why it is not compressed, if so.
@@ -243,14 +249,20 @@ class Downlink:
             current = self.current = CurrentModel()
         current.digest, views = digest, model.views
         is_first = self.chain is None
-        current.plans = self.planner.plan(views, self._patterns, is_untrained=is_first)
+        current.plans = self.planner.plan(
+            views,
+            self._patterns,
+            is_untrained=is_first,
+            takes_corrections=self.reads >= protocol_versions.CORRECTIONS,
+        )
         modes = {name: plan.mode for name, plan in current.plans.items()}
         sizes = Counter[Mode]()
         for name, mode in modes.items():
             sizes[mode] += views[name].nbytes
+        updated = {n: x for n, x in views.items() if current.plans[n].base is not None}
         if self.planner.reads_values:
-            self.lineage.add({n: views[n] for n in views if modes[n] is not Mode.EXACT})
-        has_updates = sizes.total() > sizes[Mode.EXACT]
+            self.lineage.add(updated)
+        has_updates = any(x.size for x in updated.values())
         facts = MessageFacts(
             follows_reference=self.lineage.is_followed,
             lossless_fraction=sizes[Mode.LOSSLESS] / sizes.total()
@@ -309,6 +321,7 @@ class Downlink:
         if number != self.current.number or self.chain is None:
             self.current.number, self.current.rest = number, b""
             self.current.messages.clear()
+            self.keeps_zeros = self.reads >= protocol_versions.CORRECTIONS
             if is_lossless:
                 self._start_chain(arrays)
                 plan = ArrayPlan(Mode.EXACT, Reason.FALLBACK)
@@ -333,7 +346,8 @@ class Downlink:
     def _lower_protocol_version(self, reads: int) -> None:
         """Lower the protocol version if needed, and drop deltas in newer formats."""
         if reads < self.reads and (
-            reads < protocol_versions.TIED
+            reads < protocol_versions.CORRECTIONS <= self.reads
+            or reads < protocol_versions.TIED
             or any(downgrade_downlink_spec(t, reads) != t for t in self.codec.texts)
         ):
             self.current.number = -1  # forces the model to be encoded again
@@ -375,22 +389,8 @@ class Downlink:
     def _create_codec(self, model: Model) -> ModelCodec:
         prefixes = [record.prefix for record in model.records if record.prefix]
         text = self.codec.at(self.current.number + 1)
-        if self.reads < protocol_versions.NEWEST:
-            text = downgrade_downlink_spec(text, self.reads)
+        text = downgrade_downlink_spec(text, self.reads)
         return ModelCodec(text, reads=self.reads, apart=prefixes)
-
-    def _select_untracked(self, arrays: _Arrays) -> tuple[frozenset[str], Tensors]:
-        """Return the lossless arrays, and the model as the reference should track it.
-
-        Lossless arrays are zero in the reference, so that a delta restores all bits.
-        """
-        model, plans = arrays.lossy_tensors, self.current.plans
-        names = frozenset(
-            n for n in model if plans[n].mode is Mode.LOSSLESS and all_finite(model[n])
-        )
-        if not names:
-            return names, model
-        return names, merge(model, provide_zeros(layout_of(select(model, names))))
 
     def _encode_first_model(
         self, arrays: _Arrays, own: Sequence[Collection[int]]
@@ -402,8 +402,8 @@ class Downlink:
         # Only the first reference is lossy. Otherwise its error would recur when the
         # server alternates between models with different layouts.
         if self.chain is None and not is_known:
-            untracked, tracked = self._select_untracked(arrays)
-            chain = ReferenceChain.approximating(tracked, arrays.lossy, self.reads)
+            untracked, tracked = _select_untracked(arrays, self.current.plans)
+            chain = ReferenceChain.approximating(tracked, arrays.lossy, codec)
             if chain is not None:
                 chain.untracked = untracked
                 self.current.rest = _encode_untracked(model, chain, arrays.lossy)
@@ -419,49 +419,43 @@ class Downlink:
         assert chain is not None
         same = chain.constant.items() & fingerprints(arrays.exact_tensors).items()
         chain.constant, chain.form = dict(same), self._describe_form(arrays.model)
-        while True:  # each pass leaves fewer arrays compressed, or is the last
-            untracked, tracked = self._select_untracked(arrays)
+
+        def select_target(plans: Plans) -> Tensors:
+            untracked, tracked = _select_untracked(arrays, plans)
             moves = advances or untracked != chain.untracked
-            change = self._compress(arrays, tracked if moves else arrays.lossy_tensors)
-            if change is None or len(change.data) >= chain.num_bytes:
-                self._start_chain(arrays)
-                return
+            return tracked if moves else arrays.lossy_tensors
+
+        def plan_again(plans: Plans, decoded: Arrays) -> Plans:
             if not self.planner.reads_values:
-                break
-            decoded = NumpyViews(change.model)
-            plans = review_plans(current.plans, views, decoded, self._patterns)
-            if plans == current.plans:
-                break
-            current.plans = plans
-            self.planner.remember(plans, views)
-        self.state = change.state
-        if not moves:
-            current.rest = change.data
+                return plans
+            return review_plans(plans, decoded, views, self._patterns)
+
+        delta = Delta(
+            chain.tensors,
+            arrays.lossy,
+            select_target,
+            current.plans,
+            plan_again,
+            self.state,
+            stream(self.seed, "downlink", current.number),
+            lossless=chain.untracked,  # an array that is tracked again enters exactly
+            limits_error=self.planner.reads_values,
+        )
+        data = delta.compress(self._create_codec(arrays.model))
+        if delta.plans != current.plans:
+            current.plans = dict(delta.plans)
+            self.planner.remember(current.plans, views)
+        if data is None or len(data) >= chain.num_bytes:
+            self._start_chain(arrays)
             return
-        chain.advance(change.data, change.model)
+        self.state, (untracked, _) = delta.state, _select_untracked(arrays, delta.plans)
+        if not advances and untracked == chain.untracked:
+            current.rest = data
+            return
+        chain.advance(data, delta.result)
         chain.untracked = untracked
         current.rest = _encode_untracked(arrays.lossy_tensors, chain, arrays.lossy)
         self.clients.record_advance({chain.end, *(k.before for k in chain.links)})
-
-    def _compress(self, arrays: _Arrays, target: Tensors) -> CompressedDelta | None:
-        """Compress the delta from the reference to ``target``, as the plans say."""
-        chain, plans = self.chain, self.current.plans
-        assert chain is not None
-        # An array that is tracked again enters the reference losslessly.
-        lossless = {
-            n for n in target if plans[n].mode is Mode.LOSSLESS
-        } | chain.untracked
-        return compress_delta(
-            target,
-            chain.tensors,
-            arrays.lossy,
-            self._create_codec(arrays.model),
-            self.state,
-            stream(self.seed, "downlink", self.current.number),
-            lossless,
-            {n for n in target if plans[n].mode is Mode.RELATIVE} - lossless,
-            limits_error=self.planner.reads_values,
-        )
 
     def _select_message(
         self, arrays: _Arrays, client: str, level: int, own: Collection[int]
@@ -531,24 +525,17 @@ class Downlink:
         self, arrays: _Arrays, sent: Broadcast, whole: Collection[str]
     ) -> list[ArrayCost]:
         """Attribute the bytes of a message to the arrays, with their plans."""
-        dense, plans, lossy = arrays.model.sizes, self.current.plans, (*arrays.lossy,)
+        dense, plans = arrays.model.sizes, self.current.plans
         first = [link.data for link in sent.links if link.before == ZERO_MODEL]
         later = [link.data for link in sent.links if link.before != ZERO_MODEL]
         exact = tuple(
             name for name in arrays.exact if name not in sent.manifest.unchanged
         )
-        parts = [*((data, lossy) for data in (*later, sent.rest)), (sent.exact, exact)]
-        sizes, initial = (
-            divide_group_sizes(
-                (
-                    g
-                    for data, names in own
-                    if data
-                    for g in read_sizes(data, names).items()
-                ),
-                dense,
-            )
-            for own in (parts, [(data, lossy) for data in first])
+        groups = [g for d in (*later, sent.rest) for g in list_sizes(d, arrays.lossy)]
+        groups += read_sizes(sent.exact, exact).items() if sent.exact else ()
+        sizes = divide_group_sizes(groups, dense)
+        initial = divide_group_sizes(
+            (group for data in first for group in list_sizes(data, arrays.lossy)), dense
         )
         costs = []
         for name, plan in plans.items():
@@ -560,6 +547,20 @@ class Downlink:
                 reason = Reason.INITIAL
             costs.append(ArrayCost(name, mode, reason, size, dense[name]))
         return costs
+
+
+def _select_untracked(arrays: _Arrays, plans: Plans) -> tuple[frozenset[str], Tensors]:
+    """Return the lossless arrays, and the model as the reference should track it.
+
+    Lossless arrays are zero in the reference, so that a delta restores all bits.
+    """
+    model = arrays.lossy_tensors
+    names = frozenset(
+        n for n in model if plans[n].mode is Mode.LOSSLESS and all_finite(model[n])
+    )
+    if not names:
+        return names, model
+    return names, merge(model, provide_zeros(layout_of(select(model, names))))
 
 
 def _encode_untracked(model: Tensors, chain: ReferenceChain, lossy: Layout) -> bytes:
@@ -575,7 +576,7 @@ def _are_readable(payloads: Sequence[bytes]) -> bool:
     """Whether this release can read all non-empty payloads."""
     try:
         for data in filter(None, payloads):
-            open_sealed(data)
+            open_sealed(split_delta(data)[1])
     except WireError:
         return False
     return True

@@ -12,12 +12,13 @@ See `encoding` for the byte format.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from copy import copy
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from functools import lru_cache
 from operator import attrgetter
-from typing import TypeAlias
+from typing import Self, TypeAlias
 
 import torch
 from torch import Tensor
@@ -198,6 +199,31 @@ class ModelCodec:
         """Whether all tensors are sent losslessly."""
         return all(isinstance(c, Identity) for c in self.compressors)
 
+    @property
+    def size_limit(self) -> int | None:
+        """The hard limit that a `Budget` sets on a message, in bytes."""
+        return next((c.bytes for c in self.compressors if isinstance(c, Budget)), None)
+
+    def with_size_limit(self, size: int) -> Self:
+        """Return a copy whose `Budget` has another limit."""
+        return self.with_compressors(
+            lambda c: replace(c, bytes=size) if isinstance(c, Budget) else c
+        )
+
+    def with_compressors(self, change: Callable[[Compressor], Compressor]) -> Self:
+        """Return a copy with the same rules, whose compressors ``change`` replaces."""
+        other = copy(self)
+        other.compressors = list(map(change, self.compressors))
+        if self.shared_compressor not in other.compressors:
+            other.shared_compressor = None
+        return other
+
+    def with_shared_compressor(self, compressor: Waterfill) -> Self:
+        """Return a copy that uses a compressor in place of `shared_compressor`."""
+        other = copy(self)
+        other.server_compressor, other.size_factor = compressor, 0.0
+        return other
+
     def lossy_names(self, layout: Layout) -> list[str]:
         """Return the names of the tensors with lossy compression, in model order."""
         groups = self.groups(layout)
@@ -355,9 +381,7 @@ class ModelCodec:
         self, names: Collection[str], layout: Layout
     ) -> list[str]:
         """Select the lossless tensors that fit in half the budget, smallest first."""
-        budgets = [c.bytes for c in self.compressors if isinstance(c, Budget)]
-        free_bytes = min(budgets, default=math.inf) / 2
-        chosen = []
+        free_bytes, chosen = (self.size_limit or math.inf) / 2, []
         # Iterate in model order: ``names`` may be a set, whose order varies by process.
         in_order = (name for name in layout if name in names)
         for name in sorted(in_order, key=lambda n: layout[n].numel):

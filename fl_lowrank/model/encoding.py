@@ -32,6 +32,7 @@ from ..codecs.numbers import pack_mask, unpack_mask, write_varint
 from ..compressors import decoders
 from ..compressors.allocation.waterfill import STEP, Waterfill
 from ..compressors.combinators.then import sub_state
+from ..compressors.dense import Identity
 from ..compressors.sparse.topk import TopK, empty_payload
 from ..errors import CompressionError, InputError, SettingError, WireError
 from ..rng import Rng
@@ -54,7 +55,7 @@ from ..wire.payloads import (
     pack_body_parts,
     skip_body,
 )
-from ..wire.protocol_versions import TIED
+from ..wire.protocol_versions import CORRECTIONS, TIED
 from .parts import Part, SplitUpdate, naming_tensor, prefix_error_with_tensor_name
 from .shards import (
     exceeds_shard,
@@ -438,6 +439,8 @@ class UpdateWriter:
             if {k: tuple(x.shape) for k, x in before.items()} != group.state_shapes:
                 before = {}
             used, rng = self._net_of_table(group.compressor), self._rng.child(first)
+            if type(used) is Identity and self.protocol_version >= CORRECTIONS:
+                used = decoders.Palette()
             tensors = [self.update[name] for name in group.names]
             try:
                 payload, state = used.encode_all(tensors, before, rng)

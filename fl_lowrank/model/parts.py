@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -74,6 +74,12 @@ class SplitUpdate:
     def sizes(self) -> list[tuple[tuple[str, ...], int]]:
         """The tensors of each part, with the part's size in bytes."""
         return [(part.names, len(part.body)) for part in self.parts]
+
+    def select(self, names: Collection[str]) -> SplitUpdate:
+        """Return the update without the parts that these tensors do not need."""
+        needed = {self.tied.get(name, name) for name in names}
+        parts = [part for part in self.parts if not needed.isdisjoint(part.names)]
+        return SplitUpdate(self.layout, parts, self.tied)
 
     def iter_tensors(self, *, alone: bool = False) -> Iterator[tuple[str, Tensor]]:
         """Decode the parts one at a time, and yield each tensor with its name.

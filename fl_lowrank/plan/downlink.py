@@ -104,9 +104,14 @@ class DownlinkPlanner:
         self._votes.clear()
 
     def plan(
-        self, model: Arrays, patterns: Patterns, *, is_untrained: bool
+        self,
+        model: Arrays,
+        patterns: Patterns,
+        *,
+        is_untrained: bool,
+        takes_corrections: bool = True,
     ) -> dict[str, ArrayPlan]:
-        """Plan a new model; see `DownlinkFacts` for ``is_untrained``."""
+        """Plan a new model; see `DownlinkFacts` for the flags."""
         if not self.reads_values:
             return {
                 name: plan_by_name(NameFacts(name, x.dtype.kind == "f", patterns))
@@ -128,6 +133,7 @@ class DownlinkPlanner:
                     previous=previous[name].reason if name in previous else None,
                     reported=reported.get(name),
                     is_untrained=is_untrained,
+                    takes_corrections=takes_corrections,
                 )
             )
             for name in model
@@ -174,23 +180,27 @@ class DownlinkPlanner:
 
 
 def plan_initial_arrays(
-    model: Arrays, decoded: Arrays | None = None
+    model: Arrays, decoded: Arrays | None = None, *, takes_corrections: bool
 ) -> dict[str, ArrayPlan]:
     """Plan the arrays from which new clients start, before or after encoding."""
+    facts = (_describe(name, model, Patterns(), decoded) for name in model)
     return {
-        name: plan_array(
-            replace(_describe(name, model, Patterns(), decoded), is_initial=True)
+        own.name: plan_array(
+            replace(own, is_initial=True, takes_corrections=takes_corrections)
         )
-        for name in model
+        for own in facts
     }
 
 
 def review_plans(
-    plans: Mapping[str, ArrayPlan], model: Arrays, decoded: Arrays, patterns: Patterns
+    plans: Mapping[str, ArrayPlan], decoded: Arrays, model: Arrays, patterns: Patterns
 ) -> dict[str, ArrayPlan]:
     """Plan the compressed arrays again, now that their delta is encoded."""
     return {
-        name: plan_array(_describe(name, model, patterns, decoded))
+        # An array that is compressed has many values, or cannot be corrected.
+        name: plan_array(
+            replace(_describe(name, model, patterns, decoded), takes_corrections=False)
+        )
         if plan.mode is Mode.COMPRESSED
         else plan
         for name, plan in plans.items()

@@ -84,6 +84,8 @@ class ArrayFacts(NameFacts):
         Whether a rule of the spec string names the array.
     previous : Reason, optional
         The reason of the array's last plan.
+    takes_corrections : bool
+        Whether the receiver's release can read `Corrections`.
     decode : callable, optional
         Returns the array as the receiver would decode it; None before encoding.
     sample_error : callable
@@ -93,6 +95,7 @@ class ArrayFacts(NameFacts):
     values: NDArray[Any]
     is_named: bool
     previous: Reason | None = None
+    takes_corrections: bool = True
     decode: Callable[[], NDArray[Any]] | None = None
     sample_error: Callable[[], Entries | None] = lambda: None
 
@@ -111,6 +114,11 @@ class UplinkFacts(ArrayFacts):
         Whether the array was received in a record other than the model's.
     is_delta, is_copy, is_masked, is_moment, is_square : bool
         Results of the tests in `relations`.
+    is_unchanged : bool
+        Whether training has left the array as it was; a delta is zero then.
+    is_visible, is_summed : bool
+        Whether the strategy sees this reply's array, and whether the server has it
+        only within an aggregated feedback state.
     is_recomputed : bool
         Whether the values do not depend on the received ones; see `findings`.
     has_error_target : bool
@@ -129,6 +137,9 @@ class UplinkFacts(ArrayFacts):
     is_masked: bool = False
     is_moment: bool = False
     is_square: bool = False
+    is_unchanged: bool = False
+    is_visible: bool = False
+    is_summed: bool = False
     is_recomputed: bool = False
     has_error_target: bool = False
     exceeds_error_limit: bool = False

@@ -141,11 +141,12 @@ def find_deltas(received: Samples, returned: Samples) -> set[str]:
     """
     deltas, unclear = set[str](), set[str]()
     for name, new in returned.items():
-        to_own = _square(new.entries - received[name].entries)
+        kept = new.entries != 0.0  # pruning also moves an array towards zero
+        to_own = _square((new.entries - received[name].entries)[kept])
         to_zero = _square(new.entries)
         if _NEARER * to_zero < to_own:
             deltas.add(name)
-        elif to_zero < _NEARER * to_own:
+        elif to_zero < _NEARER * to_own or not kept.any():
             unclear.add(name)
     size = sum(returned[name].size for name in deltas)
     is_majority = 2 * size > sum(sample.size for sample in returned.values())

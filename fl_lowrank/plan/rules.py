@@ -14,9 +14,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass
 from enum import StrEnum
 from functools import lru_cache
-from typing import Any, Self
-
-from numpy.typing import NDArray
+from typing import Self
 
 from . import values
 from .facts import (
@@ -77,7 +75,7 @@ class Rule:
     up: Callable[[UplinkFacts], object] | None = None
     down: Callable[[DownlinkFacts], object] | None = None
     whole: Callable[[MessageFacts], object] | None = None
-    persists: Callable[[NDArray[Any]], bool] | None = None
+    persists: Callable[[ArrayFacts], bool] | None = None
     is_shared: bool = False
     is_expected: bool = False
 
@@ -168,6 +166,14 @@ class Reason(StrEnum):
         name=lambda a: matches(a.name, a.patterns.personal),
         is_expected=True,
     )
+    UNCHANGED = Rule(
+        "unchanged",
+        Mode.EXACT,
+        "is returned as it was received, to a strategy that sees each reply; it costs "
+        "no bytes, and its residual waits",
+        up=lambda a: a.is_unchanged and a.is_visible and a.takes_corrections,
+        is_expected=True,
+    )
     NO_SAVING = Rule(
         "no-saving",
         Mode.EXACT,
@@ -214,21 +220,36 @@ class Reason(StrEnum):
         "return each array once, under the name that it was received with",
         up=lambda a: a.is_copy,
     )
-    BINARY = Rule(
-        "binary",
+    FEW_VALUES = Rule(
+        "few-values",
         Mode.EXACT,
-        "is a mask of zeros and ones that training changes",
-        "as a boolean array it takes a quarter of the bytes",
-        up=lambda a: not a.is_delta and values.is_changed_mask(a.received, a.values),
+        "has at most 16 distinct values, like a mask, signs or a hyperparameter; "
+        "it takes at most 4 bits per entry",
+        _OVERRIDE,
+        up=lambda a: (
+            a.values.size > 1
+            and (a.is_delta or not a.is_unchanged)
+            and values.has_few_values(a.values)
+        ),
+        down=lambda a: (
+            values.has_few_values(a.values)
+            if a.takes_corrections
+            else a.values.size == 1
+        ),
         is_shared=True,
+        is_expected=True,
     )
     PRUNED = Rule(
         "pruned",
         Mode.EXACT,
-        "is pruned: training has set over 5% of its entries to exactly zero",
-        _OVERRIDE + ", but the zeros are then only approximate",
-        up=lambda a: not a.is_delta and values.is_newly_pruned(a.received, a.values),
-        persists=values.has_many_zeros,
+        "is pruned, and the server or a client has a release before 0.8, which cannot "
+        "read masks",
+        "run the same release on server and clients",
+        up=lambda a: (
+            not (a.takes_corrections or a.is_delta)
+            and values.is_newly_pruned(a.received, a.values)
+        ),
+        persists=lambda a: not a.takes_corrections and values.has_many_zeros(a.values),
         is_shared=True,
     )
     RECOMPUTED = Rule(
@@ -275,12 +296,6 @@ class Reason(StrEnum):
         "a rule for its name in downlink= compresses it anyway",
         down=lambda a: not a.is_untrained and values.is_simplex(a.values),
     )
-    SCALAR = Rule(
-        "scalar",
-        Mode.LOSSLESS,
-        "is a single number, such as a hyperparameter",
-        down=lambda a: a.values.size == 1,
-    )
     ONE_SIGN = Rule(
         "one-sign",
         Mode.LOSSLESS,
@@ -288,9 +303,12 @@ class Reason(StrEnum):
         "of them badly",
         _OVERRIDE,
         up=lambda a: (
-            not a.is_delta
-            and values.is_positive(a.received)
-            and values.distorts_one_signed(a, most=0.5)
+            (
+                not a.is_delta
+                and values.is_positive(a.received)
+                and values.distorts_one_signed(a, most=0.5)
+            )
+            or values.distorts_positive_runs(a)
         ),
         # The downlink is stricter: an update that is computed from too large a value
         # could make the server's value negative.
@@ -299,7 +317,7 @@ class Reason(StrEnum):
             if a.is_initial
             else values.distorts_one_signed(a, most=0.1)
         ),
-        persists=values.has_one_sign,
+        persists=lambda a: values.has_one_sign(a.values),
         is_shared=True,
     )
     FROM_ZERO = Rule(
@@ -330,7 +348,7 @@ class Reason(StrEnum):
             and (values.loses_small_entries(a) or _was_uneven_from_zero(a))
         ),
         down=lambda a: not a.is_initial and values.loses_small_entries(a),
-        persists=values.has_small_entries,
+        persists=values.has_small_weights,
     )
     LARGE_UPDATE = Rule(
         "large-update",
@@ -468,7 +486,10 @@ class Reason(StrEnum):
 
 
 #: All reasons by their codes. Any other code comes from a later release.
-REASONS: Mapping[str, Reason] = {reason.rule.code: reason for reason in Reason}
+REASONS: Mapping[str, Reason] = {
+    **{reason.rule.code: reason for reason in Reason},
+    **dict.fromkeys(("binary", "scalar"), Reason.FEW_VALUES),  # of release 0.7
+}
 
 
 @dataclass(frozen=True)
@@ -520,26 +541,33 @@ def plan_array(facts: ArrayFacts) -> ArrayPlan:
     if mode is not Mode.EXACT:
         return ArrayPlan(mode, reason, base)
     # Clients expect exact arrays of the global model only where the name says so.
+    is_corrected = reason is Reason.FEW_VALUES and facts.takes_corrections
     if by_name[0].rule.mode is Mode.EXACT:
         return ArrayPlan(mode, reason)
+    if is_corrected:  # the reference follows the array, by corrections alone
+        return ArrayPlan(mode, reason, base)
     return ArrayPlan(Mode.LOSSLESS, reason, base)
 
 
 def _was_uneven_from_zero(a: UplinkFacts) -> bool:
     """Return whether the last update found small entries, and they are still there."""
     was_found = a.previous is Reason.FROM_ZERO and not a.is_auxiliary
-    return was_found and values.has_small_entries(a.values)
+    return was_found and values.has_small_weights(a)
 
 
 def _applies(reason: Reason, facts: ArrayFacts) -> object:
     """Return whether a rule finds new evidence, or still finds earlier evidence."""
     rule = reason.rule
-    if facts.previous is reason and rule.persists and rule.persists(facts.values):
+    if facts.previous is reason and rule.persists and rule.persists(facts):
         return True
     if isinstance(facts, UplinkFacts):
         return rule.up and rule.up(facts)
     assert isinstance(facts, DownlinkFacts)
-    return facts.reported is reason or (rule.down and rule.down(facts))
+    # A mean of signs need not have few values itself.
+    is_reported = facts.reported is reason and (
+        reason is not Reason.FEW_VALUES or values.has_few_values(facts.values)
+    )
+    return is_reported or (rule.down and rule.down(facts))
 
 
 def plan_message(facts: MessageFacts) -> Reason | None:

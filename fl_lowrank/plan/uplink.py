@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..sampling import Arrays, Entries
-from . import relations
+from . import relations, values
 from .facts import NameFacts, Patterns, UplinkFacts
 from .findings import Finding, Findings, find_recomputed, identify_arrays
 from .rules import ArrayPlan, Mode, Reason, plan_array, plan_by_name
@@ -62,6 +62,10 @@ class UplinkSettings:
         round, because nothing can be removed from that state.
     shared : collection of str
         The arrays for which that state has a vector of this client.
+    shows_replies : bool
+        Whether the strategy sees each reply, and not only their mean.
+    takes_corrections : bool
+        See `ArrayFacts`.
     allows_deltas : bool
         Whether the strategy may add replies to its model, instead of averaging them.
     allows_renaming : bool
@@ -73,8 +77,15 @@ class UplinkSettings:
     allows_exact: bool = True
     keeps_updates: bool = False
     shared: Collection[str] = ()
+    shows_replies: bool = False
+    takes_corrections: bool = True
     allows_deltas: bool = False
     allows_renaming: bool = True
+
+    @property
+    def is_summed(self) -> bool:
+        """Whether the server has the update only within its feedback state."""
+        return self.keeps_updates and not self.shows_replies
 
 
 class UplinkPlanner:
@@ -144,7 +155,16 @@ class UplinkPlanner:
                 is_masked=name in arrays.masked,
                 is_moment=name in moments,
                 is_square=name in squares,
+                is_unchanged=name in new
+                and (
+                    not x.any()
+                    if name in deltas
+                    else values.is_equal(x, arrays.before[name])
+                ),
+                is_visible=settings.shows_replies,
+                is_summed=settings.is_summed,
                 is_recomputed=name in recomputed,
+                takes_corrections=settings.takes_corrections,
                 has_error_target=settings.has_error_target,
             )
             for name, x in arrays.after.items()
@@ -159,7 +179,11 @@ class UplinkPlanner:
             return plan
         is_recomputed = plan.reason is Reason.RECOMPUTED
         # The server would add the client's vector to an exact array.
-        is_shared = facts.name in settings.shared and facts.name in self._new
+        is_shared = (
+            facts.is_summed
+            and facts.name in self._new
+            and facts.name in settings.shared
+        )
         if (is_shared and plan.reason is not Reason.INFINITE) or (
             is_recomputed and (settings.keeps_updates or not settings.allows_exact)
         ):
@@ -187,6 +211,10 @@ class UplinkPlanner:
                     exceeds_plain_size=exceeds_plain_size,
                 )
                 self.plans[name] = self._plan(facts)
+
+    def is_delta(self, name: str) -> bool:
+        """Return whether an array holds a delta instead of new values."""
+        return self._facts[name].is_delta
 
     def list_unexpected(self) -> dict[str, ArrayPlan]:
         """Return the plans that the server cannot infer from the names."""

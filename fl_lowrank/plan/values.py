@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ..sampling import sample_entries
+from ..sampling import Entries, find_levels, sample_entries
 from .facts import ArrayFacts, UplinkFacts
 
 #: Largest squared error of a message, relative to the model's squared norm; ordinary
@@ -26,6 +26,15 @@ _SMALL = 0.25
 #: Tolerable mean squared relative error in an array with many small entries. Ordinary
 #: networks, which have no such arrays, reach up to 0.1.
 _MAX_RELATIVE_ERROR = 0.25
+#: An array with at most so many distinct values is sent without loss.
+_MAX_LEVELS = 16
+#: So many positive entries in a row may be the variances of a normalization layer.
+_MIN_RUN = 6
+#: The largest relative errors of such entries, by direction and by the step-ahead.
+_MAX_DOWNLINK_ERROR, _MAX_UPLINK_ERROR, MAX_STEP_AHEAD = 0.25, 0.5, 0.1
+_MAX_VARIANCE = 1e18  # the server rejects larger values
+#: Stands for an entry that is not zero, but would be decoded as zero.
+TINY = 2.0**-40
 _QUICK_TEST_SIZE = 4096  # entries tested first; they rule out most arrays
 
 
@@ -76,12 +85,55 @@ def is_infinite(old: NDArray[Any], new: NDArray[Any]) -> bool:
     return not (np.isnan(new) & ~np.isnan(old)).any()
 
 
-def is_changed_mask(old: NDArray[Any], new: NDArray[Any]) -> bool:
-    """Return whether an array holds only zeros and ones, and has changed."""
-    return all(
-        all_entries_satisfy(x, lambda part: (part == 0.0) | (part == 1.0))
-        for x in (new, old)
-    ) and not np.array_equal(old, new)
+def has_few_values(x: NDArray[Any]) -> bool:
+    """Return whether an array is a single number, or repeats a few finite values."""
+    levels = find_levels(x, min(_MAX_LEVELS, max(x.size // 2, 1)))
+    return levels is not None and bool(np.isfinite(levels).all())
+
+
+def is_equal(a: NDArray[Any], b: NDArray[Any]) -> bool:
+    """Return whether arrays of one shape are equal, trying the first entries first."""
+    first = slice(_QUICK_TEST_SIZE)
+    return np.array_equal(a.flat[first], b.flat[first]) and np.array_equal(a, b)
+
+
+def find_positive_runs(x: NDArray[Any]) -> NDArray[np.bool_] | None:
+    """Return which entries may be variances that are packed with other values.
+
+    In a vector, they are part of a run of positive entries, or all entries are
+    positive. In a matrix, they fill a row or a column. Returns None if there are none.
+    """
+    shape = [length for length in x.shape if length != 1]
+    if not x.size:
+        return None
+    if len(shape) < 2:
+        found = _find_runs(x.reshape(-1) > 0.0, min(_MIN_RUN, x.size))
+    else:
+        matrix = x.reshape(shape[0], -1)
+        rows, columns = (_find_positive_rows(m) for m in (matrix, matrix.T))
+        if not (rows.any() or columns.any()):
+            return None
+        found = rows[:, None] | columns
+    return found.reshape(x.shape) if found.any() else None
+
+
+def _find_runs(flags: NDArray[np.bool_], length: int) -> NDArray[np.bool_]:
+    """Return which flags are part of at least ``length`` set flags in a row."""
+    count = len(flags) - length + 1
+    starts, found = flags[:count].copy(), np.zeros_like(flags)
+    for offset in range(1, length):
+        starts &= flags[offset : offset + count]
+    for offset in range(length):
+        found[offset : offset + count] |= starts
+    return found
+
+
+def _find_positive_rows(matrix: NDArray[Any]) -> NDArray[np.bool_]:
+    """Return which rows are positive and long enough; their starts rule out most."""
+    rows = np.asarray((matrix[:, : 4 * _MIN_RUN] > 0.0).all(1))
+    rows &= matrix.shape[1] >= _MIN_RUN
+    rows[rows] = (matrix[rows] > 0.0).all(1)
+    return rows
 
 
 def has_many_zeros(x: NDArray[Any]) -> bool:
@@ -138,6 +190,37 @@ def distorts_one_signed(a: ArrayFacts, most: float) -> bool:
         return bool((np.abs(a.decode() - a.values) > most * np.abs(a.values)).any())
 
 
+def distorts_positive_runs(a: UplinkFacts) -> bool:
+    """Return whether an array needs corrected entries, which the server cannot take."""
+    if a.decode is None or a.is_delta or not a.is_summed:
+        return False
+    return len(find_endangered(a.values, a.decode(), a.received)) > 0
+
+
+def find_endangered(
+    values: NDArray[Any], decoded: NDArray[Any], received: NDArray[Any] | None = None
+) -> NDArray[np.int64]:
+    """Return the flat indices in positive runs at which ``decoded`` is too far off.
+
+    A client passes the array that it has ``received``. The server adds the update to
+    its own array instead, which may be smaller by what the downlink and the step-ahead
+    allow.
+    """
+    runs = find_positive_runs(values)
+    if runs is None:
+        return np.empty(0, np.int64)
+    places = np.flatnonzero(runs & (values < _MAX_VARIANCE))
+    wanted, found = (
+        x.reshape(-1)[places].astype(np.float64) for x in (values, decoded)
+    )
+    if received is None:
+        return places[abs(found - wanted) > _MAX_DOWNLINK_ERROR * wanted]
+    slack = 1.0 - 1.0 / (1.0 + _MAX_DOWNLINK_ERROR) / (1.0 + MAX_STEP_AHEAD)
+    least = found - slack * received.reshape(-1)[places].clip(0.0)
+    is_far = abs(found - wanted) > _MAX_UPLINK_ERROR * wanted
+    return places[is_far | (least < (1.0 - _MAX_UPLINK_ERROR - slack) * wanted)]
+
+
 def may_look_clamped(a: ArrayFacts) -> bool:
     """Return whether an array has one sign, or has lost its other sign in decoding.
 
@@ -171,24 +254,30 @@ def is_simplex(x: NDArray[Any]) -> bool:
     return any(bool((np.abs(total - 1.0) <= _ROUNDING).all()) for total in sums)
 
 
-def has_small_entries(x: NDArray[Any]) -> bool:
+def has_small_weights(a: ArrayFacts) -> bool:
     """Return whether most entries are small relative to the root mean square.
 
     This is typical of the weights of unscaled features.
     """
-    size = abs(sample_entries(x))
-    size = size[np.isfinite(size) & (size > 0.0)]
+    size = _sample_weights(a)
+    size = size[np.isfinite(size) & (size > TINY)]
     return bool(len(size) and np.median(size) < _SMALL * np.sqrt(np.mean(size**2)))
+
+
+def _sample_weights(a: ArrayFacts) -> Entries:
+    """Sample the magnitudes of an array, or of the weights that a delta belongs to."""
+    weights = a.received if isinstance(a, UplinkFacts) and a.is_delta else a.values
+    return abs(sample_entries(weights))
 
 
 def loses_small_entries(a: ArrayFacts) -> bool:
     """Return whether most entries are small, and would be sent late or never."""
-    if a.decode is None or not has_small_entries(a.values):
+    if a.decode is None or not has_small_weights(a):
         return False
     if (error := a.sample_error()) is None:
         return False
-    size = abs(sample_entries(a.values))
-    there = np.isfinite(size) & (size > 0.0)
+    size = _sample_weights(a)
+    there = np.isfinite(size) & (size > TINY)
     relative = np.minimum(abs(error[there]) / size[there], 1.0)
     return bool(np.mean(relative**2) > _MAX_RELATIVE_ERROR)
 

@@ -13,7 +13,7 @@ from typing import TypeAlias
 
 import torch
 
-from ..codecs.numbers import read_varint
+from ..codecs.numbers import read_varint, write_varint
 from ..errors import InputError, VersionError, WireError
 
 #: Magic bytes and version of payloads; requests and replies have their own.
@@ -108,6 +108,18 @@ def open_sealed(
     return Reader(data, start, len(verify_checksum(data, what)))
 
 
+def prefix_with_length(data: Buffer) -> bytes:
+    """Put the length before some bytes, so that others can follow them."""
+    return b"".join((write_varint(len(data)), data))
+
+
+def split_by_length(data: Buffer) -> tuple[Buffer, Buffer]:
+    """Return the bytes that `prefix_with_length` has framed, and those that follow."""
+    reader = Reader(data)
+    framed = reader.take_framed()
+    return framed, memoryview(data)[len(data) - reader.left :]
+
+
 class Reader:
     """Sequential reader of bytes that never reads past their end.
 
@@ -141,6 +153,10 @@ class Reader:
         start = self._end - self.left
         self.left -= count
         return bytes(self._data[start : start + count])
+
+    def take_framed(self) -> bytes:
+        """Read the bytes that `prefix_with_length` has framed."""
+        return self.take(self.varint(self.left, "a field's length"))
 
     def consume_if_next(self, expected: bytes) -> bool:
         """Consume ``expected`` if it comes next, and return whether it did."""

@@ -233,7 +233,7 @@ def unpack_body(
                 f"{kind.name}, found coding {found}; the message is corrupted"
             )
             raise WireError(msg)
-        own = Reader(reader.take(reader.varint(reader.left, "a field's length")))
+        own = Reader(reader.take_framed())
         if found == Coding.NESTED:
             inner = unpack_body(
                 own, kinds, None, depth + 1, room, multiplied=multiplied
@@ -253,7 +253,7 @@ def skip_body(
     *_, kind = _read_header(reader, kinds, expect, MAX_ENTRIES)
     for _ in kind.fields:
         reader.take(1)
-        reader.take(reader.varint(reader.left, "a field's length"))
+        reader.take_framed()
     return kind
 
 

@@ -20,8 +20,10 @@ TIED = SEVERAL_RECORDS = 6
 #: Release 0.7: replies with renamed arrays, all reasons of plans, and the update's
 #: norms; opaque arrays, whose size may change from one global model to the next.
 PLANS = 7
+#: Release 0.8: `Corrections` of single entries; palettes; unchanged arrays as a plan.
+CORRECTIONS = 8
 #: The protocol version of this release.
-NEWEST = 7
+NEWEST = 8
 
 
 def cap_protocol_version(reads: int, *, packed: bool) -> int:

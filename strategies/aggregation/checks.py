@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fl_lowrank.errors import WireError
+from fl_lowrank.model.corrections import Correction
 from fl_lowrank.sampling import Arrays
 
 #: No genuine array has entries of this magnitude, unless it had them before.
@@ -45,6 +46,21 @@ def find_degenerate_arrays(sent: Arrays, returned: Arrays) -> frozenset[str]:
 def _are_within(x: NDArray[Any], limit: float) -> NDArray[np.bool_]:
     with np.errstate(invalid="ignore"):
         return np.asarray(np.abs(x.reshape(-1).astype(np.float64)) <= limit)
+
+
+def check_correction(name: str, correction: Correction) -> None:
+    """Raise `WireError` unless a reply's correction sets plausible positive values."""
+    values, updates = correction.values, correction.updates
+    is_positive = (values > 0.0) & (values <= _MAX_PLAUSIBLE)
+    is_plausible = (
+        len(updates) == len(values) and (abs(updates) <= _MAX_PLAUSIBLE).all()
+    )
+    if not (is_plausible and is_positive.all()):
+        msg = (
+            f"array {name!r}: expected corrections between 0 and 1e18, each with the "
+            "update that it replaces"
+        )
+        raise WireError(msg)
 
 
 def find_diverged(found: Sequence[frozenset[str]]) -> Iterator[tuple[int, WireError]]:

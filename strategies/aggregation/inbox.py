@@ -26,6 +26,7 @@ from fl_lowrank.feedback_state.update_statistics import (
 from fl_lowrank.flower.arrays import Model
 from fl_lowrank.flower.internals import ErrorCode, log
 from fl_lowrank.flower.lazy_record import build_unread_arrays
+from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.compressed_sum import ParsedUpdate, UpdateSum
 from fl_lowrank.model.shards import exceeds_shard
 from fl_lowrank.plan.costs import list_uncompressed
@@ -273,7 +274,9 @@ class Inbox:
         if not update and not named(request.feedback).has_share:
             update = answer.decode_update()
         norm = _compute_norm(update) * request.unit / answer.weight
-        if norm > (limit := clipping.compute_limit(answer.reply.norms)):
+        limit = clipping.compute_limit(answer.reply.norms)
+        limit = math.sqrt(max(limit**2 - answer.measure_corrections() ** 2, 0.0))
+        if norm > limit:
             answer.scale = limit / norm
 
     def _close_request(
@@ -320,6 +323,8 @@ class Inbox:
         run_state.ledger.add_arrays("up", answer.costs)
         run_state.advice.warn_of_harmful_rules(answer)
         run_state.advice.warn_of_error_floor(answer)
+        spec = answer.asked.request.codec
+        run_state.advice.warn_of_exceeded_limit("up", ModelCodec(spec), answer.costs)
         if isinstance(run_state.downlink, Downlink):
             identities = answer.asked.sent.identities
             run_state.downlink.planner.record_reply(answer.parts.plans, identities)

@@ -13,6 +13,7 @@ from torch import Tensor
 from fl_lowrank.errors import WireError
 from fl_lowrank.feedback_state.server import SLICE, ServerFeedbackState
 from fl_lowrank.flower.lazy_record import build_unread_arrays
+from fl_lowrank.model.corrections import Correction
 from fl_lowrank.model.ranges import enclosing_range
 from fl_lowrank.wire.payloads import Layout
 
@@ -52,9 +53,21 @@ def build_mean(
     may be taken from the first reply.
     """
     first, sent = accepted[0], accepted[0].asked.sent
-    unit = first.asked.request.unit if feedback_state.feedback.has_share else 1.0
-    lossy = {name: t for a in accepted for name, t in a.parts.lossy.items()}
-    means, changes = _average_exact_arrays(accepted, lossy)
+    has_share = feedback_state.feedback.has_share
+    unit = first.asked.request.unit if has_share else 1.0
+    masked = {name for a in accepted for name in a.corrections.masked} - sent.personal
+    # A mask is not linear, so such arrays are decoded and averaged like exact ones. An
+    # aggregated feedback state has only a sum, which gets the zeros of all masks.
+    decoded = set[str]() if has_share else masked
+    lossy = {
+        name: t
+        for a in accepted
+        for name, t in a.parts.lossy.items()
+        if name not in decoded
+    }
+    means, changes = _average_values(accepted, lossy, decoded)
+    if not has_share:
+        _add_corrected_entries(accepted, lossy, changes)
 
     def read_update(name: str) -> Iterator[Tensor]:
         update = feedback_state.estimate_mean_update(name)
@@ -75,7 +88,8 @@ def build_mean(
         for name in lossy
         if all(name in own for own in reported)
     }
-    mean = Reconstruction(sent, parts, means, read_update, unit, ranges)
+    masks = {name: _intersect_zeros(accepted, name) for name in masked - decoded}
+    mean = Reconstruction(sent, parts, means, read_update, unit, ranges, masks)
     records = mean.create_records()
     build_unread_arrays(records)  # the sum can be read only once, and only this round
     return records
@@ -96,10 +110,50 @@ def _layout_of_means(returned: Layout, sent: Layout) -> Layout:
     }
 
 
-def _average_exact_arrays(
-    accepted: Sequence[ParsedReply], lossy: Layout
+def _intersect_zeros(accepted: Sequence[ParsedReply], name: str) -> Correction:
+    """Return the mask of the entries that are zero in all replies."""
+    zeros = np.ones(accepted[0].parts.layout[name].numel, np.bool_)
+    for a in accepted:
+        if name in a.parts.lossy:
+            own = a.corrections[name].zeros if name in a.corrections else None
+            zeros &= False if own is None else own
+        else:
+            x = a.exact[name].numpy() if name in a.exact else a.asked.sent.views[name]
+            zeros &= x.reshape(-1) == 0.0
+    return Correction(len(zeros), zeros)
+
+
+def _add_corrected_entries(
+    accepted: Sequence[ParsedReply], lossy: Layout, changes: dict[str, Tensor]
+) -> None:
+    """Add to the mean ``changes`` what the replaced entries differ by from the sum."""
+    everybody = sum(a.num_examples for a in accepted)
+    for a in accepted:
+        for name in filter(lossy.__contains__, a.corrections):
+            own, shape = a.corrections[name], lossy[name].shape
+            summed = a.read_base(name)[own.places].astype(np.float64)
+            summed += a.scale * own.updates
+            more = np.nan_to_num(own.values - summed, posinf=0.0, neginf=0.0)
+            if name not in changes:
+                changes[name] = torch.zeros(shape, dtype=torch.float64)
+            flat = changes[name].view(-1).numpy()
+            flat[own.places] += more * (a.num_examples / everybody)
+
+
+def _iter_values(a: ParsedReply, decoded: set[str]) -> Iterator[tuple[str, Tensor]]:
+    """Yield a reply's exact arrays, and those of its compressed ones that are named."""
+    yield from a.exact.items()
+    if names := [name for name in a.parts.lossy if name in decoded]:
+        arrays = a.reconstruct(a.decode_update(decoded).__getitem__)
+        for name in names:
+            values = torch.cat([*arrays.compute_values(name)])
+            yield name, values.reshape(a.parts.layout[name].shape)
+
+
+def _average_values(
+    accepted: Sequence[ParsedReply], lossy: Layout, decoded: set[str]
 ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-    """Average the arrays that clients sent exactly, in float64.
+    """Average the arrays that clients sent exactly, and the ``decoded`` ones.
 
     Returns the means of the arrays that no client compressed, and the mean deltas of
     the arrays that some clients did, to be added to their compressed updates. A client
@@ -110,7 +164,7 @@ def _average_exact_arrays(
     weights: dict[str, float] = {}
     for a in accepted:
         weight = a.num_examples
-        for name, value in a.exact.items():
+        for name, value in _iter_values(a, decoded):
             part = value.to(torch.float64) * weight
             total[name] = total[name] + part if name in total else part
             weights[name] = weights.get(name, 0.0) + weight
@@ -123,7 +177,7 @@ def _average_exact_arrays(
             old = old.reshape(value.shape)
         if name in lossy:
             change = (value - weights[name] * old) / everybody
-            changes[name] = change.where(old.isfinite(), 0.0)
+            changes[name] = change.where(old.isfinite(), 0.0).contiguous()
         else:
             if weights[name] < everybody:
                 value += (everybody - weights[name]) * old

@@ -20,6 +20,7 @@ from fl_lowrank.feedback_state.server import SLICE
 from fl_lowrank.flower.arrays import ReplyLayout, SentModel, build_array
 from fl_lowrank.flower.lazy_record import create_lazy_record
 from fl_lowrank.flower.opaque import unwrap_opaque
+from fl_lowrank.model.corrections import Correction
 from fl_lowrank.model.ranges import Range
 from fl_lowrank.plan.values import is_opaque
 from fl_lowrank.runtime.default_device import cpu_by_default
@@ -48,6 +49,8 @@ class Reconstruction:
         Converts an update to the units of the model.
     ranges : Mapping
         The ranges to which arrays were clamped.
+    corrections : Mapping
+        The corrections of compressed arrays, which apply last.
     """
 
     sent: SentModel
@@ -56,6 +59,7 @@ class Reconstruction:
     read_update: Callable[[str], Iterable[Tensor]] = lambda _: ()
     factor: float = 1.0
     ranges: Mapping[str, Range] = field(default_factory=dict)
+    corrections: Mapping[str, Correction] = field(default_factory=dict)
     _process_id: int = field(default_factory=os.getpid, init=False)
 
     def create_records(self) -> dict[str, ArrayRecord]:
@@ -82,7 +86,7 @@ class Reconstruction:
         ):
             return copy(before)  # the strategy may assign to its data
         if name in parts.lossy:
-            values = self._compute_values(name)
+            values = self.compute_values(name)
         else:
             x = self.exact[name]
             if (opaque := unwrap_opaque(x.numpy())) is not None:
@@ -93,8 +97,17 @@ class Reconstruction:
             return build_array(values, before.dtype, before.shape)
         return build_array(values, *parts.dtype_and_shape(name))
 
-    def _compute_values(self, name: str) -> Iterator[Tensor]:
-        """Yield a compressed array in slices, in float64.
+    def compute_values(self, name: str) -> Iterator[Tensor]:
+        """Yield a compressed array in flat slices."""
+        values = self._add_update(name)
+        if name not in self.corrections:
+            return values
+        dtype = self.parts.layout[name].dtype
+        rounded = torch.cat([part.to(dtype) for part in values]).numpy()
+        return iter([torch.from_numpy(self.corrections[name].apply(rounded))])
+
+    def _add_update(self, name: str) -> Iterator[Tensor]:
+        """Yield the base plus the update in slices, in float64.
 
         The client's values were finite where the base is, so compression error must not
         make them overflow their dtype.
@@ -105,7 +118,7 @@ class Reconstruction:
             if self.parts.plans[name].base is not None
             else None
         )
-        for part in _add_update(base, self.read_update(name), self.factor):
+        for part in _add_slices(base, self.read_update(name), self.factor):
             if name in self.ranges:
                 part.clamp_(*self.ranges[name])
             if len(part) and not all(abs(end) <= largest for end in part.aminmax()):
@@ -113,7 +126,7 @@ class Reconstruction:
             yield part
 
 
-def _add_update(
+def _add_slices(
     entries: NDArray[Any] | None, update: Iterable[Tensor], factor: float
 ) -> Iterator[Tensor]:
     """Add ``factor`` times an update to an array, slice by slice, in float64."""

@@ -343,6 +343,9 @@ class RunState:
             personal=uplink.personal,
             needs_individual_update=individually,
         )
+        if isinstance(self.downlink, Downlink) and not self.downlink.keeps_zeros:
+            # A reply's masks refer to the zeros of the model that was sent.
+            common = replace(common, protocol_version=protocol_versions.PLANS)
         if self.moment_average is not None and trains:
             due = replace(common, deadline=time.time() + self.timeout)
             by_client = {pending.client: pending for pending in asked}
@@ -385,7 +388,7 @@ class RunState:
         """Compress the models in the messages, and return the costs of their arrays."""
         link, cached = self.downlink, set[str]()
         if isinstance(link, Downlink):
-            return downlink.compress_messages(
+            costs = downlink.compress_messages(
                 link,
                 messages,
                 asked,
@@ -395,6 +398,10 @@ class RunState:
                 is_shared=is_shared,
                 is_lossless=bool(self.recovery.fallback),
             )
+            codec = ModelCodec(link.codec.at(number + 1))
+            for own in costs.values() if codec.size_limit else ():
+                self.advice.warn_of_exceeded_limit("down", codec, own)
+            return costs
         if link is not None and arrays is not None and is_shared:
             cached = link.send(messages, arrays, num_nodes)
         return {

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from fl_lowrank.clients.update_pipeline import add_residual, encode_update
+from fl_lowrank.clients.update_encoding import add_residual, encode_update
 from fl_lowrank.feedback_state.client import ClientState, commit_or_roll_back
 from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
 from fl_lowrank.model.codec import ModelCodec, layout_of

@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.errors import SettingError
+from fl_lowrank.model.corrections import Correction, pack_corrections
 from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.wire.framing import DTYPES
@@ -60,6 +61,24 @@ PAYLOADS = st.binary(max_size=20) | st.sampled_from(
         encoded(a=torch.full((12, 20), 3e38), b=torch.zeros(12, 20)),
     ]
 )
+ENTRIES = st.lists(
+    st.floats(width=32, allow_nan=False, allow_infinity=False), min_size=2, max_size=2
+).map(np.float32)
+CORRECTIONS = st.builds(
+    lambda name, correction, base: pack_corrections(
+        {name: correction.pack(base, torch.float32)}, MODEL
+    ),
+    st.sampled_from(list(MODEL)),
+    st.builds(
+        Correction,
+        st.just(240),
+        st.sampled_from([None, np.arange(240) % 3 == 0, np.ones(240, bool)]),
+        st.sampled_from([np.array([], int), np.array([0, 239])]),
+        ENTRIES,
+        st.just(np.float32([])) | ENTRIES,
+    ),
+    st.sampled_from([None, np.arange(240) % 3]),
+)
 MANIFEST_FIELDS = {
     "records": st.lists(
         st.builds(Record, st.sampled_from(["arrays", "x"]), ORDERS | NAME_LISTS, NAMES),
@@ -99,6 +118,7 @@ REPLY_FIELDS = SHARED_FIELDS | {
     "error_dropped": st.booleans(),
     "lossy": PAYLOADS,
     "exact": PAYLOADS,
+    "corrections": st.binary(max_size=20) | CORRECTIONS,
     "has_requested_weight": st.booleans(),
     "norms": st.none() | st.builds(UpdateNorms, FLOAT32, FLOAT32, FLOAT32),
 }

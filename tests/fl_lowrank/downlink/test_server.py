@@ -8,7 +8,7 @@ from torch import Tensor
 
 from fl_lowrank.compat.plans import upgrade_downlink_state
 from fl_lowrank.downlink.client import apply_broadcast
-from fl_lowrank.downlink.delta import compress_delta
+from fl_lowrank.downlink.delta import Delta
 from fl_lowrank.downlink.lineage import Lineage
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.downlink.reference_model import fingerprint
@@ -19,7 +19,6 @@ from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
 from fl_lowrank.plan.values import is_nonzero_symmetric, is_simplex
-from fl_lowrank.rng import Rng
 from fl_lowrank.wire.protocol_versions import NEWEST
 from fl_lowrank.wire.requests import TRAIN, Request
 
@@ -167,16 +166,23 @@ def test_restarted_server_does_not_send_a_stale_model() -> None:
     assert torch.dist(found["w"], models[3]["w"]) < 0.1 * models[3]["w"].norm()
 
 
+def compress_delta(model, reference, codec: ModelCodec) -> Delta:
+    plans = {name: ArrayPlan(Mode.COMPRESSED, Reason.DEFAULT, name) for name in model}
+    arguments = layout_of(model), lambda _: model, plans, lambda plans, _: plans
+    delta = Delta(reference, *arguments, limits_error=True)
+    assert delta.compress(codec) is not None
+    return delta
+
+
 def test_delta_to_an_unrelated_model_may_exceed_the_budget() -> None:
     x, w = ({"w": normal(100, 100, seed=seed)} for seed in (0, 1))
     near = {"w": x["w"] + 0.01 * w["w"]}
     codec = ModelCodec("waterfill(ratio=0.02, nmse=0.9)")
     sizes = []
     for model in (w, near):
-        delta = compress_delta(model, x, layout_of(x), codec, {}, Rng(0))
-        assert delta is not None
+        delta = compress_delta(model, x, codec)
         sizes.append(len(delta.data))
-        assert torch.dist(delta.model["w"], model["w"]) < 0.1 * model["w"].norm()
+        assert torch.dist(delta.result["w"], model["w"]) < 0.1 * model["w"].norm()
     assert sizes[0] > 4 * sizes[1]
 
 
@@ -196,10 +202,9 @@ def test_delta_size_grows_smoothly_with_the_model_error() -> None:
     codec, sizes = ModelCodec("waterfill(ratio=0.02)"), []
     for size in (0.1, 0.2, 0.3, 1.0):
         model = {"w": x + size * noise}
-        delta = compress_delta(model, {"w": x}, layout_of(model), codec, {}, Rng(0))
-        assert delta is not None
+        delta = compress_delta(model, {"w": x}, codec)
         sizes.append(len(delta.data))
-        error = torch.dist(delta.model["w"], model["w"]) / model["w"].norm()
+        error = torch.dist(delta.result["w"], model["w"]) / model["w"].norm()
         assert error**2 < 0.015
     assert sizes == sorted(sizes)
     assert sizes[1] < 0.4 * sizes[3]

@@ -33,7 +33,9 @@ def check_ledger(record: Record) -> Iterator[str]:
     app, counted = record.app, _count_rounds(record)
     reported = {row["round"]: row for row in record.ledger.rounds()}
     keys = [*_KEYS.values(), "num_replies", "dropped"]
-    if not app.select_arrays("text"):  # whose uncompressed size includes a header
+    # The uncompressed size of text includes a header, and masks keep their own dtype.
+    is_masked = any("masked" in (spec.behavior, spec.other) for spec in app.arrays)
+    if not (app.select_arrays("text") or (is_masked and app.front_end == "legacy")):
         keys += ["bytes_up_dense", "bytes_down_dense"]
     numbers = sorted(counted.keys() | reported.keys())
     periods = [[number] for number in numbers]

@@ -1,0 +1,278 @@
+"""Adds a client's residual to its update, and encodes and reviews the sum."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fl_lowrank import feedback as feedbacks
+from fl_lowrank.feedback import Feedback, Tensors
+from fl_lowrank.feedback_state import client as protocol
+from fl_lowrank.feedback_state.client import ClientState
+from fl_lowrank.flower.coalescing import NPY_HEADER_BYTES
+from fl_lowrank.model.codec import ModelCodec, layout_of
+from fl_lowrank.model.corrections import (
+    Correction,
+    find_mask,
+    pack_corrections,
+    zero_entries,
+)
+from fl_lowrank.model.encoding import Encoded
+from fl_lowrank.model.lazy import (
+    Source,
+    TensorStore,
+    from_sources,
+    merge,
+    select,
+    spill,
+)
+from fl_lowrank.model.review import Draft
+from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
+from fl_lowrank.plan.values import find_endangered, find_positive_runs
+from fl_lowrank.rng import Rng
+from fl_lowrank.sampling import Entries, sample_entries
+from fl_lowrank.wire.requests import Reply, Request
+
+from .model_delta import TrainingResult, drop_residual_if_negative
+
+
+def drop_residuals(
+    stored: Tensors, feedback: Feedback, names: Iterable[str]
+) -> Tensors:
+    """Return the stored tensors without those of the named arrays."""
+    dropped = {*feedback.keys(names)}
+    return select(stored, (key for key in stored if key not in dropped))
+
+
+def add_residual(
+    client_state: ClientState,
+    request: Request,
+    update: Tensors,
+    plans: Mapping[str, ArrayPlan] = {},
+    find_zeros: Callable[[str], NDArray[np.bool_] | None] = lambda _: None,
+) -> tuple[ClientState, Tensors, Tensors]:
+    """Add the stored residuals to an update.
+
+    Returns the state while the update is in flight, the tensors to compress, and the
+    part of the update that the server already has in its aggregated feedback state.
+    Residuals of arrays that the update omits stay in the state. An array that is new or
+    has changed its shape starts from zero. Entries that a mask will set to zero need
+    neither an update nor a residual.
+    """
+    feedback = feedbacks.named(request.feedback)
+    # Nothing can be removed from an aggregated feedback state.
+    exact = (
+        name
+        for name, plan in plans.items()
+        if plan.mode is Mode.EXACT
+        and plan.reason is not Reason.UNCHANGED
+        and not feedback.has_share
+    )
+    stored = drop_residuals(client_state.tensors, feedback, exact)
+    shapes = {key: t.shape for key, t in layout_of(stored).items()}
+    store = TensorStore(layout_of(update))
+    sources, kept, backups = (dict[str, Source]() for _ in range(3))
+    for name, value in update.items():
+        keys = feedback.keys([name])
+        fits = all(shapes.get(key) == value.shape for key in keys)
+        own = {k: stored[k] for k in keys} if fits else feedback.init({name: value})
+        if not feedback.has_share and (zeros := find_zeros(name)) is not None:
+            own = {key: zero_entries(x, zeros) for key, x in own.items()}
+            value = zero_entries(value, zeros)
+        state, sent = feedback.prepare(own, {name: value})
+        sources[name] = store.add(sent[name])
+        for key, x in state.items():
+            kept[key] = sources[name] if x is sent[name] else store.add(x)
+        for key in (slot + name for slot in feedback.residual_slots):
+            backups[protocol.ROLLBACK + key] = store.add(own[key])
+    to_send = from_sources(sources)
+    remembered = select(from_sources(kept), feedback.keys(update))
+    tensors = merge(stored, remembered, from_sources(backups))
+    pending_state = replace(client_state, tensors=tensors)
+    if feedback.has_share:
+        return pending_state, to_send, remembered
+    # If this update is lost, the previous residuals are restored.
+    return replace(pending_state, before=client_state.tensors), to_send, {}
+
+
+def encode_update(
+    client_state: ClientState,
+    request: Request,
+    to_send: Tensors,
+    codec: ModelCodec,
+    plans: Mapping[str, ArrayPlan] = {},
+) -> tuple[ClientState, Reply, Encoded]:
+    """Compress the tensors into a reply, and record the update as pending."""
+    update_id, rng = protocol.new_update_id(), Rng(request.seed)
+    lossless, relative = (
+        [name for name in to_send if name in plans and plans[name].mode is mode]
+        for mode in (Mode.LOSSLESS, Mode.RELATIVE)
+    )
+    changes = codec.encode(to_send, client_state.state, rng, lossless, relative)
+    payload, state = changes
+    client_state = replace(client_state, state=state)
+    feedback = feedbacks.named(request.feedback)
+    if feedback.has_memory:
+        layout = layout_of(to_send)
+        client_state = protocol.mark_pending(
+            client_state, feedback, update_id, layout, changes
+        )
+    reply = Reply.to(
+        request,
+        base=client_state.base,
+        update_id=update_id,
+        error_dropped=client_state.error_dropped,
+        lossy=payload,
+    )
+    return client_state, reply, changes
+
+
+@dataclass
+class UpdateDraft(Draft):
+    """A client's update while `encode_and_review` encodes it.
+
+    Attributes
+    ----------
+    trained : TrainingResult
+        The trained arrays and their plans.
+    request : Request
+        The request to answer.
+    start, to_send, known
+        The results of `add_residual`.
+    pending, reply, encoded
+        The results of `encode_update`.
+    """
+
+    trained: TrainingResult
+    request: Request
+    start: ClientState
+    to_send: Tensors
+    known: Tensors
+    pending: ClientState = field(init=False)
+    reply: Reply = field(init=False)
+    encoded: Encoded = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.plans, self.model = self.trained.plans, self.trained.arrays.before
+        self.limits_error = self.trained.planner.settings.has_error_target
+        self._feedback = feedbacks.named(self.request.feedback)
+
+    def encode(self, codec: ModelCodec) -> None:
+        """See `Draft`."""
+        if exact := self.to_send.keys() & self.select_names(Mode.EXACT):
+            self.to_send = select(self.to_send, self.trained.lossy)
+            kept = drop_residuals(self.start.tensors, self._feedback, exact)
+            self.start = replace(self.start, tensors=kept)
+        for name in () if self.known else self.select_names(Mode.LOSSLESS):
+            x = self.to_send[name]
+            if (safe := drop_residual_if_negative(self.trained, name, x)) is not x:
+                self.to_send = merge(self.to_send, {name: safe})
+        self.pending, self.reply, self.encoded = encode_update(
+            self.start, self.request, self.to_send, codec, self.plans
+        )
+        self.data = self.encoded[0]
+        self.signal = self.encoded.squared_norm / self.trained.factor**2
+        keys = () if self.known else self._feedback.keys(self.to_send)
+        self._residuals = select(self.pending.tensors, keys)
+        vars(self).pop("_decoded", None)
+
+    @cached_property
+    def _decoded(self) -> Tensors:
+        layout = layout_of(self.to_send)
+        return spill(layout, self.encoded.iter_tensors(layout, alone=True))
+
+    def _read_update(self, name: str) -> Tensor:
+        """Return the decoded update; a residual in full precision saves decoding."""
+        x = self.to_send[name]
+        if name in self._residuals and self.plans[name].mode is not Mode.LOSSLESS:
+            residual = self._residuals[name]
+            if residual.dtype == x.dtype:
+                return x - residual
+        return self._decoded[name]
+
+    def _read_change(self, name: str) -> NDArray[Any]:
+        """Return what the server adds to an array, before any correction."""
+        update = self._read_update(name) + self.known.get(name, 0.0)
+        return (update / self.trained.factor).numpy()
+
+    def _decode(self, name: str) -> NDArray[Any]:
+        x = np.asarray(self.trained.read_base(name) + self._read_change(name))
+        zeros = self.trained.find_zeros(name)
+        return x if zeros is None else np.where(zeros, 0.0, x)
+
+    def read_input(self, name: str) -> NDArray[Any]:
+        """See `Draft`."""
+        return (self.to_send[name] / self.trained.factor).numpy()
+
+    def compute_error(self, name: str) -> NDArray[Any]:
+        """See `Draft`."""
+        error = self.to_send[name] - self._read_update(name)
+        return (error / self.trained.factor).numpy()
+
+    def _sample_residual(self, name: str) -> Entries | None:
+        if name not in self._residuals:
+            return None
+        residual = self._residuals[name].to(torch.float32)
+        return sample_entries(residual.numpy()) / self.trained.factor
+
+    def review(self, *, is_refined: bool) -> None:
+        """See `Draft`."""
+        planner, after = self.trained.planner, self.trained.arrays.after
+        plain_size = sum(after[n].nbytes + NPY_HEADER_BYTES for n in self.to_send)
+        may_leave = planner.settings.allows_exact and not planner.settings.keeps_updates
+        planner.review(
+            self._decode,
+            self._sample_residual,
+            exceeds_error_limit=is_refined,
+            exceeds_plain_size=may_leave and 0 < plain_size < len(self.data),
+        )
+
+    def correct(self) -> None:
+        """See `Draft`. A corrected entry arrives exactly, so it has no residual."""
+        layout, packed = layout_of(self.to_send), dict[str, bytes]()
+        store, residuals = TensorStore(layout), dict[str, Source]()
+        for name, t in layout.items():
+            if (correction := self._find_correction(name)).is_empty:
+                continue
+            is_known = name in self.trained.arrays.matched
+            packed[name] = correction.pack(
+                self.model[name] if is_known else None, t.dtype
+            )
+            if name in self._residuals:
+                residual = zero_entries(self._residuals[name], correction.affected)
+                residuals[name] = store.add(residual)
+        self.corrections = pack_corrections(packed, layout)
+        self.reply = replace(self.reply, corrections=self.corrections)
+        if residuals:
+            tensors = merge(self.pending.tensors, from_sources(residuals))
+            self.pending = replace(self.pending, tensors=tensors)
+
+    def _find_correction(self, name: str) -> Correction:
+        trained, settings = self.trained, self.trained.planner.settings
+        after = trained.arrays.after[name]
+        if not settings.takes_corrections or self.plans[name].mode is Mode.OMITTED:
+            return Correction(after.size)
+        zeros = trained.find_zeros(name)
+        if settings.is_summed:  # the server's estimate includes other updates
+            return Correction(after.size, None if zeros is None else zeros.reshape(-1))
+        is_delta = trained.planner.is_delta(name)
+        if zeros is None and (is_delta or find_positive_runs(after) is None):
+            return Correction(after.size)
+        change, base = self._read_change(name), trained.read_base(name)
+        decoded = np.asarray(base + change)
+        mask = None
+        if zeros is not None:
+            is_kept = is_delta and not decoded[zeros].any()
+            mask = None if is_kept else find_mask(zeros, decoded)
+        if is_delta:
+            return Correction(after.size, mask)
+        places = find_endangered(after, decoded, base)
+        values, updates = (x.reshape(-1)[places] for x in (after, change))
+        return Correction(after.size, mask, places, values, updates)

@@ -1,0 +1,129 @@
+"""Encodes a message, reviews what the receiver would decode, and encodes again.
+
+Updates, deltas of the global model and the initial model all pass `encode_and_review`.
+It changes only what the review has found, so all other rules of a spec string hold.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from numpy.typing import NDArray
+
+from ..compressors.allocation.waterfill import Waterfill
+from ..compressors.quantization.sparse_dithering import MIN_ERROR
+from ..errors import InputError
+from ..plan.rules import ArrayPlan, Mode, Reason
+from ..plan.values import (
+    MAX_MODEL_NMSE,
+    compute_finer_nmse,
+    compute_squared_norm,
+    is_negligible,
+)
+from ..sampling import Arrays
+from .codec import ModelCodec
+
+#: The arrays whose error counts toward `MAX_MODEL_NMSE`; no spec rule names them.
+_REFINED = Reason.DEFAULT, Reason.DELTA
+#: Corrections change with the encoding, so they get this multiple of their last size.
+_RESERVE_FACTOR = 1.25
+
+
+class Draft(ABC):
+    """A message while it is encoded. The methods refer to its last encoding.
+
+    Attributes
+    ----------
+    plans : Mapping
+        The plan of each array.
+    model : Mapping
+        The arrays relative to whose norm the error is limited.
+    limits_error : bool
+        Whether the message grows if its error would exceed `MAX_MODEL_NMSE`.
+    data, corrections : bytes
+        The encoded update, and its packed corrections.
+    signal : float
+        The squared norm of the encoder's input, in the model's units.
+    """
+
+    plans: Mapping[str, ArrayPlan]
+    model: Arrays
+    limits_error: bool
+    data: bytes = b""
+    corrections: bytes = b""
+    signal: float = 0.0
+
+    def select_names(self, mode: Mode) -> list[str]:
+        """Return the arrays that are planned with a mode."""
+        return [name for name, plan in self.plans.items() if plan.mode is mode]
+
+    @abstractmethod
+    def encode(self, codec: ModelCodec) -> None:
+        """Encode the arrays as their plans say; set `data` and `signal`."""
+
+    @abstractmethod
+    def read_input(self, name: str) -> NDArray[Any]:
+        """Return what the encoder was given of an array, in the model's units."""
+
+    @abstractmethod
+    def compute_error(self, name: str) -> NDArray[Any]:
+        """Return the part of `read_input` that the receiver does not get."""
+
+    @abstractmethod
+    def review(self, *, is_refined: bool) -> None:
+        """Plan again with the decoded arrays, which may have a refined step."""
+
+    @abstractmethod
+    def correct(self) -> None:
+        """Set `corrections`, and do to the sender's state what they do."""
+
+
+def encode_and_review(draft: Draft, codec: ModelCodec) -> None:
+    """Encode a draft until its error is tolerable and no plan changes; then correct it.
+
+    Each pass refines the step, which happens once, or leaves fewer arrays compressed.
+    """
+    is_refined = False
+    while True:
+        draft.encode(codec)
+        if draft.limits_error and not is_refined and (finer := _find_finer(draft)):
+            codec, is_refined = codec.with_shared_compressor(finer), True
+            continue
+        modes = [plan.mode for plan in draft.plans.values()]
+        draft.review(is_refined=is_refined)
+        if modes == [plan.mode for plan in draft.plans.values()]:
+            break
+    draft.correct()
+    with suppress(InputError):  # the limit is too small; the server logs the excess
+        _fit_corrections(draft, codec)
+
+
+def _fit_corrections(draft: Draft, codec: ModelCodec) -> None:
+    """Make room for the corrections within a hard size limit, up to half of it."""
+    limit, reserved = codec.size_limit, 0
+    while limit is not None and len(draft.data) + len(draft.corrections) > limit:
+        reserved = int(_RESERVE_FACTOR * max(len(draft.corrections), reserved)) + 8
+        if 2 * reserved > limit:
+            return
+        draft.encode(codec.with_size_limit(limit - reserved))
+        draft.correct()
+
+
+def _find_finer(draft: Draft) -> Waterfill | None:
+    """Return a compressor that keeps the error small relative to the model.
+
+    Returns None if the error is small enough already, or if the model is zero.
+    """
+    names = [n for n, p in draft.plans.items() if p.reason in _REFINED]
+    if is_negligible(draft.signal, map(draft.model.__getitem__, names)):
+        return None
+    size = compute_squared_norm(map(draft.model.__getitem__, names))
+    error = compute_squared_norm(map(draft.compute_error, names))
+    if not 0.0 < MAX_MODEL_NMSE * size < error:
+        return None
+    signal = compute_squared_norm(map(draft.read_input, names))
+    nmse = compute_finer_nmse(error / size, signal / size)
+    return Waterfill(nmse=max(nmse, MIN_ERROR))

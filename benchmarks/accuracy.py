@@ -12,46 +12,25 @@ from __future__ import annotations
 import argparse
 import math
 import sys
-import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
-from itertools import pairwise
-from logging import ERROR
+from logging import WARNING, LogRecord, getLogger
 from statistics import fmean, stdev
-from typing import Any
 
 import numpy as np
 import torch
-from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
-from flwr.clientapp import ClientApp
-from flwr.serverapp.strategy import FedAdagrad, FedAdam, FedAvg, FedAvgM, FedYogi
+from flwr.serverapp.strategy import FedAdagrad, FedAdam, FedAvgM, FedYogi
 from rich.console import Console
 from rich.table import Table
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy
 
-from fl_lowrank.clients import CompressionMod
-from fl_lowrank.errors import quiet
-from fl_lowrank.strategies import Compressed
-from fl_lowrank.tools.testing import LoopbackGrid
-from simulations.data import Partitioning, load_dataset, partition_dataset
-
-from . import segmentation
+from . import legacy_scaffold, methods, segmentation
+from .federation import Federation, Outcome, Settings, Task, build_mlp, sgd
+from .methods import run_on_grid
 
 #: The accuracy bar: percentage points lost on average over the tasks, and in any task.
 MAX_MEAN_LOSS, MAX_TASK_LOSS = 0.4, 1.0
-BATCH_SIZE, DIRICHLET_ALPHA = 32, 0.5
-
-Optimizer = Callable[[list[nn.Parameter], int], torch.optim.Optimizer]
-
-
-def build_mlp(*widths: int) -> nn.Sequential:
-    """Build a fully connected ReLU network."""
-    layers: list[nn.Module] = [nn.Flatten()]
-    for inputs, outputs in pairwise(widths):
-        layers += nn.Linear(inputs, outputs), nn.ReLU()
-    return nn.Sequential(*layers[:-1])
 
 
 def build_batchnorm_cnn() -> nn.Module:
@@ -70,60 +49,13 @@ def build_frozen_backbone() -> nn.Module:
     return nn.Sequential(backbone, nn.ReLU(), build_mlp(256, 384, 10))
 
 
-def sgd(lr: float, momentum: float = 0.0, decay_after: Sequence[int] = ()) -> Optimizer:
-    """Return SGD whose learning rate falls tenfold after each of the given rounds."""
-
-    def build(parameters: list[nn.Parameter], round_: int) -> torch.optim.Optimizer:
-        decays = sum(round_ > last for last in decay_after)
-        return torch.optim.SGD(parameters, lr * 0.1**decays, momentum)
-
-    return build
-
-
 def adam(parameters: list[nn.Parameter], round_: int) -> torch.optim.Optimizer:
     """Return Adam with its default settings, without state from earlier rounds."""
     del round_
     return torch.optim.Adam(parameters)
 
 
-def compute_loss(model: nn.Module, images: Tensor, labels: Tensor) -> Tensor:
-    """Return the cross-entropy of a batch."""
-    return cross_entropy(model(images), labels)
-
-
-def measure_accuracy(model: nn.Module, images: Tensor, labels: Tensor) -> float:
-    """Return the accuracy in percent."""
-    return 100.0 * float((model(images).argmax(1) == labels).float().mean())
-
-
-_SMALL_MLP = partial(build_mlp, 784, 128, 10)
 _LARGE_MLP = partial(build_mlp, 784, 384, 128, 10)  # 1.4 MB
-_SGD = sgd(0.03)
-
-
-@dataclass(frozen=True)
-class Task:
-    """A federated run, whose score is the mean over its last ``evaluated_rounds``.
-
-    Arrays whose names start with one of ``local`` are not exchanged. Each client keeps
-    its own, and the score is also averaged over the clients' models.
-    """
-
-    dataset: str = "fashion-mnist"
-    model: Callable[[], nn.Module] = _SMALL_MLP
-    strategy: Callable[..., FedAvg] = FedAvg
-    optimizer: Optimizer = _SGD
-    num_samples: int = 4000
-    num_clients: int = 10
-    clients_per_round: int = 5
-    num_rounds: int = 20
-    local_epochs: int = 1
-    evaluated_rounds: int = 3
-    loss: Callable[[nn.Module, Tensor, Tensor], Tensor] = compute_loss
-    score: Callable[[nn.Module, Tensor, Tensor], float] = measure_accuracy
-    local: tuple[str, ...] = ()
-
-
 _MOMENTUM = partial(FedAvgM, server_momentum=0.9)
 _DIGITS = Task("digits", partial(build_mlp, 64, 128, 128, 10), optimizer=sgd(0.1))
 TASKS = {
@@ -162,94 +94,65 @@ TASKS = {
     "frozen_backbone": Task(model=build_frozen_backbone, optimizer=adam, num_rounds=15),
     "large_model": Task(model=_LARGE_MLP, num_rounds=15),
     "large_fedavgm": Task(model=_LARGE_MLP, strategy=_MOMENTUM, num_rounds=15),
+    "scaffold_appended": Task(run=partial(legacy_scaffold.run, is_appended=True)),
+    "scaffold_in_model": Task(run=partial(legacy_scaffold.run, is_appended=False)),
+    "lora_svd": replace(
+        _DIGITS,
+        model=partial(methods.build_lora_mlp, 64, 200, 200, 10),
+        optimizer=sgd(0.2),
+        num_clients=4,
+        clients_per_round=4,
+        run=methods.run_refactored_lora,
+    ),
 }
 
 
-@dataclass(frozen=True)
-class Outcome:
-    """A run's test accuracy in percent, the bytes of its messages, and CPU time."""
-
-    accuracy: float
-    bytes_up: int
-    bytes_down: int
-    seconds: float
-
-
-def run_task(task: Task, seed: int, settings: Mapping[str, Any] | None) -> Outcome:
+def run_task(task: Task, seed: int, settings: Settings) -> Outcome:
     """Train with the given settings of `Compressed`, or with plain Flower for None."""
-    data = load_dataset(task.dataset, task.num_samples)
-    partitioning = Partitioning(
-        task.dataset, task.num_samples, "dirichlet", DIRICHLET_ALPHA, 0.0, 0, seed
-    )
-    partitions = partition_dataset(partitioning, task.num_clients)
-    torch.manual_seed(seed)
-    model = task.model()
+    warnings, logger = list[str](), getLogger("flwr")
+
+    def collect(record: LogRecord) -> bool:
+        if record.levelno == WARNING and record.getMessage().startswith("Compress"):
+            warnings.append(record.getMessage())
+        return record.levelno > WARNING
+
+    logger.addFilter(collect)
+    try:
+        outcome = (task.run or run_strategy)(Federation(task, seed), settings)
+    finally:
+        logger.removeFilter(collect)
+    return replace(outcome, warnings=warnings)
+
+
+def run_strategy(federation: Federation, settings: Settings) -> Outcome:
+    """Train with the task's strategy of Flower."""
+    task, model = federation.task, federation.model
 
     def copy_arrays(*, local: bool) -> dict[str, Tensor]:
         state = model.state_dict().items()
         return {n: x.clone() for n, x in state if n.startswith(task.local) == local}
 
-    initial, untrained = ArrayRecord(copy_arrays(local=False)), copy_arrays(local=True)
+    initial, untrained = copy_arrays(local=False), copy_arrays(local=True)
     kept = dict[int, dict[str, Tensor]]()
-    app = ClientApp(mods=[] if settings is None else [CompressionMod()])
 
-    @app.train()
-    def train(message: Message, context: Context) -> Message:
-        client = int(context.node_config["partition-id"])
-        round_ = int(message.content["config"]["server-round"])
-        received = message.content["arrays"].to_torch_state_dict()
+    def train(
+        client: int, round_: int, received: dict[str, Tensor]
+    ) -> dict[str, Tensor]:
         model.load_state_dict(received | kept.get(client, untrained))
-        model.train()
-        trained = [p for p in model.parameters() if p.requires_grad]
-        optimizer = task.optimizer(trained, round_)
-        rng = np.random.default_rng((seed, round_, client))
-        for _ in range(task.local_epochs):
-            samples = torch.from_numpy(rng.permutation(partitions[client]))
-            for batch in samples.split(BATCH_SIZE):
-                optimizer.zero_grad()
-                task.loss(model, data.train_x[batch], data.train_y[batch]).backward()
-                optimizer.step()
+        federation.train(model, client, round_)
         if task.local:
             kept[client] = copy_arrays(local=True)
-        metrics = MetricRecord({"num-examples": len(samples)})
-        content = {"arrays": ArrayRecord(copy_arrays(local=False)), "metrics": metrics}
-        return Message(RecordDict(content), reply_to=message)
+        return copy_arrays(local=False)
 
-    accuracies = list[float]()
+    def score(arrays: dict[str, Tensor]) -> float:
+        scores = []
+        for own in kept.values() or [untrained]:
+            model.load_state_dict(arrays | own)
+            scores.append(federation.score(model))
+        return fmean(scores)
 
-    @torch.no_grad()
-    def evaluate(round_: int, arrays: ArrayRecord) -> None:
-        if round_ > task.num_rounds - task.evaluated_rounds:
-            for own in kept.values() or [untrained]:
-                model.load_state_dict(arrays.to_torch_state_dict() | own)
-                accuracies.append(task.score(model.eval(), data.test_x, data.test_y))
-
-    grid, begin = LoopbackGrid(app, task.num_clients), time.process_time()
-    with quiet(ERROR):
-        inner = _build_strategy(task, seed)
-        strategy = inner if settings is None else Compressed(inner, **settings)
-        strategy.start(grid, initial, task.num_rounds, evaluate_fn=evaluate)
-    seconds = time.process_time() - begin
-    return Outcome(fmean(accuracies), grid.bytes_up, grid.bytes_down, seconds)
-
-
-def _build_strategy(task: Task, seed: int) -> FedAvg:
-    """Build the task's strategy, with client sampling that depends on the seed alone.
-
-    `Compressed` samples other clients than plain Flower does, which changes the
-    accuracy of a short run by more than compression.
-    """
     strategy = task.strategy(fraction_evaluate=0.0)
-    configure_all = strategy.configure_train
-
-    def configure_train(round_: int, *arguments: Any) -> Iterable[Message]:
-        messages = configure_all(round_, *arguments)
-        ordered = sorted(messages, key=lambda message: message.metadata.dst_node_id)
-        order = np.random.default_rng((seed, round_)).permutation(len(ordered))
-        return [ordered[i] for i in order[: task.clients_per_round]]
-
-    vars(strategy)["configure_train"] = configure_train
-    return strategy
+    return run_on_grid(federation, strategy, initial, train, score, settings)
 
 
 def compute_standard_error(values: Sequence[float]) -> float:
@@ -284,6 +187,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
     parser.add_argument("--seeds", type=int, default=5, help="runs per task (5)")
     parser.add_argument("--first-seed", type=int, default=100, help="first seed (100)")
+    parser.add_argument("--local-steps", type=int, default=0, help="for all clients")
     names = "uplink", "downlink", "feedback"
     for name in names:
         parser.add_argument(f"--{name}", help=f"spec string for the {name}")
@@ -295,19 +199,24 @@ def main(arguments: Sequence[str] | None = None) -> int:
         *("task", "plain\nFlower", "difference\n(points)"),
         *("uplink\nratio", "downlink\nratio", "total\nratio"),
     )
-    losses = []
+    losses, warnings = [], dict[str, str]()
     for name in options.tasks:
         print(f"Training {name} ...", file=sys.stderr)
-        plain = [run_task(TASKS[name], seed, None) for seed in seeds]
-        compressed = [run_task(TASKS[name], seed, settings) for seed in seeds]
+        task = replace(TASKS[name], local_steps=options.local_steps)
+        plain = [run_task(task, seed, None) for seed in seeds]
+        compressed = [run_task(task, seed, settings) for seed in seeds]
         gap, row = summarize(plain, compressed)
         table.add_row(name, *row)
         losses.append(0.0 - gap)
+        warnings |= {name: text for run in compressed for text in run.warnings}
     Console().print(table)
     print(
         f"Points lost: {fmean(losses):.2f} on average (at most {MAX_MEAN_LOSS}), "
         f"{max(losses):.2f} in the worst task (at most {MAX_TASK_LOSS})."
     )
+    print(f"Tasks with a warning: {len(warnings)}.")
+    for name, text in warnings.items():
+        print(f"{name}: {text}")
     return int(fmean(losses) > MAX_MEAN_LOSS or max(losses) > MAX_TASK_LOSS)
 
 

@@ -204,22 +204,6 @@ class Reason(StrEnum):
 
     # Arrays whose values tolerate no approximation.
 
-    MASKED = Rule(
-        "masked",
-        Mode.LOSSLESS,
-        "changes by over ten times the size of the model's weights, as with the masks "
-        "of secure aggregation, which cancel only if they arrive exactly",
-        "if it is not masked, a rule for its name in uplink= compresses it",
-        up=lambda a: a.is_masked,
-    )
-    COPY = Rule(
-        "copy",
-        Mode.EXACT,
-        "derives from a received array of another name, which it cannot be coded "
-        "against",
-        "return each array once, under the name that it was received with",
-        up=lambda a: a.is_copy,
-    )
     FEW_VALUES = Rule(
         "few-values",
         Mode.EXACT,
@@ -238,6 +222,22 @@ class Reason(StrEnum):
         ),
         is_shared=True,
         is_expected=True,
+    )
+    MASKED = Rule(
+        "masked",
+        Mode.LOSSLESS,
+        "changes by over ten times the size of the model's weights, as with the masks "
+        "of secure aggregation, which cancel only if they arrive exactly",
+        "if it is not masked, a rule for its name in uplink= compresses it",
+        up=lambda a: a.is_masked,
+    )
+    COPY = Rule(
+        "copy",
+        Mode.EXACT,
+        "derives from a received array of another name, which it cannot be coded "
+        "against",
+        "return each array once, under the name that it was received with",
+        up=lambda a: a.is_copy,
     )
     PRUNED = Rule(
         "pruned",

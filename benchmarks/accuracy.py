@@ -208,7 +208,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         gap, row = summarize(plain, compressed)
         table.add_row(name, *row)
         losses.append(0.0 - gap)
-        warnings |= {name: text for run in compressed for text in run.warnings}
+        if texts := [text for run in compressed for text in run.warnings]:
+            warnings[name] = texts[0]
     Console().print(table)
     print(
         f"Points lost: {fmean(losses):.2f} on average (at most {MAX_MEAN_LOSS}), "

@@ -16,6 +16,7 @@ from ..flower.arrays import holds_numbers, views_of
 from ..flower.internals import NUMPY
 from ..flower.npy import parse_header
 from ..plan.facts import APPENDED, Patterns
+from ..plan.relations import find_companions
 
 _COUNTER = ".num_batches_tracked"
 #: The shapes of a model's arrays; None for an array whose length may vary freely.
@@ -62,10 +63,9 @@ class ModelNamer:
     suffix that PyTorch gives them, as in ``"4.running_var"``, so that they are sent
     losslessly like those of a named model.
 
-    Arrays that follow those of the global model get the suffix `APPENDED`. SCAFFOLD
-    appends its control variate, and clients return a delta in its place. Such a delta
-    cannot be told from a new value. If it were compressed as one, the server's control
-    variate would drift away from the mean of the clients' variates.
+    Arrays that follow those of the global model get the suffix `APPENDED`, and are sent
+    exactly, since they may hold anything. Control variates, which repeat the model's
+    shapes, are the exception.
 
     Legacy strategies often change dtypes: FedAdam returns float64, and averaging turns
     counters into floats. This would double the byte budget and restart the downlink. As
@@ -109,6 +109,7 @@ class ModelNamer:
         named, count = ArrayRecord(), len(self._global_model)
         if not count or shapes[:count] != self._global_model:
             count = len(arrays)
+        companions = find_companions({str(i): shape for i, shape in enumerate(shapes)})
         for array, (name, dtype) in zip(arrays, self._forms[shapes], strict=True):
             are_floats = array.dtype.startswith("float") and dtype.startswith("float")
             may_convert = are_floats or name.endswith(_COUNTER)
@@ -118,6 +119,7 @@ class ModelNamer:
             if (
                 len(named) >= count
                 and name.isdigit()
+                and name not in companions
                 and not self._patterns.is_named(name)
             ):
                 name += APPENDED

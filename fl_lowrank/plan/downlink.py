@@ -13,6 +13,7 @@ import numpy as np
 from ..sampling import Arrays, Entries, sample_entries
 from .facts import DownlinkFacts, NameFacts, Patterns
 from .findings import Finding, identify_arrays, is_same_array, select_valid
+from .relations import find_companions
 from .rules import REASONS, ArrayPlan, Mode, Reason, plan_array, plan_by_name
 
 #: Rounds for which one client's report of a recomputed array holds. A client needs two
@@ -118,7 +119,7 @@ class DownlinkPlanner:
                 for name, x in model.items()
             }
         self._count_votes()
-        identities = identify_arrays(model)
+        identities, companions = identify_arrays(model), _find_companions(model)
         previous = select_valid(self.findings, identities)
         reported = {
             name: report.reason
@@ -132,6 +133,7 @@ class DownlinkPlanner:
                     _describe(name, model, patterns),
                     previous=previous[name].reason if name in previous else None,
                     reported=reported.get(name),
+                    is_companion=name in companions,
                     is_untrained=is_untrained,
                     takes_corrections=takes_corrections,
                 )
@@ -196,15 +198,24 @@ def review_plans(
     plans: Mapping[str, ArrayPlan], decoded: Arrays, model: Arrays, patterns: Patterns
 ) -> dict[str, ArrayPlan]:
     """Plan the compressed arrays again, now that their delta is encoded."""
+    companions = _find_companions(model)
     return {
         # An array that is compressed has many values, or cannot be corrected.
         name: plan_array(
-            replace(_describe(name, model, patterns, decoded), takes_corrections=False)
+            replace(
+                _describe(name, model, patterns, decoded),
+                is_companion=name in companions,
+                takes_corrections=False,
+            )
         )
         if plan.mode is Mode.COMPRESSED
         else plan
         for name, plan in plans.items()
     }
+
+
+def _find_companions(model: Arrays) -> set[str]:
+    return find_companions({name: x.shape for name, x in model.items()})
 
 
 def _describe(

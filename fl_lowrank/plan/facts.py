@@ -84,6 +84,8 @@ class ArrayFacts(NameFacts):
         Whether a rule of the spec string names the array.
     previous : Reason, optional
         The reason of the array's last plan.
+    is_companion : bool
+        See `relations.find_companions`.
     takes_corrections : bool
         Whether the receiver's release can read `Corrections`.
     decode : callable, optional
@@ -95,6 +97,7 @@ class ArrayFacts(NameFacts):
     values: NDArray[Any]
     is_named: bool
     previous: Reason | None = None
+    is_companion: bool = False
     takes_corrections: bool = True
     decode: Callable[[], NDArray[Any]] | None = None
     sample_error: Callable[[], Entries | None] = lambda: None

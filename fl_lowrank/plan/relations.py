@@ -133,6 +133,34 @@ def name_by_source(
     return renamed
 
 
+def find_companions(shapes: Mapping[str, tuple[int, ...]]) -> set[str]:
+    """Find the arrays that repeat the model's shapes after it, as control variates do.
+
+    The second half of all matrices must have the shapes of the first half, in order.
+    """
+    matrices = [name for name, shape in shapes.items() if len(shape) > 1]
+    half, names = len(matrices) // 2, list(shapes)
+    first, second = ([shapes[n] for n in x] for x in (matrices[:half], matrices[half:]))
+    if not half or first != second:
+        return set()
+    begin = names.index(matrices[half])
+    known = {shapes[name] for name in names[:begin]}
+    return {name for name in names[begin:] if shapes[name] in known}
+
+
+def is_derived(received: Sample, returned: Sample) -> bool:
+    """Return whether an array is much nearer to the received one than to zero."""
+    to_own, to_zero = _measure_distances(received, returned)
+    return _NEARER * to_own <= to_zero
+
+
+def _measure_distances(received: Sample, returned: Sample) -> tuple[float, float]:
+    """Return an array's squared distances to the received array, and to zero."""
+    kept = returned.entries != 0.0  # pruning also moves an array towards zero
+    change = returned.entries - received.entries
+    return _square(change[kept]), _square(returned.entries)
+
+
 def find_deltas(received: Samples, returned: Samples) -> set[str]:
     """Find the returned arrays that hold deltas instead of new values.
 
@@ -141,12 +169,10 @@ def find_deltas(received: Samples, returned: Samples) -> set[str]:
     """
     deltas, unclear = set[str](), set[str]()
     for name, new in returned.items():
-        kept = new.entries != 0.0  # pruning also moves an array towards zero
-        to_own = _square((new.entries - received[name].entries)[kept])
-        to_zero = _square(new.entries)
+        to_own, to_zero = _measure_distances(received[name], new)
         if _NEARER * to_zero < to_own:
             deltas.add(name)
-        elif to_zero < _NEARER * to_own or not kept.any():
+        elif to_zero < _NEARER * to_own or not to_zero:
             unclear.add(name)
     size = sum(returned[name].size for name in deltas)
     is_majority = 2 * size > sum(sample.size for sample in returned.values())

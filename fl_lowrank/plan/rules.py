@@ -123,7 +123,7 @@ class Reason(StrEnum):
     APPENDED = Rule(
         "appended",
         Mode.EXACT,
-        "follows the model's arrays in a legacy list, as control variates do",
+        "follows the model's arrays in a legacy list, and is no control variate",
         "a rule for its index in uplink= compresses it",
         name=lambda a: a.name.endswith(APPENDED) and matches(a.name, a.patterns.exact),
     )

@@ -127,7 +127,6 @@ class UplinkPlanner:
         deltas = relations.find_deltas(old, new) if settings.allows_deltas else set()
         deltas.difference_update(arrays.copies, arrays.masked)
         others = {name: sample for name, sample in new.items() if name not in deltas}
-        recomputed = find_recomputed(old, others, last)
         known = [n for n, finding in last.items() if finding.reason is Reason.MOMENTS]
         squares = relations.find_squares(others)
         free = {
@@ -136,6 +135,20 @@ class UplinkPlanner:
             if not (n in squares or patterns.is_named(n))
         }
         moments = relations.find_moments(old, free, known)
+        companions = relations.find_companions(
+            {name: x.shape for name, x in arrays.after.items()}
+        )
+        # A server may add up a control variate's deltas. If one were coded against the
+        # received array, the sum would also collect the errors of the downlink.
+        deltas |= {
+            name
+            for name in companions & free.keys() - moments
+            if settings.allows_deltas
+            and not relations.is_derived(old[name], new[name])
+            and not values.has_one_sign(new[name].entries)
+        }.difference(arrays.copies, arrays.masked)
+        others = {name: sample for name, sample in others.items() if name not in deltas}
+        recomputed = find_recomputed(old, others, last)
         # A finding about values says nothing about a delta, and the reverse.
         previous = {n: f.reason for n, f in last.items() if f.is_delta == (n in deltas)}
         self._facts = {
@@ -147,6 +160,7 @@ class UplinkPlanner:
                 received=arrays.before[name],
                 is_named=patterns.is_named(name),
                 previous=previous.get(name),
+                is_companion=name in companions,
                 is_new=name not in arrays.received,
                 is_reshaped=name in arrays.received and name not in arrays.matched,
                 is_auxiliary=name in arrays.auxiliary,

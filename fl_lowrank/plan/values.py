@@ -257,8 +257,11 @@ def is_simplex(x: NDArray[Any]) -> bool:
 def has_small_weights(a: ArrayFacts) -> bool:
     """Return whether most entries are small relative to the root mean square.
 
-    This is typical of the weights of unscaled features.
+    This is typical of the weights of unscaled features. It is normal for a control
+    variate, which is a gradient.
     """
+    if a.is_companion:
+        return False
     size = _sample_weights(a)
     size = size[np.isfinite(size) & (size > TINY)]
     return bool(len(size) and np.median(size) < _SMALL * np.sqrt(np.mean(size**2)))

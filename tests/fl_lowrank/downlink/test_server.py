@@ -96,7 +96,7 @@ def test_arrays_that_must_be_lossless_arrive_unchanged() -> None:
 
 
 @pytest.mark.parametrize(
-    ("reason", "num_rounds"), [(Reason.BINARY, 1), (Reason.RECOMPUTED, 5)]
+    ("reason", "num_rounds"), [(Reason.SYMMETRIC, 1), (Reason.RECOMPUTED, 5)]
 )
 def test_a_report_expires_and_the_array_returns_without_error(
     reason: Reason, num_rounds: int
@@ -122,7 +122,7 @@ def test_repeated_report_lasts_longer() -> None:
         }
         offer(server, model)
         lossless.append("v" in list_lossless(server))
-        report(server, model, **{"v": Reason.BINARY} if server_round in (0, 3) else {})
+        report(server, model, **{"v": Reason.SYMMETRIC} if server_round in (0, 3) else {})
     assert [n for n, is_lossless in enumerate(lossless) if is_lossless] == [
         1,
         4,

@@ -99,7 +99,8 @@ TASKS = {
     "lora_svd": replace(
         _DIGITS,
         model=partial(methods.build_lora_mlp, 64, 200, 200, 10),
-        optimizer=sgd(0.2),
+        local_epochs=2,
+        num_rounds=25,
         num_clients=4,
         clients_per_round=4,
         run=methods.run_refactored_lora,

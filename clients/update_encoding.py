@@ -259,19 +259,21 @@ class UpdateDraft(Draft):
         after = trained.arrays.after[name]
         if not settings.takes_corrections or self.plans[name].mode is Mode.OMITTED:
             return Correction(after.size)
-        zeros = trained.find_zeros(name)
-        if settings.is_summed:  # the server's estimate includes other updates
-            return Correction(after.size, None if zeros is None else zeros.reshape(-1))
-        is_delta = trained.planner.is_delta(name)
-        if zeros is None and (is_delta or find_positive_runs(after) is None):
-            return Correction(after.size)
+        zeros, is_delta = trained.find_zeros(name), trained.planner.is_delta(name)
+        # An aggregated feedback state is not exactly zero where the update is.
+        mask = zeros.reshape(-1) if zeros is not None and self.known else None
+        has_runs = not is_delta and find_positive_runs(after) is not None
+        if settings.is_summed or not (has_runs or zeros is not None):
+            return Correction(after.size, mask)
         change, base = self._read_change(name), trained.read_base(name)
         decoded = np.asarray(base + change)
-        mask = None
-        if zeros is not None:
-            is_kept = is_delta and not decoded[zeros].any()
-            mask = None if is_kept else find_mask(zeros, decoded)
-        if is_delta:
+        if (
+            mask is None
+            and zeros is not None
+            and (not is_delta or decoded[zeros].any())
+        ):
+            mask = find_mask(zeros, decoded)
+        if not has_runs:
             return Correction(after.size, mask)
         places = find_endangered(after, decoded, base)
         values, updates = (x.reshape(-1)[places] for x in (after, change))

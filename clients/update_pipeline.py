@@ -35,6 +35,7 @@ from fl_lowrank.plan.values import (
     MAX_STEP_AHEAD,
     all_entries_satisfy,
     find_positive_runs,
+    has_few_values,
 )
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.requests import Reply, Request
@@ -135,6 +136,7 @@ def apply_step_ahead(group: ArrayGroup, received: Model, message: Message) -> bo
                 or name not in names  # in another record, as control variates are
                 or received.layout[name].shape != t.shape
                 or (name in last and last[name].is_delta)
+                or has_few_values(received.views[name])
             ):
                 continue
             for part in feedback.begin({name: client_state.tensors[name]}).values():

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from ..compat.compressors import downgrade_downlink_spec
+from ..compressors import Waterfill
 from ..errors import WireError
 from ..flower.arrays import Model, copy_to_tensors, provide_tensors
 from ..model.codec import Layout, ModelCodec, layout_of, read_sizes
@@ -25,6 +26,7 @@ from ..plan.costs import ArrayCost, divide_group_sizes
 from ..plan.downlink import DownlinkPlanner, review_plans
 from ..plan.facts import IMPLIED_PATTERNS, MessageFacts, Patterns
 from ..plan.rules import ArrayPlan, Mode, Reason, plan_message
+from ..plan.values import compute_squared_norm, is_orthogonal
 from ..rng import Rng, stream
 from ..sampling import Arrays
 from ..types import State, Tensors, all_finite
@@ -40,6 +42,9 @@ from .message import Broadcast, Link
 from .reference_model import ZERO_MODEL, ReferenceChain, fingerprints
 
 _EXACT = ModelCodec("*: identity()")
+#: Factors from an SVD change their signs and their order from one round to the next, so
+#: later deltas do not correct an earlier error. Their deltas get this precision.
+_REFACTORED = Waterfill(nmse=0.0002)
 
 
 @dataclass(frozen=True)
@@ -441,7 +446,10 @@ class Downlink:
             lossless=chain.untracked,  # an array that is tracked again enters exactly
             limits_error=self.planner.reads_values,
         )
-        data = delta.compress(self._create_codec(arrays.model))
+        codec = self._create_codec(arrays.model)
+        if _is_refactored(arrays, chain):
+            codec = codec.with_shared_compressor(_REFACTORED)
+        data = delta.compress(codec)
         if delta.plans != current.plans:
             current.plans = dict(delta.plans)
             self.planner.remember(current.plans, views)
@@ -547,6 +555,17 @@ class Downlink:
                 reason = Reason.INITIAL
             costs.append(ArrayCost(name, mode, reason, size, dense[name]))
         return costs
+
+
+def _is_refactored(arrays: _Arrays, chain: ReferenceChain) -> bool:
+    """Return whether the model has changed mostly in orthogonal matrices."""
+    views = arrays.model.views
+    orthogonal = {name for name in arrays.lossy if is_orthogonal(views[name])}
+    squares = {True: 0.0, False: 0.0}
+    for name in arrays.lossy if orthogonal else ():
+        change = views[name] - chain.tensors[name].numpy()
+        squares[name in orthogonal] += compute_squared_norm([change])
+    return squares[True] > squares[False]
 
 
 def _select_untracked(arrays: _Arrays, plans: Plans) -> tuple[frozenset[str], Tensors]:

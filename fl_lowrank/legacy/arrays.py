@@ -109,7 +109,9 @@ class ModelNamer:
         named, count = ArrayRecord(), len(self._global_model)
         if not count or shapes[:count] != self._global_model:
             count = len(arrays)
-        companions = find_companions({str(i): shape for i, shape in enumerate(shapes)})
+        companions = find_companions(
+            {str(i): shape or () for i, shape in enumerate(shapes)}
+        )
         for array, (name, dtype) in zip(arrays, self._forms[shapes], strict=True):
             are_floats = array.dtype.startswith("float") and dtype.startswith("float")
             may_convert = are_floats or name.endswith(_COUNTER)

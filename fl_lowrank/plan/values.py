@@ -246,6 +246,21 @@ def is_nonzero_symmetric(x: NDArray[Any]) -> bool:
     return is_symmetric(x) and bool(x.any())
 
 
+def is_orthogonal(x: NDArray[Any]) -> bool:
+    """Return whether a dense matrix has orthogonal rows or columns, as an SVD leaves.
+
+    The first vectors decide. Random ones pass with a probability of 5e-7 or less.
+    """
+    if x.ndim != 2 or min(x.shape) < 3:
+        return False
+    vectors = (x if len(x) <= x.shape[1] else x.T)[:4].astype(np.float64)
+    if not (vectors.all() and np.isfinite(vectors).all()):
+        return False
+    vectors /= np.linalg.norm(vectors, axis=1, keepdims=True)
+    cosines = vectors @ vectors.T - np.eye(len(vectors))
+    return bool(np.abs(cosines).max() < 0.01 / np.sqrt(vectors.shape[1]))
+
+
 def is_simplex(x: NDArray[Any]) -> bool:
     """Return whether an array holds vectors that sum to one, by rows or by columns."""
     if x.size < 2 or not has_one_sign(x):

@@ -24,7 +24,7 @@ from tests.generated.app import App
 from tests.generated.checking import Tally, check_app
 from tests.generated.drawing import draw_apps
 from tests.generated.properties.compare import Violation
-from tests.generated.rules import APPS_BY_RULE
+from tests.generated.rules import APPS_BY_CHECK, APPS_BY_RULE
 from tests.generated.sampling import check_sample
 
 _BATCH_SIZE = 20
@@ -41,9 +41,9 @@ def _parse_arguments() -> argparse.Namespace:
 
 
 def _list_strategies() -> Iterator[SearchStrategy[App]]:
-    """Alternate between unrestricted apps and those for one array rule."""
+    """Alternate between unrestricted apps and those for a guarantee or a rule."""
     while True:
-        for apps in APPS_BY_RULE.values():
+        for apps in (APPS_BY_CHECK | APPS_BY_RULE).values():
             yield draw_apps()
             yield apps
 

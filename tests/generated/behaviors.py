@@ -53,6 +53,12 @@ def _spread(x: np.ndarray) -> np.ndarray:
     return np.where(np.arange(x.size).reshape(x.shape) % 10, 0.001, 1.0)
 
 
+def _pack(weights: np.ndarray, variances: np.ndarray) -> np.ndarray:
+    """Return an array whose first quarter holds variances."""
+    places = np.arange(weights.size).reshape(weights.shape)
+    return np.where(4 * places < weights.size, variances, weights)
+
+
 BEHAVIORS: dict[str, Callable[[Step], np.ndarray]] = {
     "trained": lambda s: s.y,
     "frozen": lambda s: s.x,
@@ -61,6 +67,7 @@ BEHAVIORS: dict[str, Callable[[Step], np.ndarray]] = {
     "clamped": lambda s: s.y.clip(-0.0625, 0.0625),
     "non-negative": lambda s: s.y.clip(0.0),
     "variances": lambda s: 0.7 * np.abs(s.x) + 0.3 * (5.0 * s.target) ** 4 + 1e-4,
+    "packed": lambda s: _pack(s.y, 0.2 * np.abs(s.x) + 30.0 * s.target**4 + 1e-6),
     "reset": lambda s: 0.0 * s.common,
     "delta": lambda s: s.y - s.x,
     "noisy": lambda s: s.y + 0.1 * s.noise,
@@ -80,6 +87,7 @@ FOLLOWERS = ("copied", "averaged", "squares")
 _STARTS: dict[str, Callable[[np.ndarray], np.ndarray]] = {
     "non-negative": np.abs,
     "variances": lambda x: x**2 + 1e-4,
+    "packed": lambda x: _pack(x, x**2 + 1e-4),
     "binary": lambda x: 1.0 * (x > 0.0),
     "symmetric": _symmetrize,
     "probabilities": _normalize,

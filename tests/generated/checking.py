@@ -13,6 +13,7 @@ import numpy as np
 
 from tests.generated.app import App
 from tests.generated.process import observe_app
+from tests.generated.properties import guarantees
 from tests.generated.properties.conservation import check_conservation
 from tests.generated.properties.lossless import check_lossless
 from tests.generated.properties.nothing_left import check_leftovers
@@ -27,6 +28,12 @@ PROPERTIES = {
     "lossless is plain": check_lossless,
     "true ledger": check_ledger,
     "nothing left": check_leftovers,
+    "unchanged stays unchanged": guarantees.check_unchanged,
+    "zero stays zero": guarantees.check_zeros,
+    "variances stay positive": guarantees.check_variances,
+    "spec rules hold": guarantees.check_spec_rules,
+    "few values are exact": guarantees.check_few_values,
+    "no false warning": guarantees.check_no_warning,
 }
 
 

@@ -26,7 +26,7 @@ _ARRAYS = st.builds(
         weight=9,
     ),
     behavior=_choose(*BEHAVIORS, weight=14),
-    other=_choose(*BEHAVIORS, "frozen", "pruned", "recomputed"),
+    other=_choose(*BEHAVIORS, "frozen", "frozen", "pruned", "recomputed"),
     who=_choose("nobody", "first", "others", "odd", "all", weight=2),
     when=_choose("always", "from 3", "until 2", "even"),
     start=_choose("usual", "zeros", "zeros", "infinite", weight=14),
@@ -50,7 +50,7 @@ _APPS = st.builds(
     uplink=_choose(
         *("auto", "identity()", "identity()", "topk(fraction=0.2)", "sign()"),
         *("waterfill(ratio=0.03, nmse=0.3)", "powersgd(rank=1)"),
-        "topk(fraction=0.3) >> natural()",
+        *("topk(fraction=0.3) >> natural()", "budget(bytes=900)"),
         weight=3,
     ),
     downlink=_choose(None, True, True, "auto", "f16()", "topk(fraction=0.3)", weight=2),

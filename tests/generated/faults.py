@@ -23,12 +23,13 @@ def insert_fault(fault: dict[str, str]) -> str:
     return source.replace(fault["old"], fault["new"])
 
 
-def find_failure(fault: dict[str, str], count: int) -> str | None:
+def find_failure(fault: dict[str, str] | None, count: int) -> str | None:
     """Run generated federations with a fault; describe their first failure."""
     with tempfile.TemporaryDirectory() as copy:
         for folder in _FOLDERS:
             shutil.copytree(ROOT / folder, Path(copy, folder))
-        Path(copy, fault["file"]).write_text(insert_fault(fault), "utf-8")
+        if fault is not None:
+            Path(copy, fault["file"]).write_text(insert_fault(fault), "utf-8")
         options = f"--count {count} --seed faults --no-shrink --exitfirst".split()
         command = [sys.executable, "-m", "tests.generated", *options]
         output = subprocess.run(
@@ -44,6 +45,8 @@ def main() -> None:
     parser.add_argument("--count", type=int, default=800, help="federations per fault")
     parser.add_argument("numbers", type=int, nargs="*", help="of faults; default: all")
     arguments, caught = parser.parse_args(), 0
+    if failure := find_failure(None, arguments.count):
+        sys.exit(f"The library fails without a fault: {failure}")
     numbers = arguments.numbers or range(len(FAULTS))
     for number in numbers:
         failure = find_failure(FAULTS[number], arguments.count)

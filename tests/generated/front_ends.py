@@ -44,6 +44,8 @@ def list_settings(app: App) -> dict[str, Any]:
         "lossless rule": "identity()",
     }
     downlink_rules = {"downlink rule": "topk(fraction=0.5)"}
+    if app.downlink is not None:
+        downlink_rules["lossless rule"] = "identity()"
     return {
         "uplink": _add_rules(app, app.uplink, DEFAULT_UPLINK, uplink_rules),
         "downlink": _add_rules(app, app.downlink, DOWNLINK_50X, downlink_rules),

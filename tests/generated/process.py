@@ -26,9 +26,10 @@ def observe_app(app: App, *, compresses: bool = True) -> Record:
     with tempfile.TemporaryDirectory() as name:
         temporary = Path(name, "temporary")
         temporary.mkdir()
-        with _prepare_process(app, temporary):
+        with _prepare_process(app, temporary) as warnings:
             before = _list_resources(temporary), _read_torch_settings()
             record = run_app(app, Path(name), compresses=compresses)
+            record.warnings = warnings
             if _list_resources(temporary) - before[0]:
                 gc.collect()  # the wrapper and its strategy refer to each other
             record.leftovers = sorted(_list_resources(temporary) - before[0])
@@ -38,7 +39,15 @@ def observe_app(app: App, *, compresses: bool = True) -> Record:
 
 
 @contextmanager
-def _prepare_process(app: App, temporary: Path) -> Iterator[None]:
+def _prepare_process(app: App, temporary: Path) -> Iterator[list[str]]:
+    """Yield the list of the library's warnings. No line is printed."""
+    warnings, logger = [], logging.getLogger("flwr")
+
+    def collect(line: logging.LogRecord) -> bool:
+        if line.levelno >= logging.WARNING and line.getMessage().startswith("Compress"):
+            warnings.append(line.getMessage())
+        return False
+
     variables = {
         "FL_LOWRANK_SHARD_BYTES": str(app.shard_bytes or ""),
         **dict.fromkeys(("TMPDIR", "TEMP"), str(temporary)),
@@ -48,9 +57,9 @@ def _prepare_process(app: App, temporary: Path) -> Iterator[None]:
         stack.enter_context(mock.patch.object(tempfile, "tempdir", str(temporary)))
         stack.callback(torch.set_num_threads, torch.get_num_threads())
         torch.set_num_threads(app.num_threads)
-        stack.callback(logging.disable, logging.root.manager.disable)
-        logging.disable(logging.CRITICAL)  # the faults are intended
-        yield
+        stack.callback(logger.removeFilter, collect)
+        logger.addFilter(collect)
+        yield warnings
 
 
 def _list_resources(temporary: Path) -> set[str]:

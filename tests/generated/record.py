@@ -94,6 +94,8 @@ class Record:
         The ledger at the end of the run; None for plain Flower.
     leftovers : list of str
         How the process differs from before the run.
+    warnings : list of str
+        What the library has logged as warnings.
     """
 
     app: App
@@ -103,6 +105,7 @@ class Record:
     models: dict[int, Model] = field(default_factory=dict)
     ledger: Any = None
     leftovers: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
 
     @property
     def trainings(self) -> list[Call]:

@@ -50,3 +50,27 @@ APPS_BY_RULE: dict[str, SearchStrategy[App]] = {
     "initial": _draw_with(_DOWNLINK, shape=(72, 64)),
     "default": _draw_with(),
 }
+#: Likewise for the guarantees, by a label of the checks that the apps must reach.
+APPS_BY_CHECK: dict[str, SearchStrategy[App]] = {
+    "with a residual": _draw_with(
+        {"strategy": "custom", "feedback": "ef"}, other="frozen", who="odd", when="even"
+    ),
+    "zeros of the mean": _draw_with(behavior="pruned"),
+    "zeros up": _draw_with(other="pruned", who="first"),
+    "zeros down": _draw_with(_DOWNLINK | {"edit": "prune"}),
+    "variances up": _draw_with(_DOWNLINK, shape=(200,), behavior="packed"),
+    "lossless rule": _draw_with(
+        _DOWNLINK, shape=(72, 64), behavior="noisy", role="lossless rule"
+    ),
+    "size limit": _draw_with({"uplink": "budget(bytes=900)"}, behavior="pruned"),
+    "bytes of few values": _draw_with(shape=(72, 64), behavior="binary"),
+    "ordinary app": draw_apps(
+        *(ArraySpec((72, 64)), ArraySpec((64,), start="zeros")),
+        *(ArraySpec((), "int64"), ArraySpec(behavior="frozen"), ArraySpec((9, 40))),
+        uplink="auto",
+        feedback="ef",
+        downlink="auto",
+        mishaps=(),
+        resume_after=0,
+    ),
+}

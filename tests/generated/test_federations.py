@@ -10,7 +10,7 @@ from fl_lowrank.plan.rules import Reason
 from tests.generated.checking import PROPERTIES, Tally, check_app
 from tests.generated.drawing import draw_apps
 from tests.generated.faults import FAULTS, insert_fault
-from tests.generated.rules import APPS_BY_RULE
+from tests.generated.rules import APPS_BY_CHECK, APPS_BY_RULE
 from tests.generated.sampling import check_sample
 
 FRONT_ENDS = ("Compressed", "CompressedGrid", "legacy", "FedBuff")
@@ -19,7 +19,9 @@ FRONT_ENDS = ("Compressed", "CompressedGrid", "legacy", "FedBuff")
 def test_a_small_sample_has_all_properties() -> None:
     tally = Tally()
     check = partial(check_app, tally=tally)
-    check_sample(check, draw_apps(), 70, "small")
+    check_sample(check, draw_apps(), 50, "small")
+    for label, apps in APPS_BY_CHECK.items():
+        check_sample(check, apps, 3, label)
     check_sample(check, draw_apps(uplink="identity()", downlink=None), 10, "lossless")
     assert [name for name in PROPERTIES if not tally.checks[name]] == []
     labels = {label for counts in tally.checks.values() for label in counts}
@@ -50,8 +52,16 @@ def test_the_server_estimates_the_mean(feedback: str, memory: str) -> None:
 @pytest.mark.parametrize("rule", APPS_BY_RULE)
 def test_a_sample_reaches_the_rule_and_has_all_properties(rule: str) -> None:
     tally = Tally()
-    check_sample(partial(check_app, tally=tally), APPS_BY_RULE[rule], 20, rule)
+    check_sample(partial(check_app, tally=tally), APPS_BY_RULE[rule], 15, rule)
     assert tally.reasons[rule]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("label", APPS_BY_CHECK)
+def test_a_sample_tries_the_guarantee_and_has_all_properties(label: str) -> None:
+    tally = Tally()
+    check_sample(partial(check_app, tally=tally), APPS_BY_CHECK[label], 15, label)
+    assert any(counts[label] for counts in tally.checks.values())
 
 
 def test_the_inserted_faults_still_fit_the_code() -> None:
@@ -62,4 +72,5 @@ def test_the_inserted_faults_still_fit_the_code() -> None:
 def test_every_array_rule_has_a_sample() -> None:
     rules = list(Reason)
     array_rules = rules[: rules.index(Reason.DEFAULT) + 1]
-    assert set(APPS_BY_RULE) == set(map(str, array_rules))
+    # The rule for pruned arrays applies only between different releases.
+    assert {*APPS_BY_RULE, "pruned"} == set(map(str, array_rules))

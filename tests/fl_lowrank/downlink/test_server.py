@@ -122,7 +122,9 @@ def test_repeated_report_lasts_longer() -> None:
         }
         offer(server, model)
         lossless.append("v" in list_lossless(server))
-        report(server, model, **{"v": Reason.SYMMETRIC} if server_round in (0, 3) else {})
+        report(
+            server, model, **{"v": Reason.SYMMETRIC} if server_round in (0, 3) else {}
+        )
     assert [n for n, is_lossless in enumerate(lossless) if is_lossless] == [
         1,
         4,

@@ -31,7 +31,8 @@ def compute_rounding(spec: ArraySpec, *terms: np.ndarray | float) -> float:
     largest = max(size.max(initial=0.0, where=np.isfinite(size)) for size in sizes)
     if spec.dtype == "float16":
         return 2.0**-10 * largest + 2.0**-24
-    return 8.0 * float(np.finfo(spec.dtype).eps) * largest
+    # An entry that must not be zero is at least 2^-40.
+    return 8.0 * float(np.finfo(spec.dtype).eps) * largest + 2.0**-40
 
 
 def find_close(found: np.ndarray, expected: np.ndarray, tolerance: float) -> np.ndarray:
@@ -61,6 +62,13 @@ def is_identical(a: np.ndarray, b: np.ndarray) -> bool:
     return a.shape == b.shape and bool((a == b).all())
 
 
+def is_equal(app: App, index: int, a: np.ndarray, b: np.ndarray) -> bool:
+    """Compare in the app's dtype, since Flower's strategies may widen a float."""
+    spec = app.arrays[index]
+    dtype = spec.dtype if spec.is_float else None
+    return is_identical(np.asarray(a, dtype), np.asarray(b, dtype))
+
+
 def find_bounds(x: np.ndarray) -> tuple[float, float]:
     """Return the range to which an array looks clamped: a bound is 0, or repeats."""
     if not x.size:
@@ -75,17 +83,30 @@ def find_bounds(x: np.ndarray) -> tuple[float, float]:
 def find_clamped(call: Call, index: int) -> np.ndarray:
     """Return the entries of a decoded array that lie on a bound of the trained one."""
     decoded = to_real(call.decoded[index])
+    decoded = np.where(np.abs(decoded) <= 2.0**-24, 0.0, decoded)
     return np.isin(decoded, find_bounds(to_real(call.trained[index])))
+
+
+def find_corrected(call: Call, index: int) -> np.ndarray:
+    """Return the entries that a guarantee may have set: zeros and variances."""
+    decoded, trained = (to_real(model[index]) for model in (call.decoded, call.trained))
+    is_exact = np.abs(decoded - trained) <= 2.0**-23 * trained
+    return is_exact | (np.abs(decoded) <= 2.0**-24)
 
 
 def may_be_delta(app: App, call: Call) -> bool:
     """Return whether a reply may count as deltas, which have no step-ahead or base."""
     if app.gets_mean or app.has_share:
         return False
+    shapes = set()
     for index, y in call.trained.items():
         x = call.received.get(index)
         if app.arrays[index].is_float and x is not None and x.shape == y.shape:
             y, change = (np.nan_to_num(v, posinf=0, neginf=0) for v in (y, y - x))
-            if np.linalg.norm(to_real(y)) < np.linalg.norm(to_real(change)):
+            # An array that repeats a shape may be a control variate.
+            is_repeated = x.shape in shapes
+            shapes.add(x.shape)
+            factor = 4.0 if is_repeated else 1.0
+            if np.linalg.norm(to_real(y)) < factor * np.linalg.norm(to_real(change)):
                 return True
     return False

@@ -17,6 +17,8 @@ from tests.generated.properties.compare import (
     find_bounds,
     find_clamped,
     find_close,
+    find_corrected,
+    is_equal,
     is_identical,
     may_be_delta,
     require,
@@ -80,7 +82,7 @@ def _check_array(app: App, turn: Turn, index: int) -> Iterator[str]:
         # it, the server keeps its own values.
         trained = call.trained[index]
         is_unchanged = is_identical(trained, call.received.get(index, np.array([None])))
-        is_exact = _is_equal(app, index, decoded, trained) or (
+        is_exact = is_equal(app, index, decoded, trained) or (
             is_unchanged and _is_as_sent(app, call, index)
         )
         require(is_exact, "an array without a residual is not exact", where)
@@ -90,22 +92,18 @@ def _check_array(app: App, turn: Turn, index: int) -> Iterator[str]:
         yield "residual"
 
 
-def _is_equal(app: App, index: int, a: np.ndarray, b: np.ndarray) -> bool:
-    """Compare in the app's dtype, since Flower's strategies may widen a float."""
-    spec = app.arrays[index]
-    dtype = spec.dtype if spec.is_float else None
-    return is_identical(np.asarray(a, dtype), np.asarray(b, dtype))
-
-
 def _is_as_sent(app: App, call: Call, index: int) -> bool:
-    return _is_equal(app, index, call.decoded[index], call.sent.model[index])
+    return is_equal(app, index, call.decoded[index], call.sent.model[index])
 
 
 def _check_residual(app: App, turn: Turn, index: int) -> None:
     call, spec, rate = turn.call, app.arrays[index], app.compute_rate(turn.call.round)
     decoded, trained = to_real(call.decoded[index]), to_real(call.trained[index])
     sent, received = (to_real(m[index]) for m in (call.sent.model, call.received))
+    waits = not app.gets_mean and (is_identical(trained, received) or not trained.any())
     decay = 0.5 if "decay" in app.feedback else 1.0
+    if waits and np.array_equal(read_state(turn.last, index), read_state(call, index)):
+        decay = 1.0
     before = rate * decay * read_state(turn.last, index)
     after = rate * read_state(call, index)
     tolerance = compute_rounding(spec, decoded, trained, sent, received, before, after)
@@ -124,7 +122,10 @@ def _check_residual(app: App, turn: Turn, index: int) -> None:
     candidates = [np.where(is_clamped, x.clip(low, high), x) for x in candidates]
     best = max(candidates, key=lambda x: find_close(decoded, x, tolerance).sum())
     where = f"{call}, array {index}"
-    require_close(decoded, best, tolerance, "the residual does not balance", where)
+    # An entry that arrives exactly has no residual, like an array that does.
+    exempt = find_corrected(call, index) & (after == 0.0)
+    kind = "the residual does not balance"
+    require_close(decoded, best, tolerance, kind, where, exempt)
 
 
 def _check_shared_vector(
@@ -143,6 +144,7 @@ def _check_shared_vector(
         if last.call.decoded is None:
             return
         message, exempt = read_message(app, last, index), find_clamped(last.call, index)
+        exempt = exempt | find_corrected(last.call, index)
         error = error - shared - message
         factor = last.weight / app.compute_rate(last.call.round)
         models = last.call.decoded, last.call.sent.model

@@ -66,6 +66,8 @@ def _check_array(
     terms, kind = [], "mean"
     if has_estimate and any(index in call.updated for call in calls):
         terms, unknown = _list_estimate_terms(app, turns, index)
+        for call in calls:  # a mask hides what a reply has added
+            unknown = unknown | (to_real(call.trained[index]) == 0.0)
         expected, kind = sent + sum(terms), "estimate"
         trained = [to_real(call.trained[index]) for call in calls]
         ends = min(x.min(initial=np.inf) for x in trained)
@@ -117,4 +119,5 @@ def _list_estimate_terms(
             share = SHARE_RATES[app.feedback] * read_message(app, turn, index)
             terms.append(rate * stored * share)
             unknown |= find_clamped(turn.call, index)
+            unknown |= to_real(turn.call.trained[index]) == 0.0
     return terms, unknown

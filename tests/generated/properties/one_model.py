@@ -76,6 +76,9 @@ def _check_received(
     low, high = find_bounds(base)
     low = max(low, 0.0) if (base >= 0.0).all() else low
     is_kept = (expected <= low + tolerance) | (expected >= high - tolerance)
+    # It also skips zeros, possible variances that it would change much, and few values.
+    is_kept |= (base == 0.0) | ((base > 0.0) & (np.abs(shift) > 0.099 * base))
+    is_kept |= len(np.unique(base)) <= 16
     # Deltas get no step-ahead; the client goes by its previous reply.
     if turn and any(c and may_be_delta(app, c) for c in (turn.previous, turn.last)):
         is_kept |= find_close(found, base, tolerance).all()

@@ -1,0 +1,199 @@
+"""The guarantees of docs/guarantees.md, in both directions and with the step-ahead."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import groupby
+
+import numpy as np
+
+from tests.generated.app import App
+from tests.generated.behaviors import Model, to_real
+from tests.generated.properties.compare import (
+    compute_rounding,
+    is_equal,
+    is_identical,
+    may_be_delta,
+    require,
+    require_close,
+)
+from tests.generated.record import Call, Record, read_index
+
+#: The bytes of a reply beyond its compressed update: headers, manifest and checksums.
+_FRAMING_BYTES = 400
+
+
+def _list_sent(record: Record) -> Iterator[tuple[Call, int, str]]:
+    """Yield each floating-point array that a client has received."""
+    for call in record.calls:
+        for index in call.received:
+            if record.app.arrays[index].is_float:
+                yield call, index, f"{call}, array {index}, downlink"
+
+
+def _list_returned(record: Record) -> Iterator[tuple[Call, int, str]]:
+    """Yield each floating-point array of a reply that the strategy has seen."""
+    for call in record.trainings:
+        for index in call.decoded or ():
+            spec = record.app.arrays[index]
+            if spec.is_float and spec.role != "personal":
+                yield call, index, f"{call}, array {index}, uplink"
+
+
+def _list_means(record: Record) -> Iterator[tuple[list[Call], int, np.ndarray, str]]:
+    """Yield each floating-point array of a mean, with the calls that it is made of."""
+    app = record.app
+    accepted = (c for c in record.trainings if app.gets_mean and c.decoded is not None)
+    for round_, group in groupby(accepted, lambda call: call.round):
+        calls = list(group)
+        mean: Model = record.means.get(round_, record.models[round_])
+        for index, x in mean.items():
+            if app.arrays[index].is_float and app.arrays[index].role != "personal":
+                yield calls, index, to_real(x), f"round {round_}, array {index}, mean"
+
+
+def _shows_replies(app: App) -> bool:
+    """Return whether a reply is decoded in full; a summed state has only its change."""
+    return not (app.has_share and app.gets_mean)
+
+
+def check_unchanged(record: Record) -> Iterator[str]:
+    app = record.app
+    for call, index, where in () if app.gets_mean else _list_returned(record):
+        if is_identical(
+            call.trained[index], call.received.get(index, np.array([None]))
+        ):
+            decoded, sent = call.decoded[index], call.sent.model[index]
+            is_kept = is_equal(app, index, decoded, sent)
+            require(is_kept, "an unchanged array has changed", where)
+            yield (
+                "with a residual"
+                if np.any(call.state.get("", {}).get(index))
+                else "array"
+            )
+
+
+def check_zeros(record: Record) -> Iterator[str]:
+    app = record.app
+    for call, index, where in _list_sent(record):
+        found = to_real(call.received[index]) == 0.0
+        sent = to_real(call.sent.model[index].astype(call.received[index].dtype)) == 0.0
+        require(is_identical(found, sent), "other zeros", where)
+        yield from ["zeros down"] * bool(sent.any())
+    for call, index, where in _list_returned(record) if _shows_replies(app) else ():
+        zeros = to_real(call.trained[index]) == 0.0
+        if may_be_delta(app, call) and index in call.received:
+            zeros &= to_real(call.received[index]).reshape(zeros.shape) == 0.0
+        require(not to_real(call.decoded[index])[zeros].any(), "lost zeros", where)
+        yield from ["zeros up"] * bool(zeros.any())
+    for calls, index, mean, where in _list_means(record):
+        zeros = np.all([to_real(call.trained[index]) == 0.0 for call in calls], 0)
+        require(not mean[zeros].any(), "lost zeros", where)
+        yield from ["zeros of the mean"] * bool(zeros.any())
+
+
+def _find_variances(*arrays: np.ndarray) -> np.ndarray:
+    """Return the entries in a run of six positive ones, or a positive row, in all."""
+    is_positive = np.all([to_real(x) > 0.0 for x in arrays], 0)
+    squeezed = is_positive.squeeze()
+    if squeezed.ndim > 1 and squeezed.size:
+        rows = squeezed.reshape(len(squeezed), -1)
+        found = rows & rows.all(1, keepdims=True) & (rows.shape[1] >= 6)
+    else:
+        runs = [(flag, len([*run])) for flag, run in groupby(squeezed.flat)]
+        found = np.array([flag and n >= 6 for flag, n in runs for _ in range(n)], bool)
+    return found.reshape(is_positive.shape)
+
+
+def check_variances(record: Record) -> Iterator[str]:
+    app = record.app
+
+    def check(found: np.ndarray, sources: list, where: str, label: str) -> list[str]:
+        if len({x.shape for x in sources}) > 1:
+            return []
+        variances = _find_variances(*sources)
+        require((found[variances] > 0.0).all(), "a variance is not positive", where)
+        return [label] * bool(variances.any() and not variances.all())
+
+    for call, index, where in _list_sent(record):
+        found = to_real(call.received[index])
+        yield from check(found, [call.sent.model[index]], where, "variances down")
+    for call, index, where in _list_returned(record) if _shows_replies(app) else ():
+        if index in call.received and not may_be_delta(app, call):
+            sources = [call.sent.model[index], call.trained[index]]
+            yield from check(
+                to_real(call.decoded[index]), sources, where, "variances up"
+            )
+    for calls, index, mean, where in _list_means(record) if _shows_replies(app) else ():
+        if index in calls[0].received:
+            sources = [calls[0].sent.model[index], *(c.trained[index] for c in calls)]
+            yield from check(mean, sources, where, "variances of the mean")
+
+
+def check_spec_rules(record: Record) -> Iterator[str]:
+    app, largest = record.app, 0.0
+    for call, index, where in _list_sent(record):
+        spec = app.arrays[index]
+        if spec.role == "lossless rule":  # it has no residual, and thus no step-ahead
+            found, sent = (to_real(m[index]) for m in (call.received, call.sent.model))
+            largest = max(largest, compute_rounding(spec, sent))
+            require_close(found, sent, 4.0 * largest, "a rule is ignored", where)
+            yield "lossless rule"
+    is_rejected = any(row["dropped"] for row in record.ledger.rounds())
+    if app.uplink.startswith("budget") and not (is_rejected or app.is_killed):
+        limit = int(app.uplink.removeprefix("budget(bytes=")[:-1]) + _FRAMING_BYTES
+        sizes = [
+            t.num_bytes
+            for t in record.transfers
+            if (t.direction, t.purpose) == ("up", "train")
+        ]
+        is_logged = any("budget() allows" in text for text in record.warnings)
+        require(is_logged or max(sizes, default=0) <= limit, "limit exceeded", sizes)
+        yield "size limit"
+
+
+def _has_few_values(x: np.ndarray) -> bool:
+    levels = np.unique(to_real(x))
+    return 0 < len(levels) <= min(16, x.size // 2) and bool(np.isfinite(levels).all())
+
+
+def check_few_values(record: Record) -> Iterator[str]:
+    app = record.app
+    for call, index, where in _list_sent(record):
+        sent = call.sent.model[index]
+        if app.arrays[index].role == "weight" and _has_few_values(sent):
+            is_exact = is_equal(app, index, call.received[index], sent)
+            require(is_exact, "few values are not exact", where)
+            yield "few values down"
+    for call, index, where in _list_returned(record) if _shows_replies(app) else ():
+        trained = call.trained[index]
+        is_changed = not is_identical(trained, call.received.get(index, trained))
+        if (
+            app.arrays[index].role == "weight"
+            and is_changed
+            and _has_few_values(trained)
+        ):
+            is_exact = is_equal(app, index, call.decoded[index], trained)
+            require(is_exact, "few values are not exact", where)
+            yield "few values up"
+    for row in record.ledger.arrays():
+        # Arrays of up to 1,024 entries may be coded together with other small ones.
+        if (row["reason"], row["direction"]) == ("few-values", "up") and (
+            np.prod(app.arrays[read_index(row["array"])].shape) > 1024
+        ):
+            require(3 * row["bytes"] < row["bytes_dense"], "few values cost much", row)
+            yield "bytes of few values"
+
+
+def check_no_warning(record: Record) -> Iterator[str]:
+    app = record.app
+    is_ordinary = all(
+        {spec.behavior, spec.other} <= {"trained", "frozen"}
+        and (spec.role, spec.start) in (("weight", "usual"), ("weight", "zeros"))
+        and (spec.is_float or spec.shape == ())
+        for spec in app.arrays
+    )
+    has_defaults = (app.uplink, app.feedback) == ("auto", "ef")
+    if is_ordinary and has_defaults and not (app.mishaps or app.resume_after):
+        require(not record.warnings, "an ordinary app gets a warning", record.warnings)
+        yield "ordinary app"

@@ -262,7 +262,8 @@ class UpdateDraft(Draft):
         zeros, is_delta = trained.find_zeros(name), trained.planner.is_delta(name)
         # An aggregated feedback state is not exactly zero where the update is.
         mask = zeros.reshape(-1) if zeros is not None and self.known else None
-        has_runs = not is_delta and find_positive_runs(after) is not None
+        is_free = not (is_delta or settings.patterns.is_named(name))
+        has_runs = is_free and find_positive_runs(after) is not None
         if settings.is_summed or not (has_runs or zeros is not None):
             return Correction(after.size, mask)
         change, base = self._read_change(name), trained.read_base(name)

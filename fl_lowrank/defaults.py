@@ -24,6 +24,8 @@ DOWNLINK_50X = "waterfill(ratio=0.02, nmse=exponential(0.05, 0.9, rounds=20))"
 #: The defaults for strategies with a server optimizer: at most 40x and 33x.
 MOMENTUM_UPLINK = "waterfill(ratio=0.025, nmse=0.02)"
 MOMENTUM_DOWNLINK = "waterfill(ratio=0.03, nmse=0.2)"
+#: The largest error target while the server factors its model again, as by an SVD.
+REFACTORED_NMSE = 0.0002
 #: Selects the default downlink, unless the model is tiny or the uplink is lossless.
 AUTO = "auto"
 #: Seconds after which a request expires if the app sets no timeout.

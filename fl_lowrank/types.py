@@ -107,7 +107,7 @@ class Kind:
     """A payload format: its code on the wire and its fields in wire order.
 
     Define a new format with `named`, which derives the code from the name. The codes 0
-    to 26 were assigned by hand, except 11, 15 and 17, which no release has used. Once
+    to 25 were assigned by hand, except 11, 15 and 17, which no release has used. Once
     released, a code never changes its meaning.
     """
 

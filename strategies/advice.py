@@ -49,6 +49,11 @@ _WITHIN_LIMIT = Reason.DEFAULT, Reason.NAMED, Reason.DELTA
 _LARGE_MASKS = "the masks of its pruned arrays need more than half of the limit"
 _CATCHING_UP = "its client has missed rounds, or " + _LARGE_MASKS
 _NOT_IN_SUMS = ", except where the server keeps only the sum of a feedback state"
+_REFACTORED = (
+    "%s: the server turns the model's matrices into orthogonal factors, as an SVD "
+    "does. Later rounds cannot correct their compression error, so both directions "
+    "keep it small, and save only about 6x"
+)
 _INITIAL_MODEL = (
     "%s: the initial model makes up %s of the %s sent so far. If clients can load it "
     "themselves, as with pretrained weights, CompressionMod(initial_arrays=...) saves "
@@ -134,6 +139,10 @@ class Advice:
     def warn_of_clipping(self, bound: float, *, has_share: bool) -> None:
         """Warn that clients clip their updates, and say what becomes of the bound."""
         self.warn_once(_CLIPPED, bound, _NOT_IN_SUMS if has_share else "")
+
+    def explain_refactoring(self) -> None:
+        """Say why a run whose server factors its model again saves less."""
+        self.warn_once(_REFACTORED, level=INFO)
 
     def suggest_initial_arrays(self, ledger: Ledger) -> None:
         """Suggest that clients load a large initial model that dominates traffic."""

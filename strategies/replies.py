@@ -200,9 +200,14 @@ class ParsedReply(ReceivedReply):
         layouts = tuple(parts.layout.values())
         return parts.records, layouts, parts.manifest.complex, self.opaque
 
-    def measure_clamping(self) -> float:
-        """Return how far the reported ranges alone move the model, as a norm."""
-        square = 0.0
+    def measure_other_changes(self) -> float:
+        """Return the norm by which ranges, corrections and few values move arrays."""
+        square, views = self.measure_corrections() ** 2, self.asked.sent.views
+        for name in self.exact.keys() & views.keys():
+            if self.parts.plans[name].reason is Reason.FEW_VALUES:
+                x, old = self.exact[name].numpy(), views[name]
+                if x.shape == old.shape:
+                    square += compute_squared_norm([np.nan_to_num(x - old, posinf=0.0)])
         for name, (low, high) in self.reply.manifest.ranges.items():
             if name in self.parts.lossy:
                 x = self.read_base(name)

@@ -18,6 +18,7 @@ from fl_lowrank.codecs import classed_symbols, packed_symbols
 from fl_lowrank.codecs.numbers import encode_raw, write_varint, zigzag
 from fl_lowrank.compressors import decoders
 from fl_lowrank.errors import WireError
+from fl_lowrank.model.palette import Palette
 from fl_lowrank.types import Coding
 from fl_lowrank.wire import payloads
 from fl_lowrank.wire.payloads import TensorLayout
@@ -139,7 +140,9 @@ def valid_messages() -> list[tuple[bytes, TensorLayout]]:
         else:
             data = fll.pack(payload)
         messages.append((data, TensorLayout(shape, dtype)))
-    return messages
+    signs = gaussian((8, 9), torch.float32, 0).sign()
+    payload, _ = Palette().encode(signs, {}, fll.rng.stream(0))
+    return [*messages, (fll.pack(payload), TensorLayout((8, 9), torch.float32))]
 
 
 @contextmanager

@@ -42,6 +42,8 @@ _VERSIONS = {
     "tied": protocol_versions.TIED,
     "plans": protocol_versions.PLANS,
 }
+#: Fields that the classes below do not have.
+_LATER_FIELDS = "corrections", "is_averaged"
 _FLAGS = (*_VERSIONS, "fades", "tells")  # release 0.5 sent the last two
 
 
@@ -53,7 +55,8 @@ def _read_old_fields(old: object, current: type[Any]) -> dict[str, Any]:
 
 
 def _read_current_fields(current: object) -> dict[str, Any]:
-    return {_OLD_NAMES.get(name, name): x for name, x in vars(current).items()}
+    known = (pair for pair in vars(current).items() if pair[0] not in _LATER_FIELDS)
+    return {_OLD_NAMES.get(name, name): x for name, x in known}
 
 
 @dataclass(frozen=True)

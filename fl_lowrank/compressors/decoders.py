@@ -17,13 +17,11 @@ from ..types import Additive, Compressor, Payload, State, all_finite
 from ..wire import payloads as wire
 from ..wire.payloads import TensorLayout
 from .common import addend, decode, decode_alone
-from .palette import Palette
 from .registry import DECODERS, KINDS
 
 __all__ = [
     "DECODERS",
     "KINDS",
-    "Palette",
     "accumulate",
     "add",
     "addend",

@@ -32,7 +32,7 @@ from ..model.lazy import (
     spill,
 )
 from ..model.review import Draft, encode_and_review
-from ..plan.rules import ArrayPlan, Mode
+from ..plan.rules import ArrayPlan, Mode, Reason
 from ..plan.values import find_endangered
 from ..rng import Rng
 from ..sampling import Arrays
@@ -231,7 +231,10 @@ class Delta(Draft):
             # Listing all entries costs no more than their values.
             places = np.flatnonzero(differs | (differs.sum() > true.size / 8))
         else:
-            places = find_endangered(true, decoded)
+            is_named = self.plans[name].reason is Reason.NAMED
+            places = (
+                np.empty(0, np.int64) if is_named else find_endangered(true, decoded)
+            )
             if not (true.all() and decoded.all()):
                 zeros = find_mask(true == 0.0, decoded)
         return Correction(true.size, zeros, places, true.reshape(-1)[places])

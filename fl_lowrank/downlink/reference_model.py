@@ -186,7 +186,10 @@ class ReferenceChain:
             layout,
             lambda _: model,
             plan(),
-            lambda _, decoded: plan(decoded),
+            lambda last, decoded: {
+                name: new if last[name].is_lossy else last[name]
+                for name, new in plan(decoded).items()
+            },
             lossless=layout.keys() - codec.lossy_names(layout),
         )
         data = delta.compress(codec.with_compressors(_choose_start))

@@ -15,7 +15,6 @@ import torch
 from torch import Tensor
 
 from ..compat.compressors import downgrade_downlink_spec
-from ..compressors import Waterfill
 from ..errors import WireError
 from ..flower.arrays import Model, copy_to_tensors, provide_tensors
 from ..model.codec import Layout, ModelCodec, layout_of, read_sizes
@@ -26,7 +25,6 @@ from ..plan.costs import ArrayCost, divide_group_sizes
 from ..plan.downlink import DownlinkPlanner, review_plans
 from ..plan.facts import IMPLIED_PATTERNS, MessageFacts, Patterns
 from ..plan.rules import ArrayPlan, Mode, Reason, plan_message
-from ..plan.values import compute_squared_norm, is_orthogonal
 from ..rng import Rng, stream
 from ..sampling import Arrays
 from ..types import State, Tensors, all_finite
@@ -42,9 +40,6 @@ from .message import Broadcast, Link
 from .reference_model import ZERO_MODEL, ReferenceChain, fingerprints
 
 _EXACT = ModelCodec("*: identity()")
-#: Factors from an SVD change their signs and their order from one round to the next, so
-#: later deltas do not correct an earlier error. Their deltas get this precision.
-_REFACTORED = Waterfill(nmse=0.0002)
 
 
 @dataclass(frozen=True)
@@ -158,6 +153,8 @@ class Downlink:
         State of the compressors (warm starts).
     reads : int
         Lowest protocol version of all recipients so far; see `ModelCodec`.
+    max_nmse : float
+        Lowers the error targets of ``codec`` that are larger.
     keeps_zeros : bool
         Whether clients receive the last encoded model with exactly its zeros.
     slopes : Mapping
@@ -177,6 +174,7 @@ class Downlink:
     initial: InitialModel = field(default_factory=InitialModel)
     state: State = field(default_factory=dict)
     reads: int = protocol_versions.NEWEST
+    max_nmse: float = 1.0
     keeps_zeros: bool = True
     slopes: Mapping[str, float] = field(default_factory=dict)
 
@@ -395,7 +393,8 @@ class Downlink:
         prefixes = [record.prefix for record in model.records if record.prefix]
         text = self.codec.at(self.current.number + 1)
         text = downgrade_downlink_spec(text, self.reads)
-        return ModelCodec(text, reads=self.reads, apart=prefixes)
+        codec = ModelCodec(text, reads=self.reads, apart=prefixes)
+        return codec.with_error_limit(self.max_nmse)
 
     def _encode_first_model(
         self, arrays: _Arrays, own: Sequence[Collection[int]]
@@ -446,10 +445,7 @@ class Downlink:
             lossless=chain.untracked,  # an array that is tracked again enters exactly
             limits_error=self.planner.reads_values,
         )
-        codec = self._create_codec(arrays.model)
-        if _is_refactored(arrays, chain):
-            codec = codec.with_shared_compressor(_REFACTORED)
-        data = delta.compress(codec)
+        data = delta.compress(self._create_codec(arrays.model))
         if delta.plans != current.plans:
             current.plans = dict(delta.plans)
             self.planner.remember(current.plans, views)
@@ -555,17 +551,6 @@ class Downlink:
                 reason = Reason.INITIAL
             costs.append(ArrayCost(name, mode, reason, size, dense[name]))
         return costs
-
-
-def _is_refactored(arrays: _Arrays, chain: ReferenceChain) -> bool:
-    """Return whether the model has changed mostly in orthogonal matrices."""
-    views = arrays.model.views
-    orthogonal = {name for name in arrays.lossy if is_orthogonal(views[name])}
-    squares = {True: 0.0, False: 0.0}
-    for name in arrays.lossy if orthogonal else ():
-        change = views[name] - chain.tensors[name].numpy()
-        squares[name in orthogonal] += compute_squared_norm([change])
-    return squares[True] > squares[False]
 
 
 def _select_untracked(arrays: _Arrays, plans: Plans) -> tuple[frozenset[str], Tensors]:

@@ -179,9 +179,7 @@ class ModelCodec:
                 spec, tuple(COMPRESSORS.values())
             )
             self.compressors = list(compressors)
-        for compressor in self.compressors:
-            if isinstance(compressor, Waterfill):
-                self.shared_compressor = compressor
+        self.shared_compressor = _find_shared(self.compressors)
 
     def __str__(self) -> str:
         rules = self.rules
@@ -210,12 +208,21 @@ class ModelCodec:
             lambda c: replace(c, bytes=size) if isinstance(c, Budget) else c
         )
 
+    def with_error_limit(self, nmse: float) -> Self:
+        """Return a copy in which no `Waterfill` has an error target above ``nmse``."""
+        return self.with_compressors(
+            lambda c: (
+                replace(c, nmse=min(c.nmse, nmse))
+                if isinstance(c, Waterfill) and c.nmse is not None
+                else c
+            )
+        )
+
     def with_compressors(self, change: Callable[[Compressor], Compressor]) -> Self:
         """Return a copy with the same rules, whose compressors ``change`` replaces."""
         other = copy(self)
         other.compressors = list(map(change, self.compressors))
-        if self.shared_compressor not in other.compressors:
-            other.shared_compressor = None
+        other.shared_compressor = _find_shared(other.compressors)
         return other
 
     def with_shared_compressor(self, compressor: Waterfill) -> Self:
@@ -441,6 +448,10 @@ class ModelCodec:
         """
         encoded = self.encode(update, state, rng, lossless)
         return [group for group, _ in encoded.parts], *encoded
+
+
+def _find_shared(compressors: Sequence[Compressor]) -> Waterfill | None:
+    return next((c for c in reversed(compressors) if isinstance(c, Waterfill)), None)
 
 
 # Cached, since all messages of a run use the same few spec strings.

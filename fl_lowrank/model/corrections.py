@@ -34,6 +34,7 @@ from ..rng import Rng
 from ..sampling import Arrays
 from ..wire.framing import Buffer, Reader, open_sealed, prefix_with_length, seal
 from ..wire.payloads import Layout, TensorLayout, pack_body, unpack_body
+from .palette import Palette
 from .parts import naming_tensor
 
 _HAS_MASK, _IS_RELATIVE, _HAS_ENTRIES, _HAS_UPDATES = 1, 2, 4, 8
@@ -219,7 +220,7 @@ def _unpack_indices(reader: Reader, size: int) -> NDArray[np.int64]:
 
 def _pack(values: NDArray[Any], dtype: torch.dtype) -> bytes:
     x = torch.from_numpy(values).to(dtype)
-    return pack_body(decoders.Palette().encode(x, {}, Rng(0))[0])
+    return pack_body(Palette().encode(x, {}, Rng(0))[0])
 
 
 def _unpack(reader: Reader, count: int, dtype: torch.dtype) -> NDArray[Any]:

@@ -56,6 +56,7 @@ from ..wire.payloads import (
     skip_body,
 )
 from ..wire.protocol_versions import CORRECTIONS, TIED
+from .palette import Palette
 from .parts import Part, SplitUpdate, naming_tensor, prefix_error_with_tensor_name
 from .shards import (
     exceeds_shard,
@@ -440,7 +441,7 @@ class UpdateWriter:
                 before = {}
             used, rng = self._net_of_table(group.compressor), self._rng.child(first)
             if type(used) is Identity and self.protocol_version >= CORRECTIONS:
-                used = decoders.Palette()
+                used = Palette()
             tensors = [self.update[name] for name in group.names]
             try:
                 payload, state = used.encode_all(tensors, before, rng)

@@ -60,6 +60,8 @@ class UplinkSettings:
     keeps_updates : bool
         Whether the server's feedback state needs an update of each array in every
         round, because nothing can be removed from that state.
+    is_summed : bool
+        Whether the server has an update only within the sum of that state.
     shared : collection of str
         The arrays for which that state has a vector of this client.
     shows_replies : bool
@@ -76,16 +78,12 @@ class UplinkSettings:
     has_error_target: bool = False
     allows_exact: bool = True
     keeps_updates: bool = False
+    is_summed: bool = False
     shared: Collection[str] = ()
     shows_replies: bool = False
     takes_corrections: bool = True
     allows_deltas: bool = False
     allows_renaming: bool = True
-
-    @property
-    def is_summed(self) -> bool:
-        """Whether the server has the update only within its feedback state."""
-        return self.keeps_updates and not self.shows_replies
 
 
 class UplinkPlanner:

@@ -30,8 +30,10 @@ _MAX_RELATIVE_ERROR = 0.25
 _MAX_LEVELS = 16
 #: So many positive entries in a row may be the variances of a normalization layer.
 _MIN_RUN = 6
-#: The largest relative errors of such entries, by direction and by the step-ahead.
-_MAX_DOWNLINK_ERROR, _MAX_UPLINK_ERROR, MAX_STEP_AHEAD = 0.25, 0.5, 0.1
+#: The largest relative errors of such entries on the downlink, and by the step-ahead.
+_MAX_DOWNLINK_ERROR, MAX_STEP_AHEAD = 0.25, 0.1
+#: At least this fraction of such an entry reaches the server.
+_MIN_FRACTION = 0.2
 _MAX_VARIANCE = 1e18  # the server rejects larger values
 #: Stands for an entry that is not zero, but would be decoded as zero.
 TINY = 2.0**-40
@@ -204,9 +206,11 @@ def find_endangered(
 
     A client passes the array that it has ``received``. The server adds the update to
     its own array instead, which may be smaller by what the downlink and the step-ahead
-    allow.
+    allow. Only entries that could come near zero count then.
     """
-    runs = find_positive_runs(values)
+    runs = find_positive_runs(
+        values if received is None else np.minimum(values, received)
+    )
     if runs is None:
         return np.empty(0, np.int64)
     places = np.flatnonzero(runs & (values < _MAX_VARIANCE))
@@ -216,9 +220,8 @@ def find_endangered(
     if received is None:
         return places[abs(found - wanted) > _MAX_DOWNLINK_ERROR * wanted]
     slack = 1.0 - 1.0 / (1.0 + _MAX_DOWNLINK_ERROR) / (1.0 + MAX_STEP_AHEAD)
-    least = found - slack * received.reshape(-1)[places].clip(0.0)
-    is_far = abs(found - wanted) > _MAX_UPLINK_ERROR * wanted
-    return places[is_far | (least < (1.0 - _MAX_UPLINK_ERROR - slack) * wanted)]
+    least = found - slack * received.reshape(-1)[places]
+    return places[least < _MIN_FRACTION * wanted]
 
 
 def may_look_clamped(a: ArrayFacts) -> bool:

@@ -434,7 +434,7 @@ class Inbox:
     def _update_norms(self, answer: ParsedReply, update: Decoded) -> list[UpdateNorm]:
         """Return the norm of an unweighted update, not counting its sketches.
 
-        The ranges in a manifest change the model too, so they count like an update.
+        Whatever else in a reply changes the compressed arrays counts like an update.
         """
         if isinstance(update, CompressionError):
             return []
@@ -448,7 +448,8 @@ class Inbox:
                 NormLimit(None) if asked.request.zero_step else self.run_state.limit,
                 asked.client,
                 max(
-                    norm / answer.weight, answer.measure_clamping() / asked.request.unit
+                    norm / answer.weight,
+                    answer.measure_other_changes() / asked.request.unit,
                 ),
                 first=answer.reply.base == 0,
                 num_examples=answer.num_examples,

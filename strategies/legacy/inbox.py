@@ -32,6 +32,8 @@ from ..replies import ParsedReply, ReceivedReply
 
 Shapes = Sequence[tuple[int, ...] | None]  # None for an array that holds no numbers
 
+_AVERAGING = "FedAvg", "FedAvgM", "FedAdam", "FedYogi", "FedAdagrad"
+
 
 class Exchange(NamedTuple):
     """The parameters of an instruction, their names, and those of its result."""
@@ -137,6 +139,13 @@ class LegacyInbox(Inbox):
             )
             raise WireError(msg)
         return arrays
+
+
+def is_flower_mean(strategy: object) -> bool:
+    """Return whether only Flower's own code sees the results, and averages them."""
+    method = getattr(strategy, "aggregate_fit", None)
+    owner = getattr(method, "__qualname__", "").partition(".")[0]
+    return owner in _AVERAGING and method.__module__.startswith("flwr.")
 
 
 def uses_flower_aggregation(strategy: object) -> bool:

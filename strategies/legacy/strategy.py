@@ -21,7 +21,7 @@ from ..run import Run
 from ..settings import Settings
 from .calls import Calls, copy_parameters, is_rejected
 from .hooks import watch
-from .inbox import uses_flower_aggregation
+from .inbox import is_flower_mean, uses_flower_aggregation
 from .transport import Transport, argument, node_id_of
 
 #: Members of `Compressed` that yield to an inner strategy's attribute of the same name.
@@ -149,6 +149,9 @@ class LegacyStrategy(Strategy):
             self._current_run = run = Run(self._run_settings, self.inner)
             linear = self._arguments["linear"]
             averages = uses_flower_aggregation(self.inner) if linear is None else linear
+            run.state.is_averaged = (
+                is_flower_mean(self.inner) if linear is None else linear
+            )
             calls = Calls(run, needs_equal_shapes=averages)
             self._transport = transport = Transport(calls)
             self._resumed_round, self._is_running = run.progress.round, True

@@ -68,7 +68,7 @@ class RateController:
             return
         codec, header_bytes = ModelCodec(asked.request.codec), 0
         if self.step.counts_headers(codec):
-            parts = len(reply.lossy) + len(reply.exact)
+            parts = len(reply.lossy) + len(reply.corrections) + len(reply.exact)
             header_bytes = len(reply_bytes(answer.message)) - parts
         sizes = sizes_relative_to_target(codec, answer.encoded, header_bytes)
         self.step.record_reply(asked.request, reply.manifest, *sizes)

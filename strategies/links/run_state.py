@@ -15,6 +15,7 @@ from fl_lowrank.compat.absolute_step import load_step_controller
 from fl_lowrank.compat.model_interpolation import interpolate_to_client_model
 from fl_lowrank.compat.specs import strip_ahead_setting
 from fl_lowrank.compressors import plugins
+from fl_lowrank.defaults import REFACTORED_NMSE
 from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.feedback import Feedback
 from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE, ServerFeedbackState
@@ -44,6 +45,7 @@ from ..recovery import Recovery
 from . import downlink
 from .model_cache import ClientModelCache
 from .rate_control import RateController
+from .refactoring import RefactoringDetector
 from .uplink import Uplink
 
 if TYPE_CHECKING:
@@ -116,6 +118,10 @@ class RunState:
     app_evaluates : bool
         Whether a client has answered an evaluation, which shows that the app supports
         it.
+    refactoring : RefactoringDetector
+        Tells whether the server factors its model again in every round.
+    is_averaged : bool
+        Whether Flower's own strategy averages the individual replies; see `Request`.
     in_flight : list of (metadata, request)
         The messages that await a reply; the metadata get their IDs when they are sent.
         A loop may never pull some replies, so the model that was sent is kept only for
@@ -145,6 +151,8 @@ class RunState:
     pipeline_evaluation: bool = False
     app_evaluates: bool = False
     clipping: ClippingBound = field(default_factory=ClippingBound)
+    is_averaged: bool = False
+    refactoring: RefactoringDetector = field(default_factory=RefactoringDetector)
     in_flight: list[tuple[Metadata, PendingRequest]] = field(default_factory=list)
 
     def can_overlap_evaluation(self) -> bool:
@@ -266,6 +274,7 @@ class RunState:
             pairs = zip(messages, asked, strict=True)
             single = {a.client: message for message, a in pairs if not a.bypass}
             by_client = {a.client: a for a in asked if not a.bypass}
+            self._detect_refactoring(asked[0].sent)
             costs = self._send_models(
                 single, by_client, arrays, num_nodes, number, is_shared=is_shared
             )
@@ -318,6 +327,13 @@ class RunState:
         if self.downlink is not None:
             self.downlink.exact = self.uplink.exact
 
+    def _detect_refactoring(self, model: Model) -> None:
+        """Tighten the error targets while the server factors its model again."""
+        self.refactoring.observe(model.views)
+        if isinstance(self.downlink, Downlink):
+            is_found = self.refactoring.is_found
+            self.downlink.max_nmse = REFACTORED_NMSE if is_found else 1.0
+
     def _attach_to_selected(
         self,
         messages: Sequence[Message],
@@ -342,6 +358,7 @@ class RunState:
             weight_key=uplink.weight_key,
             personal=uplink.personal,
             needs_individual_update=individually,
+            is_averaged=self.is_averaged,
         )
         if isinstance(self.downlink, Downlink) and not self.downlink.keeps_zeros:
             # A reply's masks refer to the zeros of the model that was sent.
@@ -501,6 +518,9 @@ class RunState:
             if trains and self.recovery.uncompressed
             else uplink.codec.at(round_)
         )
+        if self.refactoring.is_found and uplink.has_error_target:
+            codec = str(ModelCodec(codec).with_error_limit(REFACTORED_NMSE))
+            self.advice.explain_refactoring()
         step_options = dict[str, Any]()
         if trains and uplink.has_shared_step and not zero_step:
             step_options = self.rate_controller.request_options(

@@ -158,9 +158,7 @@ def test_exact_array_needs_no_importance_weights() -> None:
     client = Pruning()
     uplink = "md_weighted_greedy(k=3, steps=9)"
     answer = client.serve(uplink, protocol_version=4)
-    assert {n: p.mode for n, p in reply_in(answer).manifest.plans.items()} == {
-        "w": Mode.EXACT
-    }
+    assert reply_in(answer).manifest.plans["w"].mode is Mode.EXACT
     assert "w/weights" not in client.memory.state
 
 

@@ -16,7 +16,7 @@ from fl_lowrank.plan.facts import Patterns
 from fl_lowrank.plan.findings import Finding
 from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
 from fl_lowrank.plan.uplink import TrainedArrays, UplinkPlanner, UplinkSettings
-from fl_lowrank.wire.protocol_versions import NEWEST, TIED
+from fl_lowrank.wire.protocol_versions import NEWEST, PLANS, TIED
 from fl_lowrank.wire.requests import TRAIN, Request
 from tests.fl_lowrank.plan.test_findings import noise
 
@@ -75,8 +75,8 @@ def reasons(*arguments: object, **options: object) -> dict[str, Reason]:
         ("ruled", ONES, np.triu(ONES), "compressed", "named"),
         ("norm.running_var", W, 0.9 * W, "exact", "statistic"),
         ("sum", None, W, "exact", "new"),
-        ("w", ONES, np.triu(ONES), "exact", "binary"),
-        ("w", W, PRUNED, "exact", "pruned"),
+        ("w", ONES, np.triu(ONES), "exact", "few-values"),
+        ("w", W, PRUNED, "compressed", "default"),
         ("w", W, W + noise(1, W.shape, 20.0), "lossless update", "masked"),
         ("ruled", W, W + noise(1, W.shape, 20.0), "compressed", "harmful-rule"),
         ("w", W, 0.9 * W, "compressed", "default"),
@@ -174,11 +174,19 @@ def test_the_decoded_values_decide_whether_a_positive_array_is_encoded_again(
     assert planner.collect_findings()[name].reason == expected
 
 
+def test_a_pruned_array_is_exact_for_a_server_that_cannot_read_masks() -> None:
+    request, findings = replace(REQUEST, protocol_version=PLANS), {}
+    for sent, expected in ((W, "pruned"), (PRUNED, "pruned"), (W, "pruned")):
+        assert reasons({"w": sent}, {"w": 0.9 * PRUNED}, request, findings) == {
+            "w": expected
+        }
+    assert reasons({"w": PRUNED}, {"w": W}, request, findings) == {"w": "default"}
+
+
 @pytest.mark.parametrize(
     ("reason", "evidence"),
     [
         (Reason.ONE_SIGN, ONES + 0.1 * W),
-        (Reason.PRUNED, PRUNED),
         (Reason.UNEVEN, W * 10 ** noise(1, W.shape, 1.5)),
     ],
 )

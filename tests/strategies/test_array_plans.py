@@ -353,14 +353,11 @@ def prune_until(last_round: int):
 
 
 @both_apis
-def test_pruned_entries_stay_zero_and_the_table_names_the_array_once(api):
+def test_pruned_entries_stay_zero_and_the_others_are_compressed(api):
     plain, found = ListApp(INITIAL, prune_until(6)).compare(api)
     np.testing.assert_array_equal(found.model[2] == 0, plain.model[2] == 0)
-    (table,) = found.warnings
-    assert re.search(r"uplink +'2' +\d+ kB +\d+ kB +exact +pruned", table)
-    assert "a rule for its name in uplink=" in table
-    top = found.ledger.arrays()[0]
-    assert (top["array"], top["reason"]) == ("2", "pruned")
+    assert not found.warnings
+    assert min(map(found.ledger.compute_ratio, ("up", "down"))) > 8
 
 
 @both_apis

@@ -147,6 +147,7 @@ REQUEST_FIELDS = SHARED_FIELDS | {
     "size_factor": NUMBERS,
     "compresses_statistics": st.booleans(),
     "asks_initial_arrays": st.booleans(),
+    "is_averaged": st.booleans(),
 }
 
 

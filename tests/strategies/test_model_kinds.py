@@ -247,7 +247,7 @@ def test_a_positive_bias_keeps_its_residual_when_it_turns_lossless() -> None:
         if len(moves) < 4:
             move = np.array([-0.1, -0.08, -0.05, 0.03], np.float32)
         else:
-            move = -0.9 * arrays["bias"]
+            move = -0.6 * arrays["bias"]
         moves.append(move)
         return {"bias": arrays["bias"] + move}
 

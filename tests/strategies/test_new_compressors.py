@@ -8,7 +8,7 @@ import pytest
 
 from fl_lowrank.compat.compressors import downgrade_downlink_spec
 from fl_lowrank.errors import ProtocolError
-from fl_lowrank.wire.protocol_versions import FIRST, NEWEST, TIED, WATERFILL
+from fl_lowrank.wire.protocol_versions import FIRST, NEWEST, PLANS, TIED, WATERFILL
 from tests.fl_lowrank.downlink.test_server import make_downlink, normal, offer
 from tests.releases.app import Model, train_uncompressed
 from tests.releases.peers import Peer, start_release, train
@@ -39,8 +39,8 @@ def test_training_is_as_accurate_as_with_a_similar_compressor(
 @pytest.mark.parametrize(
     ("spec", "version"),
     [
-        *((spec, NEWEST) for spec in SPECS),
-        ("*.bias: f16(); *: rotated(inner=nf4())", NEWEST),
+        *((spec, PLANS) for spec in SPECS),
+        ("*.bias: f16(); *: rotated(inner=nf4())", PLANS),
         ("waterfill(ratio=0.01)", WATERFILL),
         ("marginals()", WATERFILL),
     ],
@@ -62,7 +62,7 @@ def test_stored_deltas_are_dropped_if_a_new_client_cannot_decode_them(
     spec: str, is_kept: bool
 ) -> None:
     server, weight = make_downlink(spec), normal(100, 100)
-    for number, version in enumerate([NEWEST, NEWEST, NEWEST, TIED]):
+    for number, version in enumerate([PLANS, PLANS, PLANS, TIED]):
         weight = weight + 0.01 * normal(100, 100, seed=number + 1)
         clients = {"a": NEWEST, "b": version}
         server.send(offer(server, {"weight": weight}), number, clients, 2)

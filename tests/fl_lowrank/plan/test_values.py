@@ -30,10 +30,6 @@ def derived_from_others(
     return [name for name in names if name not in found.get(name, [name])]
 
 
-def is_mask_or_pruned(old: np.ndarray, new: np.ndarray) -> bool:
-    return values.is_changed_mask(old, new) or values.is_newly_pruned(old, new)
-
-
 def loses_small_entries(x: np.ndarray, error: np.ndarray) -> bool:
     facts = ArrayFacts(
         *("w", True, Patterns()),
@@ -60,7 +56,7 @@ def reason(old: object, new: object) -> str | None:
         (np.eye(3), [[2.0, 0.5, 0.0], [0.5, 1.0, -0.3], [0.0, -0.3, 1.0]], "symmetric"),
         (
             np.zeros((3, 2, 2)),
-            np.tile([[1.0, -0.5], [-0.5, 1.0]], (3, 1, 1)),
+            np.arange(1, 4)[:, None, None] * [[[1.0, -0.7], [-0.7, 1.1]]],
             "symmetric",
         ),
         (np.eye(2), [[1.0, -0.5], [0.5, 1.0]], None),  # a rotation
@@ -137,7 +133,7 @@ def test_number_of_calls_is_linear_in_the_number_of_arrays() -> None:
         sent = {str(i): noise(i, (100,)) for i in range(count)}
         trained = {name: np.abs(x) + 1 for name, x in sent.items()}
         with cProfile.Profile() as profile:
-            assert not any(is_mask_or_pruned(sent[n], trained[n]) for n in sent)
+            assert not any(values.is_newly_pruned(sent[n], trained[n]) for n in sent)
             assert not derived_from_others(sent, sent, trained)
             assert lossless_reasons(sent, trained) == {}
         return sum(entry.callcount for entry in profile.getstats())
@@ -146,7 +142,7 @@ def test_number_of_calls_is_linear_in_the_number_of_arrays() -> None:
     assert count_calls(800) < 5 * count_calls(200)  # quadratic growth would be 16x
 
 
-def test_changed_masks_and_infinite_arrays_are_detected() -> None:
+def test_pruned_and_infinite_arrays_are_detected() -> None:
     sent = {
         "pruned": np.ones(6, np.float32),
         "kept": np.ones(6, np.float32),
@@ -161,7 +157,9 @@ def test_changed_masks_and_infinite_arrays_are_detected() -> None:
         "observed": np.full(6, -3.0, np.float32),
         "diverged": np.full(6, np.nan, np.float32),
     }
-    assert [n for n in sent if is_mask_or_pruned(sent[n], trained[n])] == ["pruned"]
+    assert [n for n in sent if values.is_newly_pruned(sent[n], trained[n])] == [
+        "pruned"
+    ]
     infinite = [n for n in sent if values.is_infinite(sent[n], trained[n])]
     assert infinite == ["observed"]  # a NaN from training is rejected instead
 
@@ -204,6 +202,6 @@ def test_equal_unchanged_arrays_are_not_derived_from_each_other() -> None:
 def test_newly_pruned_array_is_detected() -> None:
     sent = noise(0, (50, 4))
     pruned = np.where(np.abs(sent) < 0.3, np.float32(0), sent)
-    assert is_mask_or_pruned(sent, pruned)
-    assert not is_mask_or_pruned(pruned, pruned)
-    assert not is_mask_or_pruned(pruned, sent)  # the pruned weights regrow
+    assert values.is_newly_pruned(sent, pruned)
+    assert not values.is_newly_pruned(pruned, pruned)
+    assert not values.is_newly_pruned(pruned, sent)  # the pruned weights regrow

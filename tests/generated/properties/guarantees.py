@@ -108,6 +108,9 @@ def _find_variances(*arrays: np.ndarray) -> np.ndarray:
 def check_variances(record: Record) -> Iterator[str]:
     app = record.app
 
+    def is_free(index: int) -> bool:
+        return not app.arrays[index].role.endswith("rule")
+
     def check(found: np.ndarray, sources: list, where: str, label: str) -> list[str]:
         if len({x.shape for x in sources}) > 1:
             return []
@@ -116,16 +119,17 @@ def check_variances(record: Record) -> Iterator[str]:
         return [label] * bool(variances.any() and not variances.all())
 
     for call, index, where in _list_sent(record):
-        found = to_real(call.received[index])
-        yield from check(found, [call.sent.model[index]], where, "variances down")
+        if is_free(index):
+            found, sources = to_real(call.received[index]), [call.sent.model[index]]
+            yield from check(found, sources, where, "variances down")
     for call, index, where in _list_returned(record) if _shows_replies(app) else ():
-        if index in call.received and not may_be_delta(app, call):
+        if index in call.received and is_free(index) and not may_be_delta(app, call):
             sources = [call.sent.model[index], call.trained[index]]
             yield from check(
                 to_real(call.decoded[index]), sources, where, "variances up"
             )
     for calls, index, mean, where in _list_means(record) if _shows_replies(app) else ():
-        if index in calls[0].received:
+        if index in calls[0].received and is_free(index):
             sources = [calls[0].sent.model[index], *(c.trained[index] for c in calls)]
             yield from check(mean, sources, where, "variances of the mean")
 

@@ -14,6 +14,7 @@ import numpy as np
 from flwr.app import ArrayRecord, Context, Message
 
 from fl_lowrank.clients.storage import default
+from fl_lowrank.downlink.delta import split_delta
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.downlink.reference_model import ZERO_MODEL
 from fl_lowrank.downlink.server import Downlink
@@ -21,6 +22,7 @@ from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.flower.arrays import record_to_tensors
 from fl_lowrank.flower.internals import ClientAppCallable
 from fl_lowrank.model.codec import ModelCodec, layout_of
+from fl_lowrank.model.corrections import Corrections
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
@@ -101,14 +103,14 @@ class ReferenceOracle:
         self._expected[message.metadata.message_id] = model
 
     def _apply_delta(self, before: int, data: bytes) -> Arrays:
-        reference, change = (
-            self.references[before],
-            ModelCodec.decode(data, self.layout),
-        )
-        return {
+        reference, (packed, update) = self.references[before], split_delta(data)
+        change = ModelCodec.decode(update, self.layout)
+        added = {
             k: (v.astype(change[k].numpy().dtype) + change[k].numpy()).astype(v.dtype)
             for k, v in reference.items()
         }
+        corrections = Corrections(packed, self.layout, reference)
+        return added | {k: own.apply(added[k]) for k, own in corrections.items()}
 
     def _add_reference(self, number: int, arrays: Arrays) -> None:
         assert_bitwise_equal(self.references.setdefault(number, arrays), arrays)

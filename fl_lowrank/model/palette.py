@@ -11,14 +11,14 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
+from ..compressors.common import cast_and_reshape, require_valid
+from ..compressors.dense import Identity
+from ..compressors.registry import register_kind
 from ..rng import Rng
 from ..sampling import find_levels
 from ..types import Coding, Field, Kind, Payload, State
-from .common import cast_and_reshape, require_valid
-from .dense import Identity
-from .registry import register_kind
 
-PALETTE = Kind(26, "palette", ("levels", "codes"), (Coding.RAW, Coding.SYMBOLS))
+PALETTE = Kind.named("palette", levels=Coding.RAW, codes=Coding.SYMBOLS)
 
 _MAX_LEVELS = 256
 #: Bytes with more values, such as text or 8-bit weights, would hardly shrink.

@@ -1,0 +1,44 @@
+"""Detects a server that factors its model again in every round, as by an SVD.
+
+Such factors change their signs and their order, so an earlier compression error is not
+corrected by a later message. Both directions then need a tight error target.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from fl_lowrank.plan.relations import Sample, Samples
+from fl_lowrank.plan.values import is_orthogonal
+from fl_lowrank.sampling import Arrays
+
+
+@dataclass
+class RefactoringDetector:
+    """Compares each global model with the previous one.
+
+    Attributes
+    ----------
+    is_found : bool
+        Whether the last change of the model was mostly in orthogonal matrices.
+    """
+
+    is_found: bool = False
+    _last: Samples = field(default_factory=dict)
+
+    def observe(self, model: Arrays) -> None:
+        """Look at a model that is about to be sent."""
+        matrices = (n for n, x in model.items() if x.ndim > 1 and x.dtype.kind == "f")
+        samples = {name: Sample.of(model[name]) for name in matrices}
+        changed = {True: 0, False: 0}
+        for name, new in samples.items():
+            old = self._last.get(name)
+            if (
+                old is not None
+                and old.shape == new.shape
+                and (old.entries != new.entries).any()
+            ):
+                changed[is_orthogonal(model[name])] += new.size
+        if any(changed.values()):
+            self.is_found = changed[True] > changed[False]
+        self._last = samples

@@ -26,7 +26,7 @@ from fl_lowrank.plan.facts import NameFacts, Patterns, matches
 from fl_lowrank.plan.findings import Findings
 from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason, plan_by_name
 from fl_lowrank.plan.uplink import TrainedArrays, UplinkPlanner, UplinkSettings
-from fl_lowrank.plan.values import violates_non_negativity
+from fl_lowrank.plan.values import find_endangered, violates_non_negativity
 from fl_lowrank.sampling import Arrays
 from fl_lowrank.types import Tensors, all_finite
 from fl_lowrank.wire.payloads import TensorLayout
@@ -275,11 +275,11 @@ def measure_norms(
 def drop_residual_if_negative(
     trained: TrainingResult, name: str, with_residual: Tensor
 ) -> Tensor:
-    """Omit the residual from a lossless update if it would cause negative values."""
+    """Omit the residual from a lossless update if it endangers positive values."""
     before, after, factor = trained.arrays.before, trained.arrays.after, trained.factor
-    if not violates_non_negativity(
-        after[name], before[name] + (with_residual / factor).numpy()
-    ):
+    decoded = np.asarray(before[name] + (with_residual / factor).numpy())
+    endangered = find_endangered(after[name], decoded, before[name])
+    if not (len(endangered) or violates_non_negativity(after[name], decoded)):
         return with_residual
     return weighted_update(before, after, layout_of({name: with_residual}), factor)[
         name

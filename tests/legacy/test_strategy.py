@@ -244,12 +244,12 @@ def test_residuals_are_rescaled_when_the_learning_rate_changes(key, kind):
     inner = fedavg(
         num_clients=1,
         fraction_evaluate=0.0,
-        initial_parameters=ndarrays_to_parameters([np.zeros_like(change) - 1]),
+        initial_parameters=ndarrays_to_parameters([np.zeros_like(change) - 3]),
         on_fit_config_fn=lambda r: {key: kind(0.2 / r)},
     )
     strategy = Compressed(inner, "0: topk(k=1)", "ef(ahead=0)")
     (model,), _ = train(strategy, wrapped(Once, 1), 2)
-    np.testing.assert_allclose(model[:2] + 1, [2.0, 0.5], rtol=1e-3)
+    np.testing.assert_allclose(model[:2] + 3, [2.0, 0.5], rtol=1e-3)
 
 
 def test_feedback_with_a_server_side_sum_works_for_every_strategy():

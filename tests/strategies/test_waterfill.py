@@ -24,6 +24,7 @@ from fl_lowrank.model.step_controller import StepController
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.strategies.ledger import Ledger
 from fl_lowrank.tools.testing import LoopbackGrid
+from fl_lowrank.wire.requests import Reply
 from tests.strategies.checkpoint.test_compressed import Killed, killing
 from tests.strategies.federation import (
     app_of,
@@ -241,8 +242,14 @@ def test_only_the_previous_releases_controller_excludes_headers(
         if round_ == 0:
             run_state_of(strategy).rate_controller.step = kind(0.5)
 
-    run(strategy, [CompressionMod()], num_rounds=1, evaluate_fn=begin)
-    sent = strategy.ledger.rounds()[0]["bytes_up"]
+    grid, masks = LoopbackGrid(app([CompressionMod()]), NUM_NODES), []
+    grid.on_reply = lambda reply: masks.extend(
+        len(Reply.unpack(array.data).corrections)
+        for record in reply.content.array_records.values()
+        for array in record.values()
+    )
+    run(strategy, [], grid=grid, num_rounds=1, evaluate_fn=begin)
+    sent = strategy.ledger.rounds()[0]["bytes_up"] - sum(masks)
     uncounted = (sent - 0.025 * 4 * 80 * 251 * sum(shares)) / len(shares)
     assert round(uncounted / 130) == num_headers
 

@@ -112,10 +112,9 @@ def _check_residual(app: App, turn: Turn, index: int) -> None:
     if "bfloat16" in app.feedback:  # the sum and the residual are rounded to 8 bits
         sums = (np.abs(trained - start + before) + np.abs(after) for _, start in bases)
         tolerance += 2.0**-8 * max(x.max(initial=0.0) for x in sums)
-    if (trained >= 0.0).all() and not np.any(after):
-        # A lossless update drops a residual that would make the array negative.
-        owed = trained + before
-        candidates += [x - before for x in candidates if (owed <= tolerance).any()]
+    if np.any((trained >= 0.0) & (before < 0.0)) and not np.any(after):
+        # A lossless update omits a residual that would endanger positive values.
+        candidates += [x - before for x in candidates]
     # The server keeps an array within the bounds that its client has clamped it to.
     is_clamped = find_clamped(call, index)
     low, high = find_bounds(trained)

@@ -72,8 +72,11 @@ def _check_array(
         trained = [to_real(call.trained[index]) for call in calls]
         ends = min(x.min(initial=np.inf) for x in trained)
         ends = ends, max(x.max(initial=-np.inf) for x in trained)
+        flushed = np.where(np.abs(found) <= 2.0**-24, 0.0, found)
         exempt = (
-            exempt | unknown | (np.isin(found, ends) & (expected.clip(*ends) == found))
+            exempt
+            | unknown
+            | (np.isin(flushed, ends) & (expected.clip(*ends) == flushed))
         )
     tolerance = compute_rounding(spec, sent, found, *replies, *terms)
     require_close(

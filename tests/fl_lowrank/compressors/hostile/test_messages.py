@@ -71,8 +71,8 @@ def test_valid_messages_cover_every_kind_and_compressor() -> None:
 
 
 def test_valid_messages_are_decoded() -> None:
-    for (data, expect), (text, _, _) in zip(valid_messages(), SENDERS, strict=True):
-        assert read(data, expect) is not None, text
+    for number, (data, expect) in enumerate(valid_messages()):
+        assert read(data, expect) is not None, number
 
 
 def test_mutated_messages_of_unknown_layout_are_decoded_or_rejected() -> None:

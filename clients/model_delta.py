@@ -203,6 +203,8 @@ def _match_arrays(
         or plan_by_name(NameFacts(name, True, settings.patterns)).reason
         is Reason.DEFAULT
     }
+    if len(returned) < len(sent) and all(name[:1].isdigit() for name in returned):
+        sources |= relations.find_sources_in_subset(old, new, sources)
     if settings.allows_renaming:
         personal = [name for name in returned if matches(name, request.personal)]
         renamed = relations.name_by_source(sources, returned, personal)

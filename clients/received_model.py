@@ -1,12 +1,14 @@
 """Decodes a compressed global model before other mods or the app see it.
 
 The client stores a reference model, and the server sends compressed deltas against it.
+A model that is not the shared one comes as an own model; see `downlink.own_model`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Literal, TypeAlias
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import Literal
 
 import torch
 from flwr.app import Array, ArrayRecord, Context, Message
@@ -14,41 +16,26 @@ from torch import Tensor
 
 from fl_lowrank.downlink.client import apply_broadcast
 from fl_lowrank.downlink.message import Broadcast
-from fl_lowrank.downlink.reference_model import fingerprint
+from fl_lowrank.downlink.own_model import OwnMessage, apply_own_message
+from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.flower.arrays import (
     as_complex,
-    check_initial,
-    copy_to_tensors,
+    layout_of_views,
     provide_tensors,
     record_of_views,
     views_of,
 )
-from fl_lowrank.model.codec import layout_of
-from fl_lowrank.runtime.default_device import device_of_app
-from fl_lowrank.wire.manifest import Record
-from fl_lowrank.wire.requests import REQUEST_KEY, STYPE, Request
+from fl_lowrank.types import Tensors
+from fl_lowrank.wire.manifest import Manifest, Record
+from fl_lowrank.wire.payloads import num_bytes
+from fl_lowrank.wire.requests import OWN_KEY, REQUEST_KEY, STYPE, Request
 
+from .initial_arrays import InitialArrays
 from .storage import Home, choose
-
-#: Returns the initial global model of a run.
-InitialFn: TypeAlias = Callable[[Context], ArrayRecord]
+from .storage.base import Slot
 
 #: Prefix of the state keys that mark the complex arrays of a stored reference model.
 _COMPLEX = "complex/"
-
-
-def fingerprint_initial_arrays(initial: InitialFn, context: Context) -> bytes:
-    """Return the fingerprints of the initial arrays that the client already has."""
-    arrays = _load_initial_arrays(initial, context)
-    each = (copy_to_tensors(views_of({name: arrays[name]})) for name in arrays)
-    return b"".join(fingerprint(tensor).to_bytes(8, "little") for tensor in each)
-
-
-def _load_initial_arrays(initial: InitialFn, context: Context) -> ArrayRecord:
-    with device_of_app():
-        arrays = initial(context)
-    check_initial("CompressionMod", arrays)
-    return arrays
 
 
 def restore_model(
@@ -56,51 +43,74 @@ def restore_model(
     message: Message,
     context: Context,
     request: Request,
-    initial: InitialFn | None = None,
+    initial: InitialArrays | None = None,
 ) -> None:
     """Decode a message's compressed model in place; other messages stay unchanged."""
     records = list(message.content.array_records.items())
-    array = records[0][1].get(REQUEST_KEY) if len(records) == 1 else None
-    if array is None or array.stype != STYPE:
+    key, record = records[0] if len(records) == 1 else ("", ArrayRecord())
+    packed = {
+        name: record[name].data
+        for name in (REQUEST_KEY, OWN_KEY)
+        if name in record and record[name].stype == STYPE
+    }
+    if not packed:
         return
-    key, every = records[0]
-    sent = Broadcast.unpack(array.data)
+    choose_home = partial(choose, where, context, request.run_id)
     # Build a new record, because several messages may share the old one.
-    record = ArrayRecord({n: a for n, a in every.items() if n != REQUEST_KEY})
+    whole = ArrayRecord({n: a for n, a in record.items() if n not in packed})
+    load = dict if initial is None else partial(initial.load, context)
+    arrays, manifest = dict[str, Array](), Manifest()
+    if REQUEST_KEY in packed:
+        sent = Broadcast.unpack(packed[REQUEST_KEY])
+        home, manifest = choose_home(sent.model_bytes), sent.manifest
+        with home.open(context, request.run_id, "reference") as slot:
+            arrays = _restore_shared_model(slot, request, sent, whole, load)
+    if OWN_KEY in packed:
+        own = OwnMessage.unpack(packed[OWN_KEY])
+        manifest = own.manifest
+        stored = {n: t for n, t in manifest.new.items() if n not in manifest.renamed}
+        home, shared = choose_home(num_bytes(stored)), provide_tensors(views_of(arrays))
+        with home.open(context, request.run_id, "own-model") as slot:
+            client_state, model = apply_own_message(slot.memory, request, own, shared)
+            arrays = _save_after_reading(slot, client_state, model, manifest.complex)
+    manifest.layout(layout_of_views(views_of(arrays)))  # raises for unknown names
+    del message.content[key]
+    for listed in manifest.records or [Record(key, tuple(arrays))]:
+        message.content[listed.key] = restored = ArrayRecord()
+        for name in listed.names:
+            restored[name] = arrays[listed.prefix + name]
+
+
+def _restore_shared_model(
+    slot: Slot,
+    request: Request,
+    sent: Broadcast,
+    whole: ArrayRecord,
+    initial: Callable[[], Tensors],
+) -> dict[str, Array]:
     # The reference stores complex arrays as pairs of reals, so record their names.
-    pairs = {n for n, array in record.items() if array.dtype.startswith("complex")}
+    pairs = {name for name, x in whole.items() if x.dtype.startswith("complex")}
     notes = {
         _COMPLEX + name: torch.empty(0, dtype=torch.float32)
         for name in pairs | sent.manifest.complex
     }
-    home = choose(where, context, request.run_id, sent.model_bytes)
-    with home.open(context, request.run_id, "reference") as slot:
-        client_state, model = apply_broadcast(
-            slot.memory,
-            request,
-            sent,
-            provide_tensors(views_of(record)),
-            notes,
-            lambda: (
-                {}
-                if initial is None
-                else provide_tensors(views_of(_load_initial_arrays(initial, context)))
-            ),
-        )
-        if not sent.is_uncompressed and not sent.manifest.new:
-            notes = client_state.state
-        arrays = {
-            name: _to_array(x, is_complex=_COMPLEX + name in notes)
-            for name, x in model.items()
-        }
-        if client_state is not slot.memory:
-            slot.save(client_state)
-    sent.manifest.layout(layout_of(model))  # raises for unknown array names
-    del message.content[key]
-    for own in sent.manifest.records or [Record(key, tuple(arrays))]:
-        message.content[own.key] = restored = ArrayRecord()
-        for name in own.names:
-            restored[name] = arrays[own.prefix + name]
+    client_state, model = apply_broadcast(
+        slot.memory, request, sent, provide_tensors(views_of(whole)), notes, initial
+    )
+    if not sent.is_uncompressed and not sent.manifest.new:
+        notes = client_state.state
+    marked = {name for name in model if _COMPLEX + name in notes}
+    return _save_after_reading(slot, client_state, model, marked)
+
+
+def _save_after_reading(
+    slot: Slot, client_state: ClientState, model: Tensors, pairs: Collection[str]
+) -> dict[str, Array]:
+    """Convert a model, which may be read from the stored state; then save the state."""
+    arrays = {name: _to_array(x, is_complex=name in pairs) for name, x in model.items()}
+    if client_state is not slot.memory:
+        slot.save(client_state)
+    return arrays
 
 
 def _to_array(x: Tensor, *, is_complex: bool) -> Array:

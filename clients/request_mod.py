@@ -30,7 +30,6 @@ from fl_lowrank.runtime.default_device import cpu_by_default, device_of_app
 from fl_lowrank.wire.protocol_versions import NEWEST
 from fl_lowrank.wire.requests import (
     HELLO,
-    INITIAL_KEY,
     REFUSAL_KEY,
     REQUEST_KEY,
     Request,
@@ -174,10 +173,10 @@ class RequestMod(ABC):
     ) -> Message:
         """Serve a train or evaluate request, and return the reply."""
 
-    def _initial_fingerprints(self, context: Context) -> bytes:
+    def _describe_initial_arrays(self, context: Context) -> dict[str, bytes]:
         """Return the fingerprints of the client's initial arrays; see `INITIAL_KEY`."""
         del context
-        return b""
+        return {}
 
     def _register(
         self, message: Message, context: Context, request: Request
@@ -207,11 +206,8 @@ class RequestMod(ABC):
         )
         if not comes_first:
             registration.update(servers.WITHOUT_COALESCING)
-        initial = (
-            self._initial_fingerprints(context) if request.asks_initial_arrays else b""
-        )
-        if initial:  # Flower's mods cannot count empty values
-            registration[INITIAL_KEY] = initial
+        if request.asks_initial_arrays:
+            registration.update(self._describe_initial_arrays(context))
         return Message(RecordDict({REQUEST_KEY: registration}), reply_to=message)
 
 

@@ -32,8 +32,8 @@ from .fedbuff import FedBuff
 from .grid import CompressedGrid
 from .inner import traits
 from .ledger import Ledger, Purpose
-from .links import downlink as downlinks
 from .links.client_selection import ClientSelectionGrid
+from .links.shared_model import is_same
 from .loop import EvaluateFn, Patience, RunArguments, ShouldStop, run_rounds
 from .nodes.coalescing import with_coalescing
 from .nodes.nonblocking_grid import with_nonblocking_pull
@@ -487,7 +487,7 @@ class Compressed(Strategy):
         if self._current_run is None:
             return False
         last = self._current_run.progress
-        is_loop = bool(last.round) and downlinks.is_same(initial, last.arrays)
+        is_loop = bool(last.round) and is_same(initial, last.arrays)
         if is_loop and not self._has_warned:
             self._has_warned = True
             log(WARNING, _START_IN_LOOP)

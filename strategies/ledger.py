@@ -263,7 +263,8 @@ class Ledger:
         self.entries[i] = replace(entry, dense_bytes=dense_bytes)
         kind = entry.round, entry.direction, entry.purpose
         sums = self.totals[kind]
-        dense = sums.dense_bytes + dense_bytes - entry.dense_bytes
+        counted = entry.dense_bytes if entry.size_bytes else 0
+        dense = sums.dense_bytes + dense_bytes - counted
         self.totals[kind] = sums._replace(dense_bytes=dense)
         self._dense[entry.direction] += dense - sums.dense_bytes
 

@@ -36,6 +36,7 @@ from .ledger import Purpose
 from .links import downlink as downlinks
 from .links.model_cache import ClientModelCache
 from .links.run_state import RunState
+from .links.shared_model import is_same
 from .loop import TrainingProgress
 from .nodes.registry import ClientRegistry
 from .nodes.waiting import unwrap_grid
@@ -240,7 +241,7 @@ class Run:
         model = downlinks.shared_array_record(messages)
         if model is None:
             return None
-        self._model_number += not downlinks.is_same(model, self._last_sent)
+        self._model_number += not is_same(model, self._last_sent)
         # A copy of the record, because a loop may modify the one that it has sent.
         self._last_sent = snapshot(model)
         return self._last_sent

@@ -16,9 +16,11 @@ NODE_KEY = "fl-lowrank-memory-dir"
 VARIABLE = STATE_FOLDER_VARIABLE
 
 #: Parts of a client's state: the error-feedback state of model updates, the reference
-#: model of downlink compression, the error-feedback state of exchanged optimizer
-#: moments, and the moments that stay on the client.
-StateKind: TypeAlias = Literal["memory", "reference", "moments", "own-moments"]
+#: model of downlink compression, the last model that was not the shared one, the
+#: error-feedback state of exchanged optimizer moments, and the client's own moments.
+StateKind: TypeAlias = Literal[
+    "memory", "reference", "own-model", "moments", "own-moments"
+]
 
 
 def client_key(context: Context) -> str:

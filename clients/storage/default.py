@@ -34,6 +34,7 @@ REFERENCE_KEY = "fl-lowrank-reference"
 _KEYS: dict[StateKind, str] = {
     "memory": STATE_KEY,
     "reference": REFERENCE_KEY,
+    "own-model": "fl-lowrank-own-model",
     "moments": "fl-lowrank-moments",
     "own-moments": "fl-lowrank-own-moments",
 }

@@ -11,19 +11,25 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+import numpy as np
+import torch
+
 from ..errors import ProtocolError, WireError
 from ..feedback_state.client import REFERENCE, ClientState
-from ..model.codec import Layout, layout_of
+from ..model.codec import layout_of
 from ..model.exact_arrays import decode_exact, split_lossy_and_exact
-from ..model.lazy import merge, provide_zeros, select
+from ..model.lazy import from_sources, merge, provide_zeros, select, sources_of
 from ..types import State, Tensors
 from ..wire.requests import Request
 from .delta import apply_delta
+from .initial import fingerprint_content
 from .message import Broadcast
 from .reference_model import ZERO_MODEL, apply_links, fingerprint
 
 #: Prefix of exact arrays in the state of a stored reference.
 _EXACT = "exact/"
+#: Keys in that state: see `_read_position`, and `Broadcast.is_approximate`.
+_POSITION, _APPROXIMATE = "position", "approximate"
 
 
 def apply_broadcast(
@@ -62,22 +68,18 @@ def apply_broadcast(
     ------
     ProtocolError
         If the message does not apply to the client's reference. The server then sends
-        the uncompressed model.
+        the whole model.
     WireError
         If the message is corrupted.
     """
-    before, begins = _stored_reference(client_state, request), bool(sent.manifest.new)
-    if begins:  # for clients without a reference
-        base = sent.links[0].before if sent.links else sent.reference
-        own = {} if base == ZERO_MODEL else initial()
-        new = sent.manifest.new
-        fitting = (n for n, t in layout_of(own).items() if new.get(n) == t)
-        tensors = merge(provide_zeros(new), select(own, fitting))
-        before = replace(before, base=base, tensors=tensors, state={})
+    before, new = _stored_reference(client_state, request), sent.manifest.new
+    if new and not sent.continues:
+        before = _begin_reference(before, sent, initial)
     model = whole if sent.is_uncompressed else _with_exact_arrays(before)
-    lossy, exact = split_lossy_and_exact(layout_of(model), request.exact)
+    lossy, exact = split_lossy_and_exact(new or layout_of(model), request.exact)
+    is_approximate = sent.is_approximate or _APPROXIMATE in before.state
     if sent.is_uncompressed:
-        computed = fingerprint(select(model, lossy))
+        computed, is_approximate = fingerprint(select(model, lossy)), False
         if computed != sent.reference:
             msg = (
                 f"expected a model with fingerprint {sent.reference:016x}, found "
@@ -85,29 +87,62 @@ def apply_broadcast(
             )
             raise WireError(msg)
     else:
-        advanced = _advance_reference(before, sent, lossy, whole if begins else None)
+        advanced = _advance_reference(before, request, sent, whole, is_approximate)
+        if advanced.keys() != lossy.keys():
+            raise WireError("downlink: its links do not lead to the model's arrays")
         same, bits = sent.manifest.unchanged, sent.manifest.bits
         resized = sent.manifest.resized
         changed = {n: resized.get(n, t) for n, t in exact.items() if n not in same}
         model = merge(model, advanced, decode_exact(sent.exact, changed, bits))
+        model = select(model, filter(model.__contains__, new)) if new else model
     reconstructed = merge(
         model, apply_delta(model, sent.rest, lossy) if sent.rest else {}
     )
-    is_new = sent.is_uncompressed or begins
-    if before.base == sent.reference and not is_new:
+    is_new = sent.is_uncompressed or bool(new)
+    if _read_position(before) == sent.reference and not is_new:
         return before, reconstructed
     # Clients with the same reference share one file, regardless of when they joined.
     # The exact arrays differ between messages, so they are stored outside that file.
-    state = notes if is_new else before.state
+    state, base = notes if is_new else before.state, sent.reference
     state = state | {_EXACT + name: model[name] for name in exact}
     empty = {name: model[name].new_empty(0) for name in exact}
-    return replace(
-        before,
-        seen=request.request_id,
-        base=sent.reference,
-        tensors=merge(model, empty),
-        state=state,
-    ), reconstructed
+    tensors = merge(model, empty)
+    if is_approximate or _POSITION in state or sent.continues:
+        # The file is named by its content, which the server's fingerprint does not
+        # determine here: the values differ, or the list of exact arrays does.
+        position = np.array([sent.reference], "<u8").view(np.uint8)
+        state[_POSITION], base = torch.from_numpy(position), fingerprint(tensors)
+    if is_approximate:
+        state[_APPROXIMATE] = torch.empty(0)
+    stored = replace(
+        before, seen=request.request_id, base=base, tensors=tensors, state=state
+    )
+    return stored, reconstructed
+
+
+def _begin_reference(
+    before: ClientState, sent: Broadcast, initial: Callable[[], Tensors]
+) -> ClientState:
+    """Return what the first link applies to: zeros, or the client's initial arrays."""
+    base, new = (
+        sent.links[0].before if sent.links else sent.reference,
+        sent.manifest.new,
+    )
+    own = {} if base == ZERO_MODEL else initial()
+    if wanted := sent.manifest.renamed:  # older servers match arrays by name
+        names = {f"{fingerprint_content(x):x}": name for name, x in own.items()}
+        found = ((n, names[text]) for n, text in wanted.items() if text in names)
+        own = from_sources({name: sources_of(own)[key] for name, key in found})
+    fitting = (name for name, t in layout_of(own).items() if new.get(name) == t)
+    tensors = merge(provide_zeros(new), select(own, fitting))
+    return replace(before, base=base, tensors=tensors, state={})
+
+
+def _read_position(client_state: ClientState) -> int:
+    """Return the fingerprint of the server's reference that a stored one stands for."""
+    if _POSITION not in client_state.state:
+        return client_state.base
+    return int.from_bytes(client_state.state[_POSITION].numpy().tobytes(), "little")
 
 
 def _with_exact_arrays(client_state: ClientState) -> Tensors:
@@ -141,14 +176,26 @@ def _stored_reference(
 
 
 def _advance_reference(
-    before: ClientState, sent: Broadcast, layout: Layout, whole: Tensors | None
+    before: ClientState,
+    request: Request,
+    sent: Broadcast,
+    whole: Tensors,
+    is_approximate: bool,
 ) -> Tensors:
     """Advance the stored reference to the server's."""
-    if not before.base and not sent.manifest.new:
+    if not before.base and (sent.continues or not sent.manifest.new):
         msg = (
             "this client has no reference model for this run, or has lost it; the "
-            "server will send the uncompressed model next time"
+            "server will send the whole model next time"
         )
         raise ProtocolError(msg)
-    held = select(before.tensors, layout)
-    return apply_links(held, before.base, sent.links, sent.reference, layout, whole)
+    layout = layout_of(_with_exact_arrays(before))
+    lossy, _ = split_lossy_and_exact(layout, request.exact)
+    return apply_links(
+        select(before.tensors, lossy),
+        _read_position(before),
+        sent.links,
+        sent.reference,
+        whole if sent.manifest.new else None,
+        is_approximate=is_approximate,
+    )

@@ -33,14 +33,19 @@ class ClientReferences:
         Number of messages sent since the reference last advanced.
     num_recipients : int
         Number of recipients of the last broadcast.
+    outdated : set of str
+        The clients that hold a reference, but do not know the model's present layout.
     """
 
     held: dict[str, int] = field(default_factory=dict)
     refusals: dict[str, int] = field(default_factory=dict)
     num_sent: int = 0
     num_recipients: int = 0
+    outdated: set[str] = field(default_factory=set)
     #: Reference of each client's last message, and whether that was uncompressed.
     _unanswered: dict[str, tuple[int, bool]] = field(default_factory=dict)
+    #: The clients whose last message has an earlier layout.
+    _before_layout: set[str] = field(default_factory=set)
 
     def count_broadcast(self, count: int, num_nodes: int) -> bool:
         """Count the messages of a broadcast; return whether advancing would pay."""
@@ -58,9 +63,15 @@ class ClientReferences:
             client: held for client, held in self.held.items() if held in known
         }
 
+    def record_new_layout(self) -> None:
+        """Record that the layout has changed; an unanswered message has the old one."""
+        self.outdated = {*self.held, *self._unanswered}
+        self._before_layout = set(self._unanswered)
+
     def record_message(self, client: str, reference: int, *, is_whole: bool) -> None:
         """Record the reference that a client will hold once it has replied."""
         self._unanswered[client] = reference, is_whole
+        self._before_layout.discard(client)
 
     def withdraw_message(self, client: str) -> None:
         """Record that a client's next reply says nothing about its reference."""
@@ -70,15 +81,17 @@ class ClientReferences:
         """Record that a client has replied, and thus holds the reference last sent."""
         if client in self._unanswered:
             self.held[client], was_whole = self._unanswered.pop(client)
+            if client not in self._before_layout:
+                self.outdated.discard(client)
             if not was_whole:
                 self.refusals.pop(client, None)
 
     def record_rejection(self, client: str) -> bool:
-        """Record a rejected message; return whether an uncompressed one will help."""
+        """Record a rejected message; return whether the whole model will help."""
         _, was_whole = self._unanswered.pop(client, (0, True))
         self.held.pop(client, None)
         if was_whole:
             return False
         self.refusals[client] = self.refusals.get(client, 0) + 1
-        log(INFO, "Compressed: %s will be sent the uncompressed model", client)
+        log(INFO, "Compressed: %s will be sent the whole model", client)
         return True

@@ -32,8 +32,9 @@ from ..model.lazy import (
     spill,
 )
 from ..model.review import Draft, encode_and_review
+from ..numerics.entries import working_dtype
 from ..plan.rules import ArrayPlan, Mode, Reason
-from ..plan.values import find_endangered
+from ..plan.values import find_endangered, find_positive_runs
 from ..rng import Rng
 from ..sampling import Arrays
 from ..types import State, Tensors, all_finite
@@ -69,6 +70,11 @@ def difference(model: Tensors, reference: Tensors, layout: Layout) -> Tensors:
         return change
 
     return provide(layout, subtract)
+
+
+def working_layout(layout: Layout) -> dict[str, TensorLayout]:
+    """Return the layout of a delta between arrays of this layout."""
+    return {n: TensorLayout(t.shape, working_dtype(t.dtype)) for n, t in layout.items()}
 
 
 def split_delta(data: bytes) -> tuple[Buffer, Buffer]:
@@ -140,6 +146,9 @@ class Delta(Draft):
         See `ModelCodec.encode`. After `compress`, ``state`` is the new state.
     lossless : collection of str
         Arrays that are sent losslessly whatever their plans are.
+    keeps_variances : bool
+        Whether all entries of positive runs arrive exactly. That is needed where later
+        deltas apply to the result, but do not correct its error.
     result : Mapping
         The reference plus the decoded delta.
     """
@@ -153,6 +162,7 @@ class Delta(Draft):
     rng: Rng = field(default_factory=lambda: Rng(0))
     lossless: Collection[str] = ()
     limits_error: bool = False
+    keeps_variances: bool = False
     result: Tensors = field(init=False)
 
     def compress(self, codec: ModelCodec) -> bytes | None:
@@ -235,6 +245,8 @@ class Delta(Draft):
             places = (
                 np.empty(0, np.int64) if is_named else find_endangered(true, decoded)
             )
+            if self.keeps_variances and (runs := find_positive_runs(true)) is not None:
+                places = np.flatnonzero(runs & (decoded != true))
             if not (true.all() and decoded.all()):
                 zeros = find_mask(true == 0.0, decoded)
         return Correction(true.size, zeros, places, true.reshape(-1)[places])

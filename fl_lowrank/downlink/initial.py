@@ -12,18 +12,26 @@ from dataclasses import dataclass, field
 from logging import WARNING
 from typing import Any
 
+from torch import Tensor
+
 from ..errors import log
 from ..model.lazy import select
 from ..types import Tensors
 from ..wire.payloads import layout_of, num_bytes
-from .reference_model import MIN_MODEL_BYTES, START_RATIO, ReferenceChain, fingerprints
+from .reference_model import ReferenceChain, fingerprint, fingerprints
+from .standalone import MIN_MODEL_BYTES, START_RATIO
 
 _DIFFERS = (
     "Compressed: %s has different initial arrays from the server. %s of %s differ, "
-    "such as %r, and are sent: %.3g MB. To avoid this, the function passed to "
-    "CompressionMod must return the same names, dtypes and values as the server has; "
-    "use the same seed for random arrays. This is logged for the first such client only"
+    "such as %r, and are sent: %.3g MB. To avoid this, initial_arrays must "
+    "have the same dtypes and values as the server's model; use the same seed for "
+    "random arrays. This is logged for the first such client only"
 )
+
+
+def fingerprint_content(x: Tensor) -> int:
+    """Return the fingerprint of an array without its name."""
+    return fingerprint({"": x})
 
 
 @dataclass
@@ -37,16 +45,22 @@ class InitialModel:
     reference : int
         Fingerprint of the first reference; 0 if that only approximates the initial
         model.
+    contents : Mapping
+        Like ``arrays`` without the names, as clients from release 0.8 on report them.
     """
 
     arrays: Mapping[str, int] = field(default_factory=dict)
     reference: int = 0
+    contents: Mapping[str, int] = field(default_factory=dict)
     _has_logged: bool = False
 
     @classmethod
     def of(cls, model: Tensors, own: Sequence[Collection[int]]) -> InitialModel:
         """Fingerprint the initial model if any client has its own initial arrays."""
-        return cls(fingerprints(model) if any(own) else {})
+        if not any(own):
+            return cls()
+        contents = {name: fingerprint_content(x) for name, x in model.items()}
+        return cls(fingerprints(model), 0, contents)
 
     def is_held_by_clients(
         self, model: Tensors, own: Sequence[Collection[int]]
@@ -89,12 +103,20 @@ class InitialModel:
         needed = _size(chain.tensors, other) + sum(len(link.data) for link in links)
         return other if needed < chain.num_bytes else None
 
+    def identify_held(self, own: Collection[int]) -> dict[str, str]:
+        """Return by which fingerprint a client finds each array that it has."""
+        return {name: f"{x:x}" for name, x in self.contents.items() if x in own}
+
     def _differing_names(self, own: Collection[int]) -> frozenset[str]:
-        return frozenset(name for name, x in self.arrays.items() if x not in own)
+        return frozenset(
+            name
+            for name, x in self.arrays.items()
+            if x not in own and self.contents.get(name) not in own
+        )
 
     def checkpoint_state(self) -> list[Any]:
         """Return the state for a checkpoint."""
-        return [dict(self.arrays), self.reference]
+        return [dict(self.arrays), self.reference, dict(self.contents)]
 
 
 def _size(tensors: Tensors, names: Collection[str]) -> int:

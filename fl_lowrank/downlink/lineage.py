@@ -2,7 +2,7 @@
 
 A server does not always send its latest model: it may return to a stored best model, or
 alternate between several. The delta between two unrelated models is large in every
-round, and so is its compression error. Such models are sent uncompressed.
+round, and so is its compression error. Such models are sent as own models.
 """
 
 from __future__ import annotations
@@ -54,8 +54,8 @@ class Lineage:
     is_followed : bool
         Whether the reference tracks the last model.
     is_new : bool
-        Whether that requires a new reference: the model descends from one that was sent
-        uncompressed, not from the model tracked so far.
+        Whether that requires a new reference: the model descends from one that
+        bypassed the reference, not from the model tracked so far.
     """
 
     is_followed: bool = True

@@ -12,9 +12,9 @@ links      deltas that advance the client's reference to the server's, in order
            since the last complete model
 =========  =========================================================================
 
-A client needs the complete reference if it holds none, or none from which a link
-starts. The reference is then sent as ordinary arrays, next to a broadcast without
-links.
+A client that holds no reference, or none from which a link starts, gets the reference
+coded on its own. Clients before release 0.8 get it as ordinary arrays, next to a
+broadcast without links.
 
 References are identified by a hash of their content (`reference_model.fingerprint`).
 """
@@ -38,7 +38,8 @@ _MAGIC = b"FD"
 _HEADER = struct.Struct("<BQQHQQ")
 _HEADER_START = 3  # after magic and version
 _LINK = struct.Struct("<QQ")
-_HAS_MANIFEST = 2  # flag: a manifest precedes the exact arrays
+#: Flags. With the second, a manifest precedes the exact arrays.
+_IS_UNCOMPRESSED, _HAS_MANIFEST, _IS_APPROXIMATE, _CONTINUES = 1, 2, 4, 8
 
 
 @dataclass(frozen=True)
@@ -80,7 +81,14 @@ class Broadcast:
     rest, exact : bytes
         See the table in the module's docstring.
     manifest : Manifest
-        Describes the exact arrays.
+        Describes the exact arrays. If the client does not know the model's layout, it
+        is in ``new``; ``renamed`` then has the fingerprints of the client's own initial
+        arrays, in hexadecimal.
+    is_approximate : bool
+        Whether the only link codes the reference on its own. The client then follows
+        the later deltas with that link's error, and cannot verify fingerprints.
+    continues : bool
+        Whether the links apply to the stored reference although the layout is new.
     """
 
     reference: int
@@ -90,6 +98,8 @@ class Broadcast:
     rest: bytes = b""
     exact: bytes = b""
     manifest: Manifest = field(default_factory=Manifest)
+    is_approximate: bool = False
+    continues: bool = False
 
     def pack(self) -> bytes:
         """Serialize the header, its checksum and the payloads."""
@@ -97,7 +107,10 @@ class Broadcast:
             self.manifest.pack_framed() + self.exact if self.manifest else self.exact
         )
         header = _HEADER.pack(
-            int(self.is_uncompressed) | _HAS_MANIFEST * bool(self.manifest),
+            _IS_UNCOMPRESSED * self.is_uncompressed
+            | _HAS_MANIFEST * bool(self.manifest)
+            | _IS_APPROXIMATE * self.is_approximate
+            | _CONTINUES * self.continues,
             self.reference,
             self.model_bytes,
             len(self.links),
@@ -123,8 +136,8 @@ class Broadcast:
         flags, reference, model_bytes, _, change_bytes, exact = _HEADER.unpack(
             header.take(_HEADER.size)
         )
-        is_whole = bool(flags & 1)
-        if flags > 3 or (is_whole and num_links) or num_links > MAX_LINKS:
+        is_whole = bool(flags & _IS_UNCOMPRESSED)
+        if flags >= 2 * _CONTINUES or (is_whole and num_links) or num_links > MAX_LINKS:
             msg = (
                 f"downlink: invalid header with flags {flags} and {num_links} links; "
                 "the message is corrupted or from a newer release"
@@ -143,5 +156,13 @@ class Broadcast:
             manifest, after = Manifest.unpack_framed(exact_data)
             exact_data = bytes(after)
         return Broadcast(
-            reference, model_bytes, is_whole, links, change, exact_data, manifest
+            reference,
+            model_bytes,
+            is_whole,
+            links,
+            change,
+            exact_data,
+            manifest,
+            bool(flags & _IS_APPROXIMATE),
+            bool(flags & _CONTINUES),
         )

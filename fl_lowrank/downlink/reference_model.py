@@ -15,30 +15,33 @@ every machine. If references diverge nevertheless, `fingerprint` detects it.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 
-from ..compressors import Ecsq
-from ..errors import ProtocolError
-from ..model.codec import Layout, ModelCodec
-from ..model.lazy import NumpyViews, TensorStore, bytes_of, merge, provide_zeros, spill
-from ..plan.downlink import plan_initial_arrays
-from ..types import Compressor, Contractive, Exact, Tensors
+from ..errors import ProtocolError, WireError
+from ..model.codec import ModelCodec
+from ..model.lazy import (
+    TensorStore,
+    bytes_of,
+    from_sources,
+    merge,
+    provide_zeros,
+    select,
+    sources_of,
+    spill,
+)
+from ..types import Tensors
+from ..wire.framing import prefix_with_length, split_by_length
+from ..wire.manifest import Manifest
 from ..wire.payloads import layout_of, num_bytes
-from ..wire.protocol_versions import CORRECTIONS
-from .delta import Delta, apply_delta
+from .delta import apply_delta, working_layout
 from .message import MAX_LINKS, Link
+from .standalone import encode_standalone
 
 #: Fingerprint that stands for an all-zero reference, which need not be sent.
 ZERO_MODEL = 0
-#: Compresses the initial model to about six bits per entry; later deltas correct it.
-START_NMSE = 0.0005
-START = Ecsq(nmse=START_NMSE)
-#: Upper bound on the size of the compressed initial model, as a fraction of its bytes.
-START_RATIO = 0.2
-#: Smaller models are sent uncompressed, because their metadata would cost as much.
-MIN_MODEL_BYTES = 1 << 14
+#: Begins a link that changes the reference's layout; see `ReferenceChain.rearrange`.
+_REARRANGED = b"FB"
 
 
 def fingerprint(tensors: Tensors) -> int:
@@ -58,13 +61,45 @@ def fingerprints(tensors: Tensors) -> dict[str, int]:
     return {name: fingerprint({name: x}) for name, x in tensors.items()}
 
 
+def split_link(data: bytes) -> tuple[Manifest | None, bytes]:
+    """Return the manifest of a link that changes the layout, and the link's delta."""
+    if not data.startswith(_REARRANGED):
+        return None, data
+    packed, delta = split_by_length(memoryview(data)[len(_REARRANGED) :])
+    return Manifest.unpack(bytes(packed)), bytes(delta)
+
+
+def _collect_arrays(reference: Tensors, manifest: Manifest, others: Tensors) -> Tensors:
+    """Return the arrays of a new layout: those taken over, and the ``others``."""
+    held, layout, sources = (
+        sources_of(reference),
+        layout_of(reference),
+        manifest.renamed,
+    )
+    if any(layout.get(old) != manifest.new.get(n, ()) for n, old in sources.items()):
+        raise WireError("downlink: a link takes over an array that the reference lacks")
+    taken = from_sources({name: held[old] for name, old in sources.items()})
+    return select(merge(taken, others), manifest.new)
+
+
+def _apply_link(reference: Tensors, data: bytes) -> Tensors:
+    manifest, delta = split_link(data)
+    if manifest is None:
+        return apply_delta(reference, delta, working_layout(layout_of(reference)))
+    others = {n: t for n, t in manifest.new.items() if n not in manifest.renamed}
+    zeros, layout = provide_zeros(others), working_layout(others)
+    coded = apply_delta(zeros, delta, layout) if others else {}
+    return _collect_arrays(reference, manifest, coded)
+
+
 def apply_links(
     reference: Tensors,
     held: int,
     links: Sequence[Link],
     end: int,
-    layout: Layout,
     whole: Tensors | None = None,
+    *,
+    is_approximate: bool = False,
 ) -> Tensors:
     """Apply a chain of deltas to a client's reference, and verify the result.
 
@@ -79,11 +114,12 @@ def apply_links(
         Deltas of the reference, in order.
     end : int
         Expected fingerprint after all deltas.
-    layout : Layout
-        Layout of the payloads.
     whole : Mapping, optional
         Arrays of the final reference that replace the client's, because its initial
-        arrays differed.
+        arrays differed, or because they have infinite entries.
+    is_approximate : bool
+        Whether the client's reference only approximates the server's, so that the
+        result cannot be verified.
 
     Raises
     ------
@@ -96,32 +132,25 @@ def apply_links(
     if held not in chain:
         msg = (
             f"expected one of the {len(chain)} reference models to which this message "
-            f"applies, found {held:016x}; the server will send the uncompressed model "
+            f"applies, found {held:016x}; the server will send the whole model "
             "next time"
         )
         raise ProtocolError(msg)
     start = len(chain) - 1 - chain[::-1].index(held)
     tensors = reference
     for link in links[start:]:
-        tensors = apply_delta(tensors, link.data, layout)
+        tensors = _apply_link(tensors, link.data)
     tensors = merge(tensors, whole or {})
     is_new = start < len(links) or whole is not None
-    if is_new and (computed := fingerprint(tensors)) != end:
+    if is_new and not is_approximate and (computed := fingerprint(tensors)) != end:
         msg = (
             f"expected fingerprint {end:016x} after applying the deltas, found "
             f"{computed:016x}; either this machine's arithmetic differs from the "
             "server's, or the stored reference is corrupted; the server will send the "
-            "uncompressed model next time"
+            "whole model next time"
         )
         raise ProtocolError(msg)
     return tensors
-
-
-def _choose_start(compressor: Compressor) -> Compressor:
-    """Return `START`, unless a compressor guarantees a smaller error."""
-    found = compressor.guarantee((MIN_MODEL_BYTES,))
-    is_precise = isinstance(found, Contractive) and 1.0 - found.delta < START_NMSE
-    return compressor if is_precise or isinstance(found, Exact) else START
 
 
 @dataclass
@@ -154,46 +183,38 @@ class ReferenceChain:
 
     def __post_init__(self) -> None:
         self.end = fingerprint(self.tensors)
-        self.links = [self._store_link(link.before, link.data) for link in self.links]
+        self.links = [self.store_link(link.before, link.data) for link in self.links]
 
     @classmethod
     def copying(cls, model: Tensors, links: Sequence[Link] = ()) -> ReferenceChain:
         """Start a chain whose reference is a model, without keeping that in RAM."""
         return cls(spill(layout_of(model), model.items()), list(links))
 
-    def _store_link(self, before: int, data: bytes) -> Link:
+    def store_link(self, before: int, data: bytes) -> Link:
+        """Return a link whose delta is on disk if the model is large."""
         return Link(before, TensorStore(layout_of(self.tensors)).add_bytes(data))
 
     @classmethod
-    def approximating(
-        cls, model: Tensors, layout: Layout, codec: ModelCodec
-    ) -> ReferenceChain | None:
-        """Start a chain with a delta from zero that approximates the model.
+    def approximating(cls, model: Tensors, codec: ModelCodec) -> ReferenceChain:
+        """Start a chain with a delta from zero that codes the model on its own."""
+        data, tensors = encode_standalone(model, codec)
+        return cls(tensors, [Link(ZERO_MODEL, data)])
 
-        The delta takes about a fifth of the model's bytes. Rules of ``codec`` hold
-        where they are more precise. Returns None if the model is small (see
-        `MIN_MODEL_BYTES`) or has non-finite values.
+    def rearrange(
+        self, model: Tensors, sources: Mapping[str, str], codec: ModelCodec
+    ) -> None:
+        """Advance to the layout of another model.
+
+        Each array in ``sources`` takes over an array of the present reference. All
+        others are coded on their own.
         """
-        if num_bytes(layout_of(model)) < MIN_MODEL_BYTES:
-            return None
-        plan = partial(
-            plan_initial_arrays,
-            NumpyViews(model),
-            takes_corrections=codec.reads >= CORRECTIONS,
-        )
-        delta = Delta(
-            provide_zeros(layout_of(model)),
-            layout,
-            lambda _: model,
-            plan(),
-            lambda last, decoded: {
-                name: new if last[name].is_lossy else last[name]
-                for name, new in plan(decoded).items()
-            },
-            lossless=layout.keys() - codec.lossy_names(layout),
-        )
-        data = delta.compress(codec.with_compressors(_choose_start))
-        return None if data is None else cls(delta.result, [Link(ZERO_MODEL, data)])
+        others = select(model, (name for name in model if name not in sources))
+        data, coded = encode_standalone(others, codec) if others else (b"", others)
+        manifest = Manifest(new=layout_of(model), renamed=sources)
+        link = b"".join((_REARRANGED, prefix_with_length(manifest.pack()), data))
+        # A client without a reference knows only the present layout.
+        self.links = [link for link in self.links if link.before != ZERO_MODEL]
+        self.advance(link, _collect_arrays(self.tensors, manifest, coded))
 
     @property
     def num_bytes(self) -> int:
@@ -205,7 +226,7 @@ class ReferenceChain:
         end = fingerprint(tensors)
         if end == self.end:
             return
-        self.links.append(self._store_link(self.end, data))
+        self.links.append(self.store_link(self.end, data))
         self.tensors, self.end = tensors, end
         rest = self.num_bytes
         for place in reversed(range(len(self.links))):

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import zlib
-from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -17,13 +16,14 @@ from torch import Tensor
 from ..compat.compressors import downgrade_downlink_spec
 from ..errors import WireError
 from ..flower.arrays import Model, copy_to_tensors, provide_tensors
-from ..model.codec import Layout, ModelCodec, layout_of, read_sizes
+from ..model.codec import Layout, ModelCodec, layout_of
 from ..model.exact_arrays import encode_exact, split_lossy_and_exact
-from ..model.lazy import merge, provide_zeros, select
+from ..model.lazy import NumpyViews, merge, provide_zeros, select
 from ..parsing.scheduled import Scheduled
-from ..plan.costs import ArrayCost, divide_group_sizes
+from ..plan.costs import ArrayCost
 from ..plan.downlink import DownlinkPlanner, review_plans
 from ..plan.facts import IMPLIED_PATTERNS, MessageFacts, Patterns
+from ..plan.relations import find_predictors
 from ..plan.rules import ArrayPlan, Mode, Reason, plan_message
 from ..rng import Rng, stream
 from ..sampling import Arrays
@@ -31,14 +31,22 @@ from ..types import State, Tensors, all_finite
 from ..wire import protocol_versions
 from ..wire.framing import open_sealed
 from ..wire.manifest import Manifest
-from ..wire.payloads import TensorLayout
+from ..wire.payloads import TensorLayout, num_bytes
 from .clients import MAX_REFUSALS, ClientReferences
-from .delta import Delta, Plans, difference, list_sizes, split_delta
+from .costs import list_costs
+from .delta import Delta, Plans, difference, split_delta
 from .initial import InitialModel
 from .lineage import Lineage
 from .message import Broadcast, Link
-from .reference_model import ZERO_MODEL, ReferenceChain, fingerprints
+from .own_model import OwnModels
+from .reference_model import ZERO_MODEL, ReferenceChain, fingerprints, split_link
+from .standalone import MIN_MODEL_BYTES, START_RATIO, encode_standalone, list_infinite
 
+#: A client gets the reference on its own if the deltas that it has missed are this many
+#: times as large. Deltas have the advantage of leaving no error.
+_MAX_CATCH_UP = 1.25
+#: A model that has grown more needs a new chain, which clients may store elsewhere.
+_MAX_GROWTH = 4
 _EXACT = ModelCodec("*: identity()")
 
 
@@ -76,7 +84,9 @@ class CurrentModel:
     plans : dict
         The plan of each array.
     bypass : Reason, optional
-        Why the model bypasses the reference and is sent uncompressed, if it does.
+        Why the model bypasses the reference, if it does.
+    is_lossless : bool
+        Whether all clients must get the model exactly.
     rest : bytes
         Compressed delta from the reference to the model; empty if they are the same.
     messages : dict
@@ -87,8 +97,33 @@ class CurrentModel:
     number: int = -1
     plans: dict[str, ArrayPlan] = field(default_factory=dict)
     bypass: Reason | None = None
+    is_lossless: bool = False
     rest: bytes = b""
     messages: dict[object, ModelMessage] = field(default_factory=dict)
+
+
+class _Route(NamedTuple):
+    """How a client gets from what it holds to the reference.
+
+    Attributes
+    ----------
+    links : tuple of Link, optional
+        The deltas; None if the client needs the uncompressed reference.
+    reads_manifests : bool
+        Whether the client's release can be told which arrays are unchanged.
+    missing, known
+        For a client that starts from its own initial arrays: the names of those that it
+        lacks, and the fingerprints of the others by name.
+    continues, is_approximate : bool
+        See `Broadcast`.
+    """
+
+    links: tuple[Link, ...] | None
+    reads_manifests: bool
+    missing: frozenset[str] | None = None
+    known: tuple[tuple[str, str], ...] = ()
+    continues: bool = False
+    is_approximate: bool = False
 
 
 class _Arrays:
@@ -119,9 +154,9 @@ class Downlink:
     sent all deltas that it missed.
 
     A client receives the deltas since the reference of its last reply. It receives the
-    uncompressed reference if its own is unknown, or so old that the deltas would be
+    reference coded on its own if it holds none, or one so old that the deltas would be
     larger. A client that already has the initial model holds a reference from the
-    start.
+    start. If the model's layout changes, each array keeps its reference if it can.
 
     The server keeps one model and deltas of at most the same total size, on disk if the
     model is large. It also keeps O(1) state per client, and one message for each
@@ -149,6 +184,11 @@ class Downlink:
         The last model, with its plans and messages.
     initial : InitialModel
         Fingerprints of the initial model, for clients that already have it.
+    own : OwnModels
+        Sends the models that are not the shared one.
+    home_bytes : int
+        The size of the chain's first model, by which clients choose where to store the
+        reference; 0 for the present size.
     state : dict
         State of the compressors (warm starts).
     reads : int
@@ -172,11 +212,17 @@ class Downlink:
     lineage: Lineage = field(default_factory=Lineage)
     current: CurrentModel = field(default_factory=CurrentModel)
     initial: InitialModel = field(default_factory=InitialModel)
+    own: OwnModels = field(default_factory=OwnModels)
+    home_bytes: int = 0
     state: State = field(default_factory=dict)
     reads: int = protocol_versions.NEWEST
     max_nmse: float = 1.0
     keeps_zeros: bool = True
     slopes: Mapping[str, float] = field(default_factory=dict)
+    _first_reason: Reason = Reason.INITIAL  # see `list_costs`
+    _own_lossy: Layout = field(default_factory=dict)  # of the last own model
+    #: The reference that was last coded on its own: its fingerprint, and that link.
+    _standalone: tuple[int, Link] | None = None
 
     @property
     def number(self) -> int:
@@ -206,6 +252,8 @@ class Downlink:
             "asked": clients.num_sent,
             "last_asked": clients.num_recipients,
             "held": clients.held,
+            "outdated": sorted(clients.outdated),
+            "home_bytes": self.home_bytes,
             "refusals": clients.refusals,
             "state": self.state,
             "initial": self.initial.checkpoint_state(),
@@ -234,13 +282,15 @@ class Downlink:
         self.clients = ClientReferences(
             *(plain[key] for key in ("held", "refusals", "asked", "last_asked"))
         )
+        self.clients.outdated = set(plain.get("outdated", ()))
+        self.home_bytes = plain.get("home_bytes", 0)
         self.planner = DownlinkPlanner.from_state_dict(plain)
         self.initial = InitialModel(*plain["initial"])
         self.state, self.slopes = plain["state"], plain["shares"]
         self.keeps_zeros = plain.get("keeps_zeros", False)
 
     def plan_model(self, model: Model, digest: int) -> Reason | None:
-        """Plan a model before it is sent; return why it is not compressed, if so.
+        """Plan a model before it is sent; return why it bypasses the reference.
 
         ``digest`` is a hash of the model, which distinguishes it from the previous one.
         """
@@ -258,27 +308,27 @@ class Downlink:
             is_untrained=is_first,
             takes_corrections=self.reads >= protocol_versions.CORRECTIONS,
         )
-        modes = {name: plan.mode for name, plan in current.plans.items()}
-        sizes = Counter[Mode]()
-        for name, mode in modes.items():
-            sizes[mode] += views[name].nbytes
         updated = {n: x for n, x in views.items() if current.plans[n].base is not None}
         if self.planner.reads_values:
             self.lineage.add(updated)
-        has_updates = any(x.size for x in updated.values())
-        facts = MessageFacts(
-            follows_reference=self.lineage.is_followed,
-            lossless_fraction=sizes[Mode.LOSSLESS] / sizes.total()
-            if has_updates
-            else 1,
+        current.bypass = plan_message(
+            MessageFacts(
+                is_off=not any(x.size for x in updated.values()),
+                follows_reference=self.lineage.is_followed,
+            )
         )
-        current.bypass = plan_message(facts)
         if current.bypass:
             current.number = -1
-        if current.bypass is Reason.MOSTLY_LOSSLESS and self.chain is not None:
-            lossless = {n for n in self.chain.tensors if modes.get(n) is Mode.LOSSLESS}
-            self.chain.untracked |= lossless
         return current.bypass
+
+    def send_own(
+        self, client: str, model: Model, shared: Collection[str], reason: Reason
+    ) -> tuple[bytes, list[ArrayCost]]:
+        """Encode a model that is not the shared one; see `OwnModels.encode`."""
+        plans = self.planner.plan(model.views, self._patterns, is_untrained=False)
+        self._own_lossy = {n: model.layout[n] for n in plans if plans[n].is_lossy}
+        codec = self._create_codec(model, protocol_versions.NEWEST)
+        return self.own.encode(client, model, shared, plans, codec, self.exact, reason)
 
     def list_lossy_arrays(self, model: Model) -> list[str]:
         """Return the arrays of the last model that clients received approximately."""
@@ -286,7 +336,8 @@ class Downlink:
         lossy = {
             n: t for n, t in model.layout.items() if n in plans and plans[n].is_lossy
         }
-        return ModelCodec(self.codec.at(self.number + 1)).lossy_names(lossy)
+        codec = ModelCodec(self.codec.at(max(self.number, 0) + 1))
+        return codec.lossy_names(lossy or self._own_lossy)
 
     def send(
         self,
@@ -324,12 +375,13 @@ class Downlink:
         if number != self.current.number or self.chain is None:
             self.current.number, self.current.rest = number, b""
             self.current.messages.clear()
+            self.current.is_lossless = is_lossless
             self.keeps_zeros = self.reads >= protocol_versions.CORRECTIONS
             if is_lossless:
                 self._start_chain(arrays)
                 plan = ArrayPlan(Mode.EXACT, Reason.FALLBACK)
                 self.current.plans = dict.fromkeys(self.current.plans, plan)
-            elif self._needs_new_chain(arrays):
+            elif self._needs_new_layout(arrays) and not self._rearrange(arrays):
                 self._encode_first_model(arrays, [having.get(c, ()) for c in clients])
             else:
                 self._encode_delta(arrays, advances=pays)
@@ -339,12 +391,18 @@ class Downlink:
         ]
 
     def record_reply(self, client: str) -> None:
-        """See `ClientReferences.record_reply`."""
+        """Record that a client holds what it was last sent."""
+        self.own.record_reply(client)
         self.clients.record_reply(client)
 
     def record_rejection(self, client: str) -> bool:
-        """See `ClientReferences.record_rejection`."""
-        return self.clients.record_rejection(client)
+        """Record a rejected message; return whether the whole model will help."""
+        return self.own.record_rejection(client) | self.clients.record_rejection(client)
+
+    def withdraw_message(self, client: str) -> None:
+        """Record that a client's next reply says nothing about what it holds."""
+        self.own.withdraw_message(client)
+        self.clients.withdraw_message(client)
 
     def _lower_protocol_version(self, reads: int) -> None:
         """Lower the protocol version if needed, and drop deltas in newer formats."""
@@ -356,6 +414,8 @@ class Downlink:
             self.current.number = -1  # forces the model to be encoded again
             if self.chain is not None:
                 self.chain.links.clear()
+            if self._standalone:  # an approximate reference relies on corrections
+                self.clients.record_advance(known=())
         self.reads = min(reads, self.reads)
 
     def _list_resizable(self, model: Model) -> dict[str, TensorLayout]:
@@ -371,7 +431,7 @@ class Downlink:
         form = [(n, n in resizable or str(t)) for n, t in model.layout.items()]
         return zlib.crc32(repr(form).encode())
 
-    def _needs_new_chain(self, arrays: _Arrays) -> bool:
+    def _needs_new_layout(self, arrays: _Arrays) -> bool:
         if self.chain is None or self.lineage.is_new:
             return True
         lossy = [(name, arrays.model.layout[name]) for name in arrays.lossy]
@@ -383,35 +443,61 @@ class Downlink:
         self, arrays: _Arrays, chain: ReferenceChain | None = None
     ) -> None:
         """Switch to a new reference that no client holds; by default, to the model."""
+        self._first_reason = Reason.NEW_LAYOUT if self.chain else Reason.INITIAL
         self.chain = chain or ReferenceChain.copying(arrays.lossy_tensors)
         self.chain.constant = fingerprints(arrays.exact_tensors)
         self.chain.form = self._describe_form(arrays.model)
-        self.initial, self.lineage.is_new = InitialModel(), False
+        self.initial, self.lineage.is_new, self.home_bytes = InitialModel(), False, 0
         self.clients.record_advance(known=())
 
-    def _create_codec(self, model: Model) -> ModelCodec:
+    def _rearrange(self, arrays: _Arrays) -> bool:
+        """Give the reference a model's layout; return False if none of it is useful."""
+        chain = self.chain
+        if chain is None or self.reads < protocol_versions.CORRECTIONS:
+            return False
+        untracked, target = _select_untracked(arrays, self.current.plans)
+        sources = find_predictors(NumpyViews(chain.tensors), NumpyViews(target))
+        home_bytes = self.home_bytes or chain.num_bytes
+        if not sources or num_bytes(layout_of(target)) > _MAX_GROWTH * home_bytes:
+            return False
+        chain.rearrange(target, sources, self._create_codec(arrays.model))
+        chain.untracked = untracked.difference(sources)
+        chain.constant = fingerprints(arrays.exact_tensors)
+        self.initial, self.lineage.is_new = InitialModel(), False
+        self.home_bytes = home_bytes
+        self.clients.record_advance({chain.end, *(k.before for k in chain.links)})
+        self.clients.record_new_layout()
+        return True
+
+    def _create_codec(self, model: Model, reads: int = 0) -> ModelCodec:
+        reads = reads or self.reads
         prefixes = [record.prefix for record in model.records if record.prefix]
-        text = self.codec.at(self.current.number + 1)
-        text = downgrade_downlink_spec(text, self.reads)
-        codec = ModelCodec(text, reads=self.reads, apart=prefixes)
+        text = self.codec.at(max(self.current.number, 0) + 1)
+        codec = ModelCodec(
+            downgrade_downlink_spec(text, reads), reads=reads, apart=prefixes
+        )
         return codec.with_error_limit(self.max_nmse)
 
     def _encode_first_model(
         self, arrays: _Arrays, own: Sequence[Collection[int]]
     ) -> None:
         """Start a chain, given the fingerprints of each client's own initial arrays."""
-        model, chain = arrays.lossy_tensors, None
+        model = arrays.lossy_tensors
         initial, codec = InitialModel.of(model, own), self._create_codec(arrays.model)
         is_known = codec.is_lossless or initial.is_held_by_clients(model, own)
-        # Only the first reference is lossy. Otherwise its error would recur when the
-        # server alternates between models with different layouts.
-        if self.chain is None and not is_known:
+        # Older clients get only the first reference approximately. Otherwise its error
+        # would recur when the server alternates between different layouts.
+        is_allowed = self.chain is None or self.reads >= protocol_versions.CORRECTIONS
+        if (
+            is_allowed
+            and not is_known
+            and num_bytes(layout_of(model)) >= MIN_MODEL_BYTES
+        ):
             untracked, tracked = _select_untracked(arrays, self.current.plans)
-            chain = ReferenceChain.approximating(tracked, arrays.lossy, codec)
-            if chain is not None:
-                chain.untracked = untracked
-                self.current.rest = _encode_untracked(model, chain, arrays.lossy)
-        if chain is None:
+            chain = ReferenceChain.approximating(tracked, codec)
+            chain.untracked = untracked
+            self.current.rest = _encode_untracked(model, chain, arrays.lossy)
+        else:
             chain = ReferenceChain.copying(model)
             initial.reference = chain.end
         self._start_chain(arrays, chain)
@@ -465,92 +551,106 @@ class Downlink:
         self, arrays: _Arrays, client: str, level: int, own: Collection[int]
     ) -> ModelMessage:
         """Return the message that leads from a client's reference to the model."""
-        chain, refusals = self.chain, self.clients.refusals
-        assert chain is not None
-        held, missing, links = self.clients.held.get(client, 0), None, None
-        if not held and client not in refusals:
-            missing = self.initial.missing_arrays(client, own, chain)
-            held = 0 if missing is None else self.initial.reference
-        can_follow = held or level >= protocol_versions.ZERO_MODEL
-        if can_follow and refusals.get(client, 0) < MAX_REFUSALS:
-            links = chain.links_since(held)
-        reads_manifests = level >= protocol_versions.MANIFESTS
-        key = -1 if links is None else len(links), reads_manifests, missing
+        assert self.chain is not None
+        route = self._find_route(arrays.model, client, level, own)
+        key = -1 if route.links is None else len(route.links), *route[1:]
         if key not in self.current.messages:
-            message = self._build_message(arrays, links, reads_manifests, missing)
-            self.current.messages[key] = message
-        self.clients.record_message(client, chain.end, is_whole=links is None)
+            self.current.messages[key] = self._build_message(arrays, route)
+        is_whole = route.links is None
+        self.clients.record_message(client, self.chain.end, is_whole=is_whole)
         return self.current.messages[key]
 
-    def _build_message(
-        self,
-        arrays: _Arrays,
-        links: tuple[Link, ...] | None,
-        reads_manifests: bool,
-        missing: frozenset[str] | None,
-    ) -> ModelMessage:
-        """Build the message for all clients that need these links; None for all arrays.
+    def _find_route(
+        self, model: Model, client: str, level: int, own: Collection[int]
+    ) -> _Route:
+        chain, refusals = self.chain, self.clients.refusals
+        assert chain is not None
+        route = _Route(None, reads_manifests=level >= protocol_versions.MANIFESTS)
+        held = self.clients.held.get(client, 0)
+        can_follow = held or level >= protocol_versions.ZERO_MODEL
+        if not can_follow or refusals.get(client, 0) >= MAX_REFUSALS:
+            return route
+        missing = None
+        if not held and client not in refusals:
+            missing = self.initial.missing_arrays(client, own, chain)
+        links = chain.links_since(held if missing is None else self.initial.reference)
+        if self._is_too_far(links, missing or ()):
+            link = self._encode_reference(model)
+            return route._replace(links=(link,), is_approximate=True)
+        if missing is not None:
+            known = tuple(self.initial.identify_held(own).items())
+            return route._replace(links=links, missing=missing, known=known)
+        continues = bool(held) and client in self.clients.outdated
+        return route._replace(links=links, continues=continues)
 
-        For a client that starts from its own initial arrays, ``missing`` names the
-        arrays that it still needs.
-        """
-        chain, model = self.chain, arrays.model
+    def _is_too_far(
+        self, links: Sequence[Link] | None, missing: Collection[str]
+    ) -> bool:
+        """Return whether a client should rather get the reference on its own."""
+        chain = self.chain
+        assert chain is not None
+        if (
+            self.reads < protocol_versions.CORRECTIONS
+            or chain.num_bytes < MIN_MODEL_BYTES
+            or self.current.is_lossless
+        ):
+            return False
+        if links is None:
+            return True
+        sizes = [len(link.data) for link in links]
+        if missing:
+            sizes.append(num_bytes(layout_of(select(chain.tensors, missing))))
+        # With precise rules, all messages are larger, and one link shows by how much.
+        alone = max(START_RATIO * chain.num_bytes, *sizes[: len(links)][:1], 0)
+        return sum(sizes) > _MAX_CATCH_UP * alone and (len(links) > 2 or bool(missing))
+
+    def _encode_reference(self, model: Model) -> Link:
+        """Return a link from zero that approximates the present reference."""
+        chain = self.chain
+        assert chain is not None
+        if self._standalone is None or self._standalone[0] != chain.end:
+            codec = self._create_codec(model)
+            data, _ = encode_standalone(chain.tensors, codec, keeps_variances=True)
+            self._standalone = chain.end, chain.store_link(ZERO_MODEL, data)
+        return self._standalone[1]
+
+    def _build_message(self, arrays: _Arrays, route: _Route) -> ModelMessage:
+        """Build the message for all clients with the same route."""
+        chain, model, links = self.chain, arrays.model, route.links
         assert chain is not None
         manifest = Manifest(model.records if len(model.records) > 1 else ())
-        sent = Broadcast(chain.end, chain.num_bytes, rest=self.current.rest)
+        size = self.home_bytes or chain.num_bytes
+        sent = Broadcast(chain.end, size, rest=self.current.rest, manifest=manifest)
         if links is None:
-            sent = replace(sent, is_uncompressed=True, manifest=manifest)
+            sent = replace(sent, is_uncompressed=True)
             whole = merge(chain.tensors, arrays.exact_tensors)
-            return ModelMessage(
-                sent.pack(), whole, self._list_costs(arrays, sent, whole)
+        else:
+            from_zero = bool(links) and links[0].before == ZERO_MODEL
+            begins = route.missing is not None or route.continues or from_zero
+            omits = route.reads_manifests and not begins
+            same = frozenset(chain.constant if omits else ())
+            moved = {n: x for n, x in arrays.exact_tensors.items() if n not in same}
+            data, bits = encode_exact(moved, self.reads)
+            resizable = self._list_resizable(model)
+            manifest = replace(
+                manifest,
+                new=model.layout if begins else {},
+                unchanged=same,
+                bits=bits,
+                complex=model.list_complex() if begins else frozenset(),
+                renamed=dict(route.known),
+                resized={name: t for name, t in resizable.items() if name in moved},
             )
-        begins = missing is not None or (bool(links) and links[0].before == ZERO_MODEL)
-        same = frozenset(chain.constant if reads_manifests and not begins else ())
-        moved = {n: x for n, x in arrays.exact_tensors.items() if n not in same}
-        data, bits = encode_exact(moved, self.reads)
-        new = model.layout if begins else {}
-        manifest = replace(
-            manifest,
-            new=new,
-            unchanged=same,
-            bits=bits,
-            complex=frozenset(
-                n for n in new if model.arrays[n].dtype.startswith("complex")
-            ),
-            resized={
-                n: t for n, t in self._list_resizable(model).items() if n in moved
-            },
-        )
-        sent = replace(sent, links=links, exact=data, manifest=manifest)
-        whole = select(chain.tensors, missing or ())
-        return ModelMessage(sent.pack(), whole, self._list_costs(arrays, sent, whole))
-
-    def _list_costs(
-        self, arrays: _Arrays, sent: Broadcast, whole: Collection[str]
-    ) -> list[ArrayCost]:
-        """Attribute the bytes of a message to the arrays, with their plans."""
-        dense, plans = arrays.model.sizes, self.current.plans
-        first = [link.data for link in sent.links if link.before == ZERO_MODEL]
-        later = [link.data for link in sent.links if link.before != ZERO_MODEL]
-        exact = tuple(
-            name for name in arrays.exact if name not in sent.manifest.unchanged
-        )
-        groups = [g for d in (*later, sent.rest) for g in list_sizes(d, arrays.lossy)]
-        groups += read_sizes(sent.exact, exact).items() if sent.exact else ()
-        sizes = divide_group_sizes(groups, dense)
-        initial = divide_group_sizes(
-            (group for data in first for group in list_sizes(data, arrays.lossy)), dense
-        )
-        costs = []
-        for name, plan in plans.items():
-            size = sizes[name] + initial[name] + dense[name] * (name in whole)
-            mode, reason = plan.mode, plan.reason
-            if plan.is_lossy and name in whole:
-                mode, reason = Mode.EXACT, Reason.NO_REFERENCE
-            elif plan.is_lossy and initial[name] > sizes[name]:
-                reason = Reason.INITIAL
-            costs.append(ArrayCost(name, mode, reason, size, dense[name]))
-        return costs
+            sent = replace(sent, links=links, exact=data, manifest=manifest)
+            sent = replace(
+                sent, is_approximate=route.is_approximate, continues=route.continues
+            )
+            names = route.missing
+            if names is None:
+                names = frozenset(list_infinite(chain.tensors) if begins else ())
+            whole = select(chain.tensors, filter(names.__contains__, chain.tensors))
+        arguments = model, arrays.lossy, self.current.plans, self._first_reason
+        return ModelMessage(sent.pack(), whole, list_costs(sent, whole, *arguments))
 
 
 def _select_untracked(arrays: _Arrays, plans: Plans) -> tuple[frozenset[str], Tensors]:
@@ -580,7 +680,8 @@ def _are_readable(payloads: Sequence[bytes]) -> bool:
     """Whether this release can read all non-empty payloads."""
     try:
         for data in filter(None, payloads):
-            open_sealed(split_delta(data)[1])
+            if delta := split_link(data)[1]:
+                open_sealed(split_delta(delta)[1])
     except WireError:
         return False
     return True

@@ -113,6 +113,11 @@ class Model:
         """Whether an array holds text, or bytes in the app's own serialization."""
         return any(map(is_opaque, self.views.values()))
 
+    def list_complex(self) -> frozenset[str]:
+        """Return the arrays whose views hold pairs of real values."""
+        arrays = self.arrays.items()
+        return frozenset(name for name, x in arrays if x.dtype.startswith("complex"))
+
     @cached_property
     def identities(self) -> dict[str, int]:
         """See `identify_arrays`."""

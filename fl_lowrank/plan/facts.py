@@ -182,11 +182,9 @@ class MessageFacts:
         Whether the client has registered, and its release can read the message.
     is_only_request : bool
         Whether the client has no other unanswered message.
-    is_small, is_shared, follows_reference : bool
-        Whether the model is too small for ``downlink="auto"``, whether most clients
-        receive it, and whether it descends from the reference model.
-    lossless_fraction : float
-        The fraction of the model's bytes that value rules make lossless.
+    is_small, follows_reference : bool
+        Whether the model is too small for ``downlink="auto"``, and whether it descends
+        from the reference model.
     """
 
     is_off: bool = False
@@ -195,6 +193,4 @@ class MessageFacts:
     is_supported: bool = True
     is_only_request: bool = True
     is_small: bool = False
-    is_shared: bool = True
     follows_reference: bool = True
-    lossless_fraction: float = 0.0

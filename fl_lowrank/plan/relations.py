@@ -107,6 +107,47 @@ def find_sources(received: Samples, returned: Samples) -> dict[str, list[str]]:
     return sources
 
 
+def find_predictors(held: Arrays, wanted: Arrays) -> dict[str, str]:
+    """Return for each wanted array the held one that predicts it better than zeros do.
+
+    An array of the same name is taken if it is near. Arrays without one are omitted.
+    """
+    old, new = sample_floats(held), sample_floats(wanted)
+    candidates, found = _group_by_shape(old), dict[str, str]()
+    dtypes = {name: x.dtype for name, x in held.items() if np.isfinite(x).all()}
+    for name, sample in new.items():
+        x = wanted[name]
+        others = [n for n in candidates.get(x.shape, ()) if dtypes.get(n) == x.dtype]
+        if name in others and is_derived(old[name], sample):
+            others = [name]
+        errors = {
+            n: _square(sample.entries - old[n].entries)
+            for n in others[:_MAX_SAME_SHAPE]
+        }
+        best = min(errors, key=errors.__getitem__, default="")
+        if errors and errors[best] < _square(sample.entries) and np.isfinite(x).all():
+            found[name] = best
+    return found
+
+
+def find_sources_in_subset(
+    received: Samples, returned: Samples, sources: Mapping[str, list[str]]
+) -> dict[str, list[str]]:
+    """Return sources for the matrices of a shorter reply that training has moved far.
+
+    If as many matrices of one shape are left on both sides, they correspond in order.
+    """
+    used = {found[0] for found in sources.values()}
+    unused = _group_by_shape({n: x for n, x in received.items() if n not in used})
+    left = _group_by_shape({n: x for n, x in returned.items() if n not in sources})
+    return {
+        name: [source]
+        for shape, names in left.items()
+        if len(shape) > 1 and len(unused.get(shape, ())) == len(names)
+        for name, source in zip(names, unused[shape], strict=True)
+    }
+
+
 def name_by_source(
     sources: Mapping[str, list[str]], returned: Arrays, fixed: Collection[str] = ()
 ) -> dict[str, str]:

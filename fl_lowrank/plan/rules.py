@@ -373,7 +373,7 @@ class Reason(StrEnum):
         Mode.COMPRESSED,
         "is part of the initial model, which each new client receives at about a "
         "fifth of its size",
-        "CompressionMod(initial_arrays=...) lets clients load it themselves",
+        "initial_arrays= on the clients lets them load it themselves",
         down=lambda a: a.is_initial,
         is_expected=True,
     )
@@ -409,8 +409,7 @@ class Reason(StrEnum):
     OTHER_MESSAGE = Rule(
         "other-message",
         Mode.EXACT,
-        "is in a message that is neither a model to train or evaluate nor an update: "
-        "a query, a late reply, the result of an evaluation",
+        "is in a message that is neither a model to train or evaluate nor an update",
         "send models in train or evaluate messages",
         whole=lambda m: not m.is_train_or_evaluate,
     )
@@ -437,34 +436,36 @@ class Reason(StrEnum):
         whole=lambda m: m.is_small,
         is_expected=True,
     )
+
+    # Why the downlink codes an array on its own, at about a fifth of its size.
+
     OWN_MODEL = Rule(
         "own-model",
-        Mode.EXACT,
-        "is part of a model that most other clients of the round do not receive",
+        Mode.COMPRESSED,
+        "is sent to a minority of the round's clients, and so is coded on its own",
         "for personalization, send one model and use personal=[...]",
-        whole=lambda m: not m.is_shared,
-    )
-    MOSTLY_LOSSLESS = Rule(
-        "mostly-lossless",
-        Mode.EXACT,
-        "is part of a model of which half or more must be lossless",
-        "change the arrays that are lossless",
-        whole=lambda m: m.lossless_fraction >= 0.5,
+        is_expected=True,
     )
     ALTERNATING = Rule(
         "alternating",
-        Mode.EXACT,
-        "is part of an earlier model, or of one of several models in turn",
+        Mode.COMPRESSED,
+        "is part of one of several models in turn, and so is coded on its own",
         "send all models in each message, as separate ArrayRecords",
         whole=lambda m: not m.follows_reference,
+        is_expected=True,
     )
-    # The downlink gives this reason itself, client by client.
+    NEW_LAYOUT = Rule(
+        "new-layout",
+        Mode.COMPRESSED,
+        "resembles no array of the previous global model, and so is coded on its own",
+        "keep the model's shapes fixed",
+        is_expected=True,
+    )
     NO_REFERENCE = Rule(
         "no-reference",
-        Mode.EXACT,
-        "goes to a client without a recent reference model: the client is new, has "
-        "missed many rounds, or the model's arrays have changed",
-        "sample each client more often, and keep the model's names and shapes fixed",
+        Mode.COMPRESSED,
+        "goes to a client without a recent reference model, and so is coded on its own",
+        "sample each client more often",
         is_expected=True,
     )
 
@@ -489,6 +490,7 @@ class Reason(StrEnum):
 REASONS: Mapping[str, Reason] = {
     **{reason.rule.code: reason for reason in Reason},
     **dict.fromkeys(("binary", "scalar"), Reason.FEW_VALUES),  # of release 0.7
+    "mostly-lossless": Reason.NO_REFERENCE,
 }
 
 

@@ -34,7 +34,7 @@ from fl_lowrank.plan.rules import Reason
 from fl_lowrank.runtime.parallel import map_in_threads
 from fl_lowrank.types import Tensors
 from fl_lowrank.wire.payloads import num_bytes
-from fl_lowrank.wire.requests import GRADIENTS_KEY
+from fl_lowrank.wire.requests import GRADIENTS_KEY, OMITTED_KEY
 
 from ..ledger import Purpose
 from ..links.run_state import RunState
@@ -163,6 +163,10 @@ class Inbox:
             return
         model = Model(dict(reply.content.array_records.items()))
         ledger.note(reply, "up", asked, model.num_bytes)
+        if OMITTED_KEY in reply.content.config_records:
+            size = reply.content.config_records.pop(OMITTED_KEY).get(OMITTED_KEY)
+            if type(size) is int and size > 0:
+                ledger.correct(asked, size)
         reason = asked.bypass or Reason.UNSUPPORTED
         ledger.add_arrays("up", list_uncompressed(model.sizes, reason))
 

@@ -44,7 +44,7 @@ from ..matching import is_compressed
 from ..run import Run
 from .inbox import Exchange, LegacyInbox
 from .pending import PendingParameters, release_parameters
-from .shared_model import SharedModel, find_majority
+from .shared_model import SharedModel
 
 #: Starts the status of a result that the server has rejected.
 _REJECTED = "fl-lowrank rejected the result: "
@@ -167,7 +167,7 @@ class Calls:
             self._announced = {
                 (n, purpose): model.tensors for n, model in models.items()
             }
-            self._shared.begin_phase(purpose, find_majority(self._announced.values()))
+            self._shared.announce(purpose, self._announced.values())
             # A few clients may evaluate a model before many train it.
             self._num_absent = max(num_nodes - max(len(models), self._num_announced), 0)
             self._num_announced, self._has_result = len(models), False
@@ -215,13 +215,16 @@ class Calls:
                 counts_as="train" if sent.tensors and announced is None else None,
             )
             if not compresses:
-                send(None, 0, compresses=False)
+                asks = not hasattr(ins, "parameters") and not run.has_begun
+                send(None, 0, compresses=False, asks_for_model=asks)
                 return call, ins
             # The transport enforces shorter timeouts, whatever the client's clock says.
             run.set_timeout(max(timeout or 0.0, DEFAULT_TIMEOUT))
-            is_shared = self._shared.is_shared(sent.tensors, announced)
-            shared = run.record_shared_model([call.message]) if is_shared else None
-            send(shared, 1 + self._num_absent, is_shared=is_shared)
+            names, every = None, list(model)
+            if not self._shared.is_shared(sent.tensors, announced):
+                names = {every[i] for i in self._shared.list_common(sent.tensors)}
+            shared = run.record_shared_model([call.message]) if names is None else None
+            send(shared, 1 + self._num_absent, shared=names)
             content = call.message.content
             request = content.config_records["config"].get(REQUEST_KEY)
             if not isinstance(request, bytes):  # the client is busy with another call

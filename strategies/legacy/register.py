@@ -30,6 +30,7 @@ _NOT_WRAPPED = (
     "mods=[CompressionMod()]). If that line is there, connect the wrapper: a method "
     "of the client that calls start_client must pass CompressedClient(self), not self"
 )
+_REGISTERED = "%s: %s clients registered; others do so when they are first sampled"
 _FAILED = (
     "Compressed: client %s: registration failed, so it takes part uncompressed: %s"
 )
@@ -77,7 +78,7 @@ def register_clients(
             if isinstance(run_state.downlink, Downlink):
                 run_state.downlink.record_rejection(registry.client_key(node))
     if count := sum(map(registry.is_registered, new)):
-        log(INFO, "Compressed: %s new clients registered", count)
+        run_state.advice.warn_once(_REGISTERED, count, level=INFO)
 
 
 def _ask(

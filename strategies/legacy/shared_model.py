@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 @dataclass
 class SharedModel:
-    """The model that most clients receive; the downlink compresses only this one.
+    """The model that most clients receive, which the downlink's reference follows.
 
     A strategy's instructions show that model in advance. An app may also send a model
     that no instruction has announced, for example an edited one. The first such model
@@ -19,6 +19,7 @@ class SharedModel:
 
     _tensors: list[bytes] | None = None
     _unannounced: list[bytes] | None = None  # the last such model
+    _common: dict[int, bytes] = field(default_factory=dict)  # without a shared model
     _phase: str = ""
     _num_unannounced: Counter[str] = field(default_factory=Counter)  # by phase
     _had_several: bool = False
@@ -26,7 +27,19 @@ class SharedModel:
     def begin_phase(self, phase: str, tensors: list[bytes] | None) -> None:
         """Begin a phase of a round, whose shared model is ``tensors`` if known."""
         self._phase, self._tensors, self._unannounced = phase, tensors, None
-        self._had_several = self._num_unannounced.pop(phase, 0) > 1
+        self._had_several, self._common = self._num_unannounced.pop(phase, 0) > 1, {}
+
+    def announce(self, phase: str, models: Collection[list[bytes]]) -> None:
+        """Begin a phase with the models of the strategy's instructions."""
+        self.begin_phase(phase, _find_majority(models))
+        if self._tensors is None:
+            counts = Counter(pair for model in models for pair in enumerate(model))
+            self._common = dict(p for p, n in counts.items() if 2 * n > len(models))
+
+    def list_common(self, tensors: list[bytes]) -> list[int]:
+        """Return the indices of the arrays that most clients get, if a model has all."""
+        has_all = all(tensors[i : i + 1] == [x] for i, x in self._common.items())
+        return list(self._common) if has_all else []
 
     def is_shared(self, tensors: list[bytes], announced: list[bytes] | None) -> bool:
         """Return whether a call's model is shared, given the one announced for it."""
@@ -38,7 +51,7 @@ class SharedModel:
         return tensors == self._tensors
 
 
-def find_majority(models: Collection[list[bytes]]) -> list[bytes] | None:
+def _find_majority(models: Collection[list[bytes]]) -> list[bytes] | None:
     """Return the model that makes up more than half of the models, if there is one."""
     counts = Counter(map(tuple, models))
     return next((list(m) for m, n in counts.items() if 2 * n > len(models)), None)

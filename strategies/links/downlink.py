@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from flwr.app import Array, ArrayRecord, Message, RecordDict
 
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.defaults import AUTO, resolve_downlink_setting
-from fl_lowrank.downlink.reference_model import MIN_MODEL_BYTES
 from fl_lowrank.downlink.server import Downlink, ModelMessage
+from fl_lowrank.downlink.standalone import MIN_MODEL_BYTES
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.arrays import (
     Model,
@@ -33,8 +33,10 @@ from fl_lowrank.types import Compressor
 from fl_lowrank.wire import protocol_versions
 from fl_lowrank.wire.framing import checksum
 from fl_lowrank.wire.payloads import Layout, num_bytes
+from fl_lowrank.wire.requests import OWN_KEY
 
 from ..matching import PendingRequest
+from .shared_model import find_shared_model, is_same, is_same_model, list_equal_arrays
 from .uplink import Uplink
 
 #: Upper bound on the headers that a broadcast adds to an uncompressed model.
@@ -130,13 +132,14 @@ def compress_messages(
     num_nodes: int,
     *,
     savings: int,
-    is_shared: bool,
+    shared: Collection[str] | None,
     is_lossless: bool,
 ) -> dict[str, Sequence[ArrayCost]]:
     """Replace the model in each message by what its client needs to reconstruct it.
 
-    Only the model that more than half of the messages contain is compressed. Returns
-    the costs of each client's arrays.
+    The reference follows the *shared model*: the arrays that more than half of the
+    messages contain. All other arrays are sent as own models. Returns the costs of each
+    client's arrays.
 
     Parameters
     ----------
@@ -148,68 +151,134 @@ def compress_messages(
     savings : int
         The bytes that the downlink has saved so far. A client without a reference may
         need more bytes than the model has, and gets them only out of these savings.
-    is_shared : bool
-        False if most clients of the round get another model than these.
+    shared : collection of str, optional
+        The names of the shared model's arrays, if most clients are not in ``messages``.
     number, num_nodes, is_lossless
         See `Downlink.send`.
     """
-    model = _majority_model([asked[client].sent for client in messages])
-    costs, following = dict[str, Sequence[ArrayCost]](), dict[str, PendingRequest]()
+    costs, able = dict[str, Sequence[ArrayCost]](), dict[str, PendingRequest]()
     for client in messages:
         request = asked[client]
-        downlink.clients.withdraw_message(client)
+        downlink.withdraw_message(client)
         facts = MessageFacts(
             is_small=num_bytes(request.sent.layout) < downlink.min_bytes,
-            is_shared=is_shared and _is_same(request.sent, model),
             is_supported=len(request.sent.records) == 1
             or request.reads.protocol_version >= protocol_versions.SEVERAL_RECORDS,
         )
         if reason := plan_message(facts):
             costs[client] = list_uncompressed(request.sent.sizes, reason)
         else:
-            following[client] = request
-    if model is None or not following:
-        return costs
-    if reason := downlink.plan_model(model, _hash_of(model)):
-        return costs | dict.fromkeys(
-            following, _explain_bypass(downlink, model, reason)
-        )
-    sent = downlink.send(
-        model,
-        number,
-        {client: own.reads.protocol_version for client, own in following.items()},
-        num_nodes,
-        {client: own.reads.initial for client, own in following.items()},
-        is_lossless=is_lossless,
+            able[client] = request
+    model = find_shared_model([asked[client].sent for client in messages], shared)
+    parts, reason = _encode_shared(
+        downlink, model, able, number, num_nodes, is_lossless
     )
-    records = {id(content): content for content in sent}  # most clients share one
-    packed = {key: _to_record(content, model) for key, content in records.items()}
-    plain_size = _measure_size(model.arrays) + _HEADER_BYTES
-    excess = {key: _measure_size(record) - plain_size for key, record in packed.items()}
-    savings += sum(max(-excess[id(content)], 0) for content in sent)
-    first, *more = (record.key for record in model.records)
-    for client, content in zip(following, sent, strict=True):
-        if excess[id(content)] > max(savings, 0):
-            downlink.clients.withdraw_message(client)
-            costs[client] = _explain_bypass(downlink, model, Reason.NO_REFERENCE)
+    encoded = dict[str, _Encoded]()
+    for client, request in able.items():
+        part, plain = parts.get(client, _Encoded(ArrayRecord(), ())), request.sent
+        if client in parts and is_same_model(plain, model):
+            encoded[client] = part
+        elif is_lossless or reason is Reason.OFF or not _takes_own_model(request):
+            why = Reason.FALLBACK if is_lossless else reason
+            costs[client] = _list_plain_costs(downlink, client, plain, why)
+        else:
+            names = _list_shared(request, model if client in parts else None)
+            data, more = downlink.send_own(client, plain, names, reason)
+            record = ArrayRecord({**part.record, **wrap_bytes_in_record(data, OWN_KEY)})
+            used = (
+                c._replace(dense_bytes=c.dense_bytes * (c.name in names))
+                for c in part.costs
+            )
+            encoded[client] = _Encoded(record, [*used, *more])
+    models = {id(request.sent): request.sent for request in able.values()}
+    limits = {i: _measure_size(m.arrays) + _HEADER_BYTES for i, m in models.items()}
+    excess = {
+        client: _measure_size(record) - limits[id(able[client].sent)]
+        for client, (record, _) in encoded.items()
+    }
+    savings += sum(max(-size, 0) for size in excess.values())
+    for client, (record, own) in encoded.items():
+        plain = able[client].sent
+        if excess[client] > max(savings, 0):
+            costs[client] = _list_plain_costs(
+                downlink, client, plain, Reason.NO_REFERENCE
+            )
             continue
-        savings -= max(excess[id(content)], 0)
-        message, costs[client] = messages[client], content.costs
-        contents = {k: r for k, r in message.content.items() if k not in more}
-        message.content = RecordDict(contents | {first: packed[id(content)]})
+        savings -= max(excess[client], 0)
+        first, *others = (r.key for r in plain.records)
+        contents = {
+            k: r for k, r in messages[client].content.items() if k not in others
+        }
+        messages[client].content = RecordDict(contents | {first: record})
+        costs[client] = own
     return costs
 
 
-def _explain_bypass(
-    downlink: Downlink, model: Model, reason: Reason
+class _Encoded(NamedTuple):
+    """What replaces a client's model, and the costs of its arrays."""
+
+    record: ArrayRecord
+    costs: Sequence[ArrayCost]
+
+
+def _encode_shared(
+    downlink: Downlink,
+    model: Model | None,
+    asked: Mapping[str, PendingRequest],
+    number: int,
+    num_nodes: int,
+    is_lossless: bool,
+) -> tuple[dict[str, _Encoded], Reason]:
+    """Encode the shared model for the clients that use it, and why others do not."""
+    reads = {c: a.reads for c, a in asked.items() if _list_shared(a, model)}
+    if model is None or not reads:
+        return {}, Reason.OWN_MODEL
+    if reason := downlink.plan_model(model, _hash_of(model)):
+        return {}, reason
+    sent = downlink.send(
+        model,
+        max(number, 0),
+        {client: own.protocol_version for client, own in reads.items()},
+        num_nodes,
+        {client: own.initial for client, own in reads.items()},
+        is_lossless=is_lossless,
+    )
+    distinct = {id(content): content for content in sent}  # most clients share one
+    packed = {i: _Encoded(_to_record(c, model), c.costs) for i, c in distinct.items()}
+    pairs = zip(reads, sent, strict=True)
+    return {client: packed[id(content)] for client, content in pairs}, Reason.OWN_MODEL
+
+
+def _takes_own_model(request: PendingRequest) -> bool:
+    is_new = request.reads.protocol_version >= protocol_versions.CORRECTIONS
+    return is_new and num_bytes(request.sent.layout) >= MIN_MODEL_BYTES
+
+
+def _list_shared(request: PendingRequest, shared: Model | None) -> Collection[str]:
+    """Return a client's arrays that it should get from the shared model."""
+    if shared is None:
+        return ()
+    if is_same_model(request.sent, shared):
+        return shared.arrays.keys()
+    names = list_equal_arrays(request.sent, shared) if _takes_own_model(request) else []
+    is_worthwhile = 2 * sum(shared.sizes[name] for name in names) > shared.num_bytes
+    return frozenset(names if is_worthwhile else ())
+
+
+def _list_plain_costs(
+    downlink: Downlink, client: str, model: Model, reason: Reason
 ) -> list[ArrayCost]:
-    """Return the costs of an uncompressed model; lossless arrays keep their reasons."""
-    plans, costs = downlink.current.plans, list_uncompressed(model.sizes, reason)
+    """Withdraw a client's message, and return the costs of the uncompressed model.
+
+    Arrays that would be lossless anyway keep their reasons.
+    """
+    downlink.withdraw_message(client)
+    plans = downlink.current.plans
     return [
-        cost
-        if plans[cost.name].is_lossy
-        else cost._replace(reason=plans[cost.name].reason)
-        for cost in costs
+        cost._replace(reason=plans[cost.name].reason)
+        if cost.name in plans and not plans[cost.name].is_lossy
+        else cost
+        for cost in list_uncompressed(model.sizes, reason)
     ]
 
 
@@ -222,26 +291,6 @@ def _to_record(content: ModelMessage, model: Model) -> ArrayRecord:
 
 def _measure_size(arrays: Mapping[str, Array]) -> int:
     return sum(map(len, unique_array_data(arrays)))
-
-
-def _majority_model(models: Sequence[Model]) -> Model | None:
-    """Return the model that makes up more than half of the models, if there is one.
-
-    This is the linear-time majority vote of R. S. Boyer and J S. Moore, "MJRTY: A Fast
-    Majority Vote Algorithm", 1991. Comparing all pairs could be slow.
-    """
-    chosen, votes = None, 0
-    for model in models:
-        chosen = model if votes == 0 else chosen
-        votes += 1 if _is_same(model, chosen) else -1
-    count = sum(_is_same(model, chosen) for model in models)
-    return chosen if 2 * count > len(models) else None
-
-
-def _is_same(a: Model, b: Model | None) -> bool:
-    if a is b or b is None:
-        return a is b
-    return a.records == b.records and is_same(a.arrays, b.arrays)
 
 
 def _hash_of(model: Model) -> int:
@@ -260,8 +309,3 @@ def shared_array_record(messages: Sequence[Message]) -> ArrayRecord | None:
     first, *_ = records[0]
     is_one = all(len(own) == 1 and is_same(own[0], first) for own in records)
     return first if is_one else None
-
-
-def is_same(a: Mapping[str, Array], b: Mapping[str, Array]) -> bool:
-    """Whether two records hold the same arrays in the same order."""
-    return a is b or (list(a) == list(b) and all(a[k].data == b[k].data for k in a))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from logging import WARNING
 from typing import TYPE_CHECKING, Any
@@ -230,7 +230,8 @@ class RunState:
         *,
         reads_replies: bool = False,
         compresses: bool = True,
-        is_shared: bool = True,
+        asks_for_model: bool = False,
+        shared: Collection[str] | None = None,
         counts_as: Purpose | None = None,
     ) -> list[PendingRequest]:
         """Attach a request to each message, and record which replies are awaited.
@@ -257,9 +258,11 @@ class RunState:
             Whether the caller reads the arrays of evaluation replies.
         compresses : bool
             False leaves the messages unchanged, and only counts their bytes.
-        is_shared : bool
-            False if the messages hold a model that other clients do not get. The
-            downlink then leaves it unchanged; the reply is still compressed.
+        asks_for_model : bool
+            Whether such messages ask a client for the initial model.
+        shared : collection of str, optional
+            The arrays that most other clients get too, if the messages hold a model
+            that differs from theirs.
         counts_as : str, optional
             The purpose under which the ledger counts the messages, if not ``purpose``.
         """
@@ -276,14 +279,15 @@ class RunState:
             by_client = {a.client: a for a in asked if not a.bypass}
             self._detect_refactoring(asked[0].sent)
             costs = self._send_models(
-                single, by_client, arrays, num_nodes, number, is_shared=is_shared
+                single, by_client, arrays, num_nodes, number, shared=shared
             )
             asked = self._attach_to_selected(
                 messages, asked, single, reads_replies=reads_replies
             )
         else:
             facts = MessageFacts(is_off=self.uplink is None, is_supported=False)
-            asked = [replace(pending, bypass=plan_message(facts)) for pending in asked]
+            reason = Reason.INITIAL if asks_for_model else plan_message(facts)
+            asked = [replace(pending, bypass=reason) for pending in asked]
         for message, pending in zip(messages, asked, strict=True):
             counted = replace(pending, purpose=counts_as) if counts_as else pending
             self.ledger.note(message, "down", counted, pending.sent.num_bytes)
@@ -400,7 +404,7 @@ class RunState:
         num_nodes: int,
         number: int,
         *,
-        is_shared: bool,
+        shared: Collection[str] | None,
     ) -> Mapping[str, Sequence[ArrayCost]]:
         """Compress the models in the messages, and return the costs of their arrays."""
         link, cached = self.downlink, set[str]()
@@ -412,14 +416,14 @@ class RunState:
                 number,
                 num_nodes,
                 savings=self.ledger.count_savings("down"),
-                is_shared=is_shared,
+                shared=shared,
                 is_lossless=bool(self.recovery.fallback),
             )
             codec = ModelCodec(link.codec.at(number + 1))
             for own in costs.values() if codec.size_limit else ():
                 self.advice.warn_of_exceeded_limit("down", codec, own)
             return costs
-        if link is not None and arrays is not None and is_shared:
+        if link is not None and arrays is not None and shared is None:
             cached = link.send(messages, arrays, num_nodes)
         return {
             client: [

@@ -33,7 +33,7 @@ from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
 from fl_lowrank.flower.internals import activation_times, log
 from fl_lowrank.parsing.names import format_names
 from fl_lowrank.wire import protocol_versions
-from fl_lowrank.wire.requests import HELLO, INITIAL_KEY, REQUEST_KEY
+from fl_lowrank.wire.requests import CONTENTS_KEY, HELLO, INITIAL_KEY, REQUEST_KEY
 
 from ..matching import is_unanswered, match_by_request_id
 from .capabilities import ClientCapabilities
@@ -96,6 +96,7 @@ class ClientRegistry:
         self._key = key
         self._asks = asks
         self.asks_initial = False
+        self._num_logged = 0
         self._message_type = MessageType.TRAIN
         self._keys: dict[int, str] = {}
         self._reads: dict[int, ClientCapabilities] = {}
@@ -477,7 +478,10 @@ class ClientRegistry:
                 self._log_count()
 
     def _log_count(self) -> None:
-        log(INFO, "%s: %s nodes registered", self._who, len(self._keys))
+        """Log the number of nodes once, and again whenever it has doubled."""
+        if len(self._keys) >= 2 * self._num_logged:
+            self._num_logged = max(len(self._keys), 1)
+            log(INFO, "%s: %s nodes registered", self._who, len(self._keys))
 
     def _nodes_to_ask(self, grid: Grid, connected: Sequence[int]) -> list[int]:
         """Return the unregistered nodes that are due for a registration request.
@@ -621,7 +625,7 @@ def _parse_answer(record: Mapping[str, object]) -> Registration | None:
     if not key.isprintable():
         return None
     release, protocol_version, coalesced = read_versions(record)
-    initial = _parse_fingerprints(record.get(INITIAL_KEY))
+    initial = _parse_fingerprints(record.get(CONTENTS_KEY, record.get(INITIAL_KEY)))
     release = release[:_MAX_KEY] if release[:_MAX_KEY].isprintable() else "?"
     return key, release, ClientCapabilities(protocol_version, coalesced, initial)
 

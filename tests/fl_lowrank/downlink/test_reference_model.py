@@ -85,7 +85,7 @@ def test_all_clients_hold_identical_references(codec: str) -> None:
     for position, held in enumerate(references):
         for start in range(position + 1):  # redundant older links are harmless
             links = chain.links[start:]
-            got = apply_links(held, fingerprint(held), links, chain.end, LAYOUT)
+            got = apply_links(held, fingerprint(held), links, chain.end)
             assert_same(got, chain.tensors)
 
 
@@ -136,10 +136,10 @@ def test_a_reference_outside_the_chain_is_rejected() -> None:
     chain, references = make_chain("*: topk(fraction=0.2)", 3)
     unknown = model(5)
     with pytest.raises(ProtocolError, match="one of the 4 reference models"):
-        apply_links(unknown, fingerprint(unknown), chain.links, chain.end, LAYOUT)
+        apply_links(unknown, fingerprint(unknown), chain.links, chain.end)
     # A known fingerprint with the wrong tensors is detected after the deltas.
     with pytest.raises(ProtocolError, match="after applying the deltas"):
-        apply_links(unknown, fingerprint(references[0]), chain.links, chain.end, LAYOUT)
+        apply_links(unknown, fingerprint(references[0]), chain.links, chain.end)
 
 
 def test_corrupted_links_are_rejected() -> None:
@@ -147,10 +147,10 @@ def test_corrupted_links_are_rejected() -> None:
     first, second = chain.links
     cut = [Link(first.before, first.data[:-1]), second]
     with pytest.raises(WireError):
-        apply_links(references[0], first.before, cut, chain.end, LAYOUT)
+        apply_links(references[0], first.before, cut, chain.end)
     doubled = [first, Link(second.before, first.data)]
     with pytest.raises(ProtocolError, match="reference is corrupted"):
-        apply_links(references[0], first.before, doubled, chain.end, LAYOUT)
+        apply_links(references[0], first.before, doubled, chain.end)
 
 
 def test_chain_keeps_deltas_up_to_the_size_of_the_model() -> None:
@@ -199,7 +199,7 @@ def test_a_repeated_reference_uses_its_latest_position() -> None:
     assert chain.links[0].before == chain.links[2].before
     links = chain.links_since(fingerprint(tensors))
     assert links == tuple(chain.links[2:])
-    got = apply_links(tensors, fingerprint(tensors), chain.links, chain.end, layout)
+    got = apply_links(tensors, fingerprint(tensors), chain.links, chain.end)
     assert_same(got, chain.tensors)
 
 

@@ -1,0 +1,93 @@
+"""The setting ``initial_arrays``: the initial model that a client has itself."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypeAlias
+
+import numpy as np
+import torch
+from flwr.app import Array, ArrayRecord, Context
+from torch import Tensor, nn
+
+from fl_lowrank.downlink.initial import fingerprint_content
+from fl_lowrank.downlink.reference_model import fingerprint
+from fl_lowrank.errors import SettingError
+from fl_lowrank.flower.arrays import provide_tensors, views_of
+from fl_lowrank.runtime.default_device import device_of_app
+from fl_lowrank.types import Tensors
+from fl_lowrank.wire.requests import CONTENTS_KEY, INITIAL_KEY
+
+#: The forms in which apps have a model.
+AnyModel: TypeAlias = ArrayRecord | Mapping[str, Any] | Sequence[Any] | nn.Module
+#: A model, or a function that returns one; it may take the Context.
+InitialSetting: TypeAlias = AnyModel | Callable[..., AnyModel]
+
+
+class InitialArrays:
+    """Loads a client's initial model when the server asks for it.
+
+    A model that is given directly is copied, because training may change it.
+
+    Raises
+    ------
+    SettingError
+        If the setting is neither a model nor a function.
+    """
+
+    def __init__(self, setting: InitialSetting) -> None:
+        is_function = callable(setting) and not isinstance(setting, nn.Module)
+        self.source: Any = setting if is_function else _to_record(setting)
+
+    def load(self, context: Context) -> Tensors:
+        """Return the arrays by the client's own names."""
+        record = self.source
+        if not isinstance(record, ArrayRecord):
+            with device_of_app():
+                record = _to_record(record(*[context] * _takes_context(record)))
+        return provide_tensors(views_of(record))
+
+    def describe(self, context: Context) -> dict[str, bytes]:
+        """Return the arrays' fingerprints for a registration.
+
+        Servers before release 0.8 read only those that include the arrays' names.
+        """
+        named, contents = bytearray(), bytearray()
+        for name, x in self.load(context).items():
+            named += fingerprint({name: x}).to_bytes(8, "little")
+            contents += fingerprint_content(x).to_bytes(8, "little")
+        found = {INITIAL_KEY: bytes(named), CONTENTS_KEY: bytes(contents)}
+        return found if named else {}  # Flower's mods cannot count empty values
+
+
+def _takes_context(function: Callable[..., Any]) -> bool:
+    """Return whether a function has a positional argument that can be the Context."""
+    try:
+        first, *_ = inspect.signature(function).parameters.values()
+    except (TypeError, ValueError):
+        return False
+    is_required = first.default is first.empty and first.kind < first.KEYWORD_ONLY
+    return is_required or first.name in ("context", "ctx")
+
+
+def _to_record(model: object) -> ArrayRecord:
+    """Convert a model of any form; the arrays of a list are named by their indices."""
+    if isinstance(model, nn.Module):
+        model = model.state_dict()
+    if isinstance(model, list | tuple):
+        model = dict(enumerate(model))
+    if not isinstance(model, Mapping):
+        msg = (
+            "CompressionMod: expected initial_arrays to be an ArrayRecord, a "
+            "state_dict, a list of arrays or a module, or a function that returns one; "
+            f"found {type(model).__name__}"
+        )
+        raise SettingError(msg)
+    return ArrayRecord({str(name): _to_array(x) for name, x in model.items()})
+
+
+def _to_array(x: object) -> Array:
+    if isinstance(x, Tensor):  # Flower's records cannot hold bfloat16
+        x = (x.float() if x.dtype is torch.bfloat16 else x).numpy(force=True)
+    return x if isinstance(x, Array) else Array(np.asarray(x))

@@ -25,7 +25,7 @@ from rich.console import Console
 from rich.table import Table
 from torch import Tensor, nn
 
-from . import legacy_scaffold, methods, segmentation
+from . import legacy_scaffold, methods, own_models, segmentation
 from .federation import Federation, Outcome, Settings, Task, build_mlp, sgd
 from .methods import run_on_grid
 
@@ -104,6 +104,15 @@ TASKS = {
         num_clients=4,
         clients_per_round=4,
         run=methods.run_refactored_lora,
+    ),
+    "submodels": Task(run=own_models.run_submodels),
+    "clustered": Task(num_clients=12, clients_per_round=6, run=own_models.run_clusters),
+    "rarely_sampled": Task(
+        optimizer=sgd(0.1, decay_after=(80,)),
+        num_samples=30_000,
+        num_clients=1000,
+        clients_per_round=10,
+        num_rounds=100,
     ),
 }
 

@@ -65,7 +65,7 @@ def run_on_grid(
     return Outcome(fmean(scores), grid.bytes_up, grid.bytes_down, seconds)
 
 
-def _read_replies(replies: Iterable[Message]) -> list[tuple[State, float]]:
+def read_replies(replies: Iterable[Message]) -> list[tuple[State, float]]:
     """Return each reply's arrays with its share of the examples."""
     contents = [reply.content for reply in replies]
     counts = [float(content["metrics"]["num-examples"]) for content in contents]
@@ -105,7 +105,7 @@ class _Refactoring(FedAvg):
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord, None]:
         del server_round
-        states, new = _read_replies(replies), State()
+        states, new = read_replies(replies), State()
         for a in (name for name in states[0][0] if name.endswith(".a")):
             b = a.removesuffix("a") + "b"
             mean = sum(share * state[b] @ state[a] for state, share in states)

@@ -1,4 +1,4 @@
-"""Warnings about costly settings and app behavior, each logged once per run."""
+"""Warnings about costly settings and app behavior, and the summary of a run."""
 
 from __future__ import annotations
 
@@ -55,20 +55,22 @@ _REFACTORED = (
     "keep it small, and save only about 6x"
 )
 _INITIAL_MODEL = (
-    "%s: the initial model makes up %s of the %s sent so far. If clients can load it "
-    "themselves, as with pretrained weights, CompressionMod(initial_arrays=...) saves "
-    "that download"
+    "%s: the initial model makes up %s of the %s that were sent. If clients can build "
+    "or load it themselves, write %s; the overall ratio would have been about %.0fx"
 )
-_LARGE_INITIAL_BYTES = 10_000_000  # per client, after compression
+_MOD_LINE = "CompressionMod(initial_arrays=model)"
+_LEGACY_LINE = "CompressedClient(client, initial_arrays=model)"
 _LOW_RATIO = "%s: %s. These arrays cost most; ledger.arrays() lists all of them.\n%s"
-#: A direction with a lower compression ratio is explained, from the second round on.
+#: A direction with a lower compression ratio is explained.
 _MIN_RATIO = 5.0
 _LINKS: dict[Direction, str] = {"up": "uplink", "down": "downlink"}
 _NUM_ROWS = 5  # for each direction
-#: An unexpected reason with this share of the bytes makes the table a warning.
+#: Unexpected reasons with this share of the bytes are worth a warning.
 _WARNING_SHARE = 0.1
 _MIN_BYTES = 1 << 14  # a smaller cost is below Flower's own overhead for two messages
 _MAX_NAME = 60
+
+_Rows = list[dict[str, Any]]  # of `Ledger.arrays`
 
 
 @dataclass
@@ -79,14 +81,17 @@ class Advice:
     ----------
     who : str
         Name of the strategy or wrapper, which prefixes each warning.
+    is_legacy : bool
+        Whether the app uses Flower's legacy API.
     """
 
     who: str = "Compressed"
+    is_legacy: bool = False
     _logged: set[str] = field(default_factory=set)
     _floor: ErrorFloorDetector = field(default_factory=ErrorFloorDetector)
-    #: The level at which each direction was explained, and the last round examined.
-    _levels: dict[Direction, int] = field(default_factory=dict)
-    _explained_round: int = 1
+    _explained: set[Direction] = field(default_factory=set)
+    _examined_round: int = 1
+    _summary: str = ""  # the last one that was logged
 
     def warn_once(self, text: str, *arguments: object, level: int = WARNING) -> None:
         """Log a warning, unless the same template has been logged before."""
@@ -144,39 +149,57 @@ class Advice:
         """Say why a run whose server factors its model again saves less."""
         self.warn_once(_REFACTORED, level=INFO)
 
-    def suggest_initial_arrays(self, ledger: Ledger) -> None:
-        """Suggest that clients load a large initial model that dominates traffic."""
-        size, total = ledger.count_bytes(Reason.INITIAL), ledger.count_bytes()
-        if 2 * size > total and size >= _LARGE_INITIAL_BYTES * len(ledger.clients):
-            sizes = format_size(size), format_size(total)
-            self.warn_once(_INITIAL_MODEL, *sizes, level=INFO)
+    def warn_of_low_ratios(self, ledger: Ledger, round_: int) -> None:
+        """Warn once of arrays that keep a ratio low, by a cost that was not chosen.
 
-    def explain_low_ratios(self, ledger: Ledger, round_: int) -> None:
-        """Log once which arrays keep a direction's compression ratio low, and why.
-
-        The table is a warning if it shows a cost that the user has not chosen. Such a
-        warning may follow an earlier table that showed only expected costs.
+        The initial model is left out, since it says nothing about the later rounds.
         """
-        low = [link for link in _LINKS if ledger.compute_ratio(link) < _MIN_RATIO]
-        if round_ <= self._explained_round or not low:
+        if round_ <= self._examined_round:
             return
-        self._explained_round, level = round_, INFO
-        every, shown = ledger.arrays(), dict[Direction, list[dict[str, Any]]]()
-        for direction in low:
-            if self._levels.get(direction) == WARNING:
-                continue
-            rows = [
-                row for row in every if row["direction"] == direction and row["bytes"]
-            ]
-            unexpected = [r for r in rows if not REASONS[r["reason"]].rule.is_expected]
-            costs, total = (sum(r["bytes"] for r in x) for x in (unexpected, rows))
-            own = WARNING if costs > max(_WARNING_SHARE * total, _MIN_BYTES) else INFO
-            if rows and own > self._levels.get(direction, 0):
-                first = unexpected[:1] if own == WARNING else []
-                top = [row for row in rows[:_NUM_ROWS] if row not in first]
-                shown[direction] = sorted([*top, *first], key=lambda row: -row["bytes"])
-                self._levels[direction], level = own, max(level, own)
+        self._examined_round, shown = round_, dict[Direction, _Rows]()
+        for direction, rows in self._list_low_ratios(ledger).items():
+            later = [row for row in rows if row["reason"] != Reason.INITIAL]
+            unexpected = [r for r in later if not REASONS[r["reason"]].rule.is_expected]
+            costs, total = (sum(r["bytes"] for r in x) for x in (unexpected, later))
+            is_low = sum(row["bytes_dense"] for row in later) < _MIN_RATIO * total
+            if is_low and costs > max(_WARNING_SHARE * total, _MIN_BYTES):
+                top = rows[:_NUM_ROWS]
+                shown[direction] = top + [r for r in unexpected[:1] if r not in top]
+        self._log_table(WARNING, ledger, shown)
+
+    def log_summary(self, ledger: Ledger) -> None:
+        """Log the traffic of a run that has ended, and what could have been saved."""
+        last, self._summary = self._summary, ledger.summary()
+        if self._summary == last:
+            return
+        low = self._list_low_ratios(ledger).items()
+        self._log_table(INFO, ledger, {link: rows[:_NUM_ROWS] for link, rows in low})
+        rows = ledger.arrays()
+        total, dense = (sum(r[key] for r in rows) for key in ("bytes", "bytes_dense"))
+        initial = ("down", Reason.INITIAL)
+        size = sum(r["bytes"] for r in rows if (r["direction"], r["reason"]) == initial)
+        if total > size > max(total // 2, _MIN_BYTES):
+            line = _LEGACY_LINE if self.is_legacy else _MOD_LINE
+            arguments = *map(format_size, (size, total)), line, dense / (total - size)
+            self.warn_once(_INITIAL_MODEL, *arguments, level=INFO)
+        log(INFO, "Compressed: %s", self._summary)
+
+    def _list_low_ratios(self, ledger: Ledger) -> dict[Direction, _Rows]:
+        """Return the rows of each direction with a low ratio that is not explained."""
+        low = [
+            link
+            for link in _LINKS
+            if link not in self._explained and ledger.compute_ratio(link) < _MIN_RATIO
+        ]
+        every = [row for row in ledger.arrays() if row["bytes"]] if low else []
+        found = {link: [r for r in every if r["direction"] == link] for link in low}
+        return {link: rows for link, rows in found.items() if rows}
+
+    def _log_table(
+        self, level: int, ledger: Ledger, shown: Mapping[Direction, _Rows]
+    ) -> None:
         if shown:
+            self._explained.update(shown)
             ratios = (
                 f"the {_LINKS[direction]}'s compression ratio is only "
                 f"{ledger.compute_ratio(direction):.1f}x"

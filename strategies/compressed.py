@@ -479,7 +479,7 @@ class Compressed(Strategy):
         with device_of_app(), self._running():  # subclasses may override methods
             arguments = self, plan, run.progress, run.save_checkpoint
             result = run_rounds(*arguments, overlaps=run_state.can_overlap_evaluation)
-        log(INFO, "Compressed: %s", run_state.ledger.summary())
+        run_state.log_summary()
         return result
 
     def _is_called_in_loop(self, initial: ArrayRecord) -> bool:
@@ -532,7 +532,8 @@ class Compressed(Strategy):
         if isinstance(self.inner, FedBuff):
             for number, metrics in result.train_metrics_clientapp.items():
                 metrics.update(ledger.round(number))
-        log(INFO, "Compressed: %s", ledger.summary())
+        if grid is not None:
+            grid._run.state.log_summary()
         return result
 
     @contextmanager

@@ -462,12 +462,6 @@ class Ledger:
             for (direction, name, mode, reason), (size, dense) in by_cost
         ]
 
-    def count_bytes(self, reason: Reason | None = None) -> int:
-        """Return the bytes sent in both directions: all, or those with one reason."""
-        if reason is None:
-            return self._sent.total()
-        return sum(size for key, (size, _) in self._arrays.items() if key[-1] is reason)
-
     def count_savings(self, direction: Direction) -> int:
         """Return the bytes that compression has saved in one direction."""
         return self._dense[direction] - self._sent[direction]

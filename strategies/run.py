@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import weakref
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from logging import INFO
@@ -207,6 +208,10 @@ class Run:
         if self.state.uplink is not None:
             arguments = self.state.uplink.codec, self.state.feedback_state.feedback
             log(INFO, "%s: %s, feedback %s", self.settings.who, *arguments)
+
+    def log_summary_after(self, owner: object) -> None:
+        """Log the summary when an object is released, if the app has its own loop."""
+        weakref.finalize(owner, self.state.log_summary)
 
     @cpu_by_default()
     def save_checkpoint(self) -> None:

@@ -44,6 +44,12 @@ _DESCRIPTIONS = {
     "frozen_backbone": "two thirds of the parameters frozen, Adam, 15 rounds",
     "large_model": "a model of 1.4 MB, 15 rounds",
     "large_fedavgm": "the 1.4 MB model with server momentum",
+    "scaffold_appended": "SCAFFOLD, control variates after the model's arrays",
+    "scaffold_in_model": "SCAFFOLD, control variates in the first model",
+    "lora_svd": "digits, LoRA adapters that the server factors by SVD, 25 rounds",
+    "submodels": "HeteroFL with four widths",
+    "clustered": "three models, each for 4 of 12 clients",
+    "rarely_sampled": "30,000 images, 10 of 1,000 clients, 100 rounds; three seeds",
     "many_clients": "12,000 images, 10 of 100 clients, 100 rounds; three seeds",
 }
 

@@ -387,8 +387,7 @@ class Inbox:
             seconds = time.perf_counter() - begin
             run_state.ledger.add_seconds(round_, "decode", seconds)
         if matched:
-            run_state.advice.suggest_initial_arrays(run_state.ledger)
-            run_state.advice.explain_low_ratios(run_state.ledger, round_)
+            run_state.advice.warn_of_low_ratios(run_state.ledger, round_)
         return restored + self.rejected
 
     def fall_back(

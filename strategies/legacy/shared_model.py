@@ -37,7 +37,7 @@ class SharedModel:
             self._common = dict(p for p, n in counts.items() if 2 * n > len(models))
 
     def list_common(self, tensors: list[bytes]) -> list[int]:
-        """Return the indices of the arrays that most clients get, if a model has all."""
+        """Return the indices of the arrays of most clients, if a model has all."""
         has_all = all(tensors[i : i + 1] == [x] for i, x in self._common.items())
         return list(self._common) if has_all else []
 

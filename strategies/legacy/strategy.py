@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import inspect
+import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
 from logging import INFO
@@ -109,7 +111,6 @@ class LegacyStrategy(Strategy):
             if run.settings.checkpoint is not None:
                 run.progress.arrays = calls.read_model(model) or run.progress.arrays
                 run.save_checkpoint()
-        log(INFO, "Compressed: %s", run.state.ledger.summary())
         transport.is_idle = True
         return aggregated
 
@@ -118,6 +119,7 @@ class LegacyStrategy(Strategy):
         transport = self._end_round("evaluate", args, kwargs)
         aggregated = self.inner.aggregate_evaluate(*args, **kwargs)
         transport.is_idle = True
+        _log_summary_if_last(transport, args, kwargs)
         return aggregated
 
     def evaluate(self, *args: Any, **kwargs: Any) -> Any:
@@ -147,6 +149,8 @@ class LegacyStrategy(Strategy):
         """Return the transport of the run, which starts here if there is none."""
         if (transport := self._transport) is None:
             self._current_run = run = Run(self._run_settings, self.inner)
+            run.state.advice.is_legacy = True
+            run.log_summary_after(run)  # if the last round is not recognized
             linear = self._arguments["linear"]
             averages = uses_flower_aggregation(self.inner) if linear is None else linear
             run.state.is_averaged = (
@@ -213,6 +217,8 @@ class LegacyStrategy(Strategy):
             instructions = list(instructions)
         if not instructions:
             transport.is_idle = True
+            if purpose == "evaluate":
+                _log_summary_if_last(transport, args, kwargs)
             return instructions
         watch(transport, manager, (proxy for proxy, _ in instructions))
         by_node = {node_id_of(proxy): ins for proxy, ins in instructions}
@@ -276,6 +282,22 @@ class LegacyStrategy(Strategy):
         """Pickle the settings without the run, as Ray does with a closure."""
         state = vars(self) | dict.fromkeys(_OF_A_RUN) | {"_is_running": False}
         return _new_wrapper, self._origin, state
+
+
+def _log_summary_if_last(
+    transport: Transport, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> None:
+    """Log the summary after the last evaluation of ``Server.fit``.
+
+    Flower tells a legacy strategy neither the number of rounds nor that the run has
+    ended, so that number is read from the arguments of the running method.
+    """
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        if frame.f_code.co_name == "fit" and "num_rounds" in frame.f_code.co_varnames:
+            number = argument(args, kwargs, 0, "server_round")
+            if number == frame.f_locals.get("num_rounds"):
+                transport.calls.run.state.log_summary()
+            return
 
 
 @cache

@@ -163,6 +163,11 @@ class RunState:
         """
         return self.pipeline_evaluation and self.app_evaluates
 
+    def log_summary(self) -> None:
+        """Log the run's traffic, unless there was none since the last summary."""
+        if self.ledger.totals:
+            self.advice.log_summary(self.ledger)
+
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
         leader = self.downlink if isinstance(self.downlink, Downlink) else None

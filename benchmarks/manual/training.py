@@ -25,8 +25,11 @@ _LONG_TASKS = {
     )
 }
 _TASKS = accuracy.TASKS | _LONG_TASKS
-#: The long task is slow, and FedAdagrad's differences vary by 2 points between seeds.
-_SEEDS = {"many_clients": SEEDS[:3], "fedadagrad": range(SEEDS[0], SEEDS[0] + 15)}
+#: The long tasks are slow, and FedAdagrad's differences vary by 2 points between seeds.
+_SEEDS = {
+    **dict.fromkeys(("many_clients", "rarely_sampled"), SEEDS[:3]),
+    "fedadagrad": range(SEEDS[0], SEEDS[0] + 15),
+}
 _DESCRIPTIONS = {
     "sgd": "",
     "adam": "Adam on the clients",

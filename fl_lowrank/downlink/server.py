@@ -536,7 +536,7 @@ class Downlink:
             current.plans = dict(delta.plans)
             self.planner.remember(current.plans, views)
         if data is None or len(data) >= chain.num_bytes:
-            self._start_chain(arrays)
+            self._encode_first_model(arrays, [()])
             return
         self.state, (untracked, _) = delta.state, _select_untracked(arrays, delta.plans)
         if not advances and untracked == chain.untracked:

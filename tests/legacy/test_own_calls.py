@@ -20,6 +20,7 @@ from flwr.server import Server, SimpleClientManager
 from flwr.server.server import fit_clients
 from flwr.server.strategy import FedAvg
 
+from fl_lowrank.downlink.standalone import START_NMSE
 from fl_lowrank.errors import SettingError
 from fl_lowrank.strategies import Compressed
 from tests.legacy.federation import (
@@ -111,7 +112,7 @@ def test_a_server_may_change_or_repeat_its_instructions(name, caplog):
     )
 
 
-def test_per_client_models_are_lossless_from_the_second_round_on():
+def test_per_client_models_are_coded_on_their_own():
     errors, sent = [], {}
 
     def prepare(server, proxy, ins):
@@ -121,14 +122,17 @@ def test_per_client_models_are_lossless_from_the_second_round_on():
 
     class Checking(Quadratic):
         def fit(self, parameters, config):
+            own = parameters_to_ndarrays(sent[self.index])
             errors.append(
-                distance(parameters, parameters_to_ndarrays(sent[self.index]))
+                distance(parameters, own) / distance(own, [0 * x for x in own])
             )
             return super().fit(parameters, config)
 
     strategy = Compressed(fedavg(fraction_evaluate=0.0), TOPK, "ef(ahead=0)")
     train(strategy, wrapped(Checking), 3, editing(prepare))
-    assert errors[3:] == [0.0] * 6
+    assert max(errors[3:]) < 1.1 * START_NMSE**0.5
+    last = strategy.ledger.round(3)
+    assert last["bytes_down"] < last["bytes_down_dense"] / 4
     assert strategy.ledger.round(3)["bytes_up"] < 15_000
 
 

@@ -122,6 +122,6 @@ def test_log_names_the_arrays_that_the_downlink_does_not_compress() -> None:
                 content = RecordDict({"arrays": arrays, "config": ConfigRecord()})
                 grid.send_and_receive([Message(content, node, "train")])
     (table,) = lines
-    assert re.search(r"downlink +'cov' .* exact +symmetric", table)
+    assert re.search(r"downlink +'cov' .* lossless update +symmetric", table)
     rows = [row for row in grid.ledger.arrays() if row["direction"] == "down"]
     assert {row["array"] for row in rows if row["mode"] == "compressed"} == {"cut"}

@@ -24,7 +24,7 @@ from fl_lowrank.flower.arrays import build_array
 from fl_lowrank.model.lazy import LazyTensors
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
 from fl_lowrank.rng import Rng
-from fl_lowrank.strategies import Compressed, advice
+from fl_lowrank.strategies import Compressed
 from fl_lowrank.strategies.aggregation import reconstruction
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.strategies.federation import app_of
@@ -227,11 +227,9 @@ def test_state_written_as_one_shard_is_read_by_shard(
 @pytest.mark.parametrize("has_model", [False, True])
 def test_large_initial_model_is_pointed_out_once(
     tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
     has_model: bool,
 ) -> None:
-    monkeypatch.setattr(advice, "_LARGE_INITIAL_BYTES", 10_000)
     initial = (lambda _: ArrayRecord(START)) if has_model else None
     with caplog.at_level(logging.INFO, "flwr"):
         grid = make_grid(tmp_path, initial_arrays=initial)

@@ -242,16 +242,16 @@ def test_only_the_previous_releases_controller_excludes_headers(
         if round_ == 0:
             run_state_of(strategy).rate_controller.step = kind(0.5)
 
-    grid, masks = LoopbackGrid(app([CompressionMod()]), NUM_NODES), []
-    grid.on_reply = lambda reply: masks.extend(
-        len(Reply.unpack(array.data).corrections)
+    grid, headers = LoopbackGrid(app([CompressionMod()]), NUM_NODES), []
+    grid.on_reply = lambda reply: headers.extend(
+        len(array.data) - len(Reply.unpack(array.data).lossy)
         for record in reply.content.array_records.values()
         for array in record.values()
     )
     run(strategy, [], grid=grid, num_rounds=1, evaluate_fn=begin)
-    sent = strategy.ledger.rounds()[0]["bytes_up"] - sum(masks)
+    sent = strategy.ledger.rounds()[0]["bytes_up"]
     uncounted = (sent - 0.025 * 4 * 80 * 251 * sum(shares)) / len(shares)
-    assert round(uncounted / 130) == num_headers
+    assert round(uncounted * len(headers) / sum(headers)) == num_headers
 
 
 @pytest.mark.slow

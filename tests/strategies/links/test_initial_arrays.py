@@ -7,9 +7,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 from flwr.app import ArrayRecord, Context, Message
 
 from fl_lowrank.clients import CompressionMod
+from fl_lowrank.downlink.standalone import START_NMSE
 from fl_lowrank.errors import SettingError
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
@@ -88,6 +90,15 @@ def arrays_equal(found: Arrays, expected: ArrayRecord) -> bool:
     )
 
 
+def arrays_close(found: Arrays, expected: ArrayRecord) -> bool:
+    """Allow the error of arrays that are coded on their own."""
+    error, norm = (
+        sum(np.linalg.norm(k * x - expected[n].numpy()) ** 2 for n, x in found.items())
+        for k in (1, 0)
+    )
+    return list(found) == list(expected) and error < 1.1 * START_NMSE * norm
+
+
 def test_initial_model_is_not_sent_to_clients_that_have_it() -> None:
     federation = Federation(lambda context: pretrained())
     _, warnings = federation.train(rounds=2)
@@ -129,7 +140,7 @@ def test_only_the_differing_head_is_sent() -> None:
     assert chain.links
 
 
-def test_a_client_with_another_model_receives_the_full_model() -> None:
+def test_a_client_with_another_model_receives_it_coded_on_its_own() -> None:
     def initial(context: Context) -> ArrayRecord:
         arrays = pretrained()
         if partition_of(context) == 2:
@@ -138,8 +149,11 @@ def test_a_client_with_another_model_receives_the_full_model() -> None:
 
     federation = Federation(initial)
     _, warnings = federation.train(rounds=2)
-    assert all(arrays_equal(x, pretrained()) for _, x in federation.given[:NUM_NODES])
-    assert [node for node, _, uncompressed in federation.sent if uncompressed] == [2]
+    for node, arrays in federation.given[:NUM_NODES]:
+        assert arrays_close(arrays, pretrained())
+        assert arrays_equal(arrays, pretrained()) == (node != 2)
+    sizes = {node: size for node, size, _ in federation.sent[:NUM_NODES]}
+    assert max(sizes[0], sizes[3]) < 400 < sizes[2] < pretrained().count_bytes() / 4
     assert "partition-2 has different initial arrays" in warnings[0]
     assert len(federation.given) == 2 * NUM_NODES
 
@@ -179,20 +193,38 @@ def test_a_client_that_lost_its_initial_arrays_receives_them() -> None:
     federation = Federation(initial)
     federation.train(rounds=3)
     assert len(federation.given) == 2 * NUM_NODES
-    assert all(arrays_equal(x, pretrained()) for _, x in federation.given[:NUM_NODES])
-    rounds = [
-        federation.sent[i : i + NUM_NODES] for i in range(0, 3 * NUM_NODES, NUM_NODES)
-    ]
-    assert [{uncompressed for _, _, uncompressed in sent} for sent in rounds] == [
-        {False},
-        {True},
-        {False},
-    ]
+    assert all(arrays_close(x, pretrained()) for _, x in federation.given[:NUM_NODES])
+    assert not any(uncompressed for _, _, uncompressed in federation.sent)
 
 
 def test_invalid_initial_arrays_raise_clear_errors() -> None:
-    with pytest.raises(SettingError, match="expected initial_arrays to be a function"):
-        CompressionMod(initial_arrays=pretrained())  # type: ignore[arg-type]
-    federation = Federation(lambda context: {"w": np.zeros(3)})  # type: ignore[arg-type,return-value]
-    with pytest.raises(Exception, match="write ArrayRecord"):
-        federation.train()
+    with pytest.raises(
+        SettingError, match="expected initial_arrays to be .* found str"
+    ):
+        CompressionMod(initial_arrays="model.pt")
+    with pytest.raises(Exception, match="expected initial_arrays to be .* found int"):
+        Federation(lambda context: 3).train()
+
+
+def _list_arrays() -> list[np.ndarray]:
+    return pretrained().to_numpy_ndarrays()
+
+
+FORMS = {
+    "record": pretrained(),
+    "list": _list_arrays(),
+    "other names": {f"p{i}": x for i, x in enumerate(reversed(_list_arrays()))},
+    "state_dict": {n: torch.tensor(x.numpy()) for n, x in pretrained().items()},
+    "module": torch.nn.ParameterList(map(torch.tensor, _list_arrays()[:3])),
+    "function": _list_arrays,
+    "function of the context": lambda context: _list_arrays(),
+}
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_every_form_of_a_model_is_matched_by_content(form: str) -> None:
+    federation = Federation(FORMS[form])
+    federation.train()
+    assert len(federation.given) == NUM_NODES
+    assert all(arrays_equal(x, pretrained()) for _, x in federation.given)
+    assert max(size for _, size, _ in federation.sent) < 400

@@ -35,6 +35,9 @@ class ClientReferences:
         Number of recipients of the last broadcast.
     outdated : set of str
         The clients that hold a reference, but do not know the model's present layout.
+    lost : set of str
+        The clients that have lost their reference, or may have. They get it exactly, so
+        that a restart does not change the run.
     """
 
     held: dict[str, int] = field(default_factory=dict)
@@ -42,6 +45,7 @@ class ClientReferences:
     num_sent: int = 0
     num_recipients: int = 0
     outdated: set[str] = field(default_factory=set)
+    lost: set[str] = field(default_factory=set)
     #: Reference of each client's last message, and whether that was uncompressed.
     _unanswered: dict[str, tuple[int, bool]] = field(default_factory=dict)
     #: The clients whose last message has an earlier layout.
@@ -81,6 +85,7 @@ class ClientReferences:
         """Record that a client has replied, and thus holds the reference last sent."""
         if client in self._unanswered:
             self.held[client], was_whole = self._unanswered.pop(client)
+            self.lost.discard(client)
             if client not in self._before_layout:
                 self.outdated.discard(client)
             if not was_whole:
@@ -89,7 +94,8 @@ class ClientReferences:
     def record_rejection(self, client: str) -> bool:
         """Record a rejected message; return whether the whole model will help."""
         _, was_whole = self._unanswered.pop(client, (0, True))
-        self.held.pop(client, None)
+        if self.held.pop(client, None) is not None:
+            self.lost.add(client)
         if was_whole:
             return False
         self.refusals[client] = self.refusals.get(client, 0) + 1

@@ -574,7 +574,7 @@ class Downlink:
         if not held and client not in refusals:
             missing = self.initial.missing_arrays(client, own, chain)
         links = chain.links_since(held if missing is None else self.initial.reference)
-        if self._is_too_far(links, missing or ()):
+        if client not in self.clients.lost and self._is_too_far(links, missing or ()):
             link = self._encode_reference(model)
             return route._replace(links=(link,), is_approximate=True)
         if missing is not None:

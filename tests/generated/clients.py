@@ -49,8 +49,12 @@ class WatchedHome(Home):
             with self.home.open(context, run_id, part) as slot:
                 if (stored := slot.memory) is None:
                     continue
+                if part == "own-model":
+                    call.is_approximate = True
+                    continue
                 if part == "reference":
                     call.reference = to_model(stored.tensors)
+                    call.is_approximate = "approximate" in stored.state
                     continue
                 for key, x in stored.tensors.items():
                     prefix = key.rpartition("/")[0]

@@ -45,6 +45,8 @@ class Call:
         The arrays in the pending update, if the method has a shared vector.
     reference : Model
         The stored reference model after the call.
+    is_approximate : bool
+        Whether that reference, or the whole model, was coded on its own.
     has_arrived : bool
         Whether the reply has reached the server in time.
     decoded : Model, optional
@@ -60,6 +62,7 @@ class Call:
     state: dict[str, Model] = field(default_factory=dict)
     updated: set[int] = field(default_factory=set)
     reference: Model = field(default_factory=dict)
+    is_approximate: bool = False
     has_arrived: bool = False
     decoded: Model | None = None
 

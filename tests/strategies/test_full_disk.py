@@ -23,6 +23,7 @@ from tests.strategies.federation import logged
 resource = pytest.importorskip("resource", reason="Windows has no resource limits")
 
 SIZE = 300_000  # 1.2 MB: a simulation stores client state of this size in files
+START = np.arange(SIZE, dtype=np.float32) % 1000 + 1  # many values, exact in float16
 MAX_FILE_BYTES = 500_000
 NUM_ROUNDS, FULL_AFTER = 9, 3
 
@@ -58,12 +59,12 @@ def counting(**settings: object) -> ClientApp:
 def train(
     strategy: Strategy, app: ClientApp | Grid, **options: object
 ) -> tuple[float, list[str]]:
-    """Return the final value of the parameters, and the warnings about the disk."""
+    """Return the change of the parameters, and the warnings about the disk."""
     grid = app if isinstance(app, Grid) else LoopbackGrid(app, 2)
-    arrays = ArrayRecord({"w": Array(np.zeros(SIZE, np.float32))})
+    arrays = ArrayRecord({"w": Array(START)})
     with logged() as lines:
         result = strategy.start(grid, arrays, NUM_ROUNDS, **options)
-    w = result.arrays["w"].numpy()
+    w = result.arrays["w"].numpy() - START
     assert bool((w == w[0]).all())
     return float(w[0]), [line for line in lines if "cannot " in line]
 

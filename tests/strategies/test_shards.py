@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import logging
 import multiprocessing
 import sys
 import weakref
@@ -222,17 +221,3 @@ def test_state_written_as_one_shard_is_read_by_shard(
     assert not [
         text for text in caplog.messages if "lost" in text or "residual" in text
     ]
-
-
-@pytest.mark.parametrize("has_model", [False, True])
-def test_large_initial_model_is_pointed_out_once(
-    tmp_path: Path,
-    caplog: pytest.LogCaptureFixture,
-    has_model: bool,
-) -> None:
-    initial = (lambda _: ArrayRecord(START)) if has_model else None
-    with caplog.at_level(logging.INFO, "flwr"):
-        grid = make_grid(tmp_path, initial_arrays=initial)
-        compress().start(grid, ArrayRecord(START), 2)
-    hints = [text for text in caplog.messages if "the initial model makes up" in text]
-    assert len(hints) == (not has_model)

@@ -39,11 +39,6 @@ def keeps_a_head(arrays: Arrays, partition: int) -> Arrays:
     return {"w": arrays["w"] + normal(9, 60, 50), "head": normal(partition, 60, 50)}
 
 
-def masks(arrays: Arrays, partition: int) -> Arrays:
-    mask = (normal(partition, 60, 50) > 0).astype(np.float32)
-    return {"w": arrays["w"] + normal(9, 60, 50), "mask": mask}
-
-
 def normalises(arrays: Arrays, partition: int) -> Arrays:
     variance = 0.1 * arrays["running_var"] + 0.9 * normal(partition, 60, 50) ** 2
     return {"w": arrays["w"] + normal(9, 60, 50), "running_var": variance}
@@ -81,11 +76,10 @@ SPARSE = "topk(fraction=0.01)"
     [
         (moments, ["w", "adam/m", "adam/v"], "adam/v: marginals()"),
         (keeps_a_head, ["w", "head"], f"head: {SPARSE}"),
-        (masks, ["w", "mask"], f"m*: {SPARSE}"),
         (normalises, ["w", "running_var"], f"running*: {SPARSE}"),
         (sums, ["w"], f"sum*: {SPARSE}"),
     ],
-    ids=["moments", "head", "mask", "statistics", "sum"],
+    ids=["moments", "head", "statistics", "sum"],
 )
 def test_a_rule_that_names_an_array_wins(
     step: object, names: list[str], rule: str

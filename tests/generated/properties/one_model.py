@@ -33,6 +33,8 @@ def check_one_model(record: Record) -> Iterator[str]:
     largest: dict[int, float] = {}  # the largest entry of each array so far
     for call in record.calls:
         require(list(call.received) == list(call.sent.model), "other arrays", call)
+        if call.is_approximate:  # `tests.generated.test_changing_models` checks these
+            continue
         for index, x in call.sent.reference.items() if call.reference else ():
             is_same = is_identical(call.reference.get(index, np.array([None])), x)
             require(is_same, "references differ", f"{call}, array {index}")

@@ -17,9 +17,9 @@ import fl_lowrank.downlink.reference_model
 import fl_lowrank.strategies.nodes.registry
 from fl_lowrank.clients import FileHome
 from fl_lowrank.downlink.message import Link
-from fl_lowrank.downlink.reference_model import apply_delta
+from fl_lowrank.downlink.reference_model import apply_delta, working_layout
 from fl_lowrank.feedback_state.client import ClientState
-from fl_lowrank.model.codec import Layout
+from fl_lowrank.model.codec import layout_of
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LOST, Fault, ScriptedFaults, late
 from tests.strategies.federation import (
@@ -186,10 +186,11 @@ def apply_links_unchecked(
     held: int,
     links: Sequence[Link],
     end: int,
-    layout: Layout,
     whole: Model | None,
+    **_: object,
 ) -> Model:
     """Apply all deltas without checking their fingerprints."""
+    layout = working_layout(layout_of(reference))
     for link in links:
         reference = apply_delta(reference, link.data, layout)
     return reference

@@ -26,8 +26,12 @@ def model(seed: int = 0) -> ArrayRecord:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lost", [0.2, 0.0])
-def test_server_and_clients_hold_identical_references(lost: float) -> None:
+def test_server_and_clients_hold_identical_references(
+    lost: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """This also holds if clients lose their state and start again."""
+    # Otherwise a late client would get an approximation.
+    monkeypatch.setattr("fl_lowrank.downlink.server._MAX_CATCH_UP", 100.0)
     faults = RandomFaults(seed=3, lose_memory=lost)
     grid = LoopbackGrid(quadratic_app(), NUM_NODES, faults=faults)
     oracle = ReferenceOracle(grid, model())

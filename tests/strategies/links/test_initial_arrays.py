@@ -198,11 +198,9 @@ def test_a_client_that_lost_its_initial_arrays_receives_them() -> None:
 
 
 def test_invalid_initial_arrays_raise_clear_errors() -> None:
-    with pytest.raises(
-        SettingError, match="expected initial_arrays to be .* found str"
-    ):
+    with pytest.raises(SettingError, match=r"initial_arrays to be .* found str"):
         CompressionMod(initial_arrays="model.pt")
-    with pytest.raises(Exception, match="expected initial_arrays to be .* found int"):
+    with pytest.raises(Exception, match=r"initial_arrays to be .* found int"):
         Federation(lambda context: 3).train()
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Sequence
 
 import numpy as np
@@ -144,9 +143,7 @@ def test_majority_model_is_compressed_if_one_client_gets_another() -> None:
 
 
 @pytest.mark.slow
-def test_alternating_models_are_sent_losslessly(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_alternating_models_are_coded_on_their_own() -> None:
     """The delta between them never shrinks, so its compression error would not."""
     given: list[np.ndarray] = []
     models = [initial(), record_of(w=TARGET, v=TARGET[:9])]
@@ -160,18 +157,14 @@ def test_alternating_models_are_sent_losslessly(
         given.append(arrays["w"])
         return arrays
 
-    with caplog.at_level("WARNING", "flwr"):
-        train(
-            with_downlink(CustomModels(in_turn)),
-            app_of(record_model),
-            arrays=initial(),
-            num_rounds=10,
-        )
+    strategy = with_downlink(CustomModels(in_turn))
+    train(strategy, app_of(record_model), arrays=initial(), num_rounds=10)
     for number, model in enumerate(given[::NUM_NODES][2:], 3):
         right = models[number % 2]["w"].numpy()
         assert np.linalg.norm(model - right) < 0.05 * np.linalg.norm(right)
-    (table,) = [r.message for r in caplog.records if "in turn" in r.message]
-    assert re.search(r"downlink +'w' .* exact +alternating", table)
+    rows = [row for row in strategy.ledger.arrays() if row["reason"] == "alternating"]
+    assert rows[0]["array"] == "w"
+    assert rows[0]["bytes"] < rows[0]["bytes_dense"] / 4
 
 
 @pytest.mark.slow

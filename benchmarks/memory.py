@@ -171,7 +171,8 @@ def simulate(
 
     connect(0)
     before = _peak_gibibytes()
-    seconds = train(compressed(), grid, len(groups), connect)
+    strategy = compressed()  # the clients' files are removed with it
+    seconds = train(strategy, grid, len(groups), connect)
     if len(app.seconds) != num_clients:
         raise RuntimeError(f"{len(app.seconds)} of {num_clients} clients participated")
     files = list(folder.glob("*/*/*.memory/*.full"))

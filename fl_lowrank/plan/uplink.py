@@ -136,12 +136,14 @@ class UplinkPlanner:
         companions = relations.find_companions(
             {name: x.shape for name, x in arrays.after.items()}
         )
+        weights = {x.entries.tobytes() for n, x in new.items() if n not in companions}
         # A server may add up a control variate's deltas. If one were coded against the
         # received array, the sum would also collect the errors of the downlink.
         deltas |= {
             name
             for name in companions & free.keys() - moments
             if settings.allows_deltas
+            and new[name].entries.tobytes() not in weights  # as a tied weight is
             and not relations.is_derived(old[name], new[name])
             and not values.has_one_sign(new[name].entries)
         }.difference(arrays.copies, arrays.masked)

@@ -178,8 +178,9 @@ def adds_an_array(arrays: Arrays, partition: int) -> Arrays:
     return step(arrays, partition) | {"more": noise(partition).astype(np.float64)}
 
 
-def triples(arrays: Arrays, partition: int) -> Arrays:
-    return step(arrays, partition) | {"head": 3 * arrays["head"]}
+def adds_squares(arrays: Arrays, partition: int) -> Arrays:
+    w = step(arrays, partition)["w"]
+    return {"w": w, "head": w**2 + 1e-3}
 
 
 SPARSE = "*: topk(fraction=0.01)"
@@ -193,7 +194,7 @@ LOGGED: list[tuple[Callable[[Arrays, int], Arrays], str, str, dict[str, Any]]] =
         {"uplink": f"more*: topk(fraction=0.01); {SPARSE}"},
     ),
     (
-        triples,
+        adds_squares,
         SPARSE,
         "a rule for its name in uplink= and downlink= compresses it",
         {"uplink": f"head: topk(fraction=0.01); {SPARSE}"},

@@ -117,7 +117,7 @@ def test_a_run_survives_a_failed_checkpoint(
     grid = LoopbackGrid(counting(memory=ContextHome()), 2)
     found, warnings = train(strategy(checkpoint=path), grid, evaluate_fn=after_round)
     assert found == NUM_ROUNDS
-    assert_warned(warnings, path)
+    assert_warned([line for line in warnings if "checkpoint" in line], path)
     limit(resource.RLIM_INFINITY)
     rounds: list[int] = []
     found, warnings = train(

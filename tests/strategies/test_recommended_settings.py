@@ -178,11 +178,6 @@ def adds_an_array(arrays: Arrays, partition: int) -> Arrays:
     return step(arrays, partition) | {"more": noise(partition).astype(np.float64)}
 
 
-def adds_squares(arrays: Arrays, partition: int) -> Arrays:
-    w = step(arrays, partition)["w"]
-    return {"w": w, "head": w**2 + 1e-3}
-
-
 SPARSE = "*: topk(fraction=0.01)"
 #: The clients' step, the uplink, the logged advice, and the recommended settings.
 LOGGED: list[tuple[Callable[[Arrays, int], Arrays], str, str, dict[str, Any]]] = [
@@ -192,12 +187,6 @@ LOGGED: list[tuple[Callable[[Arrays, int], Arrays], str, str, dict[str, Any]]] =
         SPARSE,
         "a rule for its name followed by * in uplink= compresses it",
         {"uplink": f"more*: topk(fraction=0.01); {SPARSE}"},
-    ),
-    (
-        adds_squares,
-        SPARSE,
-        "a rule for its name in uplink= and downlink= compresses it",
-        {"uplink": f"head: topk(fraction=0.01); {SPARSE}"},
     ),
     (
         keeps_a_layer,

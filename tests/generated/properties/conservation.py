@@ -119,10 +119,12 @@ def _check_residual(app: App, turn: Turn, index: int) -> None:
     is_clamped = find_clamped(call, index)
     low, high = find_bounds(trained)
     candidates = [np.where(is_clamped, x.clip(low, high), x) for x in candidates]
-    best = max(candidates, key=lambda x: find_close(decoded, x, tolerance).sum())
     where = f"{call}, array {index}"
     # An entry that arrives exactly has no residual, like an array that does.
     exempt = find_corrected(call, index) & (after == 0.0)
+    best = max(
+        candidates, key=lambda x: (find_close(decoded, x, tolerance) | exempt).sum()
+    )
     kind = "the residual does not balance"
     require_close(decoded, best, tolerance, kind, where, exempt)
 

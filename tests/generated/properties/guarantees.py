@@ -87,6 +87,8 @@ def check_zeros(record: Record) -> Iterator[str]:
         require(not to_real(call.decoded[index])[zeros].any(), "lost zeros", where)
         yield from ["zeros up"] * bool(zeros.any())
     for calls, index, mean, where in _list_means(record):
+        if app.has_share and not app.compute_rate(calls[0].round):
+            continue  # a summed state ignores the updates of such a round
         zeros = np.all([to_real(call.trained[index]) == 0.0 for call in calls], 0)
         require(not mean[zeros].any(), "lost zeros", where)
         yield from ["zeros of the mean"] * bool(zeros.any())

@@ -152,7 +152,7 @@ class Run:
                 )
                 raise SettingError(msg)
             progress = read_progress(settings.who, settings.resume, state, initial)
-            self._inner_state.load_state_dict(state["inner"])
+            self.restore_strategy()
         run_state.feedback_state = create_server_state(
             feedback, settings.memory_dir, state.get("book"), settings.memory
         )
@@ -179,6 +179,12 @@ class Run:
         if self._to_evict:
             run_state.evict(self._to_evict)
         return progress
+
+    @cpu_by_default()
+    def restore_strategy(self) -> None:
+        """Restore the strategy's state from the checkpoint, once."""
+        if "inner" in self._checkpoint:
+            self._inner_state.load_state_dict(self._checkpoint.pop("inner"))
 
     def set_timeout(self, seconds: float | None) -> None:
         """Set the time after which further requests expire; None selects a day."""

@@ -39,6 +39,12 @@ REGRESSIONS = {
         strategy="FedAvgM",
         resume_after=2,
     ),
+    "a resumed loop overwrites the model that its strategy has just been given": App(
+        front_end="CompressedGrid",
+        strategy="FedAdam",
+        uplink="identity()",
+        resume_after=1,
+    ),
 }
 
 

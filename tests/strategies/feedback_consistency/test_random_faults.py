@@ -132,7 +132,7 @@ def test_states_agree_after_restarts_from_older_checkpoints(
     feedback: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The oracle does not model the corrections that keep variances positive.
-    monkeypatch.setattr("fl_lowrank.plan.values._PRUNED", 100)
+    monkeypatch.setattr("fl_lowrank.plan.values.find_positive_runs", lambda _: None)
     conditions = Conditions(
         feedback,
         faults=network_faults(9),

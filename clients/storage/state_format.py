@@ -37,6 +37,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fl_lowrank.downlink.own_model import OWN_MODEL
 from fl_lowrank.errors import InputError, WireError
 from fl_lowrank.feedback_state.client import REFERENCE, ClientState
 from fl_lowrank.model.lazy import Deferred, Source, bytes_of, from_sources, read_tensor
@@ -51,6 +52,8 @@ from fl_lowrank.wire.framing import (
 from fl_lowrank.wire.payloads import TensorLayout, layout_of
 
 FRAME = struct.Struct("<4sI")
+#: The states that hold a whole model, with arrays of any dtype.
+_MODELS = REFERENCE, OWN_MODEL
 _MAGIC = b"FLM1"
 _ALIGNMENT = 8
 #: Dtypes by name. Residuals are floating-point; reference models may hold integers.
@@ -145,7 +148,7 @@ def serialize_state(
     body = list[Tensors]()
     if with_body:
         head["order"] = sys.byteorder
-        dtypes = _MODEL_DTYPES if client_state.feedback == REFERENCE else _FLOATS
+        dtypes = _MODEL_DTYPES if client_state.feedback in _MODELS else _FLOATS
         names = {dtype: name for name, dtype in dtypes.items()}
         for part, field in _PARTS.items():
             if (tensors := getattr(client_state, field)) is None:
@@ -230,7 +233,7 @@ def _parse_header(plain: Mapping[str, Any]) -> Header:
     """Parse the JSON of a header; raise `ValueError` or similar if it is invalid."""
     if plain.get("order", sys.byteorder) != sys.byteorder:
         raise ValueError("expected this machine's byte order, found the opposite")
-    dtypes = _MODEL_DTYPES if plain["feedback"] == REFERENCE else _FLOATS
+    dtypes = _MODEL_DTYPES if plain["feedback"] in _MODELS else _FLOATS
     parts = {
         field: [(name, dtypes[dtype], [*shape]) for name, dtype, shape in plain[part]]
         for part, field in _PARTS.items()

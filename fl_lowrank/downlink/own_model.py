@@ -140,7 +140,8 @@ class OwnModels:
         known = last.list_hashes() if last.num_bytes == num_bytes(own) else set()
         held = frozenset(name for name in own if hashes[name] in known)
         self._unanswered[client] = _Stored(digest, num_bytes(own), joined)
-        key = digest, model.records, held, last.digest if held else 0, reason
+        form = model.records, *model.layout.items()  # also of the shared arrays
+        key = digest, form, held, last.digest if held else 0, reason
         if key not in self._recent:
             manifest = Manifest(
                 model.records if len(model.records) > 1 else (),

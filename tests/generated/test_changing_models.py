@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
 from fl_lowrank.clients import CompressionMod
@@ -114,6 +114,7 @@ def check_federation(rounds):
 @pytest.mark.parametrize("count", [8, pytest.param(60, marks=pytest.mark.slow)])
 def test_each_client_receives_its_model_at_a_fraction_of_its_size(count):
     options = {"deadline": None, "database": None, "derandomize": True}
+    options["phases"] = [Phase.generate]  # a federation is too slow to shrink
     limit = settings(
         max_examples=count, suppress_health_check=list(HealthCheck), **options
     )

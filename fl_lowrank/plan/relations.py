@@ -117,7 +117,8 @@ def find_predictors(held: Arrays, wanted: Arrays) -> dict[str, str]:
     dtypes = {name: x.dtype for name, x in held.items() if np.isfinite(x).all()}
     for name, sample in new.items():
         x = wanted[name]
-        others = [n for n in candidates.get(x.shape, ()) if dtypes.get(n) == x.dtype]
+        same = candidates.get(x.shape, ())
+        others = [n for n in same if n in dtypes and dtypes[n] == x.dtype]
         if name in others and is_derived(old[name], sample):
             others = [name]
         errors = {

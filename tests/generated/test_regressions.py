@@ -45,6 +45,15 @@ REGRESSIONS = {
         uplink="identity()",
         resume_after=1,
     ),
+    "an array that becomes float64 takes over an infinite one": App(
+        arrays=(
+            ArraySpec(shape=(3,), dtype="uint8"),
+            ArraySpec(shape=(3,), behavior="probabilities", start="infinite"),
+            ArraySpec(),
+        ),
+        front_end="CompressedGrid",
+        downlink=True,
+    ),
 }
 
 

@@ -268,7 +268,9 @@ class UpdateDraft(Draft):
             return Correction(after.size, mask)
         change, base = self._read_change(name), trained.read_base(name)
         decoded = np.asarray(base + change)
-        if (
+        if zeros is not None and not is_delta and np.asarray(base)[zeros].any():
+            mask = zeros.reshape(-1)  # the server's sum may not cancel as exactly
+        elif (
             mask is None
             and zeros is not None
             and (not is_delta or decoded[zeros].any())

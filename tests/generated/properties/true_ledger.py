@@ -35,7 +35,7 @@ def check_ledger(record: Record) -> Iterator[str]:
     keys = [*_KEYS.values(), "num_replies", "dropped"]
     # The uncompressed size of text includes a header, and masks keep their own dtype.
     is_masked = any("masked" in (spec.behavior, spec.other) for spec in app.arrays)
-    if not (app.select_arrays("text") or (is_masked and app.front_end == "legacy")):
+    if not (app.select_arrays("text") or is_masked):
         keys += ["bytes_up_dense", "bytes_down_dense"]
     numbers = sorted(counted.keys() | reported.keys())
     periods = [[number] for number in numbers]

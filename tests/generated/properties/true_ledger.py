@@ -35,7 +35,9 @@ def check_ledger(record: Record) -> Iterator[str]:
     keys = [*_KEYS.values(), "num_replies", "dropped"]
     # The uncompressed size of text includes a header, and masks keep their own dtype.
     is_masked = any("masked" in (spec.behavior, spec.other) for spec in app.arrays)
-    if not (app.select_arrays("text") or is_masked):
+    # In a legacy list, bytes that become floats keep the other floats from narrowing.
+    has_bytes = app.front_end == "legacy" and "uint8" in (s.dtype for s in app.arrays)
+    if not (app.select_arrays("text") or is_masked or has_bytes):
         keys += ["bytes_up_dense", "bytes_down_dense"]
     numbers = sorted(counted.keys() | reported.keys())
     periods = [[number] for number in numbers]

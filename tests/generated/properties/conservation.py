@@ -81,7 +81,9 @@ def _check_array(app: App, turn: Turn, index: int) -> Iterator[str]:
         # An array that is sent exactly drops its residual. If training has not changed
         # it, the server keeps its own values.
         trained = call.trained[index]
-        is_unchanged = is_identical(trained, call.received.get(index, np.array([None])))
+        is_unchanged = index in call.received and is_equal(
+            app, index, trained, call.received[index]
+        )
         is_exact = is_equal(app, index, decoded, trained) or (
             is_unchanged and _is_as_sent(app, call, index)
         )

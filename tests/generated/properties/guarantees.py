@@ -182,7 +182,7 @@ def check_few_values(record: Record) -> Iterator[str]:
             is_exact = is_equal(app, index, call.decoded[index], trained)
             require(is_exact, "few values are not exact", where)
             yield "few values up"
-    for row in record.ledger.arrays():
+    for row in record.ledger.arrays() if _shows_replies(app) else ():
         # Arrays of up to 1,024 entries may be coded together with other small ones.
         if (row["reason"], row["direction"]) == ("few-values", "up") and (
             np.prod(app.arrays[read_index(row["array"])].shape) > 1024

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 from ..flower.arrays import Model
 from ..model.codec import Layout, read_sizes
 from ..plan.costs import ArrayCost, divide_group_sizes
 from ..plan.rules import ArrayPlan, Mode, Reason
+from ..types import Tensors
 from .delta import list_sizes
+from .initial import fingerprint_content
 from .message import Broadcast
 from .reference_model import ZERO_MODEL, split_link
 
 
 def list_costs(
     sent: Broadcast,
-    whole: Collection[str],
+    whole: Tensors,
     model: Model,
     lossy: Layout,
     plans: Mapping[str, ArrayPlan],
@@ -51,8 +53,11 @@ def list_costs(
         alone = divide_group_sizes(list_sizes(data, coded), dense)
         break
     sizes, costs = divide_group_sizes(deltas, dense), []
+    # Flower sends equal arrays once, such as the zeros that stand for lossless ones.
+    distinct = {fingerprint_content(whole[name]): name for name in reversed([*whole])}
+    counted = set(distinct.values())
     for name, plan in plans.items():
-        size = sizes[name] + alone[name] + dense[name] * (name in whole)
+        size = sizes[name] + alone[name] + dense[name] * (name in counted)
         mode, reason = plan.mode, plan.reason
         if plan.is_lossy and name in whole:
             mode, reason = Mode.EXACT, Reason.NO_REFERENCE

@@ -372,7 +372,8 @@ class Downlink:
         self._lower_protocol_version(min(clients.values()))
         arrays = _Arrays(model, self.exact)
         pays = self.clients.count_broadcast(len(clients), num_nodes)
-        if number != self.current.number or self.chain is None:
+        falls_back = is_lossless and not self.current.is_lossless
+        if number != self.current.number or self.chain is None or falls_back:
             self.current.number, self.current.rest = number, b""
             self.current.messages.clear()
             self.current.is_lossless = is_lossless

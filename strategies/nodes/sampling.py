@@ -136,4 +136,18 @@ class OrderedGrid(ForwardingGrid):
                 messages = list(configure(self))
         if self._registration_error is not None:
             raise self._registration_error
+        if not self.num_nodes:
+            self._register_recipients(messages)
         return messages
+
+    def _register_recipients(self, messages: list[Message]) -> None:
+        """Register the nodes of a strategy that knows them without listing them."""
+        registry = self._registry
+        if not all(registry.is_registered(m.metadata.dst_node_id) for m in messages):
+            registry.refresh(
+                self._grid,
+                self._fid,
+                self._wait / 4,
+                messages[0].metadata.message_type,
+                round_timeout=self._round_timeout,
+            )

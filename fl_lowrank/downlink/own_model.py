@@ -164,8 +164,12 @@ class OwnModels:
             del self._recent[next(iter(self._recent))]
 
     def withdraw_message(self, client: str) -> None:
-        """Record that a client's next reply says nothing about its stored model."""
-        self._unanswered.pop(client, None)
+        """Record that a client's next reply says nothing about its stored model.
+
+        If only the reply was lost, the client has replaced that model.
+        """
+        if self._unanswered.pop(client, None) not in (None, self._stored.get(client)):
+            self._stored.pop(client, None)
 
     def record_reply(self, client: str) -> None:
         """Record that a client has replied, and thus has stored its last own model."""

@@ -63,6 +63,7 @@ LEGACY = (
 MAY_USE_INTERNALS = {
     "tests/test_hub.py",
     "tests/releases/app.py",
+    "tests/releases/changing_client.py",
     "tests/clients/storage/test_state_format.py",
     "tests/simulations/runner/test_flower.py",
     "tests/strategies/links/test_downlink.py",

@@ -78,15 +78,15 @@ def train_uncompressed(num_rounds: int) -> Model:
     return model
 
 
-def _to_record(model: Model) -> ArrayRecord:
+def to_record(model: Model) -> ArrayRecord:
     return ArrayRecord({name: Array(x) for name, x in model.items()})
 
 
-def _from_record(record: ArrayRecord) -> Model:
+def from_record(record: ArrayRecord) -> Model:
     return {name: array.numpy() for name, array in record.items()}
 
 
-def _parse_message(data: bytes) -> Message:
+def parse_message(data: bytes) -> Message:
     return serde.message_from_proto(message_pb2.Message.FromString(data))
 
 
@@ -97,10 +97,10 @@ def start_clients(folder: Path) -> Deliver:
 
     @app.train()
     def train(message: Message, context: Context) -> Message:
-        model = _from_record(message.content["arrays"])
+        model = from_record(message.content["arrays"])
         trained = train_locally(model, int(context.node_config["partition-id"]))
         metrics = MetricRecord({"num-examples": 10})
-        content = RecordDict({"arrays": _to_record(trained), "metrics": metrics})
+        content = RecordDict({"arrays": to_record(trained), "metrics": metrics})
         return Message(content, reply_to=message)
 
     @app.evaluate()
@@ -110,7 +110,7 @@ def start_clients(folder: Path) -> Deliver:
         return Message(RecordDict({"metrics": metrics}), reply_to=message)
 
     def deliver(index: int, method: str, data: bytes) -> bytes:
-        message = _parse_message(data)
+        message = parse_message(data)
         ids = message.metadata.run_id, message.metadata.dst_node_id
         context = Context(*ids, {"partition-id": index}, states[index], {})
         return serde.message_to_proto(app(message, context)).SerializeToString()
@@ -125,16 +125,16 @@ def run_server(deliver: Deliver, settings: Mapping[str, Any], num_rounds: int) -
     def relay(message: Message, context: Context, call_next: object) -> Message:
         data = serde.message_to_proto(message).SerializeToString()
         index = int(context.node_config["partition-id"])
-        return _parse_message(deliver(index, message.metadata.message_type, data))
+        return parse_message(deliver(index, message.metadata.message_type, data))
 
     app = ClientApp(mods=[relay])
     for register in (app.train, app.evaluate):
         register()(lambda message, context: None)  # Flower calls mods only for these
     result = Compressed(FedAvg(), **settings).start(
-        LoopbackGrid(app, NUM_CLIENTS), _to_record(initial_model()), num_rounds
+        LoopbackGrid(app, NUM_CLIENTS), to_record(initial_model()), num_rounds
     )
     assert len(result.evaluate_metrics_clientapp) == num_rounds
-    return _from_record(result.arrays)
+    return from_record(result.arrays)
 
 
 class _LegacyClient(NumPyClient):
@@ -150,12 +150,12 @@ class _LegacyClient(NumPyClient):
         return 1.0, 10, {}
 
 
-def _serialize(method: str, kind: str, value: object) -> bytes:
+def serialize(method: str, kind: str, value: object) -> bytes:
     """Serialize the instruction ("ins") or the result ("res") of a legacy method."""
     return getattr(serde, f"{method}_{kind}_to_proto")(value).SerializeToString()
 
 
-def _parse(method: str, kind: str, data: bytes) -> Any:
+def parse(method: str, kind: str, data: bytes) -> Any:
     sender = (
         transport_pb2.ServerMessage if kind == "ins" else transport_pb2.ClientMessage
     )
@@ -163,14 +163,14 @@ def _parse(method: str, kind: str, data: bytes) -> Any:
     return getattr(serde, f"{method}_{kind}_from_proto")(proto.FromString(data))
 
 
-class _LegacyProxy(ClientProxy):
+class LegacyProxy(ClientProxy):
     def __init__(self, index: int, deliver: Deliver) -> None:
         super().__init__(f"client-{index}")
         self.index, self.deliver = index, deliver
 
     def _call(self, method: str, ins: object) -> Any:
-        reply = self.deliver(self.index, method, _serialize(method, "ins", ins))
-        return _parse(method, "res", reply)
+        reply = self.deliver(self.index, method, serialize(method, "ins", ins))
+        return parse(method, "res", reply)
 
     def get_properties(self, ins, timeout, group_id):
         return self._call("get_properties", ins)
@@ -196,8 +196,8 @@ def start_legacy_clients(folder: Path) -> Deliver:
     ]
 
     def deliver(index: int, method: str, data: bytes) -> bytes:
-        result = getattr(wrapped[index], method)(_parse(method, "ins", data))
-        return _serialize(method, "res", result)
+        result = getattr(wrapped[index], method)(parse(method, "ins", data))
+        return serialize(method, "res", result)
 
     return deliver
 
@@ -216,7 +216,7 @@ def run_legacy_server(
     )
     manager = SimpleClientManager()
     for index in range(NUM_CLIENTS):
-        manager.register(_LegacyProxy(index, deliver))
+        manager.register(LegacyProxy(index, deliver))
     server = Server(client_manager=manager, strategy=Compressed(inner, **settings))
     server.set_max_workers(1)
     history, _ = server.fit(num_rounds, timeout=None)

@@ -22,6 +22,7 @@ from typing import IO, Any
 
 import pytest
 
+from tests.releases import changing_client
 from tests.releases.app import APIS, Deliver, Model, Outcome
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -89,6 +90,9 @@ class _Release(Peer, logging.Handler):
         warnings, self._warnings = self._warnings, []
         return warnings
 
+    def answer(self, *arguments: Any) -> tuple[bytes, Model | None]:
+        return changing_client.answer(*arguments)
+
     def locate_packages(self) -> set[Path]:
         return {Path(sys.modules[name].__file__).parents[1] for name in PACKAGES}
 
@@ -121,6 +125,10 @@ class OldPeer(Peer):
         self.relay = deliver
         arguments = api, settings, num_rounds
         return self._pipe.call("run_relayed_server", *arguments, target=self)
+
+    def answer(self, *arguments: Any) -> tuple[bytes, Model | None]:
+        """Call `changing_client.answer` with the release's code."""
+        return self._pipe.call("answer", *arguments)
 
     def take_warnings(self) -> list[str]:
         """Return the warnings that the release has logged since the last call."""

@@ -137,7 +137,8 @@ class Advice:
             cause = _CATCHING_UP if direction == "down" else _LARGE_MASKS
             if outside:
                 cost = max(outside, key=attrgetter("size_bytes"))
-                cause = f"{cost.name[:_MAX_NAME]!r} {cost.reason.rule.message}"
+                message = (cost.cause or cost.reason.rule).message
+                cause = f"{cost.name[:_MAX_NAME]!r} {message}"
             template = _EXCEEDED_LIMIT.format(_LINKS[direction])
             self.warn_once(template, size, limit, cause)
 
@@ -172,16 +173,17 @@ class Advice:
         last, self._summary = self._summary, ledger.summary()
         if self._summary == last:
             return
-        low = self._list_low_ratios(ledger).items()
-        self._log_table(INFO, ledger, {link: rows[:_NUM_ROWS] for link, rows in low})
-        rows = ledger.arrays()
-        total, dense = (sum(r[key] for r in rows) for key in ("bytes", "bytes_dense"))
+        low, rows = self._list_low_ratios(ledger), ledger.arrays()
+        total = ledger.bytes_of()
+        dense = total + sum(map(ledger.count_savings, _LINKS))
         initial = ("down", Reason.INITIAL)
         size = sum(r["bytes"] for r in rows if (r["direction"], r["reason"]) == initial)
         if total > size > max(total // 2, _MIN_BYTES):
             line = _LEGACY_LINE if self.is_legacy else _MOD_LINE
             arguments = *map(format_size, (size, total)), line, dense / (total - size)
             self.warn_once(_INITIAL_MODEL, *arguments, level=INFO)
+            low.pop("down", None)  # its table would say the same
+        self._log_table(INFO, ledger, {link: low[link][:_NUM_ROWS] for link in low})
         log(INFO, "Compressed: %s", self._summary)
 
     def _list_low_ratios(self, ledger: Ledger) -> dict[Direction, _Rows]:
@@ -212,17 +214,21 @@ class Advice:
 def _format_table(rows: Sequence[Mapping[str, Any]]) -> str:
     """Format rows of `Ledger.arrays`, followed by what each of their reasons means."""
     cells = [("link", "array", "sent", "instead of", "mode", "reason")]
+    causes = dict[tuple[str, str, str], list[str]]()  # with the names of their arrays
     for row in rows:
         name = repr(row["array"][:_MAX_NAME]) if row["array"] else "-"
+        key = row["reason"], row["explanation"], row["setting"]
+        causes.setdefault(key, []).append(name)
         sizes = (format_size(row[key]) for key in ("bytes", "bytes_dense"))
         cells.append(
             (_LINKS[row["direction"]], name, *sizes, row["mode"], row["reason"])
         )
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in cells]
-    for reason in dict.fromkeys(REASONS[row["reason"]] for row in rows):
-        setting = f" To change that: {reason.rule.setting}." * bool(reason.rule.setting)
-        lines.append(f"{reason}: {reason.rule.message}.{setting}")
+    for (reason, explanation, setting), names in causes.items():
+        subject = "each of " * (len(set(names)) > 1) + ", ".join(dict.fromkeys(names))
+        advice = f" To change that: {setting}." * bool(setting)
+        lines.append(f"{reason}: {subject} {explanation}.{advice}")
     return "\n".join(f"\t{line}" for line in lines)
 
 

@@ -6,12 +6,14 @@ import json
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from itertools import zip_longest
 from typing import Any, Literal, NamedTuple, TypeAlias, get_args
 
 import numpy as np
 from flwr.app import Message, MetricRecord
 
 from fl_lowrank.flower.coalescing import estimate_socket_bytes, unique_array_data
+from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost
 from fl_lowrank.plan.rules import REASONS, Mode, Reason
 
@@ -23,8 +25,8 @@ _DIRECTIONS: tuple[Direction, ...] = get_args(Direction)
 _PURPOSES: tuple[Purpose, ...] = get_args(Purpose)
 #: Round, direction and purpose: the key under which message sizes are summed.
 Kind: TypeAlias = tuple[int, Direction, Purpose]
-#: Direction, name, mode and reason: the key under which an array's bytes are summed.
-ArrayKind: TypeAlias = tuple[Direction, str, Mode, Reason]
+#: Direction, name, mode, reason and cause: the key of an array's summed bytes.
+ArrayKind: TypeAlias = tuple[Direction, str, Mode, Reason, Cause | None]
 #: Clients choose the names of new arrays, so further ones count as overhead.
 _MAX_ARRAY_ROWS = 1 << 17
 _MOMENTS = tuple(
@@ -191,8 +193,9 @@ class Ledger:
                 {name: list(getattr(self, name).items()) for name in _TABLES}
             ),
             "arrays": json.dumps(
-                [(*kind, *sums) for kind, sums in self._arrays.items()]
+                [(*kind[:-1], *sums) for kind, sums in self._arrays.items()]
             ),
+            "causes": json.dumps([cause and cause.name for *_, cause in self._arrays]),
         }
 
     @classmethod
@@ -218,11 +221,14 @@ class Ledger:
         found = json.loads(plain["tables"]) if "tables" in plain else plain
         tables = {name: dict(found.get(name, ())) for name in _TABLES}
         ledger = cls(entries, totals=totals, clients=dict.fromkeys(clients), **tables)
-        for direction, name, mode, text, *sizes in json.loads(
-            plain.get("arrays", "[]")
+        rows, causes = (json.loads(plain.get(k, "[]")) for k in ("arrays", "causes"))
+        for (direction, name, mode, text, size, dense), key in zip_longest(
+            rows, causes
         ):
             reason = REASONS.get(text, Reason.UNREPORTED)
-            ledger.add_arrays(direction, [ArrayCost(name, Mode(mode), reason, *sizes)])
+            cause = Cause.__members__.get(key)
+            cost = ArrayCost(name, Mode(mode), reason, size, dense, cause)
+            ledger.add_arrays(direction, [cost])
         return ledger
 
     def note(
@@ -270,8 +276,8 @@ class Ledger:
 
     def add_arrays(self, direction: Direction, costs: Iterable[ArrayCost]) -> None:
         """Attribute the bytes of a message that `note` has counted to its arrays."""
-        for name, mode, reason, size, dense in costs:
-            kind = direction, name, mode, reason
+        for name, mode, reason, size, dense, cause in costs:
+            kind = direction, name, mode, reason, cause
             if kind in self._arrays or len(self._arrays) < _MAX_ARRAY_ROWS:
                 old_size, old_dense = self._arrays.get(kind, (0, 0))
                 self._arrays[kind] = old_size + size, old_dense + dense
@@ -436,9 +442,9 @@ class Ledger:
         mode : str
             How the array was sent, such as ``"compressed"`` or ``"exact"``.
         reason : str
-            The rule that chose the mode, such as ``"pruned"``.
+            Why the array has that mode, such as ``"pruned"``.
         explanation : str
-            What that rule has found, in words.
+            The cause, in words.
         setting : str
             What would change the mode; empty if nothing would.
         """
@@ -446,7 +452,7 @@ class Ledger:
         for (direction, *_), (size, _) in rows.items():
             overhead[direction] -= size
         for direction, size in overhead.items():
-            rows[direction, "", Mode.EXACT, Reason.OVERHEAD] = size, 0
+            rows[direction, "", Mode.EXACT, Reason.OVERHEAD, None] = size, 0
         by_cost = sorted(rows.items(), key=lambda row: -row[1][0])
         return [
             {
@@ -456,10 +462,10 @@ class Ledger:
                 "bytes_dense": dense,
                 "mode": str(mode),
                 "reason": str(reason),
-                "explanation": reason.rule.message,
-                "setting": reason.rule.setting,
+                "explanation": (cause or reason.rule).message,
+                "setting": (cause or reason.rule).setting,
             }
-            for (direction, name, mode, reason), (size, dense) in by_cost
+            for (direction, name, mode, reason, cause), (size, dense) in by_cost
         ]
 
     def count_savings(self, direction: Direction) -> int:

@@ -15,6 +15,7 @@ from flwr.app import Error, Message, MessageType
 from fl_lowrank.errors import WireError
 from fl_lowrank.flower.arrays import SentModel
 from fl_lowrank.flower.internals import ErrorCode, log, make_message
+from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.wire.requests import REFUSAL_KEY, STYPE, TRAIN, Request
 
@@ -51,14 +52,14 @@ class PendingRequest(MessageContext):
         The request to the client's mod; `NO_REQUEST` if there is none.
     needs_individual_update : bool
         Whether the strategy needs this client's individual update, not only the mean.
-    bypass : Reason, optional
+    bypass : Reason or Cause, optional
         Why the update is not compressed, if it is not.
     """
 
     sent: SentModel
     request: Request = NO_REQUEST
     needs_individual_update: bool = False
-    bypass: Reason | None = None
+    bypass: Reason | Cause | None = None
 
 
 #: A request with its reply.

@@ -22,6 +22,7 @@ from fl_lowrank.feedback import Feedback
 from fl_lowrank.flower.arrays import Model
 from fl_lowrank.flower.internals import ErrorCode, log
 from fl_lowrank.model.lazy import TensorStore
+from fl_lowrank.plan.causes import Cause
 
 from .advice import format_array_names
 from .matching import is_unanswered
@@ -82,12 +83,15 @@ class Recovery:
         in a custom loop, whose model cannot be replaced.
     lossy : sequence of str
         Arrays whose last updates were lossy.
+    cause : Cause
+        Why compression is turned off, while it is.
     """
 
     uncompressed: bool = False
     exact_model: bool = False
     last_good_model: Callable[[], ArrayRecord] | None = None
     lossy: Sequence[str] = ()
+    cause: Cause = Cause.CLIENTS_FAILED
     _permanent: Fallback = Fallback.NONE
     _has_worked: bool = False
     _has_given_up: bool = False

@@ -26,6 +26,7 @@ from fl_lowrank.model.encoding import split_update
 from fl_lowrank.model.exact_arrays import iter_exact, split_exact
 from fl_lowrank.model.lazy import NumpyViews, spill
 from fl_lowrank.model.parts import SplitUpdate
+from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost, divide_group_sizes
 from fl_lowrank.plan.rules import Mode, Reason
 from fl_lowrank.plan.values import compute_squared_norm, is_opaque
@@ -295,7 +296,7 @@ def _read_exact_arrays(
 def _list_costs(
     parts: ReplyLayout,
     groups: Iterable[tuple[tuple[str, ...], int]],
-    bypass: Reason | None,
+    bypass: Reason | Cause | None,
 ) -> list[ArrayCost]:
     """Attribute the bytes of a reply's payloads to its arrays, with their plans.
 
@@ -304,8 +305,9 @@ def _list_costs(
     dense = {name: t.numel * t.dtype.itemsize for name, t in parts.layout.items()}
     sizes, costs = divide_group_sizes(groups, dense), []
     for name, plan in parts.plans.items():
-        mode, reason = plan.mode, plan.reason
+        cost = ArrayCost(name, plan.mode, plan.reason, sizes[name], dense[name])
         if bypass and (plan.is_lossy or bypass is Reason.OTHER_MESSAGE):
-            mode, reason = Mode.LOSSLESS if plan.is_lossy else mode, bypass
-        costs.append(ArrayCost(name, mode, reason, sizes[name], dense[name]))
+            mode = Mode.LOSSLESS if plan.is_lossy else plan.mode
+            cost = cost._replace(mode=mode).with_reason(bypass)
+        costs.append(cost)
     return costs

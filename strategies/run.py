@@ -21,6 +21,7 @@ from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
 from fl_lowrank.feedback_state.update_statistics import NormLimit
 from fl_lowrank.flower.arrays import snapshot
 from fl_lowrank.flower.internals import log
+from fl_lowrank.plan.causes import Cause
 from fl_lowrank.runtime.default_device import cpu_by_default
 from fl_lowrank.runtime.simulated_state import remove_with
 
@@ -41,13 +42,15 @@ from .links.shared_model import is_same
 from .loop import TrainingProgress
 from .nodes.registry import ClientRegistry
 from .nodes.waiting import unwrap_grid
+from .recovery import Recovery
 from .settings import Settings
 
 
 class Run:
     """The server state of one run, which all wrappers create in the same way.
 
-    The wrappers read `state` and call its methods, but only this class sets its fields.
+    The wrappers read `state` and call its methods. This class sets it up, and `Inbox`
+    updates it from the replies.
 
     Parameters
     ----------
@@ -102,7 +105,7 @@ class Run:
             pipeline_evaluation=overlaps,
         )
         if is_single_round and settings.uplink and settings.uplink.has_error_target:
-            self.state.recovery.uncompressed = True
+            self.state.recovery = Recovery(uncompressed=True, cause=Cause.SINGLE_ROUND)
         is_saved = settings.checkpoint is not None or settings.resume is not None
         self._inner_state = InnerState(strategy if is_saved else None)
         self.has_begun = False

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 from ..flower.arrays import Model
 from ..model.codec import Layout, read_sizes
+from ..plan.causes import Cause
 from ..plan.costs import ArrayCost, divide_group_sizes
 from ..plan.rules import ArrayPlan, Mode, Reason
 from ..types import Tensors
@@ -58,10 +59,12 @@ def list_costs(
     counted = set(distinct.values())
     for name, plan in plans.items():
         size = sizes[name] + alone[name] + dense[name] * (name in counted)
-        mode, reason = plan.mode, plan.reason
+        cost = ArrayCost(name, plan.mode, plan.reason, size, dense[name])
         if plan.is_lossy and name in whole:
-            mode, reason = Mode.EXACT, Reason.NO_REFERENCE
-        elif plan.is_lossy and alone[name] > sizes[name]:
-            reason = why
-        costs.append(ArrayCost(name, mode, reason, size, dense[name]))
+            cost = cost._replace(mode=Mode.EXACT).with_reason(Cause.WHOLE_MODEL)
+        elif plan.is_lossy and alone[name]:
+            if sizes[name]:  # a client that held the array would need these deltas too
+                costs.append(cost._replace(size_bytes=sizes[name], dense_bytes=0))
+            cost = cost._replace(reason=why, size_bytes=alone[name])
+        costs.append(cost)
     return costs

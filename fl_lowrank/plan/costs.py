@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
+from .causes import Cause
 from .rules import Mode, Reason
 
 
@@ -17,6 +18,16 @@ class ArrayCost(NamedTuple):
     reason: Reason
     size_bytes: int
     dense_bytes: int
+    cause: Cause | None = None
+
+    def with_reason(self, why: Reason | Cause) -> ArrayCost:
+        """Return this cost with another reason, or with one cause of a reason."""
+        reason, cause = _split_reason(why)
+        return self._replace(reason=reason, cause=cause)
+
+
+def _split_reason(why: Reason | Cause) -> tuple[Reason, Cause | None]:
+    return (why.reason, why) if isinstance(why, Cause) else (why, None)
 
 
 def divide_group_sizes(
@@ -31,6 +42,9 @@ def divide_group_sizes(
     return sizes
 
 
-def list_uncompressed(sizes: Mapping[str, int], reason: Reason) -> list[ArrayCost]:
+def list_uncompressed(sizes: Mapping[str, int], why: Reason | Cause) -> list[ArrayCost]:
     """Return the costs of arrays in a message that is not compressed."""
-    return [ArrayCost(n, Mode.EXACT, reason, size, size) for n, size in sizes.items()]
+    reason, cause = _split_reason(why)
+    return [
+        ArrayCost(n, Mode.EXACT, reason, size, size, cause) for n, size in sizes.items()
+    ]

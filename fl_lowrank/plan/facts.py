@@ -174,12 +174,10 @@ class MessageFacts:
 
     Attributes
     ----------
-    is_off, is_fallback : bool
-        Whether a setting, or a failure of all clients, has turned compression off.
+    is_off : bool
+        Whether a setting has turned compression off.
     is_train_or_evaluate : bool
         Whether the message belongs to the exchange of models.
-    is_supported : bool
-        Whether the client has registered, and its release can read the message.
     is_only_request : bool
         Whether the client has no other unanswered message.
     is_small, follows_reference : bool
@@ -188,9 +186,7 @@ class MessageFacts:
     """
 
     is_off: bool = False
-    is_fallback: bool = False
     is_train_or_evaluate: bool = True
-    is_supported: bool = True
     is_only_request: bool = True
     is_small: bool = False
     follows_reference: bool = True

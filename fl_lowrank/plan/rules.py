@@ -387,7 +387,7 @@ class Reason(StrEnum):
         is_expected=True,
     )
 
-    # Messages that are not compressed at all.
+    # Messages that are not compressed at all. A rule without a predicate has a `Cause`.
 
     OFF = Rule(
         "off",
@@ -400,10 +400,7 @@ class Reason(StrEnum):
     FALLBACK = Rule(
         "fallback",
         Mode.EXACT,
-        "is sent after all clients have failed on a compressed model, or in a run of "
-        "a single round",
-        "list arrays that must be lossless in exact=[...]",
-        whole=lambda m: m.is_fallback,
+        "is sent while compression is suspended, as after a failure of all clients",
         is_expected=True,
     )
     OTHER_MESSAGE = Rule(
@@ -416,10 +413,7 @@ class Reason(StrEnum):
     UNSUPPORTED = Rule(
         "unsupported",
         Mode.EXACT,
-        "is exchanged without a request: the client has not registered, its release "
-        "is too old for the model, or the server has sent no NumPy arrays",
-        "wrap or upgrade the client, and send a model of NumPy arrays",
-        whole=lambda m: not m.is_supported,
+        "is in a message that one end cannot compress, such as an unwrapped client",
     )
     SEVERAL_MESSAGES = Rule(
         "several-messages",

@@ -29,8 +29,8 @@ from fl_lowrank.flower.lazy_record import build_unread_arrays
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.compressed_sum import ParsedUpdate, UpdateSum
 from fl_lowrank.model.shards import exceeds_shard
+from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import list_uncompressed
-from fl_lowrank.plan.rules import Reason
 from fl_lowrank.runtime.parallel import map_in_threads
 from fl_lowrank.types import Tensors
 from fl_lowrank.wire.payloads import num_bytes
@@ -167,7 +167,7 @@ class Inbox:
             size = reply.content.config_records.pop(OMITTED_KEY).get(OMITTED_KEY)
             if type(size) is int and size > 0:
                 ledger.correct(asked, size)
-        reason = asked.bypass or Reason.UNSUPPORTED
+        reason = asked.bypass or Cause.PLAIN_REPLY
         ledger.add_arrays("up", list_uncompressed(model.sizes, reason))
 
     def accept_replies(

@@ -36,6 +36,8 @@ from fl_lowrank.legacy.arrays import (
     to_record,
     to_tensors,
 )
+from fl_lowrank.plan.causes import Cause
+from fl_lowrank.plan.rules import Reason
 from fl_lowrank.runtime.default_device import cpu_by_default
 from fl_lowrank.wire.requests import REQUEST_KEY, STYPE
 
@@ -215,8 +217,7 @@ class Calls:
                 counts_as="train" if sent.tensors and announced is None else None,
             )
             if not compresses:
-                asks = not hasattr(ins, "parameters") and not run.has_begun
-                send(None, 0, compresses=False, asks_for_model=asks)
+                send(None, 0, bypass=self._explain_plain_call(ins))
                 return call, ins
             # The transport enforces shorter timeouts, whatever the client's clock says.
             run.set_timeout(max(timeout or 0.0, DEFAULT_TIMEOUT))
@@ -234,6 +235,15 @@ class Calls:
             call.has_request, call.message.content, ins = True, RecordDict(), copy(ins)
             ins.parameters = Parameters(tensors, wire.REQUEST_TYPE)
             return call, ins
+
+    def _explain_plain_call(self, ins: Any) -> Reason | Cause:
+        """Return why an instruction carries no request."""
+        has_begun = self.run.has_begun
+        if not hasattr(ins, "parameters"):
+            return Reason.OTHER_MESSAGE if has_begun else Cause.MODEL_FROM_CLIENT
+        if not self.read_model(ins.parameters):
+            return Cause.NO_ARRAYS
+        return Cause.NOT_REGISTERED if has_begun else Cause.BEFORE_RUN
 
     def close(self, call: Call, result: Any) -> Any:
         """Take the result of a call; return the result for the app."""

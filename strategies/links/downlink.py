@@ -26,6 +26,7 @@ from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.model.shards import exceeds_shard
 from fl_lowrank.parsing.patterns import check_names
 from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
+from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost, list_uncompressed
 from fl_lowrank.plan.facts import MessageFacts
 from fl_lowrank.plan.rules import Reason, plan_message
@@ -133,7 +134,7 @@ def compress_messages(
     *,
     savings: int,
     shared: Collection[str] | None,
-    is_lossless: bool,
+    fallback: Cause | None,
 ) -> dict[str, Sequence[ArrayCost]]:
     """Replace the model in each message by what its client needs to reconstruct it.
 
@@ -153,33 +154,32 @@ def compress_messages(
         need more bytes than the model has, and gets them only out of these savings.
     shared : collection of str, optional
         The names of the shared model's arrays, if most clients are not in ``messages``.
-    number, num_nodes, is_lossless
+    fallback : Cause, optional
+        Why all clients must get their models exactly, if they must.
+    number, num_nodes
         See `Downlink.send`.
     """
     costs, able = dict[str, Sequence[ArrayCost]](), dict[str, PendingRequest]()
     for client in messages:
         request = asked[client]
         downlink.withdraw_message(client)
-        facts = MessageFacts(
-            is_small=num_bytes(request.sent.layout) < downlink.min_bytes,
-            is_supported=len(request.sent.records) == 1
-            or request.reads.protocol_version >= protocol_versions.SEVERAL_RECORDS,
-        )
-        if reason := plan_message(facts):
+        is_small = num_bytes(request.sent.layout) < downlink.min_bytes
+        is_old = request.reads.protocol_version < protocol_versions.SEVERAL_RECORDS
+        if is_old and len(request.sent.records) != 1:
+            costs[client] = list_uncompressed(request.sent.sizes, Cause.OLD_CLIENT)
+        elif reason := plan_message(MessageFacts(is_small=is_small)):
             costs[client] = list_uncompressed(request.sent.sizes, reason)
         else:
             able[client] = request
     model = find_shared_model([asked[client].sent for client in messages], shared)
-    parts, reason = _encode_shared(
-        downlink, model, able, number, num_nodes, is_lossless
-    )
+    parts, reason = _encode_shared(downlink, model, able, number, num_nodes, fallback)
+    bypass = fallback or (reason if reason is Reason.OFF else None)
     encoded = dict[str, _Encoded]()
     for client, request in able.items():
         part, plain = parts.get(client, _Encoded(ArrayRecord(), ())), request.sent
         if client in parts and is_same_model(plain, model):
             encoded[client] = part
-        elif is_lossless or reason is Reason.OFF or not _takes_own_model(request):
-            why = Reason.FALLBACK if is_lossless else reason
+        elif why := bypass or _find_own_model_obstacle(request):
             costs[client] = _list_plain_costs(downlink, client, plain, why)
         else:
             names = _list_shared(request, model if client in parts else None)
@@ -201,7 +201,7 @@ def compress_messages(
         plain = able[client].sent
         if excess[client] > max(savings, 0):
             costs[client] = _list_plain_costs(
-                downlink, client, plain, Reason.NO_REFERENCE
+                downlink, client, plain, Cause.WHOLE_MODEL
             )
             continue
         savings -= max(excess[client], 0)
@@ -227,7 +227,7 @@ def _encode_shared(
     asked: Mapping[str, PendingRequest],
     number: int,
     num_nodes: int,
-    is_lossless: bool,
+    fallback: Cause | None,
 ) -> tuple[dict[str, _Encoded], Reason]:
     """Encode the shared model for the clients that use it, and why others do not."""
     reads = {c: a.reads for c, a in asked.items() if _list_shared(a, model)}
@@ -241,17 +241,20 @@ def _encode_shared(
         {client: own.protocol_version for client, own in reads.items()},
         num_nodes,
         {client: own.initial for client, own in reads.items()},
-        is_lossless=is_lossless,
+        is_lossless=fallback is not None,
     )
     distinct = {id(content): content for content in sent}  # most clients share one
-    packed = {i: _Encoded(_to_record(c, model), c.costs) for i, c in distinct.items()}
+    packed = {i: _pack(content, model, fallback) for i, content in distinct.items()}
     pairs = zip(reads, sent, strict=True)
     return {client: packed[id(content)] for client, content in pairs}, Reason.OWN_MODEL
 
 
-def _takes_own_model(request: PendingRequest) -> bool:
-    is_new = request.reads.protocol_version >= protocol_versions.CORRECTIONS
-    return is_new and num_bytes(request.sent.layout) >= MIN_MODEL_BYTES
+def _find_own_model_obstacle(request: PendingRequest) -> Cause | None:
+    """Return why a model cannot be sent as an own model, or None if it can."""
+    if num_bytes(request.sent.layout) < MIN_MODEL_BYTES:
+        return Cause.SMALL_OWN_MODEL
+    is_old = request.reads.protocol_version < protocol_versions.CORRECTIONS
+    return Cause.OLD_CLIENT if is_old else None
 
 
 def _list_shared(request: PendingRequest, shared: Model | None) -> Collection[str]:
@@ -260,33 +263,41 @@ def _list_shared(request: PendingRequest, shared: Model | None) -> Collection[st
         return ()
     if is_same_model(request.sent, shared):
         return shared.arrays.keys()
-    names = list_equal_arrays(request.sent, shared) if _takes_own_model(request) else []
+    if _find_own_model_obstacle(request):
+        return ()
+    names = list_equal_arrays(request.sent, shared)
     is_worthwhile = 2 * sum(shared.sizes[name] for name in names) > shared.num_bytes
     return frozenset(names if is_worthwhile else ())
 
 
 def _list_plain_costs(
-    downlink: Downlink, client: str, model: Model, reason: Reason
+    downlink: Downlink, client: str, model: Model, reason: Reason | Cause
 ) -> list[ArrayCost]:
     """Withdraw a client's message, and return the costs of the uncompressed model.
 
     Arrays that would be lossless anyway keep their reasons.
     """
     downlink.withdraw_message(client)
-    plans = downlink.current.plans
+    plans = {} if downlink.current.is_lossless else downlink.current.plans
     return [
-        cost._replace(reason=plans[cost.name].reason)
+        cost.with_reason(plans[cost.name].reason)
         if cost.name in plans and not plans[cost.name].is_lossy
         else cost
         for cost in list_uncompressed(model.sizes, reason)
     ]
 
 
-def _to_record(content: ModelMessage, model: Model) -> ArrayRecord:
+def _pack(content: ModelMessage, model: Model, fallback: Cause | None) -> _Encoded:
     whole = content.uncompressed_arrays
     like = ArrayRecord({n: array for n, array in model.arrays.items() if n in whole})
     plain = tensors_to_record(whole, like)
-    return ArrayRecord({**plain, **wrap_bytes_in_record(content.data)})
+    record = ArrayRecord({**plain, **wrap_bytes_in_record(content.data)})
+    # An exact model may be sent again after the fallback has ended.
+    cause = fallback or Cause.CLIENTS_FAILED
+    costs = [
+        c.with_reason(cause) if c.reason is cause.reason else c for c in content.costs
+    ]
+    return _Encoded(record, costs)
 
 
 def _measure_size(arrays: Mapping[str, Array]) -> int:

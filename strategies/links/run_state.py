@@ -23,6 +23,7 @@ from fl_lowrank.feedback_state.update_statistics import NormLimit
 from fl_lowrank.flower.arrays import Model, SentModel, record_of_views
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.codec import ModelCodec
+from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost, list_uncompressed
 from fl_lowrank.plan.facts import MessageFacts, Patterns
 from fl_lowrank.plan.rules import Reason, plan_message
@@ -234,8 +235,7 @@ class RunState:
         number: int = 0,
         *,
         reads_replies: bool = False,
-        compresses: bool = True,
-        asks_for_model: bool = False,
+        bypass: Reason | Cause | None = None,
         shared: Collection[str] | None = None,
         counts_as: Purpose | None = None,
     ) -> list[PendingRequest]:
@@ -261,17 +261,16 @@ class RunState:
             The version number of the model, which grows with each new model.
         reads_replies : bool
             Whether the caller reads the arrays of evaluation replies.
-        compresses : bool
-            False leaves the messages unchanged, and only counts their bytes.
-        asks_for_model : bool
-            Whether such messages ask a client for the initial model.
+        bypass : Reason or Cause, optional
+            Why the messages must stay unchanged; their bytes are then only counted.
         shared : collection of str, optional
             The arrays that most other clients get too, if the messages hold a model
             that differs from theirs.
         counts_as : str, optional
             The purpose under which the ledger counts the messages, if not ``purpose``.
         """
-        compresses = compresses and bool(messages) and self.uplink is not None
+        bypass = plan_message(MessageFacts(is_off=self.uplink is None)) or bypass
+        compresses = bool(messages) and bypass is None
         if compresses:
             self._add_implied_patterns(messages)
         asked = self._describe_messages(messages, purpose, round_)
@@ -290,9 +289,7 @@ class RunState:
                 messages, asked, single, reads_replies=reads_replies
             )
         else:
-            facts = MessageFacts(is_off=self.uplink is None, is_supported=False)
-            reason = Reason.INITIAL if asks_for_model else plan_message(facts)
-            asked = [replace(pending, bypass=reason) for pending in asked]
+            asked = [replace(pending, bypass=bypass) for pending in asked]
         for message, pending in zip(messages, asked, strict=True):
             counted = replace(pending, purpose=counts_as) if counts_as else pending
             self.ledger.note(message, "down", counted, pending.sent.num_bytes)
@@ -385,11 +382,8 @@ class RunState:
         )
         for client, request in requests.items():
             _attach_request(single[client], request)
-        lossless = plan_message(
-            MessageFacts(
-                is_off=uplink.is_lossless, is_fallback=self.recovery.uncompressed
-            )
-        )
+        fallback = self.recovery.cause if self.recovery.uncompressed else None
+        lossless = plan_message(MessageFacts(is_off=uplink.is_lossless)) or fallback
         return [
             replace(
                 pending,
@@ -422,7 +416,7 @@ class RunState:
                 num_nodes,
                 savings=self.ledger.count_savings("down"),
                 shared=shared,
-                is_lossless=bool(self.recovery.fallback),
+                fallback=self.recovery.cause if self.recovery.fallback else None,
             )
             codec = ModelCodec(link.codec.at(number + 1))
             for own in costs.values() if codec.size_limit else ():
@@ -464,12 +458,12 @@ class RunState:
         silent, selected = self.registry.pending_nodes(), []
         for message, pending in zip(messages, asked, strict=True):
             can_read = pending.reads.protocol_version >= protocol_versions.PLANS
-            facts = MessageFacts(
-                is_only_request=counts[pending.client] == 1,
-                is_supported=message.metadata.dst_node_id not in silent
-                and (can_read or not pending.sent.has_opaque_arrays),
-            )
-            reason = plan_message(facts)
+            facts = MessageFacts(is_only_request=counts[pending.client] == 1)
+            reason: Reason | Cause | None = plan_message(facts)
+            if message.metadata.dst_node_id in silent:
+                reason = Cause.NOT_REGISTERED
+            elif not can_read and pending.sent.has_opaque_arrays:
+                reason = Cause.OLD_CLIENT
             selected.append(replace(pending, bypass=reason) if reason else pending)
         return selected
 

@@ -387,7 +387,7 @@ def test_a_small_model_is_explained_without_a_warning(api, caplog):
     with caplog.at_level(logging.INFO, "flwr"):
         found = app.run(api, {})
     (table,) = [text for text in caplog.messages if "cost most" in text]
-    assert "small-model: is part of a model below 16 kB" in table
+    assert "' is part of a model below 16 kB" in table
     assert "downlink=True" in table
     assert not found.warnings
 

@@ -11,12 +11,15 @@ import pytest
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients import CompressionMod
+from fl_lowrank.plan.causes import Cause
 from fl_lowrank.strategies import Compressed, CompressedGrid
+from fl_lowrank.strategies.ledger import Ledger
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.legacy import federation as legacy
 from tests.strategies.federation import app_of, record_of, train
 
 START = record_of(w=np.random.default_rng(0).normal(size=(300, 200)).astype("f"))
+NO_MODEL = legacy.ndarrays_to_parameters([])
 
 
 @pytest.fixture
@@ -27,11 +30,11 @@ def log(caplog):
         yield lambda text: [line for line in caplog.messages if text in line]
 
 
-def create_grid(**settings):
+def create_grid(num_nodes=2, **settings):
     def step(arrays, partition):
         return {"w": arrays["w"] + np.float32(0.01)}
 
-    return LoopbackGrid(app_of(step, [CompressionMod(**settings)]), 2)
+    return LoopbackGrid(app_of(step, [CompressionMod(**settings)]), num_nodes)
 
 
 def test_a_released_grid_logs_one_summary(log):
@@ -60,3 +63,58 @@ def test_the_advice_on_initial_arrays_predicts_the_ratio(log):
     without, found = (float(re.search(r"ratio ([\d.]+)x", s)[1]) for s in summaries)
     assert 2 * without < predicted < 1.2 * found
     assert not log("ratio is only")
+
+
+def test_the_deltas_of_late_clients_do_not_count_as_the_initial_model():
+    sizes = []
+    for num_rounds in 2, 4:
+        strategy = Compressed(FedAvg(fraction_train=0.1, fraction_evaluate=0.0))
+        train(strategy, grid=create_grid(20), arrays=START, num_rounds=num_rounds)
+        (row,) = (r for r in strategy.ledger.arrays() if r["reason"] == "initial")
+        sizes.append(row["bytes"] / len(strategy.ledger.clients))
+    assert sizes[0] == sizes[1]
+
+
+def list_explanations(ledger, reason):
+    rows = ledger.arrays()
+    assert Ledger.resumed(ledger.plain()).arrays() == rows
+    return {row["explanation"] for row in rows if row["reason"] == reason}
+
+
+def test_a_single_round_is_not_blamed_on_failed_clients(log):
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0))
+    train(strategy, grid=create_grid(), arrays=START, num_rounds=1)
+    expected = Cause.SINGLE_ROUND.message
+    assert list_explanations(strategy.ledger, "fallback") == {expected}
+    assert log(f"fallback: 'w' {expected}")
+
+
+def test_a_failure_of_all_clients_is_named():
+    class Strict(legacy.Quadratic):
+        def fit(self, parameters, config):
+            assert legacy.distance(parameters, legacy.initial_model()) == 0.0
+            return super().fit(parameters, config)
+
+    strategy = Compressed(legacy.fedavg(fraction_evaluate=0.0))
+    legacy.train(strategy, legacy.wrapped(Strict), 2)
+    found = list_explanations(strategy.ledger, "fallback")
+    assert found == {Cause.CLIENTS_FAILED.message}
+
+
+class Unprompted(legacy.Quadratic):
+    def fit(self, parameters, config):
+        return super().fit(parameters or legacy.initial_model(), config)
+
+
+@pytest.mark.parametrize(
+    ("connect", "options", "cause"),
+    [
+        (legacy.plain, {}, Cause.NOT_REGISTERED),
+        (legacy.wrapped, {"initial_parameters": NO_MODEL}, Cause.NO_ARRAYS),
+        (legacy.wrapped, {"initial_parameters": None}, Cause.MODEL_FROM_CLIENT),
+    ],
+)
+def test_an_uncompressed_legacy_result_has_one_cause(connect, options, cause):
+    strategy = Compressed(legacy.fedavg(**options), downlink=None)
+    legacy.train(strategy, connect(Unprompted), 2)
+    assert list_explanations(strategy.ledger, cause.reason) == {cause.message}

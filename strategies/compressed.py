@@ -137,15 +137,15 @@ class Compressed(Strategy):
         The compressor of the global model, in the same forms as ``uplink``. Clients
         keep a reference model and receive compressed deltas against it. ``True``
         targets 50x compression, and sends more while the model changes fast. ``"auto"``
-        selects the same compressor (33x with such a server optimizer), but
+        selects the same compressor (33x with a server optimizer), but
         sends the model uncompressed if it is smaller than 16 kB, if the uplink is
         lossless, or if a resumed run did so before. ``None``, ``False``, ``"none"`` and
         ``"identity()"`` turn downlink compression off. For clients to train exactly the
         global model, also set ``feedback="ef(ahead=0)"``.
     exact : str, int or sequence
         Arrays that are always sent losslessly, as name patterns such as ``"*.cov"``.
-        Integer arrays and BatchNorm running statistics are lossless in any case. In the
-        legacy API arrays have no names, so list their indices; -1 is the last array.
+        Integer arrays are always lossless, and so are BatchNorm running statistics that
+        no rule of ``uplink`` names. In the legacy API, list indices; -1 is the last.
     personal : str, int or sequence
         Arrays that each client keeps for itself (personalization), such as a
         classification head, selected as in ``exact``. Their updates are not sent, and

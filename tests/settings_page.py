@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from fl_lowrank import defaults
 from fl_lowrank.clients import CompressedClient, CompressionMod
 from fl_lowrank.strategies import Compressed, CompressedGrid, Ledger
 
@@ -26,9 +27,29 @@ _INTRODUCTION = """\
 
 # Settings and metrics
 
-This page lists the settings of the server-side and client-side wrappers, and the
-metrics of the ledger. For advice, see [Choosing and tuning compression](tuning.md). For
+For advice, see [Choosing and tuning compression](tuning.md). For
 the syntax of compressors and rules, see [Spec strings](spec-strings.md).
+"""
+_DEFAULTS = f"""\
+## Default compressors
+
+| Link | Ordinarily | With a [server optimizer](tuning.md#server-optimizers) |
+|---|---|---|
+| uplink | `{defaults.DEFAULT_UPLINK}` | `{defaults.MOMENTUM_UPLINK}` |
+| downlink | `{defaults.DOWNLINK_50X}` | `{defaults.MOMENTUM_DOWNLINK}` |
+"""
+_ENVIRONMENT = """\
+## Environment variables
+
+| Variable | Sets |
+|---|---|
+| `FL_LOWRANK_MEMORY_DIR` | the folder of the [client state](client-state.md#location) |
+| `XDG_STATE_HOME`, `LOCALAPPDATA` | the parent of that folder's default |
+| `TMPDIR` | the folder of temporary files |
+| `FL_LOWRANK_SHARD_BYTES` | the [shard size](client-state.md#large-models) |
+| `FL_LOWRANK_IMPORT` | comma-separated modules with custom compressors |
+| `FL_LOWRANK_DATA` | the folder of the [simulations'](simulations.md) datasets |
+| `XDG_CACHE_HOME` | where datasets are downloaded otherwise |
 """
 _LEDGER = """\
 ## Ledger metrics
@@ -106,7 +127,7 @@ def render() -> str:
     """Return the text of the page."""
     settings = [part for function in DOCUMENTED for part in _settings(function)]
     ledger = *_metrics(_LEDGER, Ledger.round), "", *_metrics(_ARRAYS, Ledger.arrays)
-    return "\n".join([_INTRODUCTION, *settings, *ledger, ""])
+    return "\n".join([_INTRODUCTION, _DEFAULTS, *settings, _ENVIRONMENT, *ledger, ""])
 
 
 if __name__ == "__main__":

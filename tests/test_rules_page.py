@@ -7,4 +7,4 @@ from tests.rules_page import PAGE, render
 def test_the_table_of_rules_is_up_to_date() -> None:
     page = PAGE.read_text(encoding="utf-8")
     assert page == render(), "run python -m tests.rules_page"
-    assert all(f"| `{reason}` |" in page for reason in Reason)
+    assert all(page.count(f"\n| `{reason}`") == 1 for reason in Reason)

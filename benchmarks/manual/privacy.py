@@ -29,14 +29,6 @@ def measure(sensitivity: float, seed: int, *, compressed: bool) -> Figures:
     return {"accuracy": fmean(found[-noise.LAST :]), "up": sum(up)}
 
 
-def list_gaps(results: Results) -> list[float]:
-    """Return the mean accuracy difference at each sensitivity, in points."""
-    return [
-        fmean(results.subtract_plain("accuracy", sensitivity=sensitivity))
-        for sensitivity in noise.SENSITIVITIES
-    ]
-
-
 def tabulate(results: Results) -> str:
     """Return one row per sensitivity."""
     rows = [

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from statistics import fmean
+from statistics import fmean, median
 
 from .. import accuracy
 from .results import (
@@ -95,7 +95,11 @@ def tabulate(results: Results) -> str:
     ratios = "Uplink ratio", "Downlink ratio", "Total ratio", "Relative CPU time"
     mean = fmean(list_gaps(results))
     table = format_table((*headings, *ratios), rows)
-    return f"{table}\nThe mean difference is {mean:+.2f} pp.\n"
+    speed = median(list_break_even_speeds(results))
+    return (
+        f"{table}\nThe mean difference is {mean:+.2f} pp. The median [break-even speed]"
+        f"(#when-compression-saves-time) is {speed:.0f} Mbit/s.\n"
+    )
 
 
 TRAINING = Benchmark(

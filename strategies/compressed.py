@@ -127,21 +127,16 @@ class Compressed(Strategy):
     feedback : str
         The error-feedback method, with optional settings as in
         ``"ef21sgdm(momentum=0.1)"``; see `fl_lowrank.feedback`. With ``"ef"``, each
-        client keeps its compression error as a residual and sends it in later rounds.
-        ``"plain"`` keeps no residual. ``"ef21"``, ``"ef21sgdm"``, ``"diana"``,
-        ``"efdiana"`` and ``"dasha"`` also keep an aggregated feedback state on the
-        server (see ``memory``). ``"ef21"`` is an option for partial participation; with
-        full participation ``"ef"`` is usually more accurate. ``"diana"`` and
-        ``"dasha"`` need unbiased compressors.
+        client sends its compression error in later rounds; ``"plain"`` discards it.
+        ``"ef21"``, ``"ef21sgdm"``, ``"diana"``, ``"efdiana"`` and ``"dasha"`` keep an
+        aggregated feedback state on the server (see ``memory``). With full
+        participation, ``"ef"`` is usually more accurate than ``"ef21"``.
     downlink : bool, str or Compressor, optional
-        The compressor of the global model, in the same forms as ``uplink``. Clients
-        keep a reference model and receive compressed deltas against it. ``True``
-        targets 50x compression, and sends more while the model changes fast. ``"auto"``
-        selects the same compressor (33x with a server optimizer), but
-        sends the model uncompressed if it is smaller than 16 kB, if the uplink is
-        lossless, or if a resumed run did so before. ``None``, ``False``, ``"none"`` and
-        ``"identity()"`` turn downlink compression off. For clients to train exactly the
-        global model, also set ``feedback="ef(ahead=0)"``.
+        The compressor of the global model's deltas, in the same forms as ``uplink``.
+        ``True`` and ``"auto"`` compress up to 50x. ``"auto"`` is more precise with a
+        server optimizer, and off for a model below 16 kB or a lossless uplink.
+        ``None``, ``False``, ``"none"`` and ``"identity()"`` turn it off. For clients to
+        train exactly the global model, also set ``feedback="ef(ahead=0)"``.
     exact : str, int or sequence
         Arrays that are always sent losslessly, as name patterns such as ``"*.cov"``.
         Integer arrays are always lossless, and so are BatchNorm running statistics that
@@ -177,12 +172,10 @@ class Compressed(Strategy):
         remains the total number of rounds.
     memory : str
         How the server stores the aggregated feedback state of ``"ef21"`` and similar
-        methods; it has no effect with ``"ef"`` or ``"plain"``. ``"sum"`` keeps only the
-        sum over all clients. ``"per-node"`` also keeps each client's vector on disk, so
-        a client that loses its state resets only itself, and strategies that need
-        individual updates can use these methods. It averages over the clients that
-        replied, which is usually less accurate under partial participation.
-        Legacy strategies and those that override ``start`` always use ``"per-node"``.
+        methods. ``"sum"`` keeps only the sum over all clients. ``"per-node"`` also
+        keeps each client's vector on disk, for strategies that need individual updates,
+        but is usually less accurate under partial participation. Legacy strategies and
+        those that override ``start`` always use ``"per-node"``.
     memory_dir : str or Path, optional
         The folder of the vectors of ``memory="per-node"``. By default it is next to the
         checkpoint, or a temporary file if there is no checkpoint.

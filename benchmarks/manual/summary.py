@@ -73,7 +73,6 @@ def _describe_costs(results: Mapping[str, Results]) -> _Rows:
 def summarize(results: Mapping[str, Results]) -> str:
     """Return the table, from the results of each benchmark."""
     return format_table(
-        "Default settings",
-        "Against plain Flower, on two CPU cores",
+        ("Default settings", "Against plain Flower, on two CPU cores"),
         [*_describe_savings(results), *_describe_costs(results)],
     )

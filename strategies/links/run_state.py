@@ -171,14 +171,14 @@ class RunState:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
-        leader = self.downlink if isinstance(self.downlink, Downlink) else None
+        link = self.downlink if isinstance(self.downlink, Downlink) else None
         self._average_moments()
         return {
             "feedback": str(self.feedback_state.feedback),
             "book": self.feedback_state.state_dict(),
             "ledger": self.ledger.plain(),
             "averages": self.averages_statistics,
-            "downlink": None if leader is None else leader.state_dict(),
+            "downlink": None if link is None else link.state_dict(),
             "moments": None
             if self.moment_average is None
             else self.moment_average.state_dict(),

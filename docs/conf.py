@@ -10,7 +10,10 @@ import shutil
 import sys
 from pathlib import Path
 
+from docutils import nodes
+from docutils.utils.math.latex2mathml import tex2mathml
 from sphinx.application import Sphinx
+from sphinx.writers.html5 import HTML5Translator
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
@@ -22,7 +25,6 @@ extensions = [
     "myst_parser",
     "sphinx.ext.autodoc",
     "sphinx.ext.napoleon",
-    "sphinxcontrib.mermaid",
 ]
 root_doc = "README"
 include_patterns = ["*.md", "docs/**", "examples/*/README.md"]
@@ -30,12 +32,8 @@ include_patterns = ["*.md", "docs/**", "examples/*/README.md"]
 exclude_patterns = [".*", "CONTRIBUTING.md", "docs/**html", "runs"]
 
 myst_enable_extensions = ["dollarmath"]
-myst_fence_as_directive = ["mermaid"]
 myst_heading_anchors = 4
 smartquotes = False  # would turn the two hyphens of a flag into a dash
-mermaid_fullscreen = False
-mermaid_init_config = {"startOnLoad": False, "flowchart": {"wrappingWidth": 600}}
-mermaid_height = "auto"
 
 default_role = "py:obj"
 autodoc_default_options = {"members": True, "show-inheritance": True}
@@ -47,7 +45,7 @@ html_theme = "furo"
 html_title = f"{project} {release}"
 html_static_path = ["static"]
 html_css_files = ["site.css"]
-html_js_files = ["site.js"]
+html_math_renderer = "mathml"
 html_copy_source = False
 html_show_copyright = False
 
@@ -73,7 +71,15 @@ def copy_home_page(app: Sphinx, error: Exception | None) -> None:
         shutil.copyfile(app.outdir / "README.html", app.outdir / "index.html")
 
 
+def write_mathml(writer: HTML5Translator, node: nodes.math | nodes.math_block) -> None:
+    """Write a formula as MathML, which browsers show without loading a script."""
+    is_block = isinstance(node, nodes.math_block)
+    writer.body.append(tex2mathml(node.astext(), as_block=is_block))
+    raise nodes.SkipNode
+
+
 def setup(app: Sphinx) -> None:
     """Register this file's event handlers."""
+    app.add_html_math_renderer("mathml", (write_mathml, None), (write_mathml, None))
     app.connect("source-read", add_navigation)
     app.connect("build-finished", copy_home_page)

@@ -110,9 +110,6 @@ def make_valid(app: App) -> App:
     if app.front_end == "legacy":
         # If all calls of a round fail, the server turns compression off.
         mishaps = [m for m in mishaps if m.client != app.sample_clients(m.round)[0]]
-    if app.has_share and any(mishap.kind == "restart" for mishap in mishaps):
-        # After a reset, the server estimates each client's typical number of examples.
-        app = replace(app, examples_vary=False)
     arrays = [_make_array_valid(app, spec, i) for i, spec in enumerate(app.arrays)]
     arrays.sort(key=lambda spec: spec.role == "new")  # a list can only grow at its end
     if any("masked" in (spec.behavior, spec.other) for spec in arrays):

@@ -54,6 +54,13 @@ REGRESSIONS = {
         front_end="CompressedGrid",
         downlink=True,
     ),
+    "a client's first accepted reply has a learning rate of 0": App(
+        feedback="efdiana(rate=0.25)",
+        num_rounds=4,
+        rates="paused",
+        examples_vary=True,
+        mishaps=(Mishap("lost reply", 1, 1), Mishap("lost request", 2, 1)),
+    ),
 }
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -35,11 +37,20 @@ class Turn:
     members: dict[int, Turn]
 
 
+def _compute_typical(numbers: list[int]) -> float:
+    """Return a running geometric mean, in which the last number counts at least 30%."""
+    logarithm = 0.0
+    for count, number in enumerate(numbers, 1):
+        logarithm += max(1.0 / count, 0.3) * (math.log(number) - logarithm)
+    return math.exp(logarithm)
+
+
 def list_turns(record: Record) -> Iterator[Turn]:
     """Follow the commits, rollbacks and resets that the manual describes."""
     app = record.app
     members: dict[int, Turn] = {}
     previous: dict[int, Call] = {}
+    reported = defaultdict[int, list[int]](list)  # the examples of accepted replies
     lost: set[int] = set()  # members that have lost their state
     reset_after = None  # the round in which the server has learned of such a loss
     for call in record.trainings:
@@ -53,9 +64,13 @@ def list_turns(record: Record) -> Iterator[Turn]:
         if is_accepted and client in lost and app.has_share and app.memory == "sum":
             is_accepted, reset_after = False, call.round
         weight = 1.0
-        if app.has_share and app.gets_mean:  # a client keeps its first weight
+        if app.has_share and app.gets_mean:
+            # A client joins with its typical number of examples, and keeps that weight.
             examples = app.count_examples(client, call.round)
-            weight = members[client].weight if client in members else examples
+            typical = _compute_typical(reported[client] or [examples])
+            weight = members[client].weight if client in members else typical
+            if is_accepted:
+                reported[client].append(examples)
         last = member and member.call
         turn = Turn(
             call, last, previous.get(client), weight, is_accepted, dict(members)

@@ -15,6 +15,11 @@ SHARE_RATES = {
     "dasha(rate=0.5)": 1.0,
 }
 OPTIMIZERS = ("FedAvgM", "FedAdam")
+#: The mishaps after which the server has no reply in time.
+LOSSES = ("lost reply", "late reply", "lost request", "crash")
+MISHAPS = (*LOSSES, "restart", "repeated reply", "crash after reply", "eviction")
+#: The norm of clipped updates; less than that of any ordinary update of a matrix.
+CLIPPING_NORM = 0.02
 
 
 class Literal:
@@ -78,7 +83,8 @@ class ArraySpec(Literal):
 class Mishap(Literal):
     """A fault in one round of a client; with FedBuff, in its job of that number.
 
-    ``kind`` is ``lost reply``, ``late reply``, ``lost request`` or ``restart``.
+    ``kind`` is one of `MISHAPS`. A client that crashes has trained, but does not save
+    its Context. A restart precedes the round, and an eviction follows it.
     """
 
     kind: str
@@ -100,7 +106,10 @@ class App(Literal):
         Where clients keep their state: ``context``, which a restart erases, or
         ``file``.
     rates : str
-        The learning rate: ``constant``, ``decaying``, or ``paused`` (0 in round 3).
+        The learning rate: ``constant``, ``decaying``, ``paused`` (0 in round 3), or
+        ``by client`` (which is 0 for client 1 in round 2).
+    clips : bool
+        Whether clients clip their updates to `CLIPPING_NORM`.
     edit : str
         What the server does to the model after even rounds; see `behaviors.EDITS`.
     resume_after : int
@@ -128,6 +137,7 @@ class App(Literal):
     is_sampled: bool = False
     evaluates: bool = False
     rates: str = "constant"
+    clips: bool = False
     examples_vary: bool = False
     edit: str = "none"
     mishaps: tuple[Mishap, ...] = ()
@@ -161,10 +171,24 @@ class App(Literal):
     def count_examples(self, client: int, round_: int) -> int:
         return 10 + 7 * client + self.examples_vary * 2 * ((round_ + client) % 3)
 
-    def compute_rate(self, round_: int) -> float:
+    def compute_rate(self, client: int, round_: int) -> float:
+        if self.rates == "by client":
+            return 0.0 if (client, round_) == (1, 2) else 0.4 / (1 + client)
         if self.rates == "paused" and round_ == 3:
             return 0.0
         return 0.3 * (0.7**round_ if self.rates == "decaying" else 1.0)
+
+    def compute_unit(self, client: int, round_: int) -> float:
+        """Return the rate by which an update is divided; 0 if it skips error feedback.
+
+        The round's first nonzero rate applies to an aggregated feedback state, and to
+        a client whose own rate is 0. The legacy API sees each call by itself.
+        """
+        own = self.compute_rate(client, round_)
+        if self.front_end == "legacy" or (own and not self.has_share):
+            return own
+        rates = (self.compute_rate(c, round_) for c in self.sample_clients(round_))
+        return next(filter(None, rates), 0.0)
 
     def find_mishaps(self, client: int, round_: int) -> set[str]:
         return {m.kind for m in self.mishaps if (m.client, m.round) == (client, round_)}

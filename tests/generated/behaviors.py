@@ -6,12 +6,13 @@ that differ by rounding stay close.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
 import numpy as np
 
-from tests.generated.app import App, ArraySpec
+from tests.generated.app import CLIPPING_NORM, App, ArraySpec
 
 #: The arrays of a model, by their index in `App.arrays`.
 Model = dict[int, np.ndarray]
@@ -161,7 +162,16 @@ def train_model(app: App, received: Model, client: int, round_: int) -> Model:
         else:
             y = _count(spec, x.shape, round_ * (client + 1))
         trained[index] = y.reshape(-1) if spec.role == "flattened" else y
-    return trained
+    return _clip_update(received, trained) if app.clips else trained
+
+
+def _clip_update(received: Model, trained: Model) -> Model:
+    update = {i: to_real(y) - received[i] for i, y in trained.items()}
+    norm = math.hypot(*map(np.linalg.norm, update.values()))
+    scale = CLIPPING_NORM / max(norm, CLIPPING_NORM)
+    return {
+        i: (received[i] + scale * update[i]).astype(y.dtype) for i, y in trained.items()
+    }
 
 
 def _prepare_step(
@@ -172,7 +182,7 @@ def _prepare_step(
     target = 0.1 * _draw_normal(app, x.shape, index, 1) + 0.05 * common
     target += 0.03 * _draw_normal(app, x.shape, index, 3, client)
     noise = _draw_normal(app, x.shape, index, 4, client, round_)
-    y = x + app.compute_rate(round_) * (target - x + 0.01 * noise)
+    y = x + app.compute_rate(client, round_) * (target - x + 0.01 * noise)
     # A copy of an array that is not returned itself would take over that array's name.
     is_usable = trained and app.arrays[0].select_behavior(client, round_) == "trained"
     first = to_real(trained[0]) if is_usable and app.arrays[0].is_float else y

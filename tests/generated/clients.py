@@ -75,6 +75,8 @@ class Clients:
         Returns the server's side of the message that is being delivered.
     restarted : set of int
         The clients that have lost their state since their last call.
+    crashing : set of int
+        The clients that crash in their current training job.
     """
 
     def __init__(
@@ -89,15 +91,20 @@ class Clients:
         self.describe_broadcast = describe_broadcast
         self.compresses = compresses
         self.restarted: set[int] = set()
+        self.crashing: set[int] = set()
         in_files = self.app.storage == "file"
         self.home = WatchedHome(
             FileHome(folder / "clients", durable=False) if in_files else ContextHome()
         )
 
-    def restart(self, client: int, context: Context) -> None:
-        context.state = RecordDict()
-        if self.app.storage == "context":
-            self.restarted.add(client)
+    def prepare_job(self, client: int, context: Context, mishaps: set[str]) -> None:
+        self.crashing.discard(client)
+        if mishaps & {"crash", "crash after reply"}:
+            self.crashing.add(client)
+        if "restart" in mishaps:
+            context.state = RecordDict()
+            if self.app.storage == "context":
+                self.restarted.add(client)
 
     def answer(
         self, client: int, received: Model, round_: int, *, trains: bool
@@ -105,6 +112,8 @@ class Clients:
         """Train or evaluate; the metric ``call`` identifies the reply."""
         trained = train_model(self.app, received, client, round_) if trains else {}
         call = Call(client, round_, self.describe_broadcast(), received, trained)
+        call.unit = self.app.compute_unit(client, round_)
+        call.is_saved = self.app.storage == "file" or client not in self.crashing
         if trains and client in self.restarted:
             call.has_restarted = True
             self.restarted.remove(client)

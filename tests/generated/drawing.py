@@ -7,7 +7,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from tests.generated.app import OPTIMIZERS, SHARE_RATES, App, ArraySpec, Mishap
+from tests.generated.app import MISHAPS, OPTIMIZERS, SHARE_RATES, App, ArraySpec, Mishap
 from tests.generated.behaviors import BEHAVIORS, EDITS, FOLLOWERS
 
 
@@ -38,7 +38,7 @@ _ARRAYS = st.builds(
 )
 _MISHAPS = st.builds(
     Mishap,
-    kind=_choose("lost reply", "late reply", "lost request", "restart"),
+    kind=_choose(*MISHAPS),
     round=_choose(2, 1, 3, 4, weight=2),
     client=st.integers(0, 3),
 )
@@ -69,10 +69,10 @@ _APPS = st.builds(
     num_rounds=_choose(1, 2, 3, 3, 4, 4, 4, 5, 5),
     is_sampled=_choose(False, True, weight=2),
     evaluates=_choose(False, True, weight=3),
-    rates=_choose("constant", "decaying", "decaying", "paused", weight=2),
+    rates=_choose("constant", "decaying", "decaying", "paused", "by client", weight=2),
     examples_vary=st.booleans(),
     edit=_choose(*EDITS, weight=5),
-    mishaps=st.lists(_MISHAPS, max_size=3).map(tuple),
+    mishaps=st.lists(_MISHAPS, max_size=4).map(tuple),
     resume_after=_choose(0, 1, 2, 3, weight=6),
     is_killed=st.booleans(),
     seed=st.integers(0, 999),
@@ -89,11 +89,26 @@ def draw_apps(*arrays: ArraySpec, **settings: Any) -> st.SearchStrategy[App]:
     return _APPS.map(complete)
 
 
+def draw_clipping_apps() -> st.SearchStrategy[App]:
+    """Draw apps whose clients clip, and whose residuals show the unscaled updates."""
+
+    def restrict(app: App) -> App:
+        arrays = ArraySpec(), ArraySpec((72, 64))
+        feedback = app.feedback if app.feedback.startswith("ef(ahead") else "ef"
+        rates = app.rates if app.rates == "decaying" else "constant"
+        app = replace(app, arrays=arrays, feedback=feedback, rates=rates, edit="none")
+        return make_valid(replace(app, clips=True, num_clients=4))
+
+    return _APPS.map(restrict)
+
+
 def make_valid(app: App) -> App:
     """Change what Flower or the manual does not allow, and what has no effect."""
     if app.front_end == "FedBuff":
         # A version has no moment at which all of its clients have trained.
         app = replace(app, strategy="FedAvg", is_killed=False)
+        if app.rates == "by client":  # `App.compute_unit` needs rounds
+            app = replace(app, rates="decaying")
     if app.feedback.startswith(("diana", "dasha")) and app.uplink != "identity()":
         app = replace(app, uplink="randk(fraction=0.5)")
     if not (app.has_share and app.gets_mean):
@@ -106,8 +121,9 @@ def make_valid(app: App) -> App:
         replace(mishap, client=mishap.client % app.num_clients): None
         for mishap in app.mishaps
         if mishap.round <= app.num_rounds
+        and (mishap.kind != "eviction" or app.front_end.startswith("Compressed"))
     }
-    if app.front_end == "legacy":
+    if app.front_end == "legacy" or any(m.kind == "crash" for m in mishaps):
         # If all calls of a round fail, the server turns compression off.
         mishaps = [m for m in mishaps if m.client != app.sample_clients(m.round)[0]]
     arrays = [_make_array_valid(app, spec, i) for i, spec in enumerate(app.arrays)]

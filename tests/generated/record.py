@@ -37,8 +37,14 @@ class Call:
     ----------
     received, trained : Model
         Input and result of the function; ``trained`` is empty for an evaluation.
+    unit : float
+        See `App.compute_unit`.
     has_restarted : bool
         Whether the client has lost its state since its last call.
+    is_saved : bool
+        False if a crash has undone what the call has stored.
+    evicted : set of int
+        The clients that the server has evicted between this training call and the next.
     state : dict
         The stored error-feedback state after the call, by the prefix of its keys.
     updated : set of int
@@ -58,7 +64,10 @@ class Call:
     sent: Broadcast
     received: Model
     trained: Model
+    unit: float = 0.0
     has_restarted: bool = False
+    is_saved: bool = True
+    evicted: set[int] = field(default_factory=set)
     state: dict[str, Model] = field(default_factory=dict)
     updated: set[int] = field(default_factory=set)
     reference: Model = field(default_factory=dict)
@@ -72,7 +81,7 @@ class Call:
 
 @dataclass(frozen=True)
 class Transfer:
-    """One message with arrays; ``purpose`` is train, evaluate or late."""
+    """One message with arrays; ``purpose`` is train, evaluate or late (or a copy)."""
 
     round: int
     direction: str

@@ -6,8 +6,8 @@ from typing import Any
 
 from hypothesis.strategies import SearchStrategy
 
-from tests.generated.app import App, ArraySpec
-from tests.generated.drawing import draw_apps
+from tests.generated.app import App, ArraySpec, Mishap
+from tests.generated.drawing import draw_apps, draw_clipping_apps
 
 
 def _draw_with(settings: dict[str, Any] | None = None, **array: Any) -> SearchStrategy:
@@ -50,8 +50,16 @@ APPS_BY_RULE: dict[str, SearchStrategy[App]] = {
     "initial": _draw_with(_DOWNLINK, shape=(72, 64)),
     "default": _draw_with(),
 }
-#: Likewise for the guarantees, by a label of the checks that the apps must reach.
+#: Likewise for guarantees and rare events, by a label of the checks to be reached.
 APPS_BY_CHECK: dict[str, SearchStrategy[App]] = {
+    "scaled update": draw_clipping_apps(),
+    "estimate": draw_apps(  # only this mean reads a sum that has lost a client
+        ArraySpec(),
+        front_end="Compressed",
+        feedback="efdiana(rate=0.25)",
+        memory="per-node",
+        mishaps=(Mishap("eviction", 2, 0),),
+    ),
     "with a residual": _draw_with(
         {"strategy": "custom", "feedback": "ef"}, other="frozen", who="odd", when="even"
     ),

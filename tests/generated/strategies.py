@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
-from flwr.app import ArrayRecord, MetricRecord, RecordDict
-from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
+from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
+from flwr.common import FitIns, ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.server import strategy as legacy
 from flwr.serverapp import strategy as flower
 
@@ -54,11 +54,20 @@ class Server:
         call.decoded = call.decoded or to_model(content["arrays"])
 
     def end_round(self, round_: int, arrays: ArrayRecord) -> None:
-        """Record the global model, and edit it in place; used as ``evaluate_fn``."""
+        """Record the model, edit it in place, and evict; used as ``evaluate_fn``."""
         model = self.record.models[round_] = to_model(arrays)
         edits = edit_model(self.app, model, round_)
         arrays.update(to_record(self.app, edits))
         self.model = model | edits
+        if self.wrapper is not None:
+            self._evict_clients(round_)
+
+    def _evict_clients(self, round_: int) -> None:
+        calls = self.record.trainings
+        for client in sorted({call.client for call in calls if call.has_arrived}):
+            if "eviction" in self.app.find_mishaps(client, round_):
+                self.wrapper.evict(f"partition-{client}")
+                calls[-1].evicted.add(client)
 
 
 def average_models(models: Sequence[Model], weights: Sequence[float]) -> Model:
@@ -100,10 +109,15 @@ def create_strategy(server: Server, node_ids: Sequence[int]) -> flower.Strategy:
     class Sampling(base):
         def configure_train(self, server_round, arrays, config, grid):
             server.model = to_model(arrays)
-            config["lr"] = app.compute_rate(server_round)
             nodes = [node_ids[client] for client in app.sample_clients(server_round)]
             sampled = _SampledNodes(grid, nodes)
-            return super().configure_train(server_round, arrays, config, sampled)
+            messages = super().configure_train(server_round, arrays, config, sampled)
+            for message in messages:  # they share one content
+                client = node_ids.index(message.metadata.dst_node_id)
+                own = ConfigRecord(dict(message.content["config"]))
+                own["lr"] = app.compute_rate(client, server_round)
+                message.content = RecordDict({**message.content, "config": own})
+            return sorted(messages, key=lambda m: nodes.index(m.metadata.dst_node_id))
 
         def configure_evaluate(self, server_round, arrays, config, grid):
             server.model = to_model(arrays)
@@ -161,7 +175,10 @@ def create_legacy_strategy(server: Server, fatal_round: int) -> legacy.Strategy:
         def configure_fit(self, server_round, parameters, client_manager):
             server.model = read_model(parameters)
             pairs = super().configure_fit(server_round, parameters, client_manager)
-            by_client = {proxy.index: (proxy, ins) for proxy, ins in pairs}
+            by_client = {}
+            for proxy, ins in pairs:
+                own = ins.config | {"lr": app.compute_rate(proxy.index, server_round)}
+                by_client[proxy.index] = proxy, FitIns(ins.parameters, own)
             return [by_client[client] for client in app.sample_clients(server_round)]
 
         def configure_evaluate(self, server_round, parameters, client_manager):
@@ -192,7 +209,7 @@ def create_legacy_strategy(server: Server, fatal_round: int) -> legacy.Strategy:
             return write_model(model | edit_model(app, model, server_round)), {}
 
     def configure(round_: int) -> dict[str, float]:
-        return {"server-round": round_, "lr": app.compute_rate(round_)}
+        return {"server-round": round_}
 
     return Watched(
         fraction_evaluate=float(app.evaluates),

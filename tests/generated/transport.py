@@ -5,12 +5,21 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Iterable
+from copy import deepcopy
 
 from flwr.app import Array, Context, Message, RecordDict
 
 from fl_lowrank.legacy.wire import REQUEST_TYPE, unpack_request
-from fl_lowrank.tools.testing import LOST, Fault, Faults, LoopbackGrid, TimedGrid, late
-from tests.generated.app import App
+from fl_lowrank.tools.testing import (
+    DUPLICATED,
+    LOST,
+    Fault,
+    Faults,
+    LoopbackGrid,
+    TimedGrid,
+    late,
+)
+from tests.generated.app import LOSSES, App
 from tests.generated.behaviors import Model
 from tests.generated.clients import Clients
 from tests.generated.record import Call, Transfer
@@ -97,12 +106,20 @@ class WatchedGrid(LoopbackGrid):
     def select_fault(self, mishaps: set[str]) -> Fault:
         if "lost request" in mishaps:
             return Fault(request=LOST)
-        # Plain Flower never sees a late reply, nor does a server that has stopped.
+        if "crash" in mishaps:
+            return Fault(crash="before_save")
+        crash = "after_reply" if "crash after reply" in mishaps else None
+        # Plain Flower never sees a late or repeated reply, and a server that has
+        # stopped sees no late one.
         app = self.record.app
         is_last = self.round == app.resume_after + app.is_killed
         if "late reply" in mishaps and self.clients.compresses and not is_last:
-            return Fault(reply=late(1))
-        return Fault(reply=LOST) if mishaps - {"restart"} else Fault()
+            return Fault(reply=late(1), crash=crash)
+        if mishaps.intersection(LOSSES):
+            return Fault(reply=LOST, crash=crash)
+        if "repeated reply" in mishaps and self.clients.compresses:
+            return Fault(reply=DUPLICATED, crash=crash)
+        return Fault(crash=crash)
 
     def dispatch(self, requests):
         self.faults.faults.clear()
@@ -121,8 +138,7 @@ class WatchedGrid(LoopbackGrid):
             client = self.node_ids.index(node)
             mishaps = self.record.app.find_mishaps(client, self.number_job(client))
             self.faults.faults[client] = self.select_fault(mishaps)
-            if "restart" in mishaps:
-                self.clients.restart(client, self.contexts[node])
+            self.clients.prepare_job(client, self.contexts[node], mishaps)
 
     def is_awaited(self, call_number: int) -> bool:
         call = self.record.calls[call_number]
@@ -144,8 +160,8 @@ class WatchedGrid(LoopbackGrid):
             return
         number = reply.content["metrics"]["call"]
         call = self.record.calls[number]
-        call.has_arrived = self.is_awaited(number)
-        purpose = "train" if call.has_arrived else "late"
+        is_first, call.has_arrived = not call.has_arrived, self.is_awaited(number)
+        purpose = "train" if is_first and call.has_arrived else "late"
         size = _count_bytes(reply.content["arrays"].values())
         dense = _count_dense_reply(self.record.app, call)
         self.record.transfers.append(Transfer(self.round, "up", purpose, size, dense))
@@ -213,13 +229,15 @@ class WatchedProxy(LocalProxy):
         self._count_instruction(ins, "train")
         round_ = ins.config["server-round"]
         mishaps = self.record.app.find_mishaps(self.index, round_)
-        if "restart" in mishaps:
-            self.clients.restart(self.index, self.context)
+        self.clients.prepare_job(self.index, self.context, mishaps)
+        saved = deepcopy(self.context.state)
         if "lost request" in mishaps:
             raise TimeoutError
         with self.clients.watch_state():
             result = super().fit(ins, timeout, group_id)
-        if mishaps - {"restart"}:
+        if self.index in self.clients.crashing:
+            self.context.state = saved
+        if mishaps.intersection(LOSSES):
             raise TimeoutError
         if "call" in result.metrics:
             call = self.record.calls[result.metrics["call"]]

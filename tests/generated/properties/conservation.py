@@ -6,11 +6,12 @@ wrong commit or rollback breaks the balance too.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 
 import numpy as np
 
-from tests.generated.app import SHARE_RATES, App
+from tests.generated.app import CLIPPING_NORM, SHARE_RATES, App
 from tests.generated.behaviors import to_real
 from tests.generated.properties.compare import (
     compute_rounding,
@@ -38,14 +39,14 @@ def read_message(app: App, turn: Turn, index: int) -> np.ndarray:
     """Return what a reply has added to the shared vector, in the stored units."""
     call = turn.call
     change = to_real(call.decoded[index]) - to_real(call.sent.model[index])
-    change *= turn.weight / app.compute_rate(call.round)
+    change *= turn.weight / call.unit
     # An individual reply holds the shared vector too.
     return change if app.gets_mean else change - read_state(call, index)
 
 
 def may_be_update(app: App, call: Call, index: int) -> bool:
     """Return False if the stored state shows that an array was sent exactly."""
-    if app.feedback == "plain" or not app.compute_rate(call.round):
+    if app.feedback == "plain" or not call.unit:
         return True
     return index in (call.updated if app.has_share else call.state.get("", {}))
 
@@ -58,13 +59,41 @@ def check_conservation(record: Record) -> Iterator[str]:
         # FedBuff drops the replies that arrive together with its last version.
         if is_seen or app.front_end != "FedBuff":
             require(is_seen == turn.is_accepted, "reply accepted or rejected", call)
-        if not app.compute_rate(call.round):
+        if not call.unit:
             continue  # sent without error feedback; the next call checks the state
+        if app.clips and is_seen:
+            yield _check_clipped_update(record, turn)
+            continue
         for index in call.trained:
             if app.has_share and app.arrays[index].is_float:
                 yield from _check_shared_vector(app, turn, turns.get(turn.last), index)
             if is_seen:
                 yield from _check_array(app, turn, index)
+
+
+def _check_clipped_update(record: Record, turn: Turn) -> str:
+    """Check that an update which its residual has lengthened arrives at the bound."""
+    app, call = record.app, turn.call
+    found, expected = {}, {}
+    for i, trained in call.trained.items():
+        found[i] = to_real(call.decoded[i]) - call.sent.model[i]
+        released = call.unit * (read_state(turn.last, i) - read_state(call, i))
+        expected[i] = to_real(trained) - call.received[i] + released
+    norm, unscaled = (
+        math.hypot(*map(np.linalg.norm, update.values()))
+        for update in (found, expected)
+    )
+    # Three updates that arrive together reveal the bound; earlier ones may have.
+    together = sum(c.has_arrived for c in record.trainings if c.round == call.round)
+    is_known = together >= 3 and app.front_end != "FedBuff"
+    is_known |= abs(norm - CLIPPING_NORM) < abs(norm - unscaled)
+    is_scaled = is_known and app.max_norm and unscaled > CLIPPING_NORM
+    scale = CLIPPING_NORM / unscaled if is_scaled else 1.0
+    for i, x in found.items():
+        tolerance = compute_rounding(app.arrays[i], call.decoded[i], call.received[i])
+        where = f"{call}, array {i}"
+        require_close(x, scale * expected[i], tolerance, "wrong clipped update", where)
+    return "scaled update" if scale < 0.99 else "residual"
 
 
 def _check_array(app: App, turn: Turn, index: int) -> Iterator[str]:
@@ -99,7 +128,7 @@ def _is_as_sent(app: App, call: Call, index: int) -> bool:
 
 
 def _check_residual(app: App, turn: Turn, index: int) -> None:
-    call, spec, rate = turn.call, app.arrays[index], app.compute_rate(turn.call.round)
+    call, spec, rate = turn.call, app.arrays[index], turn.call.unit
     decoded, trained = to_real(call.decoded[index]), to_real(call.trained[index])
     sent, received = (to_real(m[index]) for m in (call.sent.model, call.received))
     waits = not app.gets_mean and (is_identical(trained, received) or not trained.any())
@@ -149,7 +178,7 @@ def _check_shared_vector(
         message, exempt = read_message(app, last, index), find_clamped(last.call, index)
         exempt = exempt | find_corrected(last.call, index)
         error = error - shared - message
-        factor = last.weight / app.compute_rate(last.call.round)
+        factor = last.weight / last.call.unit
         models = last.call.decoded, last.call.sent.model
         terms = [factor * to_real(model[index]) for model in models]
     expected = shared + SHARE_RATES[app.feedback] * message + np.zeros_like(found)
@@ -157,7 +186,7 @@ def _check_shared_vector(
     require_close(found, expected, tolerance, "shared vectors differ", where, exempt)
     yield "shared vector"
     if app.feedback.startswith("efdiana"):
-        factor = turn.weight / app.compute_rate(call.round)
+        factor = turn.weight / call.unit
         y, x = (factor * to_real(m[index]) for m in (call.trained, call.received))
         found, kind = read_state(call, index, "error"), "the residual does not balance"
         tolerance = compute_rounding(spec, found, shared, error, x, y, *terms)

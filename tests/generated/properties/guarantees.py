@@ -87,8 +87,6 @@ def check_zeros(record: Record) -> Iterator[str]:
         require(not to_real(call.decoded[index])[zeros].any(), "lost zeros", where)
         yield from ["zeros up"] * bool(zeros.any())
     for calls, index, mean, where in _list_means(record):
-        if app.has_share and not app.compute_rate(calls[0].round):
-            continue  # a summed state ignores the updates of such a round
         zeros = np.all([to_real(call.trained[index]) == 0.0 for call in calls], 0)
         require(not mean[zeros].any(), "lost zeros", where)
         yield from ["zeros of the mean"] * bool(zeros.any())
@@ -200,6 +198,7 @@ def check_no_warning(record: Record) -> Iterator[str]:
         for spec in app.arrays
     )
     has_defaults = (app.uplink, app.feedback) == ("auto", "ef")
-    if is_ordinary and has_defaults and not (app.mishaps or app.resume_after):
+    has_cause = app.mishaps or app.resume_after or app.clips
+    if is_ordinary and has_defaults and not has_cause:
         require(not record.warnings, "an ordinary app gets a warning", record.warnings)
         yield "ordinary app"

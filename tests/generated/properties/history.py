@@ -76,8 +76,14 @@ def list_turns(record: Record) -> Iterator[Turn]:
             call, last, previous.get(client), weight, is_accepted, dict(members)
         )
         yield turn
-        if app.compute_rate(call.round):  # at rate 0, no state changes
-            previous[client] = call
+        if call.unit:  # at rate 0, no state changes
+            if call.is_saved:
+                previous[client] = call
             if is_accepted:
                 members[client] = turn
-                lost.discard(client)
+                lost = lost - {client} if call.is_saved else lost | {client}
+        for evicted in call.evicted & members.keys():
+            if app.has_share and app.memory == "sum":
+                reset_after = call.round
+            del members[evicted]
+            lost.discard(evicted)

@@ -62,7 +62,7 @@ def _check_array(
     # The server clamps each individual reply, but the mean only as a whole.
     updates = (call for call in calls if may_be_update(app, call, index))
     exempt = np.any([find_clamped(call, index) for call in updates], axis=0)
-    has_estimate = app.has_share and app.compute_rate(calls[0].round)
+    has_estimate = app.has_share and calls[0].unit
     terms, kind = [], "mean"
     if has_estimate and any(index in call.updated for call in calls):
         terms, unknown = _list_estimate_terms(app, turns, index)
@@ -92,7 +92,7 @@ def _list_estimate_terms(
 
     Also returns the entries at which clamping hides an absent client's vector.
     """
-    rate = app.compute_rate(turns[0].call.round)
+    rate = turns[0].call.unit
     present = {turn.call.client: turn for turn in turns}
     absent = {c: turn for c, turn in turns[0].members.items() if c not in present}
     members = sum(turn.weight for turn in (present | absent).values())

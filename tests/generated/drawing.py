@@ -127,6 +127,9 @@ def make_valid(app: App) -> App:
         # If all calls of a round fail, the server turns compression off.
         mishaps = [m for m in mishaps if m.client != app.sample_clients(m.round)[0]]
     arrays = [_make_array_valid(app, spec, i) for i, spec in enumerate(app.arrays)]
+    has_rule = any(spec.role in ("uplink rule", "lossless rule") for spec in arrays)
+    if has_rule and app.uplink.startswith("budget"):
+        app = replace(app, uplink="auto")  # those arrays alone may exceed the budget
     arrays.sort(key=lambda spec: spec.role == "new")  # a list can only grow at its end
     if any("masked" in (spec.behavior, spec.other) for spec in arrays):
         app = replace(app, max_norm=None)  # a mask may exceed the norm limit
@@ -154,6 +157,8 @@ def _make_array_valid(app: App, spec: ArraySpec, index: int) -> ArraySpec:
         spec = replace(spec, shape=app.arrays[0].shape)
     if spec.start == "infinite" and (subtracts or not spec.dtype.startswith("float")):
         spec = replace(spec, start="usual")
+    if (spec.start, spec.role) == ("infinite", "new") and app.mishaps:
+        spec = replace(spec, start="usual")  # a lone reply would count as diverged
     if app.strategy in ("FedMedian", "FedAdam") and spec.dtype.startswith("complex"):
         spec = replace(spec, dtype="float32")  # neither is continuous in such numbers
     if is_legacy and subtracts and spec.dtype == "bool":

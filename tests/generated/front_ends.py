@@ -89,13 +89,16 @@ def _forget_unsaved_transfers(record: Record) -> None:
     """Remove what was sent after the last checkpoint.
 
     A strategy writes it after each aggregation, and a grid before it sends models.
+    An eviction writes it again, after the round's evaluation.
     """
     app = record.app
+    is_later = any(c.evicted for c in record.trainings if c.round == app.resume_after)
+    last = {"evaluate": app.resume_after - (not is_later)}
     if app.front_end != "CompressedGrid":
         record.transfers[:] = [
             transfer
             for transfer in record.transfers
-            if transfer.round + (transfer.purpose == "evaluate") <= app.resume_after
+            if transfer.round <= last.get(transfer.purpose, app.resume_after)
         ]
 
 

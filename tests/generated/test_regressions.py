@@ -69,6 +69,19 @@ REGRESSIONS = {
         feedback="ef21",
         rates="paused",
     ),
+    "an eviction checkpoints the bytes of the round's evaluation": App(
+        evaluates=True,
+        mishaps=(Mishap("eviction", 2, 0),),
+        resume_after=2,
+        is_killed=True,
+    ),
+    "a float16 client rounds tiny entries of a frozen array to zero": App(
+        arrays=(ArraySpec(dtype="float16", other="frozen", who="odd", when="from 3"),),
+        front_end="CompressedGrid",
+        strategy="FedAdam",
+        downlink="topk(fraction=0.3)",
+        seed=810,
+    ),
 }
 
 

@@ -100,12 +100,11 @@ def may_be_delta(app: App, call: Call) -> bool:
         return False
     shapes = set()
     for index, y in call.trained.items():
-        x = call.received.get(index)
+        # An array that repeats a shape, in any dtype, may be a control variate.
+        x, is_repeated = call.received.get(index), y.shape in shapes
+        shapes.add(y.shape)
         if app.arrays[index].is_float and x is not None and x.shape == y.shape:
             y, change = (np.nan_to_num(v, posinf=0, neginf=0) for v in (y, y - x))
-            # An array that repeats a shape may be a control variate.
-            is_repeated = x.shape in shapes
-            shapes.add(x.shape)
             factor = 4.0 if is_repeated else 1.0
             if np.linalg.norm(to_real(y)) < factor * np.linalg.norm(to_real(change)):
                 return True

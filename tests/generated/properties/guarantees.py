@@ -73,6 +73,14 @@ def check_unchanged(record: Record) -> Iterator[str]:
             )
 
 
+def _find_zeros(app: App, call: Call, index: int) -> np.ndarray:
+    """Return a reply's zeros; a cast to the client's dtype alone prunes nothing."""
+    trained = call.trained[index]
+    received = call.received.get(index, trained)
+    is_unchanged = is_equal(app, index, trained, received)
+    return to_real(received if is_unchanged else trained) == 0.0
+
+
 def check_zeros(record: Record) -> Iterator[str]:
     app = record.app
     for call, index, where in _list_sent(record):
@@ -81,13 +89,13 @@ def check_zeros(record: Record) -> Iterator[str]:
         require(is_identical(found, sent), "other zeros", where)
         yield from ["zeros down"] * bool(sent.any())
     for call, index, where in _list_returned(record) if _shows_replies(app) else ():
-        zeros = to_real(call.trained[index]) == 0.0
+        zeros = _find_zeros(app, call, index)
         if may_be_delta(app, call) and index in call.received:
             zeros &= to_real(call.received[index]).reshape(zeros.shape) == 0.0
         require(not to_real(call.decoded[index])[zeros].any(), "lost zeros", where)
         yield from ["zeros up"] * bool(zeros.any())
     for calls, index, mean, where in _list_means(record):
-        zeros = np.all([to_real(call.trained[index]) == 0.0 for call in calls], 0)
+        zeros = np.all([_find_zeros(app, call, index) for call in calls], 0)
         require(not mean[zeros].any(), "lost zeros", where)
         yield from ["zeros of the mean"] * bool(zeros.any())
 

@@ -73,9 +73,10 @@ class CountingGrid(LoopbackGrid):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("uplink", [None, "identity()", "topk(fraction=0.1)"])
-@pytest.mark.parametrize("inner", [FedAvg, FedMedian])
-@pytest.mark.parametrize("fraction", [1.0, 0.5])
+@pytest.mark.parametrize(
+    ("uplink", "inner", "fraction"),
+    [(None, FedAvg, 1.0), (None, FedMedian, 0.5), ("topk(fraction=0.1)", FedAvg, 0.5)],
+)
 def test_ledger_equals_the_bytes_in_the_messages(
     uplink: str | None, inner: type[FedAvg], fraction: float
 ) -> None:

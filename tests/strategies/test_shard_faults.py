@@ -1,6 +1,7 @@
 """The fault tests that this module imports run a second time here, with tiny shards.
 
-Every array is then a shard of its own, and is read from a file on access.
+Every array is then a shard of its own, and is read from a file on access. Generated
+federations combine shards with single lost or repeated replies and crashes.
 """
 
 from __future__ import annotations
@@ -20,16 +21,8 @@ from tests.clients.storage.test_file import (  # noqa: F401
 from tests.strategies.feedback_consistency.test_files import (  # noqa: F401
     test_states_in_files_agree_under_network_faults,
 )
-from tests.strategies.feedback_consistency.test_scenarios import (  # noqa: F401
-    test_crash_after_reply_discards_the_residual_once,
-    test_crash_before_save_leaves_the_state_unchanged,
-    test_duplicated_reply_is_applied_once,
-    test_lost_reply_discards_the_update_and_keeps_the_residual,
-    test_lost_reply_leaves_ef21_state_unchanged,
-)
 from tests.strategies.links.test_downlink_faults import (  # noqa: F401
     _tune_for_small_runs,
-    test_client_catches_up_after_a_lost_request,
     test_client_that_lost_its_state_receives_the_uncompressed_model,
     test_crash_before_the_reference_is_saved_is_detected,
     test_lost_reply_causes_one_redundant_delta,

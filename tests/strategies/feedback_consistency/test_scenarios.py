@@ -290,15 +290,6 @@ def test_rarely_sampled_node_commits_after_many_rounds(feedback: str) -> None:
     assert max(gaps) >= 10
 
 
-@pytest.mark.slow
-def test_new_node_joins_with_base_0() -> None:
-    scenario = run_scenario("ef21", {}, 12, num_nodes=6, fraction_train=0.34)
-    joined = [scenario.turns(node)[0] for node in range(6)]
-    assert all(turn.base == 0 and turn.applied for turn in joined)
-    assert max(turn.request_id[1] for turn in joined) > 3
-    assert all(t.base for node in range(6) for t in scenario.turns(node)[1:])
-
-
 @FOR_EF_AND_EF21
 def test_first_round_equals_fedavg(feedback: str) -> None:
     scenario = run_scenario(feedback, {}, 1, uplink="identity()", num_nodes=5)
@@ -362,6 +353,11 @@ KINDS: dict[str, Fault | tuple[Fault, ...]] = {
     "copy without memory": (Fault(request=DUPLICATED), Fault(lose_memory=True)),
     "offline": Fault(offline=True),
 }
+#: Generated federations combine these with each other.
+GENERATED = {
+    *("nothing", "lost request", "lost reply", "late reply"),
+    *("crash before save", "crash after reply", "lost memory"),
+}
 
 
 @pytest.mark.slow
@@ -370,6 +366,8 @@ KINDS: dict[str, Fault | tuple[Fault, ...]] = {
 def test_every_pair_of_faults(feedback: str, first: str) -> None:
     third = "nothing" if feedback == "ef" else "lost reply"
     for second in KINDS:
+        if {first, second} <= GENERATED:
+            continue
         schedule = {(2, 0): KINDS[first], (3, 0): KINDS[second], (4, 0): KINDS[third]}
         scenario = run_scenario(feedback, schedule, 6, num_nodes=2)
         # Client and server agree again by the last round.

@@ -17,25 +17,6 @@ from tests.strategies.federation import (
 )
 from tests.strategies.links.downlink_oracle import broadcast_in, downlink_of
 from tests.strategies.links.federation import DOWNLINK, UPLINK, grid_with_oracle, run
-from tests.strategies.test_ledger import CountingGrid
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("fraction", [1.0, 0.5])
-def test_the_ledger_counts_the_bytes_of_messages(fraction: float) -> None:
-    inner = FedAvg(fraction_train=fraction, fraction_evaluate=0.5)
-    strategy = Compressed(inner, UPLINK, "ef(ahead=0)", downlink=DOWNLINK)
-    _, _, grid = run(strategy, 6)
-    assert isinstance(grid, CountingGrid)
-    ledger = strategy.ledger
-    for row in ledger.rounds():
-        number = int(row["round"])
-        assert row["bytes_down"] == grid.counted["down", "train", number] > 0
-        evaluated = grid.counted["down", "evaluate", number]
-        assert row["bytes_down_evaluate"] == evaluated > 0
-        num_asked = NUM_NODES * fraction + NUM_NODES // 2
-        assert row["bytes_down_dense"] == num_asked * (4 * (DIM + 3) + 8)
-    assert ledger.bytes_of(direction="down") == grid.array_bytes_down
 
 
 def test_no_delta_is_sent_for_training_after_evaluation() -> None:

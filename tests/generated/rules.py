@@ -29,7 +29,10 @@ APPS_BY_RULE: dict[str, SearchStrategy[App]] = {
     "infinite": _draw_with(start="infinite"),
     "personal": _draw_with(role="personal"),
     "unchanged": _draw_with({"strategy": "custom"}, other="frozen", who="odd"),
-    "no-saving": draw_apps(ArraySpec(shape=(40, 40)), uplink="topk(fraction=0.999)"),
+    # A payload in float32 is larger than an array in float16.
+    "no-saving": draw_apps(
+        ArraySpec((72, 64), "float16"), uplink="topk(fraction=0.999)", feedback="ef"
+    ),
     "harmful-rule": _draw_with(role="uplink rule", behavior="variances"),
     "named": _draw_with(role="uplink rule"),
     "masked": _draw_with(other="masked", who="odd"),

@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 
 from tests.generated.properties.compare import require
-from tests.generated.record import Record
+from tests.generated.record import Record, read_index
 
 _KEYS = {
     ("up", "train"): "bytes_up",
@@ -35,6 +35,10 @@ def check_ledger(record: Record) -> Iterator[str]:
     keys = [*_KEYS.values(), "num_replies", "dropped"]
     # The uncompressed size of text includes a header, and masks keep their own dtype.
     is_masked = any("masked" in (spec.behavior, spec.other) for spec in app.arrays)
+    for row in record.ledger.arrays():  # any very large change is taken for a mask
+        if row["reason"] == "reshaped":
+            spec = app.arrays[read_index(row["array"])]
+            is_masked |= spec.is_float and spec.role != "flattened"
     # In a legacy list, bytes that become floats keep the other floats from narrowing.
     has_bytes = app.front_end == "legacy" and "uint8" in (s.dtype for s in app.arrays)
     if not (app.select_arrays("text") or is_masked or has_bytes):

@@ -125,7 +125,7 @@ class Inbox:
         replies = list(replies)
         valid, errors = match_by_request_id(run_state.advice.who, asked, replies)
         for reply in replies:
-            if valid.get(reply.metadata.reply_to_message_id) is not reply:
+            if reply.metadata.reply_to_message_id not in valid:
                 run_state.count_other_message(reply, "up", round_)
         over = asked if given_up is None else {*valid, *errors, *given_up}
         run_state.in_flight = [

@@ -81,7 +81,7 @@ class Call:
 
 @dataclass(frozen=True)
 class Transfer:
-    """One message with arrays; ``purpose`` is train, evaluate or late (or a copy)."""
+    """One message with arrays; ``purpose`` is train, evaluate or late."""
 
     round: int
     direction: str

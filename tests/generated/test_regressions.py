@@ -61,8 +61,8 @@ REGRESSIONS = {
         examples_vary=True,
         mishaps=(Mishap("lost reply", 1, 1), Mishap("lost request", 2, 1)),
     ),
-    "the ledger omits a copy that arrives together with its reply": App(
-        mishaps=(Mishap("repeated reply", 1, 0),), num_rounds=1
+    "a client's first reply is lost, and its second is repeated": App(
+        mishaps=(Mishap("lost reply", 1, 0), Mishap("repeated reply", 2, 0))
     ),
     "a summed state loses the zeros of a round with a learning rate of 0": App(
         arrays=(ArraySpec(other="pruned", who="all", when="from 3"),),

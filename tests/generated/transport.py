@@ -160,8 +160,10 @@ class WatchedGrid(LoopbackGrid):
             return
         number = reply.content["metrics"]["call"]
         call = self.record.calls[number]
-        is_first, call.has_arrived = not call.has_arrived, self.is_awaited(number)
-        purpose = "train" if is_first and call.has_arrived else "late"
+        if call.has_arrived:  # a repeated reply counts once
+            return
+        call.has_arrived = self.is_awaited(number)
+        purpose = "train" if call.has_arrived else "late"
         size = _count_bytes(reply.content["arrays"].values())
         dense = _count_dense_reply(self.record.app, call)
         self.record.transfers.append(Transfer(self.round, "up", purpose, size, dense))

@@ -6,8 +6,8 @@ from typing import Any
 
 from hypothesis.strategies import SearchStrategy
 
-from tests.generated.app import App, ArraySpec
-from tests.generated.drawing import draw_apps
+from tests.generated.app import App, ArraySpec, Mishap
+from tests.generated.drawing import draw_apps, draw_clipping_apps
 
 
 def _draw_with(settings: dict[str, Any] | None = None, **array: Any) -> SearchStrategy:
@@ -29,7 +29,10 @@ APPS_BY_RULE: dict[str, SearchStrategy[App]] = {
     "infinite": _draw_with(start="infinite"),
     "personal": _draw_with(role="personal"),
     "unchanged": _draw_with({"strategy": "custom"}, other="frozen", who="odd"),
-    "no-saving": draw_apps(ArraySpec(shape=(40, 40)), uplink="topk(fraction=0.999)"),
+    # A payload in float32 is larger than an array in float16.
+    "no-saving": draw_apps(
+        ArraySpec((72, 64), "float16"), uplink="topk(fraction=0.999)", feedback="ef"
+    ),
     "harmful-rule": _draw_with(role="uplink rule", behavior="variances"),
     "named": _draw_with(role="uplink rule"),
     "masked": _draw_with(other="masked", who="odd"),
@@ -50,8 +53,16 @@ APPS_BY_RULE: dict[str, SearchStrategy[App]] = {
     "initial": _draw_with(_DOWNLINK, shape=(72, 64)),
     "default": _draw_with(),
 }
-#: Likewise for the guarantees, by a label of the checks that the apps must reach.
+#: Likewise for guarantees and rare events, by a label of the checks to be reached.
 APPS_BY_CHECK: dict[str, SearchStrategy[App]] = {
+    "scaled update": draw_clipping_apps(),
+    "estimate": draw_apps(  # only this mean reads a sum that has lost a client
+        ArraySpec(),
+        front_end="Compressed",
+        feedback="efdiana(rate=0.25)",
+        memory="per-node",
+        mishaps=(Mishap("eviction", 2, 0),),
+    ),
     "with a residual": _draw_with(
         {"strategy": "custom", "feedback": "ef"}, other="frozen", who="odd", when="even"
     ),

@@ -54,6 +54,34 @@ REGRESSIONS = {
         front_end="CompressedGrid",
         downlink=True,
     ),
+    "a client's first accepted reply has a learning rate of 0": App(
+        feedback="efdiana(rate=0.25)",
+        num_rounds=4,
+        rates="paused",
+        examples_vary=True,
+        mishaps=(Mishap("lost reply", 1, 1), Mishap("lost request", 2, 1)),
+    ),
+    "a client's first reply is lost, and its second is repeated": App(
+        mishaps=(Mishap("lost reply", 1, 0), Mishap("repeated reply", 2, 0))
+    ),
+    "a summed state loses the zeros of a round with a learning rate of 0": App(
+        arrays=(ArraySpec(other="pruned", who="all", when="from 3"),),
+        feedback="ef21",
+        rates="paused",
+    ),
+    "an eviction checkpoints the bytes of the round's evaluation": App(
+        evaluates=True,
+        mishaps=(Mishap("eviction", 2, 0),),
+        resume_after=2,
+        is_killed=True,
+    ),
+    "a float16 client rounds tiny entries of a frozen array to zero": App(
+        arrays=(ArraySpec(dtype="float16", other="frozen", who="odd", when="from 3"),),
+        front_end="CompressedGrid",
+        strategy="FedAdam",
+        downlink="topk(fraction=0.3)",
+        seed=810,
+    ),
 }
 
 

@@ -172,7 +172,8 @@ def _read_settings(request: Request) -> UplinkSettings:
         ),
         has_error_target=shared is not None and shared.nmse is not None,
         keeps_updates=has_share,
-        is_summed=has_share and not request.needs_individual_update,
+        is_summed=has_share
+        and not (request.needs_individual_update or request.zero_step),
         shows_replies=request.needs_individual_update and not request.is_averaged,
         takes_corrections=request.protocol_version >= CORRECTIONS,
         # A strategy that does not weight the replies itself gets the mean model.

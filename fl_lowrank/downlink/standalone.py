@@ -13,12 +13,12 @@ from functools import partial
 from ..compressors import Ecsq
 from ..model.codec import Layout, ModelCodec
 from ..model.lazy import NumpyViews, merge, provide_zeros, select
-from ..plan.downlink import plan_initial_arrays
-from ..sampling import Arrays
+from ..plan.downlink import plan_initial_arrays, review_plans
+from ..plan.facts import Patterns
 from ..types import Compressor, Contractive, Exact, Tensors, all_finite
 from ..wire.payloads import layout_of
 from ..wire.protocol_versions import CORRECTIONS
-from .delta import Delta, Plans, working_layout
+from .delta import Delta, working_layout
 
 #: The error of an array that is coded on its own, at about six bits per entry.
 START_NMSE = 0.0005
@@ -61,23 +61,13 @@ def encode_standalone(
         merge(arrays, provide_zeros(layout_of(infinite))),
         working_layout(stored),
     )
-    plan = partial(
-        plan_initial_arrays,
-        NumpyViews(finite),
-        takes_corrections=codec.reads >= CORRECTIONS,
-    )
-
-    def plan_again(last: Plans, decoded: Arrays) -> Plans:
-        return {
-            n: new if last[n].is_lossy else last[n] for n, new in plan(decoded).items()
-        }
-
+    views = NumpyViews(finite)
     delta = Delta(
         provide_zeros(stored),
         layout,
         lambda _: finite,
-        plan(),
-        plan_again,
+        plan_initial_arrays(views, takes_corrections=codec.reads >= CORRECTIONS),
+        partial(review_plans, model=views, patterns=Patterns()),
         lossless=_list_lossless(codec, layout).union(lossless),
         keeps_variances=keeps_variances,
     )

@@ -182,10 +182,10 @@ class DownlinkPlanner:
 
 
 def plan_initial_arrays(
-    model: Arrays, decoded: Arrays | None = None, *, takes_corrections: bool
+    model: Arrays, *, takes_corrections: bool
 ) -> dict[str, ArrayPlan]:
-    """Plan the arrays from which new clients start, before or after encoding."""
-    facts = (_describe(name, model, Patterns(), decoded) for name in model)
+    """Plan arrays that are coded on their own, such as those of the initial model."""
+    facts = (_describe(name, model, Patterns()) for name in model)
     return {
         own.name: plan_array(
             replace(own, is_initial=True, takes_corrections=takes_corrections)
@@ -195,23 +195,22 @@ def plan_initial_arrays(
 
 
 def review_plans(
-    plans: Mapping[str, ArrayPlan], decoded: Arrays, model: Arrays, patterns: Patterns
+    plans: Mapping[str, ArrayPlan],
+    decoded: Arrays,
+    model: Arrays,
+    patterns: Patterns,
 ) -> dict[str, ArrayPlan]:
-    """Plan the compressed arrays again, now that their delta is encoded."""
-    companions = _find_companions(model)
-    return {
-        # An array that is compressed has many values, or cannot be corrected.
-        name: plan_array(
-            replace(
+    """Plan the compressed arrays again, given how clients would decode them."""
+    companions, reviewed = _find_companions(model), dict(plans)
+    for name, plan in plans.items():
+        if plan.mode is Mode.COMPRESSED:
+            facts = replace(
                 _describe(name, model, patterns, decoded),
                 is_companion=name in companions,
-                takes_corrections=False,
+                is_initial=plan.reason is Reason.INITIAL,
             )
-        )
-        if plan.mode is Mode.COMPRESSED
-        else plan
-        for name, plan in plans.items()
-    }
+            reviewed[name] = plan_array(facts, plan.reason)
+    return reviewed
 
 
 def _find_companions(model: Arrays) -> set[str]:

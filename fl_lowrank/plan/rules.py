@@ -526,10 +526,25 @@ def plan_by_name(facts: NameFacts) -> ArrayPlan:
     return ArrayPlan(mode, reason, None if mode is Mode.EXACT else facts.name)
 
 
-def plan_array(facts: ArrayFacts) -> ArrayPlan:
-    """Return the plan of the first rule that applies to an array."""
+#: The rules that read the encoded result. Others need not be evaluated twice.
+_REVIEWED = {
+    *(Reason.NO_SAVING, Reason.HARMFUL_RULE, Reason.ONE_SIGN),
+    *(Reason.FROM_ZERO, Reason.UNEVEN, Reason.LARGE_UPDATE),
+}
+
+
+def plan_array(facts: ArrayFacts, earlier: Reason | None = None) -> ArrayPlan:
+    """Return the plan of the first rule that applies to an array.
+
+    ``earlier`` is the rule that applied before the array was encoded.
+    """
     by_name = _apply_name_rules(NameFacts(facts.name, facts.is_float, facts.patterns))
-    reason = next(r for r in Reason if r in by_name or _applies(r, facts))
+    known = by_name[0] if earlier is None else earlier
+    reason = next(
+        r
+        for r in Reason
+        if r is known or ((earlier is None or r in _REVIEWED) and _applies(r, facts))
+    )
     mode, base = reason.rule.mode, facts.name
     if isinstance(facts, UplinkFacts):
         is_alone = facts.is_delta or facts.is_new

@@ -183,12 +183,14 @@ class UplinkPlanner:
             )
             for name, x in arrays.after.items()
         }
+        self._first_reasons = dict[str, Reason]()
         self.plans = {name: self._plan(facts) for name, facts in self._facts.items()}
 
     def _plan(self, facts: UplinkFacts) -> ArrayPlan:
         """Apply the rules, and fall back to an update where the server needs one."""
-        plan, settings = plan_array(facts), self.settings
-        expected = self._expected[facts.name]
+        plan = plan_array(facts, self._first_reasons.get(facts.name))
+        self._first_reasons.setdefault(facts.name, plan.reason)
+        settings, expected = self.settings, self._expected[facts.name]
         if plan.mode is not Mode.EXACT or expected.mode is Mode.EXACT:
             return plan
         is_recomputed = plan.reason is Reason.RECOMPUTED

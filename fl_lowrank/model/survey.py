@@ -11,7 +11,9 @@ import torch
 from torch import Tensor
 
 from ..types import Tensors
+from ..wire.framing import checksum
 from ..wire.payloads import TensorLayout, layout_of, num_bytes
+from .lazy import bytes_of
 from .shards import map_shards, split_into_shards
 
 _ZERO_PROBE_ENTRIES = 64  # entries checked first when testing for an all-zero tensor
@@ -53,9 +55,12 @@ def survey_update(update: Tensors, *, with_norms: bool, with_ties: bool) -> Surv
         survey.zeros.extend(zeros)
         survey.norms.update(norms)
         probes.update(probed)
-    originals = dict[tuple[TensorLayout, _Probe], list[str]]()
+    # Sparse tensors share their probes, and comparing all pairs would take too long.
+    uses = Counter(probes.values())
+    originals = dict[tuple[TensorLayout, _Probe, bytes], list[str]]()
     for name in filter(probes.__contains__, layout):
-        others = originals.setdefault((layout[name], probes[name]), [])
+        digest = checksum(bytes_of(update[name])) if uses[probes[name]] > 2 else b""
+        others = originals.setdefault((layout[name], probes[name], digest), [])
         equal = (other for other in others if torch.equal(update[other], update[name]))
         if (first := next(equal, None)) is None:
             others.append(name)

@@ -21,6 +21,7 @@ ROOT = Path(__file__).parents[1]
 PACKAGES: dict[str, set[str]] = {
     "fl_lowrank": {
         *("torch", "numpy", "constriction", "zstandard", "networkx", "cvxpy"),
+        "zlib_ng",
     },
     "clients": {"fl_lowrank", "filelock", "flwr", "torch", "numpy"},
     "strategies": {"fl_lowrank", "flwr", "torch", "numpy"},

@@ -24,7 +24,6 @@ import json
 import os
 import struct
 import sys
-import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -47,6 +46,7 @@ from fl_lowrank.wire.framing import (
     DTYPES,
     Buffer,
     checksum,
+    crc32,
     verify_checksum,
 )
 from fl_lowrank.wire.payloads import TensorLayout, layout_of
@@ -102,7 +102,7 @@ class SerializedState:
             return
         crc = 0
         for buffer in chain(self._tensor_buffers(), [self.tail]):
-            crc = zlib.crc32(buffer, crc) if self.has_checksum else 0
+            crc = crc32(buffer, crc) if self.has_checksum else 0
             yield buffer
         yield crc.to_bytes(CHECKSUM_SIZE, "little")
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import zlib
+from contextlib import suppress
 from io import BufferedIOBase
 from typing import TypeAlias
 
@@ -15,6 +16,12 @@ import torch
 
 from ..codecs.numbers import read_varint, write_varint
 from ..errors import InputError, VersionError, WireError
+
+crc32 = zlib.crc32
+with suppress(ImportError):  # an image for a vendored app may lack the package
+    from zlib_ng import zlib_ng
+
+    crc32 = zlib_ng.crc32  # four times as fast
 
 #: Magic bytes and version of payloads; requests and replies have their own.
 MAGIC, VERSION = b"FL", 1
@@ -55,7 +62,7 @@ def dtype_code(dtype: torch.dtype) -> int:
 
 def checksum(*parts: bytes | memoryview) -> bytes:
     """Return the CRC-32 of the concatenated parts."""
-    crc = functools.reduce(lambda crc, part: zlib.crc32(part, crc), parts, 0)
+    crc = functools.reduce(lambda crc, part: crc32(part, crc), parts, 0)
     return crc.to_bytes(CHECKSUM_SIZE, "little")
 
 
@@ -75,7 +82,7 @@ def verify_file_checksum(file: BufferedIOBase, size: int, what: str) -> None:
     begin, crc = file.tell(), 0
     chunk = memoryview(bytearray(min(max(size, 0), _CHUNK_BYTES)))
     while size > 0 and (count := file.readinto(chunk[:size])):
-        size, crc = size - count, zlib.crc32(chunk[:count], crc)
+        size, crc = size - count, crc32(chunk[:count], crc)
     if file.read(CHECKSUM_SIZE) != crc.to_bytes(CHECKSUM_SIZE, "little"):
         raise WireError(_MISMATCH.format(what))
     file.seek(begin)

@@ -70,8 +70,15 @@ def test_requirements_match_the_package_dependencies() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     declared = {r.name: r for r in map(Requirement, project["dependencies"])}
     needed = {r.name: r for r in map(Requirement, vendor.REQUIREMENTS)}
-    # Flower depends on numpy, and constriction is optional.
-    assert declared.keys() == {"flwr", "torch", "numpy", "constriction", *needed}
+    # Flower depends on numpy, and constriction and zlib-ng are optional.
+    assert declared.keys() == {
+        "flwr",
+        "torch",
+        "numpy",
+        "constriction",
+        "zlib-ng",
+        *needed,
+    }
     assert needed["filelock"] == declared["filelock"]
 
 

@@ -26,7 +26,7 @@ from fl_lowrank.plan.facts import NameFacts, Patterns, matches
 from fl_lowrank.plan.findings import Findings
 from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason, plan_by_name
 from fl_lowrank.plan.uplink import TrainedArrays, UplinkPlanner, UplinkSettings
-from fl_lowrank.plan.values import find_endangered, violates_non_negativity
+from fl_lowrank.plan.values import find_endangered, has_zeros, violates_non_negativity
 from fl_lowrank.sampling import Arrays
 from fl_lowrank.types import Tensors, all_finite
 from fl_lowrank.wire.payloads import TensorLayout
@@ -79,7 +79,7 @@ class TrainingResult:
         For a delta, these are the pruned weights that it leaves at zero.
         """
         after = self.arrays.after[name]
-        if not self.planner.settings.takes_corrections or after.all():
+        if not self.planner.settings.takes_corrections or not has_zeros(after):
             return None
         zeros = np.asarray(after == 0.0)
         if self.planner.is_delta(name):

@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import Tensor
 
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.feedback import Feedback, Tensors
@@ -185,22 +184,27 @@ class UpdateDraft(Draft):
 
     @cached_property
     def _decoded(self) -> Tensors:
-        layout = layout_of(self.to_send)
-        return spill(layout, self.encoded.iter_tensors(layout, alone=True))
+        """The decoded updates, unless a residual in full precision saves decoding."""
+        layout, residuals = layout_of(self.to_send), layout_of(self._residuals)
+        needed = {
+            name: t
+            for name, t in layout.items()
+            if residuals.get(name) != t or self.plans[name].mode is Mode.LOSSLESS
+        }
+        parts = self.encoded.split(layout).select(needed)
+        return spill(needed, parts.iter_tensors(alone=True))
 
-    def _read_update(self, name: str) -> Tensor:
-        """Return the decoded update; a residual in full precision saves decoding."""
-        x = self.to_send[name]
-        if name in self._residuals and self.plans[name].mode is not Mode.LOSSLESS:
-            residual = self._residuals[name]
-            if residual.dtype == x.dtype:
-                return x - residual
-        return self._decoded[name]
+    def _read_update(self, name: str) -> NDArray[Any]:
+        if name in self._decoded:
+            return self._decoded[name].numpy()
+        return np.asarray(self.to_send[name].numpy() - self._residuals[name].numpy())
 
     def _read_change(self, name: str) -> NDArray[Any]:
         """Return what the server adds to an array, before any correction."""
-        update = self._read_update(name) + self.known.get(name, 0.0)
-        return (update / self.trained.factor).numpy()
+        update = self._read_update(name)
+        if name in self.known:
+            update = update + self.known[name].numpy()
+        return (torch.as_tensor(update) / self.trained.factor).numpy()
 
     def _decode(self, name: str) -> NDArray[Any]:
         x = np.asarray(self.trained.read_base(name) + self._read_change(name))
@@ -213,7 +217,7 @@ class UpdateDraft(Draft):
 
     def compute_error(self, name: str) -> NDArray[Any]:
         """See `Draft`."""
-        error = self.to_send[name] - self._read_update(name)
+        error = self.to_send[name] - torch.from_numpy(self._read_update(name))
         return (error / self.trained.factor).numpy()
 
     def _sample_residual(self, name: str) -> Entries | None:

@@ -20,11 +20,12 @@ from fl_lowrank.compat import servers
 from fl_lowrank.compat.plans import convert_findings
 from fl_lowrank.feedback_state import client as protocol
 from fl_lowrank.feedback_state.client import ClientState
-from fl_lowrank.flower.arrays import Model, build_array, copy_to_tensors
+from fl_lowrank.flower.arrays import Model, build_array, copy_to_tensors, view_as_tensor
 from fl_lowrank.model.codec import Layout, ModelCodec, layout_of
 from fl_lowrank.model.exact_arrays import encode_exact, is_exact
 from fl_lowrank.model.ranges import UNBOUNDED, detect_clamp_range
 from fl_lowrank.model.review import encode_and_review
+from fl_lowrank.numerics.entries import allocate
 from fl_lowrank.plan.findings import (
     Findings,
     pack_findings,
@@ -36,6 +37,7 @@ from fl_lowrank.plan.values import (
     all_entries_satisfy,
     find_positive_runs,
     has_few_values,
+    has_zeros,
 )
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.requests import Reply, Request
@@ -48,6 +50,7 @@ from .model_delta import (
     measure_norms,
 )
 from .storage.base import Home, Slot, StateKind
+from .storage.file_slot import limit_reads
 from .update_encoding import UpdateDraft, add_residual, drop_residuals
 
 
@@ -83,10 +86,21 @@ class ArrayGroup:
 
     def commit_or_roll_back(self) -> None:
         """Commit or roll back the pending update, when no new update is sent."""
-        with self.open_state() as slot:
+        with (
+            limit_reads(needs_tensors=not self._has_final_residual()),
+            self.open_state() as slot,
+        ):
             slot.save(
                 protocol.commit_or_roll_back(slot.memory, self.request, self.layout)
             )
+
+    def _has_final_residual(self) -> bool:
+        """Return whether the stored residual follows the last applied update."""
+        if self.part != "memory" or feedbacks.named(self.request.feedback).has_share:
+            return False
+        known = self.home.peek(self.context, self.request.run_id)
+        last = known and (known.pending[0] if known.pending else known.base)
+        return last == self.request.applied
 
 
 def _recall_findings(
@@ -155,13 +169,14 @@ def _shift_array(model: Model, name: str, shift: Tensor) -> Array:
     non-negative or clamped array stays in its range.
     """
     array, view = model.arrays[name], model.views[name]
-    sent, (low, high) = torch.from_numpy(view.copy("C")), detect_clamp_range(view)
-    ahead = (sent + shift).to(sent.dtype)
-    if not (view.all() and ahead.all()):
+    sent, (low, high) = view_as_tensor(view), detect_clamp_range(view)
+    ahead = torch.add(sent, shift, out=allocate(sent.shape, sent.dtype))
+    if has_zeros(view) or has_zeros(ahead.numpy()):
         ahead = torch.where((sent == 0.0) | (ahead == 0.0), sent, ahead)
     if (runs := find_positive_runs(view)) is not None:
-        is_far = torch.as_tensor(runs) & (shift.abs() > MAX_STEP_AHEAD * sent)
-        ahead = torch.where(is_far, sent, ahead)
+        places = torch.from_numpy(np.flatnonzero(runs))
+        far = places[shift.take(places).abs() > MAX_STEP_AHEAD * sent.take(places)]
+        ahead.view(-1)[far] = sent.take(far)
     if all_entries_satisfy(view, lambda x: x >= 0.0):
         low = max(low, 0.0)
     if (low, high) != UNBOUNDED:

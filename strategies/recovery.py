@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from functools import partial
 from logging import WARNING
-from typing import TypeAlias
+from typing import SupportsBytes, TypeAlias
 
 import torch
 from flwr.app import Array, ArrayRecord, Message
@@ -28,7 +28,7 @@ from .advice import format_array_names
 from .matching import is_unanswered
 
 #: The dtype, shape and serialization type of an array, and the reader of its bytes.
-_StoredArray: TypeAlias = tuple[str, tuple[int, ...], str, Callable[[], bytes]]
+_StoredArray: TypeAlias = tuple[str, tuple[int, ...], str, SupportsBytes]
 
 _FAILED = (
     "%s: all %s responding clients failed on a model that compression had changed "
@@ -193,7 +193,7 @@ def _store_model(model: ArrayRecord) -> Callable[[], ArrayRecord]:
 def _read_model(stored: Mapping[str, _StoredArray]) -> ArrayRecord:
     return ArrayRecord(
         {
-            name: Array(d, shape, s, read())
-            for name, (d, shape, s, read) in stored.items()
+            name: Array(d, shape, s, bytes(data))
+            for name, (d, shape, s, data) in stored.items()
         }
     )

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import secrets
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import replace
 from functools import cached_property, partial
 from io import BufferedIOBase
@@ -37,6 +38,22 @@ _logged_failures: set[tuple[Path, bytes]] = set()
 
 #: A file's first bytes include the random ID of its body.
 _IDENTIFYING_BYTES = 64
+#: See `limit_reads`: the states that were read, by file and ID, and ``needs_tensors``.
+_reads = ContextVar[tuple[dict[tuple[Path, str], ClientState], bool]]("reads")
+
+
+@contextmanager
+def limit_reads(*, needs_tensors: bool = True) -> Iterator[None]:
+    """Read each state file's body only once, however often the block opens the state.
+
+    A block that changes only the protocol state needs no tensors. They are then neither
+    read nor verified.
+    """
+    token = _reads.set(({}, needs_tensors))
+    try:
+        yield
+    finally:
+        _reads.reset(token)
 
 
 class _PreviousTensors(LazyTensors):
@@ -70,7 +87,7 @@ def _read_body(
 
     Each access opens the file again, because Windows cannot replace an open file.
     """
-    if head.body_size <= shard_bytes():
+    if verify and head.body_size <= shard_bytes():
         return state_format.read_body(head, file)
     if verify:
         verify_file_checksum(file, head.body_size - CHECKSUM_SIZE, "memory")
@@ -146,7 +163,13 @@ class FileSlot(Slot):
                     head = replace(head, client_state=newer.client_state)
             if not with_body:
                 return head, None
-            client_state = _read_body(self.path, head, file, verify=verify)
+            bodies, needs_tensors = _reads.get(({}, True))
+            key = self.path, f"{head.ident} {head.client_state.seen}"
+            if key not in bodies:
+                bodies[key] = _read_body(
+                    self.path, head, file, verify=verify and needs_tensors
+                )
+            client_state = bodies[key]
         if head.earlier:
             read = partial(self._read_previous, head.earlier)
             client_state = replace(

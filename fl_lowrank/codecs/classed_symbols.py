@@ -15,8 +15,6 @@ format starts with the byte 68, followed by::
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 import torch
 from numpy.typing import NDArray
@@ -33,15 +31,16 @@ _BLOCK, _CLASSES = 64, 4  # larger values save no further bytes
 _MAX_BLOCK, _MAX_CLASSES = 1 << 16, 256
 #: Range of vector lengths for this format. Below it, the tables cost more than the
 #: classes save. Above it, decoding is too slow for a server with many clients.
-_LEAST, _MOST = 1 << 11, 1 << 17
-_MIN_SAVING = 0.03
+_LEAST, _MOST = 1 << 11, 1 << 18
+_MIN_SAVING = 0.03  # estimated bits per value, below which no tables are planned
+_LENGTH_BYTES = 2  # of a typical stream
 _NEAR_ZERO = 0.1  # magnitudes below this are treated as similar
 #: Initial class centers, as quantiles, and the number of Lloyd iterations.
 _QUANTILES, _LLOYD_ITERATIONS = (0.05, 0.35, 0.65, 0.95), 8
 
 
 def encode_classed_symbols(symbols: Tensor, patience: int) -> bytes | None:
-    """Encode an integer vector by classes, or return None if that saves too little.
+    """Encode an integer vector by classes, or return None if that saves nothing.
 
     See `packed_symbols.encode_packed_symbols` for the parameters and exceptions.
     """
@@ -50,18 +49,22 @@ def encode_classed_symbols(symbols: Tensor, patience: int) -> bytes | None:
         return None
     missing = -len(values) % _BLOCK
     blocks = np.pad(values, (0, missing)).reshape(-1, _BLOCK)
-    classes = _classify_blocks(blocks)
+    means = np.abs(blocks.astype(np.float32)).mean(axis=1).astype(float) + _NEAR_ZERO
+    logs = np.log2(means)
+    if np.log2(means.mean()) - logs.mean() < _MIN_SAVING:
+        return None
+    classes = _classify_blocks(logs)
     plans = [plan_stream(classes, patience)]
     for number in np.unique(classes):
         own = classes == number
         part = blocks[own].ravel()
         part = part[: len(part) - missing * own[-1]]
         plans.append(plan_stream(part, patience))
-    size_bytes, share = sum(plan.size_bytes for plan in plans), 1 - _MIN_SAVING
+    size_bytes = sum(plan.size_bytes + _LENGTH_BYTES for plan in plans)
     # A single stream cannot be shorter than its entropy, which is quicker to compute.
     counts = histogram(values, int(values.min()), int(values.max())).counts
-    if size_bytes > share * entropy_bits(counts) / 8 and (
-        size_bytes > share * plan_stream(values, patience).size_bytes
+    if size_bytes > entropy_bits(counts) / 8 and (
+        size_bytes > plan_stream(values, patience).size_bytes
     ):
         return None
     parts = (plan.write() for plan in plans)
@@ -69,14 +72,12 @@ def encode_classed_symbols(symbols: Tensor, patience: int) -> bytes | None:
     return b"".join([bytes([_MODE_CLASSED]), write_varint(_BLOCK), *framed])
 
 
-def _classify_blocks(blocks: NDArray[np.integer[Any]]) -> NDArray[np.uint8]:
+def _classify_blocks(logs: NDArray[np.float64]) -> NDArray[np.uint8]:
     """Assign each block to a class by the logarithm of its mean magnitude.
 
     The classes are found by k-means (S. Lloyd, "Least Squares Quantization in PCM",
     1982), because fixed boundaries could separate similar blocks.
     """
-    means = np.abs(blocks.astype(np.float32)).mean(axis=1, dtype=np.float64)
-    logs = np.log(means + _NEAR_ZERO)
     places = np.multiply(_QUANTILES, len(logs) - 1)
     centres = np.interp(places, np.arange(len(logs)), np.sort(logs))
     for _ in range(_LLOYD_ITERATIONS):

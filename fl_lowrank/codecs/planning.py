@@ -30,6 +30,8 @@ _PRECISIONS = np.arange(MAX_MANTISSA_BITS + 1)[:, None]
 #: Number of cores tried without improvement before the search stops. Keeping the first
 #: core makes a message at most a few bytes larger, and takes a third of the time.
 PATIENCE, LITTLE_PATIENCE = 4, 0
+#: Without patience, a wider core spans only values with the second count.
+_WIDE_CORE, _FREQUENT = 128, 8
 _ENTROPY_TOLERANCE = 1.005  # the search stops within this factor of the entropy
 #: Overhead in bytes besides the table and the coded data: mode, core and lengths.
 FRAME_BYTES = 10
@@ -122,7 +124,9 @@ def plan(found: Histogram, patience: int = PATIENCE) -> TablePlan:
         Number of cores to try without improvement before the search stops.
     """
     values, masses = _weighted_values(found, _SAMPLE_SIZE)
-    cores = _candidate_cores(found)
+    # A wide table of single occurrences takes longer to read than the values.
+    is_sparse = not patience and len(found.counts) > _WIDE_CORE
+    cores = _candidate_cores(found, _FREQUENT if is_sparse else 1)
     core = next(cores)
     best, failures = _plan_for_core(core, values, masses), 0
     while (
@@ -173,10 +177,10 @@ def _plan_for_core(
     return TablePlan(Table(alphabet, slots, levels[best], best), of_values, bits)
 
 
-def _candidate_cores(found: Histogram) -> Iterator[tuple[int, int]]:
+def _candidate_cores(found: Histogram, threshold: int) -> Iterator[tuple[int, int]]:
     """Yield candidate cores: the span of values above each doubling count threshold."""
     counts, start = found.counts, found.start
-    threshold, most, last = 1, int(counts.max()), None
+    most, last = int(counts.max()), None
     while threshold <= most:
         frequent = np.flatnonzero(counts >= threshold)
         core = start + int(frequent[0]), start + int(frequent[-1])

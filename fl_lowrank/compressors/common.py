@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from ..errors import InputError, SettingError, WireError
-from ..numerics.entries import largest_magnitude, working_dtype
+from ..numerics.entries import allocate, largest_magnitude, working_dtype
 from ..numerics.partial_sums import Addend, Dense, Factors, LowRankPlusSparse, add_all
 from ..rng import Rng
 from ..runtime.default_device import cpu_by_default
@@ -56,7 +56,7 @@ def decode_alone(payload: Payload) -> Tensor:
         return found.values
     if not isinstance(found, Factors | LowRankPlusSparse):
         return decode(payload)
-    out = torch.zeros(payload.shape, dtype=working_dtype(payload.dtype))
+    out = allocate(payload.shape, working_dtype(payload.dtype)).zero_()
     add_all([(found, 1.0)], out)
     return cast_and_reshape(payload, out)
 

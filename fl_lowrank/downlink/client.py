@@ -20,11 +20,12 @@ from ..model.codec import layout_of
 from ..model.exact_arrays import decode_exact, split_lossy_and_exact
 from ..model.lazy import from_sources, merge, provide_zeros, select, sources_of
 from ..types import State, Tensors
+from ..wire.protocol_versions import NEWEST
 from ..wire.requests import Request
 from .delta import apply_delta
 from .initial import fingerprint_content
 from .message import Broadcast
-from .reference_model import ZERO_MODEL, apply_links, fingerprint
+from .reference_model import ZERO_MODEL, apply_links, fingerprint, match_fingerprint
 
 #: Prefix of exact arrays in the state of a stored reference.
 _EXACT = "exact/"
@@ -79,7 +80,8 @@ def apply_broadcast(
     lossy, exact = split_lossy_and_exact(new or layout_of(model), request.exact)
     is_approximate = sent.is_approximate or _APPROXIMATE in before.state
     if sent.is_uncompressed:
-        computed, is_approximate = fingerprint(select(model, lossy)), False
+        computed = match_fingerprint(select(model, lossy), sent.reference)
+        is_approximate = False
         if computed != sent.reference:
             msg = (
                 f"expected a model with fingerprint {sent.reference:016x}, found "
@@ -111,7 +113,8 @@ def apply_broadcast(
         # The file is named by its content, which the server's fingerprint does not
         # determine here: the values differ, or the list of exact arrays does.
         position = np.array([sent.reference], "<u8").view(np.uint8)
-        state[_POSITION], base = torch.from_numpy(position), fingerprint(tensors)
+        state[_POSITION] = torch.from_numpy(position)
+        base = fingerprint(tensors, NEWEST)
     if is_approximate:
         state[_APPROXIMATE] = torch.empty(0)
     stored = replace(

@@ -32,9 +32,9 @@ from ..model.lazy import (
     spill,
 )
 from ..model.review import Draft, encode_and_review
-from ..numerics.entries import working_dtype
+from ..numerics.entries import allocate, working_dtype
 from ..plan.rules import ArrayPlan, Mode, Reason
-from ..plan.values import find_endangered, find_positive_runs
+from ..plan.values import find_endangered, find_positive_runs, has_zeros
 from ..rng import Rng
 from ..sampling import Arrays
 from ..types import State, Tensors, all_finite
@@ -62,7 +62,7 @@ def difference(model: Tensors, reference: Tensors, layout: Layout) -> Tensors:
 
     def subtract(name: str) -> Tensor:
         new, old = (x[name].to(layout[name].dtype) for x in (model, reference))
-        change = new - old
+        change = torch.sub(new, old, out=allocate(new.shape, new.dtype))
         if not all_finite(change):
             change[(new == old) | (new.isnan() & old.isnan())] = 0.0
             if not all_finite(change):
@@ -117,7 +117,7 @@ def apply_delta(reference: Tensors, data: bytes, layout: Layout) -> Tensors:
 
 
 def _add_change(old: Tensor, change: Tensor) -> Tensor:
-    return (old.to(change.dtype) + change).to(old.dtype)
+    return torch.add(old, change, out=allocate(old.shape, change.dtype)).to(old.dtype)
 
 
 @lru_cache(maxsize=_NUM_CACHED_DELTAS)
@@ -201,7 +201,7 @@ class Delta(Draft):
         if self.plans[name].mode is Mode.EXACT:
             return torch.zeros(self.layout[name].shape, dtype=self.layout[name].dtype)
         x = self.model[name]
-        return change[name] if x.all() else zero_entries(change[name], x == 0.0)
+        return zero_entries(change[name], x == 0.0) if has_zeros(x) else change[name]
 
     def read_input(self, name: str) -> NDArray[Any]:
         """See `Draft`."""
@@ -214,7 +214,7 @@ class Delta(Draft):
     def _decode(self, name: str) -> NDArray[Any]:
         """Return an array of the result, with the zeros that its mask will restore."""
         x, true = self.result[name].numpy(), self.model[name]
-        return x if true.all() or not self._takes_corrections else x * (true != 0.0)
+        return x * (true != 0.0) if self._takes_corrections and has_zeros(true) else x
 
     def review(self, *, is_refined: bool) -> None:
         """See `Draft`."""
@@ -247,6 +247,6 @@ class Delta(Draft):
             )
             if self.keeps_variances and (runs := find_positive_runs(true)) is not None:
                 places = np.flatnonzero(runs & (decoded != true))
-            if not (true.all() and decoded.all()):
+            if has_zeros(true) or has_zeros(decoded):
                 zeros = find_mask(true == 0.0, decoded)
         return Correction(true.size, zeros, places, true.reshape(-1)[places])

@@ -100,7 +100,7 @@ class InitialModel:
         links = chain.links_since(self.reference) if self.reference else None
         if links is None:
             return None
-        needed = _size(chain.tensors, other) + sum(len(link.data) for link in links)
+        needed = _size(chain.tensors, other) + sum(len(link.source) for link in links)
         return other if needed < chain.num_bytes else None
 
     def identify_held(self, own: Collection[int]) -> dict[str, str]:

@@ -22,10 +22,10 @@ References are identified by a hash of their content (`reference_model.fingerpri
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from ..errors import WireError
+from ..runtime.blocks import Block
 from ..wire.framing import CHECKSUM_SIZE, Reader, open_sealed, seal
 from ..wire.manifest import Manifest
 from ..wire.requests import VERSION
@@ -50,17 +50,17 @@ class Link:
     ----------
     before : int
         Fingerprint of the reference to which the delta applies.
-    source : bytes or callable
-        The delta, or a function that reads it from disk.
+    source : bytes or Block
+        The delta, in RAM or on disk.
     """
 
     before: int
-    source: bytes | Callable[[], bytes]
+    source: bytes | Block
 
     @property
     def data(self) -> bytes:
         """The delta, encoded by `ModelCodec`."""
-        return self.source() if callable(self.source) else self.source
+        return bytes(self.source)
 
 
 @dataclass(frozen=True)

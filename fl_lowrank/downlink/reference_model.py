@@ -31,9 +31,10 @@ from ..model.lazy import (
     spill,
 )
 from ..types import Tensors
-from ..wire.framing import prefix_with_length, split_by_length
+from ..wire.framing import checksum, prefix_with_length, split_by_length
 from ..wire.manifest import Manifest
 from ..wire.payloads import layout_of, num_bytes
+from ..wire.protocol_versions import CORRECTIONS, FIRST
 from .delta import apply_delta, working_layout
 from .message import MAX_LINKS, Link
 from .standalone import encode_standalone
@@ -42,18 +43,31 @@ from .standalone import encode_standalone
 ZERO_MODEL = 0
 #: Begins a link that changes the reference's layout; see `ReferenceChain.rearrange`.
 _REARRANGED = b"FB"
+_MIN_CHECKSUM_BYTES = 1 << 14
 
 
-def fingerprint(tensors: Tensors) -> int:
+def fingerprint(tensors: Tensors, reads: int = FIRST) -> int:
     """Return a 64-bit hash of a model's names, shapes, dtypes and values.
 
-    The hash is never 0. BLAKE2b takes about a millisecond for 250,000 values.
+    The hash is never 0. If the protocol version ``reads`` allows it, a large array
+    enters by its CRC-32, which is five times as fast as BLAKE2b.
     """
     digest = hashlib.blake2b(digest_size=8)
     for name, tensor in tensors.items():
         digest.update(repr((name, str(tensor.dtype), tuple(tensor.shape))).encode())
-        digest.update(bytes_of(tensor))
+        data = bytes_of(tensor)
+        is_quick = reads >= CORRECTIONS and len(data) >= _MIN_CHECKSUM_BYTES
+        digest.update(checksum(data) if is_quick else data)
     return int.from_bytes(digest.digest(), "little") or 1
+
+
+def match_fingerprint(tensors: Tensors, expected: int) -> int:
+    """Return a model's fingerprint; the expected one if any version gives it."""
+    return (
+        expected
+        if fingerprint(tensors, CORRECTIONS) == expected
+        else fingerprint(tensors)
+    )
 
 
 def fingerprints(tensors: Tensors) -> dict[str, int]:
@@ -142,7 +156,11 @@ def apply_links(
         tensors = _apply_link(tensors, link.data)
     tensors = merge(tensors, whole or {})
     is_new = start < len(links) or whole is not None
-    if is_new and not is_approximate and (computed := fingerprint(tensors)) != end:
+    if (
+        is_new
+        and not is_approximate
+        and (computed := match_fingerprint(tensors, end)) != end
+    ):
         msg = (
             f"expected fingerprint {end:016x} after applying the deltas, found "
             f"{computed:016x}; either this machine's arithmetic differs from the "
@@ -163,6 +181,8 @@ class ReferenceChain:
         The reference. A large one is kept on disk, and so are its deltas.
     links : list of Link
         The most recent deltas; in total at most as large as the reference.
+    reads : int
+        The protocol version of new fingerprints.
     end : int
         Fingerprint of the reference.
     untracked : frozenset of str
@@ -176,19 +196,22 @@ class ReferenceChain:
 
     tensors: Tensors
     links: list[Link] = field(default_factory=list)
+    reads: int = FIRST
     end: int = field(init=False)
     untracked: frozenset[str] = frozenset()
     constant: dict[str, int] = field(default_factory=dict)
     form: int | None = None
 
     def __post_init__(self) -> None:
-        self.end = fingerprint(self.tensors)
+        self.end = fingerprint(self.tensors, self.reads)
         self.links = [self.store_link(link.before, link.data) for link in self.links]
 
     @classmethod
-    def copying(cls, model: Tensors, links: Sequence[Link] = ()) -> ReferenceChain:
+    def copying(
+        cls, model: Tensors, reads: int, links: Sequence[Link] = ()
+    ) -> ReferenceChain:
         """Start a chain whose reference is a model, without keeping that in RAM."""
-        return cls(spill(layout_of(model), model.items()), list(links))
+        return cls(spill(layout_of(model), model.items()), list(links), reads)
 
     def store_link(self, before: int, data: bytes) -> Link:
         """Return a link whose delta is on disk if the model is large."""
@@ -198,7 +221,7 @@ class ReferenceChain:
     def approximating(cls, model: Tensors, codec: ModelCodec) -> ReferenceChain:
         """Start a chain with a delta from zero that codes the model on its own."""
         data, tensors = encode_standalone(model, codec)
-        return cls(tensors, [Link(ZERO_MODEL, data)])
+        return cls(tensors, [Link(ZERO_MODEL, data)], codec.reads)
 
     def rearrange(
         self, model: Tensors, sources: Mapping[str, str], codec: ModelCodec
@@ -223,14 +246,14 @@ class ReferenceChain:
 
     def advance(self, data: bytes, tensors: Tensors) -> None:
         """Advance the reference to ``tensors``; keep the delta for absent clients."""
-        end = fingerprint(tensors)
+        end = fingerprint(tensors, self.reads)
         if end == self.end:
             return
         self.links.append(self.store_link(self.end, data))
         self.tensors, self.end = tensors, end
         rest = self.num_bytes
         for place in reversed(range(len(self.links))):
-            rest -= len(self.links[place].data)
+            rest -= len(self.links[place].source)
             if rest < 0 or len(self.links) - place > MAX_LINKS:
                 del self.links[: place + 1]
                 return

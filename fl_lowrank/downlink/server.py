@@ -15,7 +15,7 @@ from torch import Tensor
 
 from ..compat.compressors import downgrade_downlink_spec
 from ..errors import WireError
-from ..flower.arrays import Model, copy_to_tensors, provide_tensors
+from ..flower.arrays import Model, copy_to_tensors, view_as_tensor
 from ..model.codec import Layout, ModelCodec, layout_of
 from ..model.exact_arrays import encode_exact, split_lossy_and_exact
 from ..model.lazy import NumpyViews, merge, provide_zeros, select
@@ -127,7 +127,7 @@ class _Route(NamedTuple):
 
 
 class _Arrays:
-    """A model's arrays as tensors, which are copied only if they are needed."""
+    """A model's arrays as tensors, which must not be modified."""
 
     def __init__(self, model: Model, patterns: Sequence[str]) -> None:
         self.model = model
@@ -135,7 +135,7 @@ class _Arrays:
 
     @cached_property
     def lossy_tensors(self) -> Tensors:
-        return provide_tensors({name: self.model.views[name] for name in self.lossy})
+        return {name: view_as_tensor(self.model.views[name]) for name in self.lossy}
 
     @cached_property
     def exact_tensors(self) -> dict[str, Tensor]:
@@ -244,6 +244,7 @@ class Downlink:
             "constant": {} if chain is None else chain.constant,
             "untracked": [] if chain is None else sorted(chain.untracked),
             "form": None if chain is None else chain.form,
+            "reads": self.reads if chain is None else chain.reads,
             "step": _array(current.rest),
             "number": current.number,
             "model": 0 if current.bypass else current.digest,
@@ -276,7 +277,8 @@ class Downlink:
         if not _are_readable([self.current.rest, *(link.data for link in links)]):
             links, self.current.number = [], -1  # forces the next model to be encoded
         if plain["tensors"] is not None:
-            self.chain = ReferenceChain.copying(plain["tensors"], links)
+            reads = plain.get("reads", protocol_versions.FIRST)
+            self.chain = ReferenceChain.copying(plain["tensors"], reads, links)
             self.chain.constant, self.chain.form = plain["constant"], plain["form"]
             self.chain.untracked = frozenset(plain["untracked"])
         self.clients = ClientReferences(
@@ -414,7 +416,7 @@ class Downlink:
         ):
             self.current.number = -1  # forces the model to be encoded again
             if self.chain is not None:
-                self.chain.links.clear()
+                self.chain = replace(self.chain, links=[], reads=reads)
             if self._standalone:  # an approximate reference relies on corrections
                 self.clients.record_advance(known=())
         self.reads = min(reads, self.reads)
@@ -445,7 +447,7 @@ class Downlink:
     ) -> None:
         """Switch to a new reference that no client holds; by default, to the model."""
         self._first_reason = Reason.NEW_LAYOUT if self.chain else Reason.INITIAL
-        self.chain = chain or ReferenceChain.copying(arrays.lossy_tensors)
+        self.chain = chain or ReferenceChain.copying(arrays.lossy_tensors, self.reads)
         self.chain.constant = fingerprints(arrays.exact_tensors)
         self.chain.form = self._describe_form(arrays.model)
         self.initial, self.lineage.is_new, self.home_bytes = InitialModel(), False, 0
@@ -499,7 +501,7 @@ class Downlink:
             chain.untracked = untracked
             self.current.rest = _encode_untracked(model, chain, arrays.lossy)
         else:
-            chain = ReferenceChain.copying(model)
+            chain = ReferenceChain.copying(model, self.reads)
             initial.reference = chain.end
         self._start_chain(arrays, chain)
         self.initial = initial
@@ -598,7 +600,7 @@ class Downlink:
             return False
         if links is None:
             return True
-        sizes = [len(link.data) for link in links]
+        sizes = [len(link.source) for link in links]
         if missing:
             sizes.append(num_bytes(layout_of(select(chain.tensors, missing))))
         # With precise rules, all messages are larger, and one link shows by how much.

@@ -14,6 +14,7 @@ from io import BytesIO
 from itertools import chain
 from math import prod, sqrt
 from tokenize import TokenError
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -370,6 +371,16 @@ def provide_tensors(views: Mapping[str, NDArray[Any]]) -> Tensors:
     """Copy arrays into tensors; those of a large model only while they are in use."""
     return provide(
         layout_of_views(views), lambda n: torch.from_numpy(views[n].copy("C"))
+    )
+
+
+def view_as_tensor(view: NDArray[Any]) -> Tensor:
+    """Return a read-only array as a tensor without a copy; do not modify the tensor."""
+    view = np.require(view, requirements=["C", "A"])
+    # PyTorch has no read-only tensors, and would warn of that.
+    writable = view.__array_interface__ | {"data": (view.ctypes.data, False)}
+    return torch.from_numpy(
+        np.asarray(SimpleNamespace(__array_interface__=writable, base=view))
     )
 
 

@@ -4,7 +4,7 @@ An update is an ordered ``dict[str, Tensor]``. Rules map tensor names to compres
 the first matching rule wins. Each payload has about ten bytes of overhead, so the small
 tensors of a rule are concatenated into one vector if its compressor is elementwise.
 With `flat`, `waterfill` and `budget`, all tensors of a rule are encoded together.
-`waterfill` does so one shard at a time; see `shared_step`.
+`waterfill` does so one shard at a time; see `RateControl`.
 
 See `encoding` for the byte format.
 """
@@ -260,8 +260,8 @@ class ModelCodec:
         same tensors (`sizes_relative_to_target`), so tensors with a special encoding
         must be removed from the groups first.
         """
-        steered, requested = self.server_compressor, self.shared_compressor
-        if steered is None or requested is None or not requested.searches:
+        given, requested = self.server_compressor, self.shared_compressor
+        if given is None or requested is None or not requested.searches:
             return tuple(groups)
         with_step = list(groups)
         for i, group in enumerate(groups):
@@ -269,7 +269,7 @@ class ModelCodec:
                 whole = num_bytes({"": group.layout})
                 size = round(self.size_factor * requested.asked_bytes(whole))
                 with_step[i] = replace(
-                    group, compressor=replace(steered, bytes=size or None)
+                    group, compressor=replace(given, bytes=size or None)
                 )
         return tuple(with_step)
 
@@ -409,8 +409,8 @@ class ModelCodec:
     @property
     def step(self) -> float:
         """The fixed quantization step that replaces the search; 0 if none is set."""
-        steered = self.server_compressor
-        return 0.0 if steered is None else steered.step or 0.0
+        given = self.server_compressor
+        return 0.0 if given is None else given.step or 0.0
 
     @step.setter
     def step(self, value: float) -> None:

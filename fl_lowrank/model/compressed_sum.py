@@ -22,6 +22,7 @@ from torch import Tensor
 
 from ..compressors import decoders
 from ..errors import CompressionError, WireError
+from ..numerics.entries import allocate
 from ..numerics.partial_sums import Addend, Dense, Weighted, add_all, merge_addends
 from ..runtime.parallel import map_in_threads
 from ..runtime.system import allocate_pages
@@ -126,7 +127,9 @@ class _ShardBuffers:
     def view(self, *names: str) -> Tensor:
         """Return one flat view of adjacent tensors."""
         (shard, start, _), (*_, end) = self._places[names[0]], self._places[names[-1]]
-        if shard not in self._vectors:
+        if len(self._sizes) == 1 and not self._vectors:  # fresh pages take longer
+            self._vectors[shard] = allocate(self._sizes, torch.float64).zero_()
+        elif shard not in self._vectors:
             pages = allocate_pages(8 * max(self._sizes[shard], 1))
             self._vectors[shard] = torch.frombuffer(pages, dtype=torch.float64)
         return self._vectors[shard][start:end]

@@ -17,7 +17,7 @@ read.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache, partial
 from itertools import chain
@@ -30,7 +30,14 @@ from torch import Tensor
 
 from ..codecs.numbers import pack_mask, unpack_mask, write_varint
 from ..compressors import decoders
-from ..compressors.allocation.waterfill import STEP, Waterfill
+from ..compressors.allocation.joint_quantizer import JointQuantizer
+from ..compressors.allocation.rate_control import RateControl
+from ..compressors.allocation.waterfill import (
+    STEP,
+    Waterfill,
+    encode_shards,
+    read_number,
+)
 from ..compressors.combinators.then import sub_state
 from ..compressors.dense import Identity
 from ..compressors.sparse.topk import TopK, empty_payload
@@ -55,24 +62,30 @@ from ..wire.payloads import (
     pack_body_parts,
     skip_body,
 )
-from ..wire.protocol_versions import CORRECTIONS, TIED
+from ..wire.protocol_versions import CLASSED, CORRECTIONS, TIED
+from .lazy import TensorStore
 from .palette import Palette
-from .parts import Part, SplitUpdate, naming_tensor, prefix_error_with_tensor_name
+from .parts import (
+    Part,
+    SplitUpdate,
+    naming_tensor,
+    prefix_error_with_tensor_name,
+    store_payload,
+)
 from .shards import (
+    Progress,
     exceeds_shard,
     limit_shards_in_progress,
+    map_shards,
     split_into_shards,
     track_progress,
 )
-from .shared_step import Shard, ShardedEncoder
 from .tied import read_tied, write_tied
 
 MAX_TENSORS = 1 << 16
 #: Marks a group of all-zero tensors, which gets an empty payload without being encoded.
 ALL_ZERO = TopK(k=1)
 _SCALE_GAP = 10.0  # ratio of root mean squares; typical networks have gaps of up to 4
-#: A shard's payload stays parsed if it takes at most this fraction of the shard's size.
-_MAX_PARSED_FRACTION = 0.125
 
 
 @dataclass(frozen=True)
@@ -204,13 +217,21 @@ def split_independent_groups(
             yield group
 
 
-def _shards_of(group: Group, layout: Layout) -> list[Group]:
-    """Return one group for each shard of a group's tensors."""
+def _shards_of(
+    group: Group, layout: Layout, originals: Collection[str] = ()
+) -> list[Group]:
+    """Return one group for each shard of a group's tensors.
+
+    The ``originals`` of tied tensors are kept apart, since they are decoded twice.
+    """
     if len(group.names) == 1 or not exceeds_shard({"": group.layout}):
         return [group]
     return [
         replace(group, names=names, layout=concatenated_layout(names, layout))
-        for names in split_into_shards(group.names, layout)
+        for is_original in (False, True)
+        for names in split_into_shards(
+            (n for n in group.names if (n in originals) == is_original), layout
+        )
     ]
 
 
@@ -296,11 +317,7 @@ class Encoded(tuple[bytes, State]):
     def on_cpu(self) -> Encoded:
         """Return the same update without any tensor on a GPU."""
         groups = [
-            EncodedGroup(
-                group,
-                [replace(part, parsed=None) for part in parts],
-                {key: x.cpu() for key, x in state.items()},
-            )
+            EncodedGroup(group, parts, {key: x.cpu() for key, x in state.items()})
             for group, parts, state in self.groups
         ]
         return Encoded(self[0], groups, self.tied, self.norms)
@@ -313,8 +330,12 @@ class Encoded(tuple[bytes, State]):
         Do not modify the tensors in place: lossless ones may share memory with the
         encoded update.
         """
+        return self.split(layout).iter_tensors(alone=alone)
+
+    def split(self, layout: Layout) -> SplitUpdate:
+        """Return the update's parts, without parsing its bytes."""
         parts = [part for group in self.groups for part in group.parts]
-        return SplitUpdate(layout, parts, self.tied).iter_tensors(alone=alone)
+        return SplitUpdate(layout, parts, self.tied)
 
     def reconstruct(self, layout: Layout, *, alone: bool = False) -> dict[str, Tensor]:
         """Return all tensors of `iter_tensors`, in the order of the layout."""
@@ -330,8 +351,8 @@ class Encoded(tuple[bytes, State]):
     def measure_distortion(self) -> Distortion:
         """Measure the compression error and the step of the groups with a shared step.
 
-        The reconstruction is nearly an orthogonal projection, so the squared error is
-        computed as the difference of the squared norms.
+        Where the encoder has not measured the error, it is the difference of the
+        squared norms, since the reconstruction is nearly an orthogonal projection.
         """
         losses = list[tuple[int, Distortion]]()
         for group, parts, state in self.groups:
@@ -389,7 +410,10 @@ class UpdateWriter:
         self.update, self.protocol_version = update, protocol_version
         self._state, self._rng, self._tied, self._norms = state, rng, tied, norms
         self._layout = layout_of(update)
-        self._is_large = exceeds_shard(self._layout)
+        self._is_large, self._store = (
+            exceeds_shard(self._layout),
+            TensorStore(self._layout),
+        )
         self._table_bytes = 0
         self._cache = dict[Group, EncodedGroup]()
 
@@ -402,7 +426,9 @@ class UpdateWriter:
         if self._is_large:
             for group in groups:
                 if isinstance(group.compressor, Waterfill):
-                    shards[group] = _shards_of(group, self._layout)
+                    shards[group] = _shards_of(
+                        group, self._layout, {*self._tied.values()}
+                    )
         every = sorted(chain(*shards.values()), key=lambda g: order[g.names[0]])
         table = write_group_table(every, list(self._layout), self._tied)
         self._table_bytes = len(table)
@@ -424,6 +450,8 @@ class UpdateWriter:
     def _encode(self, group: Group) -> EncodedGroup:
         """Encode a group as one payload."""
         first, *_ = group.names
+        if isinstance(group.compressor, Waterfill) and not group.compressor.relative:
+            return self._encode_shards(group, [group])
         if group.compressor is ALL_ZERO:
             payload = empty_payload(group.layout)
             # All-zero tensors keep their compressor state unchanged.
@@ -439,7 +467,7 @@ class UpdateWriter:
             before = {k: self._state[v] for k, v in places.items() if v in self._state}
             if {k: tuple(x.shape) for k, x in before.items()} != group.state_shapes:
                 before = {}
-            used, rng = self._net_of_table(group.compressor), self._rng.child(first)
+            used, rng = group.compressor, self._rng.child(first)
             if type(used) is Identity and self.protocol_version >= CORRECTIONS:
                 used = Palette()
             tensors = [self.update[name] for name in group.names]
@@ -453,57 +481,53 @@ class UpdateWriter:
 
     def _encode_shards(self, group: Group, shards: Sequence[Group]) -> EncodedGroup:
         """Encode a `Waterfill` group as one payload for each shard."""
-        used, prefix = self._net_of_table(group.compressor), f"{group.names[0]}/"
+        used, prefix = group.compressor, f"{group.names[0]}/"
         assert isinstance(used, Waterfill)
-        described = [
-            Shard(
-                partial(map, self.update.__getitem__, shard.names),
-                partial(self._serialize, shard),
-                shard.layout.numel,
-                num_bytes({"": shard.layout}),
-                sum(x * x for x in (self._norms.get(n, 0.0) for n in shard.names)),
+        if used.searches and used.bytes:  # this size applies to the entire message
+            used = replace(used, bytes=max(used.bytes - self._table_bytes, 1))
+        known = sub_state(self._state, prefix)
+        state = {key: known[key] for key in group.state_shapes if key in known}
+        map_all = partial(map_shards, model_bytes=num_bytes({"": group.layout}))
+        progress, written = Progress("encoding", group.layout.numel), set[int]()
+
+        def analyze(shard: Group) -> JointQuantizer:
+            # When they set the step, older servers do not count the bytes of a sum.
+            return JointQuantizer(
+                lambda: [self.update[name] for name in shard.names],
+                read_number(state, STEP)
+                if len(shards) > 1
+                else 0.0,  # saves loading again
+                allows_sum=used.searches
+                or self.protocol_version >= (TIED if used.overall else CLASSED),
             )
-            for shard in shards
-        ]
-        # When they set the step, older servers count only payloads without a residual.
-        saves_time = used.overall is None or self.protocol_version >= TIED
-        encoder = ShardedEncoder(used, described, saves_time=saves_time)
+
+        def write(i: int, payload: Payload) -> tuple[Part, int]:
+            part = self._serialize(shards[i], payload)
+            progress.extend(part.layout.numel * (i in written))
+            written.add(i)
+            progress.advance(part.layout.numel)
+            return part, len(part.body) + (0 if i else len(seal()))
+
         try:
-            parts, state = encoder.encode(sub_state(self._state, prefix))
+            control = RateControl([*map_all(analyze, shards)], write, map_all)
         except CompressionError as error:
             self._name_invalid_tensor(error, group)
             raise
-        return EncodedGroup(group, parts, {prefix + k: x for k, x in state.items()})
-
-    def _net_of_table(self, used: Compressor) -> Compressor:
-        """Deduct the table from a size target, which applies to the entire message."""
-        if isinstance(used, Waterfill) and used.searches and used.bytes:
-            return replace(used, bytes=max(used.bytes - self._table_bytes, 1))
-        return used
+        state = {prefix + k: x for k, x in encode_shards(used, control, state).items()}
+        parts = [replace(x.written, nmse=x.nmse) for x in control.results.values()]
+        return EncodedGroup(group, parts, state)
 
     def _serialize(self, group: Group, payload: Payload) -> Part:
-        """Serialize a payload; a large model keeps only small ones on the CPU."""
+        """Serialize a payload, and keep it for the sender to decode."""
         body = b"".join(pack_body_parts(payload, self.protocol_version))
-        payload.written.clear()
-        most = _MAX_PARSED_FRACTION * num_bytes({"": group.layout})
-        is_kept = not self._is_large or (
-            payload.num_bytes <= most and _is_on_cpu(payload)
-        )
-        parsed = payload if is_kept else None
-        return Part(group.names, group.layout, payload.kind, body, parsed)
+        load = store_payload(payload, self._store)
+        return Part(group.names, group.layout, payload.kind, body, load)
 
     def _name_invalid_tensor(self, error: CompressionError, group: Group) -> None:
         """Raise for a group's invalid tensor, or else name its first in the error."""
         if isinstance(error, InputError):
             raise_for_invalid_tensor(group.compressor.name, self.update, group.names)
         prefix_error_with_tensor_name(error, group.names[0])
-
-
-def _is_on_cpu(payload: Payload) -> bool:
-    values = [field.value for field in payload.fields.values()]
-    return all(x.is_cpu for x in values if isinstance(x, Tensor)) and all(
-        _is_on_cpu(x) for x in values if isinstance(x, Payload)
-    )
 
 
 def raise_for_invalid_tensor(

@@ -16,6 +16,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from ..numerics.entries import allocate
 from ..runtime.blocks import Block, write_block
 from ..types import Tensors
 from ..wire.payloads import Layout, TensorLayout
@@ -156,10 +157,10 @@ class TensorStore:
         layout = TensorLayout(tuple(x.shape), x.dtype)
         return Deferred(layout, partial(self._read, block, layout))
 
-    def add_bytes(self, data: bytes) -> Callable[[], bytes]:
-        """Store bytes, and return a function that reads them and can be pickled."""
+    def add_bytes(self, data: bytes) -> bytes | Block:
+        """Store bytes, and return them or their block."""
         block = self._write(memoryview(data)) if self._is_large else None
-        return partial(bytes, block or data)
+        return block or data
 
     def _write(self, data: memoryview) -> Block | None:
         if (block := write_block(data)) is not None:
@@ -167,7 +168,7 @@ class TensorStore:
         return block
 
     def _read(self, block: Block, layout: TensorLayout) -> Tensor:
-        x = torch.empty(layout.shape, dtype=layout.dtype, device="cpu")
+        x = allocate(layout.shape, layout.dtype)
         block.read_into(bytes_of(x))
         return x
 
@@ -193,7 +194,7 @@ def bytes_of(x: Tensor) -> memoryview:
 
 def read_tensor(file: BufferedIOBase, layout: TensorLayout) -> Tensor:
     """Read a tensor at a file's position; raise `OSError` if the file ends early."""
-    x = torch.empty(layout.shape, dtype=layout.dtype, device="cpu")
+    x = allocate(layout.shape, layout.dtype)
     rest = bytes_of(x)
     while rest:  # a single call reads at most 2 GB
         count = file.readinto(rest)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
@@ -14,6 +14,7 @@ from ..errors import CompressionError
 from ..types import Kind, Payload
 from ..wire.framing import Buffer, Reader
 from ..wire.payloads import Layout, TensorLayout, num_bytes, unpack_body
+from .lazy import TensorStore, from_sources
 from .shards import exceeds_shard, map_shards, track_progress
 
 
@@ -31,9 +32,8 @@ class Part:
         The kind of the payload.
     body : Buffer
         The serialized payload.
-    parsed : Payload, optional
-        The payload itself, where it is worth its RAM. A parsed payload may be twice as
-        large as its tensors.
+    load : callable, optional
+        Returns the sender's payload, which then need not be parsed.
     nmse : float, optional
         The normalized squared error, if the encoder has measured it.
     """
@@ -42,14 +42,40 @@ class Part:
     layout: TensorLayout
     kind: Kind
     body: Buffer
-    parsed: Payload | None = None
+    load: Callable[[], Payload] | None = None
     nmse: float | None = None
 
     def payload(self) -> Payload:
         """Return the payload; raise `WireError` if its bytes are invalid."""
-        if self.parsed is not None:
-            return self.parsed
+        if self.load is not None:
+            return self.load()
         return unpack_body(Reader(self.body), decoders.KINDS, self.layout)
+
+
+def store_payload(payload: Payload, store: TensorStore) -> Callable[[], Payload]:
+    """Move a payload's tensors to a store; return a function that restores the payload.
+
+    In RAM, a payload may be twice as large as the tensors that it encodes.
+    """
+    values = {name: field.value for name, field in payload.fields.items()}
+    inner = {
+        n: store_payload(x, store) for n, x in values.items() if isinstance(x, Payload)
+    }
+    tensors = from_sources(
+        {n: store.add(x.cpu()) for n, x in values.items() if isinstance(x, Tensor)}
+    )
+    none = torch.empty(0, dtype=torch.uint8)
+    shell = _replace_values(payload, dict.fromkeys([*inner, *tensors], none))
+    return lambda: _replace_values(
+        shell, {**tensors} | {n: f() for n, f in inner.items()}
+    )
+
+
+def _replace_values(
+    payload: Payload, values: Mapping[str, Tensor | Payload]
+) -> Payload:
+    fields = {n: replace(payload.fields[n], value=x) for n, x in values.items()}
+    return replace(payload, fields={**payload.fields, **fields})
 
 
 @dataclass(frozen=True)

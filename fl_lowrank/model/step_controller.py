@@ -28,7 +28,7 @@ from .parts import SplitUpdate
 #: smaller exponent would make oscillate. The error grows with the square of a fine
 #: step, and more slowly for a coarse one.
 _SIZE_POWER, _ERROR_POWER = 5.0, 2.0
-#: The payload kinds that `Waterfill` produces; see `JointQuantizer.payload`.
+#: The payload kinds that `Waterfill` produces; see `JointQuantizer.quantize`.
 _KINDS = JOINT, INDUCED
 #: Maximum factor by which the size target and the step change per round. If the step
 #: changed faster than the sizes can follow, both would oscillate.
@@ -134,12 +134,16 @@ class StepController:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the controller's state for a checkpoint."""
-        fields = {_STORED_AS.get(name, name): x for name, x in vars(self).items()}
-        return fields | {"is_earlier": False}  # see `compat.absolute_step`
+        return {_STORED_AS.get(name, name): x for name, x in vars(self).items()}
 
     @classmethod
-    def from_state_dict(cls, plain: Mapping[str, Any]) -> Self:
-        """Restore the controller from a checkpoint."""
+    def from_state_dict(cls, plain: Mapping[str, Any] | None) -> Self:
+        """Restore the controller from a checkpoint.
+
+        Before release 0.4, the step was missing or in other units; clients then search.
+        """
+        if plain is None or "found" not in plain:
+            return cls(balance=(plain or {}).get("due", 0.0))
         names = {key: name for name, key in _STORED_AS.items()}
         return cls(
             **{names.get(k, k): x for k, x in plain.items() if k != "is_earlier"}

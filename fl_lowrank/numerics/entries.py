@@ -6,7 +6,7 @@ Everything runs on the device of its input.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from itertools import accumulate, repeat
 from operator import mul
@@ -22,6 +22,7 @@ from ..sampling import spread_indices
 _BLOCK = 1 << 17  # entries per chunk, sized for the CPU cache
 _CHUNK = 1 << 16  # entries scanned at a time during top-k selection
 _SAMPLE_SIZE = 1 << 14
+_HUGE_BYTES = 1 << 22
 _PATTERNS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 #: Exponents at which a power of two becomes 0 and infinity in float64, followed by a
 #: table of all powers in that range.
@@ -36,6 +37,20 @@ _POWERS = torch.tensor(
 def working_dtype(dtype: torch.dtype) -> torch.dtype:
     """Return the dtype used for computation: float64 for float64, else float32."""
     return torch.float64 if dtype == torch.float64 else torch.float32
+
+
+def allocate(
+    shape: Sequence[int], dtype: torch.dtype, device: torch.device | str = "cpu"
+) -> Tensor:
+    """Return an uninitialized tensor.
+
+    Unlike PyTorch, NumPy asks for huge pages, which saves most page faults.
+    """
+    if (size := math.prod(shape) * dtype.itemsize) < _HUGE_BYTES or str(
+        device
+    ) != "cpu":
+        return torch.empty(shape, dtype=dtype, device=device)
+    return torch.from_numpy(np.empty(size, np.uint8)).view(dtype).view(shape)
 
 
 def narrowest_int_dtype(most: int) -> torch.dtype:

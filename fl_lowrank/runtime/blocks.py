@@ -59,8 +59,11 @@ class Block:
                     raise OSError(msg)
                 buffer = buffer[count:]
 
+    def __len__(self) -> int:
+        return self._extent[1] - self._extent[0]
+
     def __bytes__(self) -> bytes:
-        data = bytearray(self._extent[1] - self._extent[0])
+        data = bytearray(len(self))
         self.read_into(memoryview(data))
         return bytes(data)
 

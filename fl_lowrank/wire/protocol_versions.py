@@ -20,7 +20,8 @@ TIED = SEVERAL_RECORDS = 6
 #: Release 0.7: replies with renamed arrays, all reasons of plans, and the update's
 #: norms; opaque arrays, whose size may change from one global model to the next.
 PLANS = 7
-#: Release 0.8: `Corrections` of single entries; palettes; unchanged arrays as a plan.
+#: Release 0.8: `Corrections` of single entries; palettes; unchanged arrays as a plan;
+#: fingerprints from checksums.
 CORRECTIONS = 8
 #: The protocol version of this release.
 NEWEST = 8

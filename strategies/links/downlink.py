@@ -23,7 +23,6 @@ from fl_lowrank.flower.arrays import (
 from fl_lowrank.flower.coalescing import unique_array_data
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
-from fl_lowrank.model.shards import exceeds_shard
 from fl_lowrank.parsing.patterns import check_names
 from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
 from fl_lowrank.plan.causes import Cause
@@ -307,7 +306,7 @@ def _measure_size(arrays: Mapping[str, Array]) -> int:
 def _hash_of(model: Model) -> int:
     """Return a nonzero 64-bit hash of a model."""
     digest = hashlib.blake2b(repr(model.records).encode(), digest_size=8)
-    is_large = exceeds_shard(model.layout)  # CRC-32 is four times as fast as BLAKE2b
+    is_large = model.num_bytes > 1 << 14  # CRC-32 is five times as fast as BLAKE2b
     for array in model.arrays.values():
         digest.update(repr((array.dtype, array.shape)).encode())
         digest.update(checksum(array.data) if is_large else array.data)

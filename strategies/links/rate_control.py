@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from fl_lowrank.compat.absolute_step import AbsoluteStep
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.step_controller import StepController, sizes_relative_to_target
 from fl_lowrank.plan.rules import Reason
@@ -24,11 +23,11 @@ class RateController:
 
     Attributes
     ----------
-    step : StepController or AbsoluteStep
+    step : StepController
         The step after the most recent replies.
     """
 
-    step: StepController | AbsoluteStep = field(default_factory=StepController)
+    step: StepController = field(default_factory=StepController)
     _max_numel: int = 0  # largest number of values that a client has compressed
     _reset_round: int = 0  # round of the last reset, whose replies used the old step
     _options: tuple[int, dict[str, float]] = 0, {}

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, Metadata, RecordDict
 
-from fl_lowrank.compat.absolute_step import load_step_controller
 from fl_lowrank.compat.model_interpolation import interpolate_to_client_model
 from fl_lowrank.compat.specs import strip_ahead_setting
 from fl_lowrank.compressors import plugins
@@ -23,6 +22,7 @@ from fl_lowrank.feedback_state.update_statistics import NormLimit
 from fl_lowrank.flower.arrays import Model, SentModel, record_of_views
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.codec import ModelCodec
+from fl_lowrank.model.step_controller import StepController
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost, list_uncompressed
 from fl_lowrank.plan.facts import MessageFacts, Patterns
@@ -219,7 +219,7 @@ class RunState:
         self.registry.load_state_json(plain["nodes"])
         self.averages_statistics = plain["averages"]
         self.clipping.bounds = list(plain["clipping"])
-        self.rate_controller.step = load_step_controller(plain["step"])
+        self.rate_controller.step = StepController.from_state_dict(plain["step"])
         if isinstance(self.downlink, Downlink) and plain["downlink"] is not None:
             self.downlink.load_state_dict(plain["downlink"])
         if self.moment_average is not None and plain["moments"] is not None:

@@ -18,7 +18,7 @@ from flwr.serverapp.strategy import FedAvg
 
 import fl_lowrank as fll
 from fl_lowrank.clients import CompressionMod
-from fl_lowrank.compat.absolute_step import AbsoluteStep
+from fl_lowrank.compressors.allocation.rate_control import RateControl
 from fl_lowrank.flower.internals import Mod
 from fl_lowrank.model.step_controller import StepController
 from fl_lowrank.strategies import Compressed, CompressedGrid
@@ -118,14 +118,15 @@ def is_steady(ledger: Ledger) -> bool:
 def one_search() -> Iterator[None]:
     """Check that only clients of the first round search for a step."""
     search = mock.patch.object(
-        fll.Waterfill,
-        "_encode_to_size",
+        RateControl,
+        "encode_to",
         autospec=True,
-        side_effect=fll.Waterfill._encode_to_size,
+        side_effect=RateControl.encode_to,
     )
     with search as searched:
         yield
-    assert searched.call_count == NUM_NODES // 2
+    given = [call.kwargs["is_given"] for call in searched.call_args_list]
+    assert given.count(False) == NUM_NODES // 2
 
 
 @pytest.mark.slow
@@ -226,21 +227,16 @@ def test_a_checkpoint_holds_the_step(tmp_path: Path) -> None:
     assert distance(resumed, uninterrupted) == 0.0
 
 
-@pytest.mark.parametrize(
-    ("kind", "num_headers"), [(AbsoluteStep, 1), (StepController, 0)]
-)
-def test_only_the_previous_releases_controller_excludes_headers(
-    kind: type[AbsoluteStep], num_headers: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_controller_counts_headers(monkeypatch: pytest.MonkeyPatch) -> None:
     shares = []
     monkeypatch.setattr(
-        kind, "record_reply", lambda self, *args: shares.append(args[2])
+        StepController, "record_reply", lambda self, *args: shares.append(args[2])
     )
     strategy = Compressed(inner(), "waterfill(ratio=0.025)")
 
     def begin(round_: int, _: ArrayRecord) -> None:
         if round_ == 0:
-            run_state_of(strategy).rate_controller.step = kind(0.5)
+            run_state_of(strategy).rate_controller.step = StepController(0.5)
 
     grid, headers = LoopbackGrid(app([CompressionMod()]), NUM_NODES), []
     grid.on_reply = lambda reply: headers.extend(
@@ -251,7 +247,7 @@ def test_only_the_previous_releases_controller_excludes_headers(
     run(strategy, [], grid=grid, num_rounds=1, evaluate_fn=begin)
     sent = strategy.ledger.rounds()[0]["bytes_up"]
     uncounted = (sent - 0.025 * 4 * 80 * 251 * sum(shares)) / len(shares)
-    assert round(uncounted * len(headers) / sum(headers)) == num_headers
+    assert round(uncounted * len(headers) / sum(headers)) == 0
 
 
 @pytest.mark.slow

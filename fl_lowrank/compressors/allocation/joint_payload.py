@@ -14,7 +14,12 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from ...numerics.entries import largest_magnitude, powers_of_two, working_dtype
+from ...numerics.entries import (
+    allocate,
+    largest_magnitude,
+    powers_of_two,
+    working_dtype,
+)
 from ...numerics.partial_sums import Addend, Dense, Factors, LowRankPlusSparse, Sparse
 from ...numerics.products import exact_product
 from ...types import Coding, Kind, Payload
@@ -49,7 +54,7 @@ def decode(payload: Payload) -> Tensor:
     """Reconstruct the vector."""
     matrices, entries, _ = _read_parts(payload)
     work = working_dtype(payload.dtype)
-    flat = entries.values.new_zeros(payload.numel, dtype=work)
+    flat = allocate([payload.numel], work, entries.values.device).zero_()
     Sparse.add_many([(entries, 1.0)], flat)
     for begin, factors in matrices:
         shape = len(factors.left), len(factors.right)
@@ -92,7 +97,7 @@ def _read_parts(payload: Payload) -> tuple[list[tuple[int, Factors]], Sparse, fl
     require_valid(indices.numel() == count, payload, f"{count} levels of entries")
     work = working_dtype(payload.dtype)
     values = payload.mapped("levels", lambda k: k.to(work).mul_(scales[1]))
-    if matrices:
+    if matrices and count:
         sizes = torch.tensor([len(f.left) * len(f.right) for _, f in matrices])
         ends = sizes.cumsum(0)
         # The offsets of the matrices in the sparse index space, which skips matrices.

@@ -1,99 +1,78 @@
-"""Quantization of many tensors with one step, as low-rank factors or entrywise.
+"""Quantization of many tensors with one step, as low-rank factors plus entries.
 
 The choices minimize a rate-distortion cost, in which the price of a bit follows from
-the step. One more bit for a value divides its squared error by four: at an error of
-``step^2 / 12``, a bit saves ``2 ln 2`` times that error, and more if most levels are
-zero. A singular component of a matrix is sent if it removes more error than the price
-of its bits. A matrix is sent as factors if the combined cost of error and bits is lower
-than for entrywise quantization. For a `WideMatrix`, the residual of the factors is also
-sent entrywise.
+the step: one more bit for a value divides its squared error by four. Each matrix gets
+the rank, possibly 0, at which its factors and the entries that they leave cost least.
 """
 
 from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import cached_property, partial
 from itertools import accumulate, groupby
+from typing import TypeAlias
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from ...numerics.entries import (
-    kth_largest,
     largest_magnitude,
     narrowest_int_dtype,
-    select_by_magnitude,
+    sample_vector,
     true_indices,
     working_dtype,
 )
-from ...numerics.partial_sums import add_all
+from ...numerics.linalg import squared_norm
+from ...numerics.products import product_dtype
 from ...types import Coding, Field, Payload, check_input
-from ...wire import payloads
-from ..combinators.induced import INDUCED
-from ..common import addend
-from ..quantization.rounding import PeakNormalized, nearest_levels
-from ..quantization.sparse_dithering import LEVELS, levels_payload
+from ..combinators.induced import ALLOWS_SUM, INDUCED
+from ..quantization.sparse_dithering import LEVELS
+from .entry_costs import EntryCosts, Floats, choose_dead_zones
 from .joint_payload import JOINT
 from .matrix_components import (
-    MAX_BATCHED_ENTRIES,
-    RESIDUAL_THRESHOLD,
-    Floats,
+    Factors,
     MatrixBatch,
-    MatrixFactors,
-    Piece,
-    WideMatrix,
-    batch_matrices,
-    estimate_entrywise_cost,
     max_useful_rank,
-    sample_of,
 )
 
-#: The payload kind for factors. The decoder needs each level, so packing would not
-#: help.
-_FACTORS = replace(LEVELS, hasty=True)
-#: Minimum magnitude, in steps, of the residual entries used to fill a byte budget. At
-#: equal message sizes, the error hardly changes between 0.7 and 1.1.
-_MIN_RESIDUAL_THRESHOLD = 0.7
-#: Number of corrections to the count of residual entries, and the exponent with which
-#: the count grows with their bytes. It exceeds 1 because denser indices cost fewer
-#: bits.
-_CORRECTIONS, _GROWTH = 2, 1.2
+#: Factors by the index of their matrix.
+_Factors: TypeAlias = Mapping[int, Factors]
+
+_LEVELS = replace(LEVELS, hasty=True)  # coded by magnitude class
 _MIN_STEP = 2.0**-23  # relative to the largest entry, unless the dtype is coarser
-_ENTRY_THRESHOLD = 0.500001  # in steps; just above half, so that no sent level is zero
-#: Above the second fraction of nonzero levels, all entries are sent, without indices.
-#: From the first one on, the threshold of residual entries falls towards half a step.
-_MAX_SPARSE_DENSITY, _MIN_DENSITY = 1 / 6, 1 / 3
-_LARGEST_FACTOR = 1e30  # largest factor that is safe to apply in float32
-_MIN_PEAK = 2.0**-30  # squares of such values, and of their steps, fit float32
+_MIN_PEAK = 2.0**-20  # squares of such values, and of their steps, fit float32
+#: From this fraction of nonzero levels, every entry gets a level, and none an index.
+_MIN_DENSITY = 0.12
+#: For fewer entries, a second payload for what the factors leave costs too much.
+_MIN_SUMMED_ENTRIES = 1 << 12
+_FRAME_BYTES = 50  # of a payload without any values
+_CHUNK = 1 << 18  # entries that are batched, or quantized at a time
+_VECTOR_SAMPLE = 1 << 16
 
 
 class JointQuantizer:
-    """Quantizes a group of tensors with a shared step, and estimates message sizes.
-
-    The tensors must have the same dtype and device. They are normalized, which needs a
-    copy, only if their magnitudes are extreme.
+    """Quantizes a group of tensors with a shared step, and estimates size and error.
 
     Parameters
     ----------
-    tensors : sequence of Tensor
-        One or more tensors.
-    saves_time : bool
-        Whether fine steps may use faster kinds of payload. If the factors leave many
-        entries to send, one level for every entry, without indices, takes a third of
-        the time and an eighth of the RAM. For matrices, see `MatrixBatch.limit_rank`.
-        The step alone then determines a payload, so that it carries over to other
-        shards.
+    tensors : sequence of Tensor, or callable
+        One or more tensors of the same dtype and device, or a function that loads them.
+        Loaded tensors are not kept.
+    step : float
+        The expected step, whose components are computed at once; 0 if it is unknown.
+    allows_sum : bool
+        Whether the payload may be a sum of two. Otherwise, a matrix is sent either as
+        factors or as entries.
 
     Attributes
     ----------
-    peak : float
-        The largest magnitude; 0 if all tensors are zero or empty.
-    num_bytes : int
-        The uncompressed size of the tensors.
+    peak, rms : float
+        The largest magnitude, and the root mean square.
+    numel, num_bytes : int
+        The number of entries, and their uncompressed size.
 
     Raises
     ------
@@ -101,37 +80,74 @@ class JointQuantizer:
         If an entry is not finite.
     """
 
-    def __init__(self, tensors: Sequence[Tensor], *, saves_time: bool = False) -> None:
-        self._tensors, self._saves_time = tensors, saves_time
-        #: The NMSE of each payload with a dense residual, by that residual's scale.
-        self._dense_nmse = dict[float, float]()
-        first, self._count = tensors[0], sum(x.numel() for x in tensors)
-        self._shape = tuple(first.shape) if len(tensors) == 1 else (self._count,)
-        self._dtype, self.num_bytes = first.dtype, self._count * first.itemsize
-        # Skip empty tensors, so that every piece has a distinct offset.
-        parts = list(
-            _split_into_pieces([x for x in tensors if x.numel()] or tensors[:1])
+    def __init__(
+        self,
+        tensors: Sequence[Tensor] | Callable[[], Sequence[Tensor]],
+        step: float = 0.0,
+        *,
+        allows_sum: bool = True,
+    ) -> None:
+        self._load = tensors if callable(tensors) else lambda: tensors
+        loaded = self._load()
+        first, self.numel = loaded[0], sum(x.numel() for x in loaded)
+        self._shape = tuple(first.shape) if len(loaded) == 1 else (self.numel,)
+        self._dtype, self.num_bytes = first.dtype, self.numel * first.itemsize
+        self._begins = [*accumulate((x.numel() for x in loaded), initial=0)]
+        self.peak = float(
+            torch.stack([largest_magnitude(x.detach()) for x in loaded]).max()
         )
-        top = torch.stack([largest_magnitude(x) for x in parts]).max()
-        self.peak = float(top)
         if not (first.is_floating_point() and math.isfinite(self.peak)):
-            for x in tensors:
+            for x in loaded:
                 check_input("waterfill", x)
-        top = top.to(working_dtype(first.dtype))
-        parts = [x.to(top.dtype) for x in parts]
-        self._empty, self._unit = parts[0].reshape(-1)[:0], 1.0
         # Normalize only if squares could underflow or overflow, to avoid a copy.
-        if self.peak > 0.0 and not _MIN_PEAK < self.peak < 1.0 / _MIN_PEAK:
-            # Divide by a tensor: for a Python float, CUDA multiplies by the reciprocal,
-            # which is infinite for subnormal values.
-            parts, self._unit = [x / top for x in parts], self.peak
-        begins = accumulate((x.numel() for x in parts), initial=0)
-        self._pieces = [Piece(*piece) for piece in zip(begins, parts, strict=False)]
-        # Skip the factorization if singular values could overflow the dtype.
-        most = torch.finfo(top.dtype).max / (4.0 * math.sqrt(self._count or 1))
-        self._matrices = batch_matrices(
-            [x for x in self._pieces if x.entries.dim() > 1 and 0.0 < self.peak < most]
+        is_usual = _MIN_PEAK < self.peak < 1.0 / _MIN_PEAK
+        self._unit = 1.0 if is_usual else self.peak or 1.0
+        self._allows_sum = (
+            allows_sum and ALLOWS_SUM.get() and self.numel >= _MIN_SUMMED_ENTRIES
         )
+        pieces = self._prepare(loaded)
+        self._batches = {
+            members: MatrixBatch(
+                _stack(pieces, members), has_remainder=self._allows_sum
+            )
+            for members in self._group_matrices(pieces)
+        }
+        matrices = {i for members in self._batches for i in members}
+        others = [x for i, x in enumerate(pieces) if i not in matrices]
+        vector = _concatenate(others or [pieces[0][:0]])
+        energy = sum(batch.energies.sum() for batch in self._batches.values())
+        energy += float(vector.square().sum())
+        self.rms = math.sqrt(energy / (self.numel or 1)) * self._unit
+        self._energy, self._vector_size = float(energy), len(vector)
+        sample = sample_vector(
+            vector if len(vector) else vector.new_ones(1), _VECTOR_SAMPLE
+        )
+        self._vectors = EntryCosts(sample[None])
+        self._vector_variance = np.full((1, 1, 1), float(sample.square().mean()))
+        while step and self.plan(step, pieces):
+            pass
+
+    def _prepare(self, tensors: Sequence[Tensor]) -> list[Tensor]:
+        """Convert tensors to matrices and vectors, in the working unit and dtype."""
+        pieces = []
+        for x in tensors:
+            x = x.detach().to(working_dtype(x.dtype))
+            # For a Python float, CUDA multiplies by the reciprocal, which may overflow.
+            x = x if self._unit == 1.0 else x / x.new_tensor(self._unit)
+            pieces.append(x.flatten(1) if x.dim() > 1 else x.reshape(-1))
+        return pieces
+
+    def _group_matrices(self, pieces: Sequence[Tensor]) -> list[tuple[int, ...]]:
+        """Return the indices of each batch of matrices that can be factorized."""
+        largest = torch.finfo(pieces[0].dtype).max
+        if not 0.0 < self.peak < largest / (4.0 * math.sqrt(self.numel or 1)):
+            return []  # singular values could overflow
+        alike = dict[tuple[int, ...], list[int]]()
+        for i, x in enumerate(pieces):
+            if x.dim() > 1 and max_useful_rank(*x.shape):
+                key = *sorted(x.shape), i if x.numel() > _CHUNK else -1
+                alike.setdefault(key, []).append(i)
+        return list(map(tuple, alike.values()))
 
     @property
     def step_range(self) -> tuple[float, float]:
@@ -141,269 +157,208 @@ class JointQuantizer:
         """
         info = torch.finfo(self._dtype)
         finest = max(info.eps, _MIN_STEP) * self.peak
-        coarsest = 2.0 * math.sqrt(self._count) * self.peak
+        coarsest = 2.0 * math.sqrt(self.numel) * self.peak
         smallest = info.smallest_normal * info.eps  # smallest positive value
-        return max(finest, smallest), min(coarsest, sys.float_info.max)
+        return max(finest, smallest), min(coarsest, sys.float_info.max / 2.0)
 
-    def _internal_step(self, step: float) -> float:
-        """Clamp a step to `step_range`, and convert it to the scale of the pieces."""
-        finest, coarsest = self.step_range
-        return min(max(step, finest), coarsest) / self._unit if self.peak > 0.0 else 1.0
+    def _convert_steps(self, *steps: float) -> Floats:
+        """Clamp steps to `step_range`, and convert them to the working unit."""
+        limits = self.step_range if self.peak else (1.0, 1.0)
+        return np.clip(steps, *limits) / self._unit
 
-    def _batches(self, step: float) -> list[MatrixBatch]:
-        """Return the batches that factorize the matrices at an internal step."""
-        return [x.limit_rank(step) if self._saves_time else x for x in self._matrices]
+    def plan(self, step: float, pieces: Sequence[Tensor] = ()) -> bool:
+        """Select the ranks that suit a step.
 
-    @cached_property
-    def rms(self) -> float:
-        """The root mean square of all entries."""
-        norms = [torch.linalg.vector_norm(x.entries) for x in self._pieces]
-        norm = float(torch.linalg.vector_norm(torch.stack(norms)))
-        return norm / math.sqrt(self._count or 1) * self._unit
-
-    def known_nmse_of(self, payload: Payload) -> float | None:
-        """Return the NMSE of a payload with a dense residual; None for any other."""
-        *_, last = (field.value for field in payload.fields.values())
-        if isinstance(last, Payload) and last.kind == LEVELS:
-            return self._dense_nmse[float(last.tensor("scale"))]
-        return None
-
-    def nmse_of(self, payload: Payload) -> float:
-        """Return the normalized squared error (NMSE) of a payload for these tensors."""
-        if (known := self.known_nmse_of(payload)) is not None:
-            return known
-        factor = 1.0 / self._unit
-        if math.isinf(factor):  # the tensors are subnormal
-            return factor
-        rest = torch.cat([x.entries.reshape(-1) for x in self._pieces])
-        if factor > _LARGEST_FACTOR:
-            rest = rest.to(torch.float64)
-        whole = torch.linalg.vector_norm(rest)
-        add_all([(addend(payload), -factor)], rest.view(self._shape))
-        return float(torch.linalg.vector_norm(rest) / whole) ** 2
-
-    def payload(
-        self, step: float, units: Sequence[int] = (), room: float | None = None
-    ) -> Payload:
-        """Quantize the tensors with the given step, and build the payload.
-
-        Parameters
-        ----------
-        step : float
-            Quantization step, in the units of the tensors.
-        units : sequence of int
-            For each segment of the vector, its size and the exponent of its unit.
-        room : float, optional
-            Target message size in bytes, to be filled with residual entries if a matrix
-            has a residual. By default, residual entries of at least
-            `RESIDUAL_THRESHOLD` steps are sent.
+        Returns True if that took more components, so that the plan must be repeated.
+        With one plan, size and error change smoothly with the step.
         """
-        step, room = self._internal_step(step), None if self._saves_time else room
-        sent = [x for batch in self._batches(step) for x in batch.factors(step)]
-        sent.sort(key=lambda x: x.piece.begin)
-        exact = torch.cat([self._empty, *(x.short.reshape(-1) for x in sent)])
-        rounded = exact.round()
-        scale = _least_squares_gain(exact, rounded) * step
-        rows = torch.cat([*(x.long.reshape(-1) for x in sent), rounded])
-        levels = _level_fields(rows, scale * self._unit)
-        no_entries = self._empty.to(torch.int64), self._empty
-        density = self._estimate_density(sent, step) if self._saves_time else 0.0
-        if density > _MIN_DENSITY:
-            first = self._build_payload(units, step, sent, levels, *no_entries)
-            return self._join(first, self._quantize_residual(first, step))
-        near = RESIDUAL_THRESHOLD if room is None else _MIN_RESIDUAL_THRESHOLD
-        if density > _MAX_SPARSE_DENSITY:  # so that size and error do not jump later
-            ends = (_MAX_SPARSE_DENSITY, _MIN_DENSITY), (near, _ENTRY_THRESHOLD)
-            near = float(np.interp(density, *ends))
-        places, entries = self._select_entries(sent, scale, step, near)
-        if not any(x.source.sends_residual for x in sent):
-            # Nearly all entries may be selected. Their scale is fitted in float64, and
-            # converting here avoids keeping them and their levels in both precisions.
-            entries = entries.to(torch.float64)
-            return self._build_payload(units, step, sent, levels, places, entries)
-        first = self._build_payload(units, step, sent, levels, *no_entries)
-        residual_payload = partial(
-            self._build_payload, units, step, (), _level_fields(self._empty, 0.0)
+        (step,), has_grown = self._convert_steps(step), False
+        for members, batch in self._batches.items():
+            batch.select_ranks(step)
+            if batch.needs_components:
+                pieces, has_grown = pieces or self._prepare(self._load()), True
+                batch.add_components(_stack(pieces, members))
+        return has_grown
+
+    def estimate(self, steps: Floats, *, is_planned: bool) -> Floats:
+        """Estimate bytes and NMSE at each step, with the last or the best plan."""
+        steps, costs = self._convert_steps(*steps), np.zeros((2, len(steps)))
+        for batch in self._batches.values():
+            costs += batch.estimate(steps, has_ranks=is_planned)
+        each = self._vectors.estimate(self._vector_variance / steps**2)
+        bits, error = costs + self._vector_size * np.reshape(each, (2, -1))
+        nmse = error * steps**2 / (self._energy or 1.0)
+        return np.array([_FRAME_BYTES + bits / 8.0, nmse])
+
+    def quantize(self, step: float, units: Sequence[int] = ()) -> tuple[Payload, float]:
+        """Build the payload for a step with the last plan, and measure its error.
+
+        ``units`` holds the size of each segment, and the exponent of its unit.
+        """
+        (step,), pieces = (
+            self._convert_steps(step).tolist(),
+            self._prepare(self._load()),
         )
-        if room is not None:
-            room -= len(payloads.pack(first))
-            places, entries = _select_to_fill(room, residual_payload, places, entries)
-        return self._join(first, residual_payload(places, entries))
+        factors = self._compute_factors(pieces, step)
+        chunks, gain, error = self._quantize_entries(pieces, factors, step)
+        count = int(sum(chunk.count_nonzero() for chunk in chunks))
+        is_dense = count > _MIN_DENSITY * self.numel and self._allows_sum and not units
+        places, levels = _select_nonzero([chunks[0][:0]] if is_dense else chunks)
+        levels = torch.cat(chunks) if is_dense else levels
+        # The scale is a mean of x_i / k_i, so it exceeds the peak only by rounding.
+        entries = _build_levels(levels, min(gain * step * self._unit, self.peak))
+        none = _build_levels(levels[:0], 0.0)
+        numbers, end = list[int](), 0
+        for i, (long, *_) in factors.items():
+            numbers += [self._begins[i] - end, *pieces[i].shape, len(long)]
+            end = self._begins[i + 1]
+        rows = [x.long for x in factors.values()] + [x.short for x in factors.values()]
+        scale = step * self._unit
+        low_rank = _build_levels(_narrow(_concatenate(rows)), scale) if rows else none
+        outside = None if is_dense else self._skip_matrices(places, factors)
+        if outside is not None:
+            payload = self._build_joint(numbers, units, low_rank, outside, entries)
+        else:
+            parts = (
+                self._build_joint(numbers, units, low_rank, places[:0], none),
+                Payload(_LEVELS, self._shape, self._dtype, entries)
+                if is_dense
+                else self._build_joint([], units, none, places, entries),
+            )
+            fields = (Field(Coding.NESTED, part) for part in parts)
+            named = dict(zip(INDUCED.fields, fields, strict=True))
+            payload = Payload(INDUCED, self._shape, self._dtype, named)
+        return payload, error * step**2 / (self._energy or 1.0)
 
-    def _join(self, *parts: Payload) -> Payload:
-        """Return the sum of factors and residual, in a form that all releases read."""
-        fields = {
-            name: Field(Coding.NESTED, part)
-            for name, part in zip(INDUCED.fields, parts, strict=True)
-        }
-        return Payload(INDUCED, self._shape, self._dtype, fields)
+    def _compute_factors(self, pieces: Sequence[Tensor], step: float) -> _Factors:
+        factors = dict[int, Factors]()
+        for members, batch in self._batches.items():
+            if batch.ranks.any():
+                found = batch.compute_factors(_stack(pieces, members), step)
+                factors.update(zip(members, found, strict=True))
+        return {i: factors[i] for i in sorted(factors) if len(factors[i].long)}
 
-    def _estimate_density(self, sent: Sequence[MatrixFactors], step: float) -> float:
-        """Estimate the fraction of entries that exceed half a step, after the factors.
+    def _quantize_entries(
+        self, pieces: Sequence[Tensor], factors: _Factors, step: float
+    ) -> tuple[list[Tensor], float, float]:
+        """Round the entries that the factors leave.
 
-        The result is 0 for tensors of extreme magnitude, which stay sparse.
+        Returns their levels in chunks, the least-squares scale of the levels, and the
+        squared error. The unit is the step.
         """
-        sources, count = {x.piece.begin: x.source for x in sent}, 0.0
-        for begin, x in self._pieces:
-            if isinstance(source := sources.get(begin), WideMatrix):
-                sample = source.residual_sample
-            elif source is None and x.numel():
-                sample = sample_of(x.reshape(-1))
-            else:
+        usual = choose_dead_zones(self._vector_variance / step**2).item()
+        zones, unsent = dict.fromkeys(range(len(pieces)), usual), 0.0
+        for members, batch in self._batches.items():
+            own = batch.sends_entries * batch.choose_dead_zones(step)
+            zones.update(zip(members, own, strict=True))
+        rests = [
+            _subtract_factors(x, factors.get(i), step) for i, x in enumerate(pieces)
+        ]
+        levels, sums = [], [pieces[0].new_zeros(())] * 3
+        for is_sent, run in groupby(zones, lambda i: zones[i] > 0.0):
+            indices = list(run)
+            if not is_sent:
+                count = sum(pieces[i].numel() for i in indices)
+                levels.append(pieces[0].new_zeros(count, dtype=torch.int8))
+                for i in indices:
+                    unsent += factors[i].error or sum(map(squared_norm, rests[i]))
                 continue
-            count += x.numel() * (abs(sample) > _ENTRY_THRESHOLD * step).mean()
-        return count / self._count if count and self._unit == 1.0 else 0.0
+            pairs = ((x, x.hardshrink(zones[i])) for i in indices for x in rests[i])
+            for rest, sent in _join_small(pairs):
+                rest -= sent.round_()
+                levels.append(_narrow(sent))
+                sums += [rest.dot(rest), rest.dot(sent), sent.dot(sent)]
+        error, cross, energy = torch.stack(sums).view(-1, 3).sum(dim=0).tolist()
+        excess = cross / (energy or 1.0)
+        return levels, 1.0 + excess, max(error - excess * cross, 0.0) + unsent
 
-    def _quantize_residual(self, factors: Payload, step: float) -> Payload:
-        """Quantize all entries that the factors leave; return their levels."""
-        rest = torch.cat([x.entries.reshape(-1) for x in self._pieces])
-        add_all([(addend(factors), -1.0)], rest)
-        x = PeakNormalized.of(rest)
-        rounded = nearest_levels(x, step / (x.peak or 1.0))
-        scale = min(step * rounded.gain, x.peak)
-        payload = levels_payload(rest.view(self._shape), scale, rounded.levels)
-        nmse = rounded.nmse * (x.rms * x.peak / self.rms) ** 2
-        self._dense_nmse[float(payload.tensor("scale"))] = nmse
-        return replace(payload, dtype=self._dtype)
+    def _skip_matrices(self, places: Tensor, factors: _Factors) -> Tensor | None:
+        """Return indices that skip the factorized matrices; None if one is inside."""
+        if not factors:
+            return places
+        bounds = places.new_tensor([self._begins[i : i + 2] for i in factors])
+        before, after = torch.searchsorted(places, bounds).T
+        if not torch.equal(before, after):
+            return None
+        skipped = places.new_zeros(len(places) + 1)
+        return places - skipped.index_add_(0, after, bounds.diff()[:, 0]).cumsum(0)[:-1]
 
-    def _build_payload(
+    def _build_joint(
         self,
+        matrices: Sequence[int],
         units: Sequence[int],
-        step: float,
-        sent: Sequence[MatrixFactors],
         factors: dict[str, Field],
         places: Tensor,
-        entries: Tensor,
+        entries: dict[str, Field],
     ) -> Payload:
-        """Build one payload from low-rank matrices and sparse entries."""
-        numbers, end = list[int](), 0
-        for piece, long, *_ in sent:
-            numbers += [piece.begin - end, *piece.entries.shape, len(long)]
-            end = piece.end
-        count = factors["levels"].tensor.numel()
-        inner = Payload(_FACTORS, (count,), self._empty.dtype, factors)
-        quantized = self._quantize_entries(entries, step)
+        shape = tuple(factors["levels"].tensor.shape)
+        inner = Payload(_LEVELS, shape, working_dtype(self._dtype), factors)
         fields = {
-            "matrices": Field(Coding.VARINTS, torch.tensor(numbers, dtype=torch.int64)),
+            "matrices": Field(
+                Coding.VARINTS, torch.tensor(matrices, dtype=torch.int64)
+            ),
             "units": Field(Coding.VARINTS, torch.tensor(units, dtype=torch.int64)),
             "factors": Field(Coding.NESTED, inner),
-            "indices": Field(Coding.INDICES, places.to(torch.int64)),
-            **quantized,
+            "indices": Field(Coding.INDICES, places),
         }
-        return Payload(JOINT, self._shape, self._dtype, fields)
-
-    def _quantize_entries(self, entries: Tensor, step: float) -> dict[str, Field]:
-        """Round entries in units of the step; return the fields of the levels."""
-        levels = entries.round()
-        # The scale is a mean of x_i / k_i, so it exceeds the peak only by rounding.
-        scale = min(_least_squares_gain(entries, levels) * step * self._unit, self.peak)
-        return _level_fields(levels, scale)
-
-    def _select_entries(
-        self,
-        sent: Sequence[MatrixFactors],
-        scale: float,
-        step: float,
-        residual_threshold: float,
-    ) -> tuple[Tensor, Tensor]:
-        """Select the entries to send outside the matrices, and from their residuals.
-
-        Returns their indices, and their values in units of the step. Residual entries
-        are selected if their magnitude is at least ``residual_threshold`` steps.
-        """
-        narrow = narrowest_int_dtype(self._count)  # int64 indices would be larger
-        all_places, all_found = [self._empty.to(narrow)], [self._empty]
-        for begin, piece, near in self._sparse_segments(
-            sent, scale, residual_threshold
-        ):
-            places, found = select_by_magnitude(piece, piece.new_tensor(near * step))
-            all_places.append((places + begin).to(narrow))
-            all_found.append(found)
-        return torch.cat(all_places), torch.cat(all_found).div_(step)
-
-    def _sparse_segments(
-        self, sent: Sequence[MatrixFactors], scale: float, residual_threshold: float
-    ) -> Iterator[tuple[int, Tensor, float]]:
-        """Yield the segments not sent as factors, and the residuals of wide matrices.
-
-        Each segment comes with its offset, and its selection threshold in steps. The
-        offsets skip the factorized matrices, unless one of them has a residual.
-        """
-        sent_of, pieces = {x.piece.begin: x for x in sent}, self._pieces
-        if not any(x.source.sends_residual for x in sent):
-            pieces = [x for x in pieces if x.begin not in sent_of]
-
-        def run(piece: Piece) -> int:
-            """Group adjacent small pieces, since each search synchronizes a GPU."""
-            is_small = (
-                piece.begin not in sent_of
-                and piece.entries.numel() <= MAX_BATCHED_ENTRIES
-            )
-            return -1 if is_small else piece.begin
-
-        begin = 0
-        for _, same in groupby(pieces, run):
-            parts = list(same)
-            found = sent_of.get(parts[0].begin)
-            if found is None:
-                yield begin, _concatenate([x.entries for x in parts]), _ENTRY_THRESHOLD
-            elif isinstance(found.source, WideMatrix):
-                at = begin
-                for part in found.source.residual_chunks(
-                    found.long, found.short.round().mul_(scale)
-                ):
-                    yield at, part, residual_threshold
-                    at += len(part)
-            begin += sum(x.entries.numel() for x in parts)
-
-    def estimated_bytes(self, step: float, *, low_rank: bool = True) -> float:
-        """Estimate the message size; with ``low_rank=False``, without factorizing."""
-        return sum(self.estimated_parts(step, low_rank=low_rank))
-
-    def estimated_parts(
-        self, step: float, *, low_rank: bool = True
-    ) -> tuple[float, float]:
-        """Estimate the bytes of the low-rank part and of the entrywise part."""
-        step, by_factors, by_entries = self._internal_step(step), 0.0, 0.0
-        for same in self._batches(step) if low_rank else self._matrices:
-            more = (
-                same.estimate_bits(step)
-                if low_rank
-                else (0.0, same.estimate_entrywise_bits(step))
-            )
-            by_factors, by_entries = by_factors + more[0], by_entries + more[1]
-        count, sample = self._vector_entries
-        (each,), _ = estimate_entrywise_cost(sample[None] / step)
-        return by_factors / 8.0, (by_entries + count * float(each)) / 8.0
-
-    def ensure_components(self, step: float) -> bool:
-        """Compute more singular components if this step needs them; True if so."""
-        step = self._internal_step(step)
-        found = [batch.ensure_components(step) for batch in self._batches(step)]
-        return any(found)
-
-    @cached_property
-    def _vector_entries(self) -> tuple[int, Floats]:
-        """The number of entries outside all matrices, and a sample of them."""
-        matrices = {x.begin for same in self._matrices for x in same.pieces}
-        others = [x.entries for x in self._pieces if x.begin not in matrices]
-        beside = _concatenate(others or [self._empty])
-        return len(beside), sample_of(beside)
+        return Payload(JOINT, self._shape, self._dtype, fields | entries)
 
 
-def _split_into_pieces(tensors: Sequence[Tensor]) -> Iterator[Tensor]:
-    """Yield each factorizable matrix, and the tensors between them as one vector."""
-    between = list[Tensor]()
-    for x in map(Tensor.detach, tensors):
-        if x.dim() > 1 and max_useful_rank(len(x), x.numel() // max(len(x), 1)) > 0:
-            if between:
-                yield _concatenate(between)
-            yield x.reshape(len(x), -1)
-            between = []
-        else:
-            between.append(x)
-    if between:
-        yield _concatenate(between)
+def _stack(pieces: Sequence[Tensor], members: Sequence[int]) -> Tensor:
+    """Batch matrices with their shorter sides first; a single one is not copied."""
+    wide = [x.T if len(x) > x.shape[1] else x for x in map(pieces.__getitem__, members)]
+    found = torch.stack(wide) if len(wide) > 1 else wide[0][None]
+    return found.to(product_dtype(found))
+
+
+def _subtract_factors(
+    x: Tensor, factors: Factors | None, step: float
+) -> Iterator[Tensor]:
+    """Yield what factors leave of a tensor, in chunks and in units of the step."""
+    if factors is None:
+        yield from (part / step for part in torch.split(x.reshape(-1), _CHUNK))
+        return
+    long, short = factors.unit, factors.short
+    left, right = (long, short) if len(x) > x.shape[1] else (short, long)
+    height = max(_CHUNK // x.shape[1], 1)
+    for top in range(0, len(x), height):
+        rest = x[top : top + height].to(right) / step
+        yield rest.addmm_(left.T[top : top + height], right, alpha=-1.0).to(x.dtype)
+
+
+def _join_small(pairs: Iterator[tuple[Tensor, Tensor]]) -> Iterator[Iterator[Tensor]]:
+    """Concatenate pairs of small tensors, since each chunk synchronizes a GPU."""
+    waiting, size = list[tuple[Tensor, Tensor]](), 0
+    for pair in pairs:
+        if waiting and size + pair[0].numel() > _CHUNK:
+            yield map(_concatenate, zip(*waiting, strict=True))
+            waiting, size = [], 0
+        waiting.append(pair)
+        size += pair[0].numel()
+    yield map(_concatenate, zip(*waiting, strict=True))
+
+
+def _select_nonzero(chunks: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
+    """Return the indices and the values of the nonzero entries of a split vector."""
+    places, values, begin = [], [], 0
+    for chunk in chunks:
+        found = true_indices(chunk.bool())
+        places.append(found + begin)
+        values.append(chunk.index_select(0, found))
+        begin += len(chunk)
+    return torch.cat(places), torch.cat(values)
+
+
+def _narrow(levels: Tensor) -> Tensor:
+    """Convert rounded values to the narrowest integers, which are encoded fastest."""
+    return levels.to(narrowest_int_dtype(int(largest_magnitude(levels))))
+
+
+def _build_levels(levels: Tensor, scale: float) -> dict[str, Field]:
+    return {
+        "scale": Field(Coding.RAW, torch.tensor([scale], dtype=torch.float64)),
+        "levels": Field(Coding.SYMBOLS, levels),
+    }
 
 
 def _concatenate(tensors: Sequence[Tensor]) -> Tensor:
@@ -428,41 +383,4 @@ def relative_payload(tensors: Sequence[Tensor], step: float) -> Payload:
             pieces[-2] += x.numel()
         else:
             pieces += [x.numel(), unit]
-    return JointQuantizer(scaled).payload(step, pieces)
-
-
-def _level_fields(levels: Tensor, scale: float) -> dict[str, Field]:
-    """Build the payload fields for integer levels and their scale."""
-    most = int(largest_magnitude(levels))
-    integers = levels.to(narrowest_int_dtype(most))  # narrow dtypes are encoded faster
-    return {
-        "scale": Field(Coding.RAW, torch.tensor([scale], dtype=torch.float64)),
-        "levels": Field(Coding.SYMBOLS, integers),
-    }
-
-
-def _select_to_fill(
-    room: float,
-    message: Callable[[Tensor, Tensor], Payload],
-    places: Tensor,
-    entries: Tensor,
-) -> tuple[Tensor, Tensor]:
-    """Select the largest entries whose message takes about ``room`` bytes, or all."""
-    magnitudes, chosen = entries.abs(), (places, entries)
-    for _ in range(_CORRECTIONS):
-        size = len(payloads.pack(message(*chosen)))
-        count = int(len(chosen[0]) * (max(room, 0.0) / size) ** _GROWTH)
-        if count >= len(entries):
-            return places, entries
-        if not count:
-            return places[:0], entries[:0]
-        those = true_indices(magnitudes >= kth_largest(magnitudes, count))
-        chosen = places[those], entries[those]
-    return chosen
-
-
-def _least_squares_gain(x: Tensor, levels: Tensor) -> float:
-    """Return the least-squares factor that maps ``levels`` to ``x``."""
-    wide = levels.to(torch.float64)
-    cross, energy = torch.stack((wide.dot(x.to(wide)), wide.dot(wide))).tolist()
-    return cross / energy if energy > 0.0 else 0.0
+    return JointQuantizer(scaled, step).quantize(step, pieces)[0]

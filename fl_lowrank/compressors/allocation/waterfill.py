@@ -12,11 +12,9 @@ if they all share the step.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
-from operator import itemgetter
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -39,51 +37,27 @@ from ..quantization.sparse_dithering import MIN_ERROR
 from . import joint_payload
 from .joint_payload import JOINT
 from .joint_quantizer import JointQuantizer, relative_payload
+from .rate_control import MAX_TOLERABLE_NMSE, SIZE_ACCEPTED, RateControl, Target
 
-#: State key of the most recent quantization step.
-STEP = "step"
+#: State keys of the last step, and of `RateControl.calibration`.
+STEP, _CALIBRATION = "step", ("size_calibration", "error_calibration")
 #: Minimum size that ``ratio`` can request. Flower transfers a message in ten requests,
 #: each with about this much header data, so smaller messages save nothing; a small
 #: model would also hardly train.
 MIN_MESSAGE_BYTES = 1000
-#: If the NMSE would exceed this, a message may grow even beyond `Waterfill.most`.
-MAX_TOLERABLE_NMSE = 0.5
-#: Coarsest step in peaks; at 2 the largest entry would round to zero.
-_MAX_STEP_IN_PEAKS = 1.99
-#: Accepted and targeted fraction of the requested size.
-SIZE_ACCEPTED, SIZE_TARGET = 0.95, 0.975
-#: Accepted and targeted fraction of the requested error.
-ERROR_ACCEPTED, ERROR_TARGET = 0.8, 0.9
-_SIMILAR_RATIO = 1.1  # steps within this factor have nearly the same error
-_SIZE_SUFFICIENT = 0.75  # below this fraction of the requested size, restart the search
-_EQUAL_RATIO = 1.005  # steps or sizes within this factor are treated as equal
-_TRIALS = 10
-#: Finest step used to fill a size, in root mean squares. Its NMSE of 1e-9 matches the
-#: rounding error already present in a small update of a float32 model.
-MIN_STEP_IN_RMS = 1e-4
-_MAX_SLOPE = -0.25  # cap on the slope of log size against log step, to limit jumps
-#: With both ``overall`` and ``bytes``: a message may be larger or smaller than
-#: requested by the first factor, so any two differ by less than 1.5 times. Otherwise
-#: the step is adjusted to aim for the second factor, in a few tries and by at most the
-#: last factor, since an update of rank 1 cannot fill a larger message at any step.
-BAND, _BAND_TARGET, _BAND_TRIALS, MAX_STEP_CHANGE = 1.2, 1.15, 4, 4.0
-#: Size estimates are trusted only if the entries take less than this fraction of the
-#: factors' bytes. The entries of an embedding cluster in rows, which halves their size.
-_MAX_ENTRY_SHARE = 0.25
-#: Below this size, about half of a message is framing, which the estimates do not
-#: cover.
-_SHORT_MESSAGE_BYTES = 100
+#: With both ``overall`` and ``bytes``, a message may be larger or smaller than
+#: requested by this factor, so any two differ by less than 1.5 times.
+_BAND = 1.2
 
 
 @dataclass(frozen=True)
 class Waterfill(Compressor):
     """Low-rank plus sparse compression with one quantization step for all tensors.
 
-    A matrix is sent as its leading singular vectors, scaled by their singular values,
-    for as many components as remove more error than their bits are worth at this step.
-    Other tensors, and matrices for which it is cheaper, are quantized entrywise, so
-    entries below half a step are dropped. The result is entropy coded. In a per-model
-    rule, all matching tensors share the step.
+    A matrix is sent as its leading singular components, for as long as they save more
+    than they cost at this step, plus the entries that they leave. Other tensors are
+    sent as entries. Entries below 0.5 to 0.9 steps are dropped, and the result is
+    entropy coded. In a per-model rule, all matching tensors share the step.
 
     Set exactly one of ``ratio``, ``bytes``, ``nmse``, ``step``, ``overall`` and
     ``relative``. Alternatively, combine ``nmse`` (and optionally ``most``) with
@@ -91,7 +65,7 @@ class Waterfill(Compressor):
 
     Guarantee: with ``nmse``, ``Contractive(1 - nmse)`` for every message; with
     ``most``, the error bound is ``max(nmse, 0.5)``. Otherwise there is no guarantee,
-    since values below half a step are dropped, but the error never exceeds the input.
+    since small values are dropped, but the error never exceeds the input.
     With ``ratio`` or ``bytes``, the largest entry is always sent.
 
     Wire cost: the requested size, or up to 5% less. A message is larger if the largest
@@ -130,8 +104,8 @@ class Waterfill(Compressor):
     With ``ratio``, ``bytes`` or ``nmse``, the encoder has to search for the step.
     `Compressed` and `CompressedGrid` instead choose one step on the server and send it
     to all clients as ``overall``, so messages meet the requested size or error on
-    average over clients and rounds. `ModelCodec` encodes a large model shard by shard,
-    and searches on a sample of the shards. Each shard takes at least 40 bytes.
+    average over clients and rounds. `ModelCodec` encodes a large model shard by shard.
+    Each shard takes at least 40 bytes.
 
     Examples
     --------
@@ -226,16 +200,16 @@ class Waterfill(Compressor):
                 1.0 - (self.nmse if self.most is None else self.bearable)
             )
         return NoGuarantee(
-            "entries below half a quantization step are dropped, which may be all "
+            "entries well below the quantization step are dropped, which may be all "
             "entries"
         )
 
     def init(self, shape: Shape) -> State:
-        """Return the state for the last step (initially 0), if the step can vary."""
+        """Return the state of the rate control, if the step can vary."""
         del shape
         if not self.searches and self.bytes is None:
             return {}
-        return _step_state(0.0)
+        return _build_state(0.0, [0.0, 0.0])
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
         """Encode a single tensor."""
@@ -254,232 +228,42 @@ class Waterfill(Compressor):
         self, quantizer: JointQuantizer, state: State
     ) -> tuple[Payload, State]:
         """Encode the tensors of a quantizer, which reuses its singular components."""
-        if self.step is not None:
-            return quantizer.payload(self.step), state
-        limit = self.asked_bytes(quantizer.num_bytes)
-        if limit >= quantizer.num_bytes and quantizer.peak > 0.0:
-            step = _finest_step(quantizer)  # most searches would end at this step
-            finest = quantizer.payload(step)
-            if self.overall or len(payloads.pack(finest)) <= limit:
-                return finest, _step_state(step)
-        if self.overall is not None:
-            step = self.overall * quantizer.rms
-            if self.bytes is None:
-                return quantizer.payload(step), state
-            if step > 0.0:
-                step, near = _encode_near_size(quantizer, self.bytes, step)
-                return near, _step_state(step)
-            return quantizer.payload(step), _step_state(0.0)
-        known = state.get(STEP)
-        last = 0.0 if known is None or known.numel() != 1 else float(known)
-        if not quantizer.peak > 0.0:
-            return quantizer.payload(1.0), _step_state(last)
-        if self.nmse is not None and self.most is not None:
-            largest = self._encode_to_size(quantizer, max(limit, self.most), last)
-            if quantizer.nmse_of(largest[1]) > self.nmse:
-                step, found = _encode_to_error(quantizer, self.bearable, *largest)
-                return found, _step_state(step)
-        step, payload = last, None
-        if limit:
-            step, payload = self._encode_to_size(quantizer, limit, last)
-        if self.nmse is not None:
-            step, payload = _encode_to_error(quantizer, self.nmse, step, payload)
-        assert payload is not None  # a size or an error target is set
-        return payload, _step_state(step)
-
-    def _encode_to_size(
-        self, quantizer: JointQuantizer, limit: float, last: float
-    ) -> tuple[float, Payload]:
-        """Search for the step that gives the largest message within ``limit`` bytes.
-
-        If that message would be empty, the largest entries are sent regardless of size.
-        """
-        size, step, payload = 0, 0.0, None
-        finest, coarsest = _finest_step(quantizer), quantizer.step_range[1]
-        if last:
-            size, step, payload = _search_size(quantizer, limit, max(last, finest))
-        # Size is not monotonic in the step: a matrix that switches from entrywise to
-        # low-rank coding may become far smaller at a finer step. So restart the search
-        # from the step estimated for purely entrywise coding.
-        if size < _SIZE_SUFFICIENT * limit and step != finest:
-            entries = partial(quantizer.estimated_bytes, low_rank=False)
-            start = _solve_for_step(entries, limit, quantizer.peak, finest, coarsest)
-            aim = SIZE_TARGET * limit
-            start = _solve_for_step(
-                quantizer.estimated_bytes, aim, start, finest, coarsest
-            )
-            found = _search_size(quantizer, limit, start)
-            size, step, payload = max(found, (size, step, payload), key=itemgetter(0))
-            # The largest message may be at a step just before that switch.
-            if (
-                payload is not None
-                and size < _SIZE_SUFFICIENT * limit
-                and quantizer.nmse_of(payload) > MIN_ERROR
-            ):
-                aim = _SIZE_SUFFICIENT * limit
-                start = _solve_for_step(entries, aim, quantizer.peak, finest, coarsest)
-                found = _search_size(quantizer, limit, start)
-                size, step, payload = max(
-                    found, (size, step, payload), key=itemgetter(0)
-                )
-        if payload is None or joint_payload.is_empty(payload):
-            step = _MAX_STEP_IN_PEAKS * quantizer.peak
-            payload = quantizer.payload(step)
-        return step, payload
+        control = RateControl([quantizer], lambda _, x: (x, len(payloads.pack(x))))
+        state = encode_shards(self, control, state)
+        return control.results[0].written, state
 
     decode = staticmethod(joint_payload.decode)
     addend = staticmethod(joint_payload.addend)
 
 
-def _step_state(step: float) -> State:
-    return {STEP: torch.tensor([step], dtype=torch.float64)}
+def read_number(state: State, key: str) -> float:
+    """Return a number of the state; 0 if it is missing or invalid."""
+    x = float(state[key]) if key in state and state[key].numel() == 1 else 0.0
+    return x if 0.0 < x < math.inf else 0.0
 
 
-def _finest_step(quantizer: JointQuantizer) -> float:
-    """Return the finest step for filling a size; finer ones send rounding noise."""
-    return max(quantizer.step_range[0], MIN_STEP_IN_RMS * quantizer.rms)
+def encode_shards(used: Waterfill, control: RateControl[Any], state: State) -> State:
+    """Have a rate control encode its shards as a compressor asks; return the state."""
+    given = used.step or (used.overall or 0.0) * control.rms
+    if not (control.rms and (used.searches or used.bytes)):
+        control.encode_at(given)
+        return used.init(()) | state
+    control.calibration[:] = [read_number(state, key) for key in _CALIBRATION]
+    num_bytes = sum(shard.num_bytes for shard in control.shards)
+    size = used.asked_bytes(num_bytes)
+    if not given:
+        most = max(size, used.most) if used.most else 0.0
+        target = Target(SIZE_ACCEPTED * size, size, used.nmse or 0.0, most)
+        control.encode_to(
+            target, read_number(state, STEP) or control.rms, is_given=False
+        )
+    elif size < num_bytes:
+        control.encode_to(Target(size / _BAND, size * _BAND), given, is_given=True)
+    else:
+        control.encode_at(control.finest)
+    return _build_state(control.step, control.calibration.tolist())
 
 
-def _encode_near_size(
-    quantizer: JointQuantizer, asked: int, step: float
-) -> tuple[float, Payload]:
-    """Encode with ``step``, adjusting it if the size is too far from ``asked``.
-
-    Returns the step used and the payload. The size jumps when a matrix switches from
-    entrywise to low-rank coding; if no step gives an acceptable size, the message is
-    smaller than requested.
-    """
-    best: tuple[float, Payload] | None = None
-    largest = 0
-    room, fine, coarse = None, step / MAX_STEP_CHANGE, step * MAX_STEP_CHANGE
-    factor, more = 1.0, 0.0  # calibrated with the last actual message size
-
-    def expected(step: float) -> float:
-        return factor * quantizer.estimated_bytes(step) + more
-
-    by_factors, by_entries = quantizer.estimated_parts(step)
-    trust_estimate = by_entries < _MAX_ENTRY_SHARE * by_factors
-    for _ in range(_BAND_TRIALS):
-        while trust_estimate:
-            size = expected(step)
-            if not asked / BAND <= size <= asked * BAND:
-                room = asked * _BAND_TARGET if size > asked else asked / _BAND_TARGET
-                step = _solve_for_step(expected, room, step, fine, coarse)
-            # More components improve the estimate.
-            trust_estimate = quantizer.ensure_components(step)
-        payload = quantizer.payload(step, room=room)
-        found, size = (step, payload), len(payloads.pack(payload))
-        if largest < size <= asked * BAND:
-            largest, best = size, found
-        if asked / BAND <= size <= asked * BAND:
-            break
-        estimated = quantizer.estimated_bytes(step)
-        is_short = min(size, estimated) < _SHORT_MESSAGE_BYTES
-        factor = 1.0 if is_short else size / estimated
-        more = size - estimated if is_short else 0.0
-        trust_estimate = True
-    return found if best is None else best
-
-
-def _search_size(
-    quantizer: JointQuantizer, limit: float, step: float
-) -> tuple[int, float, Payload | None]:
-    """Return the size, step and payload of the largest message within ``limit``.
-
-    The search starts at ``step``. It selects steps by estimated sizes, and calibrates
-    the estimates with the sizes of actual messages.
-    """
-    finest = fine = _finest_step(quantizer)
-    coarse = quantizer.step_range[1]
-    best: tuple[int, float, Payload | None] = 0, 0.0, None
-    aim = SIZE_TARGET * limit
-    for _ in range(_TRIALS):
-        while quantizer.ensure_components(step):
-            # With the new components, more may be worth sending, even at coarser steps.
-            coarse = quantizer.step_range[1]
-            step = _solve_for_step(quantizer.estimated_bytes, aim, step, fine, coarse)
-        payload = quantizer.payload(step, room=SIZE_TARGET * limit)
-        size = len(payloads.pack(payload))
-        if size > limit:
-            fine = step
-        else:
-            coarse, best = step, max(best, (size, step, payload), key=itemgetter(0))
-        # The size jumps where many entries cross the threshold at once, as rounding
-        # errors do.
-        least = _SIMILAR_RATIO if best[0] < _SIZE_SUFFICIENT * limit else _EQUAL_RATIO
-        if SIZE_ACCEPTED * limit <= size <= limit or coarse < least * fine:
-            break
-        aim = SIZE_TARGET * limit * quantizer.estimated_bytes(step) / size
-        step = _solve_for_step(quantizer.estimated_bytes, aim, step, fine, coarse)
-        is_between = best[0] and fine > finest
-        if is_between and not _EQUAL_RATIO * fine < step < coarse / _EQUAL_RATIO:
-            step = _geometric_mean(fine, coarse)  # do not retry an end of the bracket
-    return best
-
-
-def _encode_to_error(
-    quantizer: JointQuantizer, nmse: float, step: float, payload: Payload | None
-) -> tuple[float, Payload]:
-    """Search from ``step`` for the coarsest step whose error is at most ``nmse``.
-
-    If ``payload`` is given, it is the message for ``step``, and is returned unchanged
-    if it already meets the target.
-    """
-    if payload is not None and quantizer.nmse_of(payload) <= nmse:
-        return step, payload
-    fine, coarse = quantizer.step_range
-    best: tuple[float, Payload] | None = None
-    # Start from the step at which quantized noise would have the target error.
-    step = step or min(math.sqrt(12.0 * nmse), 2.0) * quantizer.rms
-    for _ in range(_TRIALS):
-        payload = quantizer.payload(step)
-        error = quantizer.nmse_of(payload)
-        if error > nmse:
-            coarse = step
-        else:
-            fine, best = step, (step, payload)
-        del payload  # with its indices, it may be twice as large as the tensors
-        # The error jumps when a matrix switches from entrywise to low-rank coding.
-        if ERROR_ACCEPTED * nmse <= error <= nmse or (
-            best and coarse < _SIMILAR_RATIO * fine
-        ):
-            break
-        # The error is quadratic in a fine step, and grows more slowly for a coarse one.
-        step *= math.sqrt(ERROR_TARGET * nmse / max(error, MIN_ERROR))
-        if not fine < step < coarse:
-            step = _geometric_mean(fine, coarse)
-    return best or (fine, quantizer.payload(fine))
-
-
-def _solve_for_step(
-    size: Callable[[float], float], aim: float, step: float, fine: float, coarse: float
-) -> float:
-    """Find a step between ``fine`` and ``coarse`` whose size is close to ``aim``.
-
-    The size is roughly a power of the step, so this is the secant method on logarithms,
-    starting from ``step``.
-    """
-    power, before, aim = -1.0, None, max(aim, 1.0)
-    while coarse > _EQUAL_RATIO * fine:
-        found = max(size(step), 1.0)
-        if aim / _EQUAL_RATIO < found < aim * _EQUAL_RATIO:
-            break
-        fine, coarse = (fine, step) if found < aim else (step, coarse)
-        if before is not None:
-            power = math.log(found / before[1]) / math.log(step / before[0])
-        before = step, found
-        power = min(power, _MAX_SLOPE)
-        step *= (aim / found) ** (1.0 / power)
-        if not fine < step < coarse:
-            step = _geometric_mean(fine, coarse)
-            if not fine < step < coarse:  # adjacent subnormal numbers
-                break
-    return step
-
-
-def _geometric_mean(low: float, high: float) -> float:
-    """Return the geometric mean, even if the product underflows or overflows."""
-    product = low * high
-    if 0.0 < product < math.inf:
-        return math.sqrt(product)
-    return math.sqrt(low) * math.sqrt(high)
+def _build_state(step: float, calibration: list[float]) -> State:
+    values = zip((STEP, *_CALIBRATION), (step, *calibration), strict=True)
+    return {key: torch.tensor([x], dtype=torch.float64) for key, x in values}

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import math
+from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
+import torch
 from torch import Tensor
 
 from ...errors import SettingError
 from ...numerics.entries import working_dtype
-from ...numerics.partial_sums import Addend, LowRankPlusSparse
+from ...numerics.partial_sums import Addend, LowRankPlusSparse, add_all
 from ...rng import Rng
 from ...types import (
     Coding,
@@ -34,6 +36,8 @@ from .then import relative_error, sub_state, walk_compressors
 INDUCED = Kind(
     22, "induced", ("first", "second"), (Coding.NESTED, Coding.NESTED), copies=2
 )
+#: Whether `Waterfill` may build such a sum; receivers reject one inside another.
+ALLOWS_SUM = ContextVar("allows_sum", default=True)
 
 
 @dataclass(frozen=True)
@@ -128,8 +132,10 @@ class Induced(Compressor):
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
         """Compress the tensor with C, and the residual with Q."""
         self._omega(tuple(x.shape))
-        first, after = self.biased.encode(
-            x, sub_state(state, "first."), rng.child("first")
+        inside = copy_context()
+        inside.run(ALLOWS_SUM.set, False)
+        first, after = inside.run(
+            self.biased.encode, x, sub_state(state, "first."), rng.child("first")
         )
         rest = x.detach() - common.decode(first).to(x.device)
         second, second_state = self.unbiased.encode(
@@ -147,6 +153,11 @@ class Induced(Compressor):
     @staticmethod
     def decode(payload: Payload) -> Tensor:
         """Add the decoded parts."""
+        if payload.dtype == torch.float32 and (parts := _split_waterfill(payload)):
+            total, entries = common.decode(parts[0]), common.addend(parts[1])
+            # The same bits as a dense sum, in which -0.0 plus an unsent entry is 0.0.
+            add_all([(entries, 1.0)], total.add_(0.0))
+            return cast_and_reshape(payload, total)
         payload = common.decode_nested_fields(payload)
         first, second = payload.tensor("first"), payload.tensor("second")
         require_valid(
@@ -160,14 +171,24 @@ class Induced(Compressor):
     @classmethod
     def addend(cls, payload: Payload) -> Addend:
         """Keep the factors and the residual of `Waterfill` apart, not densified."""
-        parts = [field.value for field in payload.fields.values()]
-        match parts:
-            case [Payload() as first, Payload() as second] if (
-                (first.kind, second.kind) in ((JOINT, JOINT), (JOINT, LEVELS))
-                and first.shape == second.shape == payload.shape
-                and first.dtype == second.dtype == payload.dtype
-                and not first.count("levels")
-                and isinstance(factors := common.addend(first), LowRankPlusSparse)
-            ):
-                return replace(factors, entries=common.addend(second))
+        parts = _split_waterfill(payload)
+        if parts and isinstance(factors := common.addend(parts[0]), LowRankPlusSparse):
+            return replace(factors, entries=common.addend(parts[1]))
         return super().addend(payload)
+
+
+def _split_waterfill(payload: Payload) -> tuple[Payload, Payload] | None:
+    """Return factors and entries of a sum that has the form that `Waterfill` sends."""
+    match [field.value for field in payload.fields.values()]:
+        case [Payload() as first, Payload() as second] if (
+            first.kind == JOINT
+            and not first.count("levels")
+            and (
+                second.kind == LEVELS
+                or (second.kind == JOINT and not second.count("matrices"))
+            )
+            and first.shape == second.shape == payload.shape
+            and first.dtype == second.dtype == payload.dtype
+        ):
+            return first, second
+    return None

@@ -31,7 +31,7 @@ import torch
 from torch import Tensor
 
 from ...errors import SettingError
-from ...numerics.entries import working_dtype
+from ...numerics.entries import allocate, working_dtype
 from ...numerics.partial_sums import Addend
 from ...rng import Rng
 from ...types import (
@@ -79,7 +79,9 @@ def _dequantizer(payload: Payload) -> Callable[[Tensor], Tensor]:
     require_valid(scale.numel() == 1 and scale.is_floating_point(), payload, "no scale")
     require_valid(count == payload.numel, payload, f"{count} levels")
     factor = float(scale)
-    return lambda k: cast_and_clip(payload, k.to(scale.dtype).mul_(factor))
+    return lambda k: cast_and_clip(
+        payload, allocate(k.shape, scale.dtype, k.device).copy_(k).mul_(factor)
+    )
 
 
 def _decode(payload: Payload) -> Tensor:

@@ -53,7 +53,7 @@ def test_uniform_or_short_streams_fall_back_to_encode_symbols(
 def force_encode(values: list[int]) -> bytes:
     """Encode with classes and blocks of three symbols, even if that saves nothing."""
     changes = {"_BLOCK": 3, "_LEAST": 1, "_MIN_SAVING": -math.inf}
-    with mock.patch.multiple(classed_symbols, **changes):
+    with mock.patch.multiple(classed_symbols, _LENGTH_BYTES=-math.inf, **changes):
         data = encode_classed_symbols(torch.tensor(values), PATIENCE)
     assert data is not None
     return data

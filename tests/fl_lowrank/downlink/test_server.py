@@ -19,7 +19,7 @@ from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
 from fl_lowrank.plan.values import is_nonzero_symmetric, is_simplex
-from fl_lowrank.wire.protocol_versions import NEWEST
+from fl_lowrank.wire.protocol_versions import NEWEST, PLANS
 from fl_lowrank.wire.requests import TRAIN, Request
 
 WATERFILL = "waterfill(ratio=0.02, nmse=0.5)"
@@ -299,3 +299,21 @@ def test_runs_of_older_releases_keep_their_rules() -> None:
         assert found is not None
         assert not torch.equal(found["p"], models[server_round]["p"])
         state = client.server.state_dict()
+
+
+@pytest.mark.parametrize("resumes", [False, True])
+def test_an_older_client_gets_a_fingerprint_that_it_can_verify(resumes: bool) -> None:
+    client, model = Client(make_downlink()), {"w": normal(100, 100)}
+    client.get(model, 0)
+    quick = client.server.chain.end
+    assert quick != fingerprint(client.server.chain.tensors)
+    if resumes:
+        stored, client.server = client.server.state_dict(), make_downlink()
+        client.server.load_state_dict(stored)
+        assert client.server.chain.end == quick
+    (sent,) = client.server.send(offer(client.server, model), 0, {"old": PLANS}, 2)
+    assert Broadcast.unpack(sent.data).reference == fingerprint(
+        sent.uncompressed_arrays
+    )
+    moved = model["w"] + 0.01 * normal(100, 100, seed=1)
+    assert torch.allclose(client.get({"w": moved}, 1)["w"], moved, atol=0.1)

@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 
 from fl_lowrank import ModelCodec, rng
 from fl_lowrank.compressors import Waterfill
-from fl_lowrank.compressors.allocation.matrix_components import estimate_level_entropy
 from fl_lowrank.model.codec import layout_of
 
 SHAPES = [(), (1,), (400,), (3000,), (6, 9), (6, 9), (60, 70)]
@@ -48,11 +47,6 @@ def test_any_finite_update_encodes(dtype: torch.dtype, data: st.DataObject) -> N
     assert all(x.isfinite().all() for x in decoded.values())
     loss = encoded.measure_distortion()
     assert np.isfinite([loss.nmse, loss.overall, loss.step]).all()
-
-
-def test_entropy_of_levels_too_far_apart_for_float32() -> None:
-    levels = np.array([[-(2.0**25), 0.0, 1.0, 2.0**25], [0, 0, 1, 1]], np.float32)
-    assert estimate_level_entropy(levels).tolist() == [2.0, 1.0]
 
 
 @pytest.mark.parametrize("largest", [1, 3, 40])

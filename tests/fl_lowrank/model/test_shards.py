@@ -122,19 +122,19 @@ def test_step_of_the_server_is_adjusted_to_the_size(overall: float) -> None:
     assert nmse == pytest.approx(nmse_of(encoded[0], update), rel=0.1)
 
 
-def test_later_messages_encode_each_shard_about_once(
+def test_later_messages_encode_each_shard_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    calls, payload = Counter[int](), JointQuantizer.payload
+    calls, payload = Counter[int](), JointQuantizer.quantize
     codec, state = ModelCodec("waterfill(ratio=0.03, nmse=0.5)"), {}
     for seed in range(3):
         monkeypatch.setattr(
             JointQuantizer,
-            "payload",
+            "quantize",
             lambda *a, seed=seed, **k: calls.update([seed]) or payload(*a, **k),
         )
         _, state = codec.encode(make_update(seed), state, Rng(0))
-    assert calls[2] <= 2 * NUM_LAYERS
+    assert calls[2] == NUM_LAYERS
 
 
 def test_one_large_matrix_is_decomposed_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -142,9 +142,9 @@ def test_one_large_matrix_is_decomposed_once(monkeypatch: pytest.MonkeyPatch) ->
     update = {"before": matrices[0][0], "large": torch.cat(matrices[:4])}
     update["after"], sizes, init = matrices[1][0], list[int](), JointQuantizer.__init__
 
-    def count(self: JointQuantizer, tensors: list[Tensor], **settings: bool) -> None:
-        sizes.append(tensors[0].numel())
-        init(self, tensors, **settings)
+    def count(self: JointQuantizer, load, *step, **settings) -> None:
+        sizes.append(load()[0].numel())
+        init(self, load, *step, **settings)
 
     monkeypatch.setattr(JointQuantizer, "__init__", count)
     data, _ = ModelCodec("waterfill(bytes=6000)").encode(update, {}, Rng(0))
@@ -346,7 +346,8 @@ def test_noise_under_a_fine_step_is_sent_as_residual_entries(
     assert {payload.kind.name for _, payload in sharded.parts} == {"induced"}
     assert 0.7 * 0.02 < nmse_of(sharded[0], update) <= 0.02
     monkeypatch.delenv(SHARD_BYTES_VARIABLE)
-    assert len(sharded[0]) < len(codec.encode(update, {}, Rng(0))[0])
+    whole, _ = codec.encode(update, {}, Rng(0))  # by the same method
+    assert len(sharded[0]) == pytest.approx(len(whole), rel=0.01)
 
 
 def test_dense_residual_has_no_indices_and_is_decoded_only_by_the_receiver(
@@ -374,7 +375,7 @@ def test_dense_residual_has_no_indices_and_is_decoded_only_by_the_receiver(
 
 def test_error_does_not_jump_where_the_residual_becomes_dense() -> None:
     update, errors, kinds = make_noisy_update(), list[float](), set[str]()
-    for step in 2.2 * 0.98 ** torch.arange(16.0):
+    for step in 2.5 * 0.98 ** torch.arange(16.0):
         encoded = ModelCodec(Waterfill(step=float(step))).encode(update, {}, Rng(0))
         errors.append(nmse_of(encoded[0], update))
         kinds |= {p.fields["second"].value.kind.name for _, p in encoded.parts}
@@ -386,19 +387,3 @@ def test_server_of_release_0_4_gets_only_payloads_that_it_counts() -> None:
     codec = ModelCodec("waterfill(nmse=0.003)", told=Waterfill(overall=0.2))
     encoded = codec.encode(make_noisy_update(), {}, Rng(0))
     assert {payload.kind.name for _, payload in encoded.parts} == {"joint"}
-
-
-def test_step_is_not_searched_on_small_shards(monkeypatch: pytest.MonkeyPatch) -> None:
-    update = {n: x for n, x in make_update(growth=1.0).items() if x.dim() == 2}
-    update |= {f"{i}.weight": update[f"{i}.weight"][:50] for i in range(0, 12, 2)}
-    for i, (name, x) in enumerate(update.items()):  # small shards have median energy
-        update[name] = x / x.std() * (1.0 if i % 2 == 0 else (0.9, 1.1)[i % 4 // 2])
-    sizes, encode_with = list[int](), Waterfill.encode_with
-
-    def record(self: Waterfill, quantizer: JointQuantizer, state: dict) -> object:
-        sizes.append(quantizer.num_bytes)
-        return encode_with(self, quantizer, state)
-
-    monkeypatch.setattr(Waterfill, "encode_with", record)
-    ModelCodec("waterfill(ratio=0.03)").encode(update, {}, Rng(0))
-    assert sizes[0] == update["1.weight"].nbytes

@@ -200,3 +200,11 @@ def test_message_reports_the_step_found_by_the_search() -> None:
         for name, x in update.items():
             error = float((make_request[name] - x).norm() / x.norm()) ** 2
             assert error == pytest.approx(distortion.nmse, rel=0.01)
+
+
+def test_the_controllers_of_earlier_releases_are_restored() -> None:
+    assert StepController.from_state_dict(None) == StepController()
+    absolute = StepController.from_state_dict({"value": 0.3, "due": -1.5})
+    assert absolute == StepController(balance=-1.5)
+    early = {"value": 0.3, "due": 1.0, "share": 0.9, "found": [], "is_earlier": True}
+    assert StepController.from_state_dict(early) == StepController(0.3, 1.0, 0.9)

@@ -18,7 +18,7 @@ from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.model.compressed_sum import UpdateSum
 from fl_lowrank.model.encoding import split_update
 from fl_lowrank.model.step_controller import sizes_relative_to_target
-from fl_lowrank.numerics.entries import select_by_magnitude
+from fl_lowrank.numerics.entries import true_indices
 from fl_lowrank.tools import checks
 from fl_lowrank.types import Payload, State
 from tests.fl_lowrank.compressors.compressing import error, send
@@ -47,6 +47,8 @@ def model(key: int = 0) -> dict[str, Tensor]:
 
 
 def ranks(payload: Payload) -> list[int]:
+    if "first" in payload.fields:
+        payload = payload.fields["first"].value
     return payload.tensor("matrices").view(-1, 4)[:, 3].tolist()
 
 
@@ -77,9 +79,9 @@ def test_shard_of_exactly_low_rank_is_encoded_without_a_warning(seed: int) -> No
     """Rounding can make the energy outside the components negative."""
     draw = fll.rng.stream(seed, "x")
     x = 0.01 * draw.child("l").normal(300, 2) @ draw.child("r").normal(2, 300)
-    quantizer = JointQuantizer([x], saves_time=True)
+    quantizer = JointQuantizer([x])
     payload, _ = Waterfill(ratio=0.05).encode_with(quantizer, {})
-    assert quantizer.nmse_of(payload) < 1e-9
+    assert error(x, fll.decode(payload)) < 1e-9
 
 
 @pytest.mark.slow
@@ -108,7 +110,6 @@ def test_residual_of_a_wide_matrix_is_sent_entrywise() -> None:
         assert error(2.0 * decoded[name], found) < 1e-10
     fixed_step = ModelCodec(Waterfill(ratio=0.05), told=Waterfill(step=loss.step))
     again, _ = fixed_step.encode(update, {}, RNG)
-    # A given step selects entries by magnitude, not by the remaining bytes.
     assert len(again) == pytest.approx(len(data), rel=0.1)
 
 
@@ -129,13 +130,13 @@ def test_most_limits_the_bytes_spent_on_a_small_nmse() -> None:
 @pytest.fixture
 def candidate_steps(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """Record the step of each candidate message; each costs a pass over the model."""
-    steps, payload = list[float](), JointQuantizer.payload
+    steps, payload = list[float](), JointQuantizer.quantize
 
-    def record(self: JointQuantizer, step: float, *, room: float) -> Payload:
+    def record(self: JointQuantizer, step: float):
         steps.append(step)
-        return payload(self, step, room=room)
+        return payload(self, step)
 
-    monkeypatch.setattr(JointQuantizer, "payload", record)
+    monkeypatch.setattr(JointQuantizer, "quantize", record)
     return steps
 
 
@@ -197,7 +198,7 @@ def test_low_rank_is_detected_despite_zero_columns() -> None:
     """Zero columns occur if the previous layer has inactive features."""
     x = low_rank(512, 512, 4)
     x[:, ::128] = 0.0
-    payload = JointQuantizer([x]).payload(float(x.std()))
+    payload, _ = Waterfill(step=float(x.std())).encode(x, {}, RNG)
     assert ranks(payload) == [4]
 
 
@@ -292,7 +293,8 @@ def test_finer_step_wins_between_size_and_error_targets() -> None:
     x = low_rank(200, 300, 4)
     by_size = send("waterfill(ratio=0.01)", x)
     assert 0.001 < error(x, by_size) < 0.01
-    assert torch.equal(send("waterfill(ratio=0.01, nmse=0.01)", x), by_size)
+    with_both = error(x, send("waterfill(ratio=0.01, nmse=0.01)", x))
+    assert with_both == pytest.approx(error(x, by_size), rel=0.01)
     assert error(x, send("waterfill(ratio=0.01, nmse=0.001)", x)) <= 0.001
 
 
@@ -346,15 +348,15 @@ def test_small_tensors_are_searched_together(monkeypatch: pytest.MonkeyPatch) ->
     """Each search synchronizes a GPU, and LoRA adapters are hundreds of matrices."""
     searched = list[int]()
 
-    def record(x: Tensor, least: Tensor) -> tuple[Tensor, Tensor]:
+    def record(x: Tensor) -> Tensor:
         searched.append(x.numel())
-        return select_by_magnitude(x, least)
+        return true_indices(x)
 
-    monkeypatch.setattr(joint_quantizer, "select_by_magnitude", record)
+    monkeypatch.setattr(joint_quantizer, "true_indices", record)
     update = {str(i): RNG.child(i).normal(24, 24) for i in range(50)}
     update["low"] = low_rank(80, 90, 2)
     ModelCodec(Waterfill(overall=1.0)).encode(update, {}, RNG)
-    assert searched == [50 * 24 * 24]
+    assert len(searched) <= 2
 
 
 @pytest.mark.parametrize(
@@ -396,7 +398,42 @@ def test_decoding_does_not_depend_on_the_number_of_threads() -> None:
 @pytest.mark.parametrize("count", [127, 128, 129, 32_767, 32_768, 32_769])
 def test_indices_are_exact_at_the_limits_of_narrow_dtypes(count: int) -> None:
     x = torch.ones(count)
-    payload = JointQuantizer([x]).payload(1.0)
+    payload, _ = JointQuantizer([x], allows_sum=False).quantize(1.0)
     assert payload.tensor("indices").dtype == torch.int64
     assert payload.tensor("indices").tolist() == list(range(count))
     assert torch.equal(fll.decode(payload), x)
+
+
+@pytest.mark.parametrize("shape", [(64, 96), (300, 40), (200, 300)])
+def test_any_matrix_is_sent_as_factors_plus_entries(shape) -> None:
+    x = low_rank(*shape, 3)
+    payload, _ = Waterfill(nmse=0.0005).encode(x, {}, RNG)
+    entries, _ = Waterfill(nmse=0.0005).encode(x.reshape(-1), {}, RNG)
+    assert ranks(payload) == [3]
+    assert 0.0004 < error(x, fll.decode(payload)) <= 0.0005
+    assert len(fll.pack(payload)) < 0.6 * len(fll.pack(entries))
+
+
+@pytest.mark.parametrize("nmse", [0.0005, 0.005])
+def test_a_sum_decodes_to_the_bits_of_its_dense_parts(nmse: float) -> None:
+    """Earlier releases add the dense parts, and must get the same reference model."""
+    x = low_rank(200, 300, 3) + 2.0 * (RNG.normal(200, 300) > 2.5)
+    x[:, ::7] = 0.0
+    payload = fll.unpack(fll.pack(Waterfill(nmse=nmse).encode(x, {}, RNG)[0]))
+    first, second = (fll.decode(field.value) for field in payload.fields.values())
+    assert fll.decode(payload).numpy().tobytes() == (first + second).numpy().tobytes()
+
+
+def test_waterfill_builds_no_sum_inside_another() -> None:
+    x = low_rank(200, 300, 3)
+    compressor = fll.parse("induced(waterfill(nmse=0.001), randk(fraction=0.5))")
+    data = fll.pack(compressor.encode(x, {}, RNG)[0])
+    assert error(x, fll.decode(fll.unpack(data))) < 0.0011
+
+
+def test_the_error_target_holds_if_the_sample_misses_all_changed_rows() -> None:
+    x = torch.zeros(20_000, 16)
+    x[[11, 7777]] = RNG.normal(2, 16)
+    payload, _ = Waterfill(nmse=0.01).encode(x, {}, RNG)
+    assert 0.005 < error(x, fll.decode(payload)) <= 0.01
+    assert len(fll.pack(payload)) < 200

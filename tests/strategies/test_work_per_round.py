@@ -1,0 +1,103 @@
+"""A usual round does each expensive step once. The counts hold on any machine."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import numpy as np
+import pytest
+import torch
+from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAvg
+
+from fl_lowrank.clients import CompressionMod, FileHome
+from fl_lowrank.clients.storage import file_slot, state_format
+from fl_lowrank.compressors.allocation.joint_quantizer import JointQuantizer
+from fl_lowrank.downlink import reference_model
+from fl_lowrank.model import parts
+from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
+from fl_lowrank.model.survey import survey_update
+from fl_lowrank.plan import values
+from fl_lowrank.strategies import Compressed
+from fl_lowrank.tools.testing import LoopbackGrid
+
+NUM_CLIENTS, NUM_ARRAYS, SHAPE = 2, 3, (200, 300)
+
+
+def create_app(folder):
+    app = ClientApp(mods=[CompressionMod(memory=FileHome(folder, durable=False))])
+    rng = np.random.default_rng(1)
+
+    def step(x):
+        left = rng.normal(size=(SHAPE[0], 50)) / np.arange(1, 51)
+        return Array(x + np.float32(0.02 * left @ rng.normal(size=(50, SHAPE[1]))))
+
+    @app.train()
+    @app.evaluate()
+    def answer(message, context):
+        content = RecordDict({"metrics": MetricRecord({"num-examples": 1})})
+        if message.metadata.message_type == "train":
+            arrays = message.content["arrays"].items()
+            content["arrays"] = ArrayRecord({n: step(x.numpy()) for n, x in arrays})
+        return Message(content, reply_to=message)
+
+    return app
+
+
+@pytest.mark.parametrize("num_shards", [1, NUM_ARRAYS])
+def test_a_round_does_each_step_once(num_shards, tmp_path, monkeypatch) -> None:
+    model_bytes = 4 * NUM_ARRAYS * np.prod(SHAPE)
+    if num_shards > 1:
+        monkeypatch.setenv(SHARD_BYTES_VARIABLE, str(model_bytes // num_shards))
+    rounds = [Counter()]
+
+    def count(label, owner, name, applies=lambda *_: True):
+        function = getattr(owner, name)
+
+        def counted(*arguments, **options):
+            rounds[-1][label] += applies(*arguments)
+            return function(*arguments, **options)
+
+        monkeypatch.setattr(owner, name, counted)
+
+    count("analyses", JointQuantizer, "__init__")
+    count("encodings", JointQuantizer, "quantize")
+    count("parses", parts, "unpack_body")
+    count("fingerprints", reference_model, "fingerprint")
+    count("rule checks", values, "is_symmetric")
+    count("reads", state_format, "read_body", lambda h, _: h.body_size > model_bytes)
+    count("reads", file_slot, "verify_file_checksum")
+    count(
+        "writes", file_slot, "write_atomically", lambda _, x: x.num_bytes > model_bytes
+    )
+    rng = np.random.default_rng(0)
+    model = {f"w{i}": Array(rng.standard_normal(SHAPE, "f")) for i in range(NUM_ARRAYS)}
+    Compressed(FedAvg()).start(
+        LoopbackGrid(create_app(tmp_path), NUM_CLIENTS, raise_errors=True),
+        ArrayRecord(model),
+        num_rounds=9,
+        evaluate_fn=lambda *_: rounds.append(Counter()),
+    )
+    usual = {key: np.median([r[key] for r in rounds[3:-1]]) for key in rounds[3]}
+    num_messages = NUM_CLIENTS + 1
+    # Only receivers parse; the server does so twice if a large update is not kept.
+    assert usual.pop("parses") <= num_shards * (min(num_shards, 2) * NUM_CLIENTS + 1)
+    assert usual == {
+        "analyses": num_shards * num_messages,
+        "encodings": num_shards * num_messages,
+        "fingerprints": num_messages,
+        "rule checks": NUM_ARRAYS * num_messages,
+        "reads": 3 * NUM_CLIENTS,  # the residual, and the reference for each message
+        "writes": NUM_CLIENTS + 1,  # the clients of a machine share their reference
+    }
+
+
+def test_sparse_tables_are_not_compared_in_pairs(monkeypatch) -> None:
+    update = {str(i): torch.zeros(1000, 8) for i in range(200)}
+    for i, table in enumerate(update.values()):
+        table[i + 1, 3] = 1.0
+    update["copy"], compared, equal = update["7"].clone(), [], torch.equal
+    monkeypatch.setattr(torch, "equal", lambda a, b: compared.append(a) or equal(a, b))
+    assert survey_update(update, with_norms=True, with_ties=True).tied == {"copy": "7"}
+    assert len(compared) == 1

@@ -7,6 +7,9 @@ magnitudes in the same run. Codecs that fail are reported and skipped. PyTorch's
 PowerSGD hook produces no bytes, so its time covers compression, an all-reduce within
 one process, and decompression. A second table compares the decoded values of ``nf4``
 with those of bitsandbytes.
+
+``--streams`` compares the default codec with NNCodec instead, on real updates. NNCodec
+pins NumPy 1 but runs on NumPy 2, so install it with ``pip install --no-deps nncodec``.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from importlib.util import find_spec
 from typing import Any
 
 import torch
@@ -28,6 +32,7 @@ from torch import Tensor
 
 import fl_lowrank as fll
 from benchmarks.speed import time_round_robin
+from benchmarks.streams import compare_streams
 from benchmarks.updates import gaussian
 from fl_lowrank.tools.report.measuring import nmse
 
@@ -262,9 +267,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
         default=3,
         help="number of repetitions; the fastest one is reported",
     )
+    parser.add_argument(
+        "--streams", action="store_true", help="compare with NNCodec; takes minutes"
+    )
     options = parser.parse_args(arguments)
     torch.set_num_threads(1)
     console = Console(width=None if sys.stdout.isatty() else 100)
+    if options.streams:
+        if find_spec("nncodec") is None:
+            parser.error("expected NNCodec, found none; pip install --no-deps nncodec")
+        console.print(compare_streams())
+        return 0
     x = gaussian(options.side**2).view(options.side, options.side)
     console.print(measure(x, options.turns, console))
     with suppress(ImportError):  # which `measure` has reported

@@ -41,6 +41,11 @@ def text_dataset() -> str:
 
 def load_shakespeare() -> Dataset:
     """Load tiny Shakespeare from the data folder."""
+    return plays(read_shakespeare(), str(_file()))
+
+
+def read_shakespeare() -> str:
+    """Return the text of tiny Shakespeare."""
     path = _file()
     if path is None:
         folder = data_folder()
@@ -52,7 +57,7 @@ def load_shakespeare() -> Dataset:
             f"that contains {_FOLDER}/{_FILES[0]}, or choose the embedded dataset "
             "'dialogues'."
         )
-    return plays("\n".join(read_lines(path)), str(path))
+    return "\n".join(read_lines(path))
 
 
 def load_dialogues() -> Dataset:

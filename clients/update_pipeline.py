@@ -50,7 +50,6 @@ from .model_delta import (
     measure_norms,
 )
 from .storage.base import Home, Slot, StateKind
-from .storage.file_slot import limit_reads
 from .update_encoding import UpdateDraft, add_residual, drop_residuals
 
 
@@ -86,21 +85,10 @@ class ArrayGroup:
 
     def commit_or_roll_back(self) -> None:
         """Commit or roll back the pending update, when no new update is sent."""
-        with (
-            limit_reads(needs_tensors=not self._has_final_residual()),
-            self.open_state() as slot,
-        ):
+        with self.open_state() as slot:
             slot.save(
                 protocol.commit_or_roll_back(slot.memory, self.request, self.layout)
             )
-
-    def _has_final_residual(self) -> bool:
-        """Return whether the stored residual follows the last applied update."""
-        if self.part != "memory" or feedbacks.named(self.request.feedback).has_share:
-            return False
-        known = self.home.peek(self.context, self.request.run_id)
-        last = known and (known.pending[0] if known.pending else known.base)
-        return last == self.request.applied
 
 
 def _recall_findings(

@@ -38,18 +38,14 @@ _logged_failures: set[tuple[Path, bytes]] = set()
 
 #: A file's first bytes include the random ID of its body.
 _IDENTIFYING_BYTES = 64
-#: See `limit_reads`: the states that were read, by file and ID, and ``needs_tensors``.
-_reads = ContextVar[tuple[dict[tuple[Path, str], ClientState], bool]]("reads")
+#: The states that were read within `limit_reads`, by their file and its version.
+_reads = ContextVar[dict[tuple[Path, str], ClientState]]("reads")
 
 
 @contextmanager
-def limit_reads(*, needs_tensors: bool = True) -> Iterator[None]:
-    """Read each state file's body only once, however often the block opens the state.
-
-    A block that changes only the protocol state needs no tensors. They are then neither
-    read nor verified.
-    """
-    token = _reads.set(({}, needs_tensors))
+def limit_reads() -> Iterator[None]:
+    """Read each state file's body only once, however often the block opens it."""
+    token = _reads.set({})
     try:
         yield
     finally:
@@ -87,7 +83,7 @@ def _read_body(
 
     Each access opens the file again, because Windows cannot replace an open file.
     """
-    if verify and head.body_size <= shard_bytes():
+    if head.body_size <= shard_bytes():
         return state_format.read_body(head, file)
     if verify:
         verify_file_checksum(file, head.body_size - CHECKSUM_SIZE, "memory")
@@ -163,12 +159,10 @@ class FileSlot(Slot):
                     head = replace(head, client_state=newer.client_state)
             if not with_body:
                 return head, None
-            bodies, needs_tensors = _reads.get(({}, True))
+            bodies = _reads.get({})
             key = self.path, f"{head.ident} {head.client_state.seen}"
             if key not in bodies:
-                bodies[key] = _read_body(
-                    self.path, head, file, verify=verify and needs_tensors
-                )
+                bodies[key] = _read_body(self.path, head, file, verify=verify)
             client_state = bodies[key]
         if head.earlier:
             read = partial(self._read_previous, head.earlier)

@@ -88,7 +88,7 @@ def test_a_round_does_each_step_once(num_shards, tmp_path, monkeypatch) -> None:
         "encodings": num_shards * num_messages,
         "fingerprints": num_messages,
         "rule checks": NUM_ARRAYS * num_messages,
-        "reads": 3 * NUM_CLIENTS,  # the residual, and the reference for each message
+        "reads": 4 * NUM_CLIENTS,  # residual and reference, to train and to evaluate
         "writes": NUM_CLIENTS + 1,  # the clients of a machine share their reference
     }
 

@@ -247,7 +247,7 @@ def encode_shards(used: Waterfill, control: RateControl[Any], state: State) -> S
     given = used.step or (used.overall or 0.0) * control.rms
     if not (control.rms and (used.searches or used.bytes)):
         control.encode_at(given)
-        return used.init(()) | state
+        return used.init(())
     control.calibration[:] = [read_number(state, key) for key in _CALIBRATION]
     num_bytes = sum(shard.num_bytes for shard in control.shards)
     size = used.asked_bytes(num_bytes)

@@ -114,7 +114,7 @@ def test_a_harmful_rule_is_reported_once(
 @pytest.mark.slow
 def test_new_arrays_in_replies_are_reported_once() -> None:
     """There is no warning if a rule or ``exact=`` matches the array."""
-    warning = "new: was not sent to the client"
+    warning = "new: 'sum' was not sent to the client"
     for settings, times in ((SPARSE, 1), (f"sum*: {SPARSE}; *: {SPARSE}", 0)):
         _, lines, _ = run(sums, ["w"], uplink=settings)
         assert sum(warning in line for line in lines) == times

@@ -67,6 +67,14 @@ class ClientReferences:
             client: held for client, held in self.held.items() if held in known
         }
 
+    def record_new_chain(self) -> None:
+        """Record a new chain, which no unanswered message belongs to.
+
+        Its reference may equal an earlier one, although the exact arrays have changed.
+        """
+        self.record_advance(known=())
+        self._unanswered = {c: (0, whole) for c, (_, whole) in self._unanswered.items()}
+
     def record_new_layout(self) -> None:
         """Record that the layout has changed; an unanswered message has the old one."""
         self.outdated = {*self.held, *self._unanswered}

@@ -451,7 +451,7 @@ class Downlink:
         self.chain.constant = fingerprints(arrays.exact_tensors)
         self.chain.form = self._describe_form(arrays.model)
         self.initial, self.lineage.is_new, self.home_bytes = InitialModel(), False, 0
-        self.clients.record_advance(known=())
+        self.clients.record_new_chain()
 
     def _rearrange(self, arrays: _Arrays) -> bool:
         """Give the reference a model's layout; return False if none of it is useful."""

@@ -55,7 +55,12 @@ class Server:
 
     def end_round(self, round_: int, arrays: ArrayRecord) -> None:
         """Record the model, edit it in place, and evict; used as ``evaluate_fn``."""
-        model = self.record.models[round_] = to_model(arrays)
+        model = to_model(arrays)
+        if round_ == self.app.resume_after and round_ in self.record.models:
+            calls = self.record.trainings
+            if any(call.evicted for call in calls if call.round == round_):
+                model = self.record.models[round_]  # its checkpoint has the edits
+        self.record.models[round_] = model
         edits = edit_model(self.app, model, round_)
         arrays.update(to_record(self.app, edits))
         self.model = model | edits

@@ -8,6 +8,12 @@ from tests.generated.app import App, ArraySpec, Mishap
 from tests.generated.checking import Tally, check_app
 
 REGRESSIONS = {
+    "a straggler keeps old integers if a new chain has the same reference": App(
+        arrays=(ArraySpec(shape=(), behavior="frozen"), ArraySpec(dtype="int64")),
+        front_end="FedBuff",
+        downlink=True,
+        num_clients=3,
+    ),
     "the first client sends exactly what another compresses": App(
         arrays=(ArraySpec(other="pruned", who="first"),), num_rounds=2
     ),

@@ -113,14 +113,28 @@ def _check_array(app: App, turn: Turn, index: int) -> Iterator[str]:
         is_unchanged = index in call.received and is_equal(
             app, index, trained, call.received[index]
         )
-        is_exact = is_equal(app, index, decoded, trained) or (
-            is_unchanged and _is_as_sent(app, call, index)
+        is_exact = (
+            is_equal(app, index, decoded, trained)
+            or (is_unchanged and _is_as_sent(app, call, index))
+            or (not must_be_exact and _has_rounding_undone(call, index))
         )
         require(is_exact, "an array without a residual is not exact", where)
         yield "exact array"
     elif not app.has_share:
         _check_residual(app, turn, index)
         yield "residual"
+
+
+def _has_rounding_undone(call: Call, index: int) -> bool:
+    """Return whether only entries differ that a narrower dtype has left unchanged."""
+    x, y = call.received.get(index), call.trained[index]
+    if x is None or x.shape != y.shape or y.dtype.kind != "f":
+        return False
+    return any(
+        is_identical(y.astype(dtype), y)
+        and is_identical(call.decoded[index], np.where(x.astype(dtype) == y, x, y))
+        for dtype in (np.float16, np.float32)
+    )
 
 
 def _is_as_sent(app: App, call: Call, index: int) -> bool:

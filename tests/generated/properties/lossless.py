@@ -20,6 +20,8 @@ def _promises_plain_run(app: App) -> bool:
     has_rule = app.select_arrays("uplink rule") or app.select_arrays("downlink rule")
     if app.uplink != "identity()" or app.downlink not in (None, "auto") or has_rule:
         return False
+    if app.downlink and app.select_arrays("lossless rule"):
+        return False  # after a rule, "auto" stands for the default compressor
     if app.feedback.startswith(("ef21sgdm", "ef(precision")):
         return False  # these send a moving average, or a rounded update
     if not (app.has_share and app.gets_mean):

@@ -29,7 +29,7 @@ from ...numerics.linalg import squared_norm
 from ...numerics.products import product_dtype
 from ...types import Coding, Field, Payload, check_input
 from ..combinators.induced import ALLOWS_SUM, INDUCED
-from ..quantization.sparse_dithering import LEVELS
+from ..quantization.sparse_dithering import LEVELS, scale_tensor
 from .entry_costs import EntryCosts, Floats, choose_dead_zones
 from .joint_payload import JOINT
 from .matrix_components import (
@@ -195,10 +195,8 @@ class JointQuantizer:
 
         ``units`` holds the size of each segment, and the exponent of its unit.
         """
-        (step,), pieces = (
-            self._convert_steps(step).tolist(),
-            self._prepare(self._load()),
-        )
+        step = self._convert_steps(step).item()
+        pieces = self._prepare(self._load())
         factors = self._compute_factors(pieces, step)
         chunks, gain, error = self._quantize_entries(pieces, factors, step)
         count = int(sum(chunk.count_nonzero() for chunk in chunks))
@@ -206,7 +204,10 @@ class JointQuantizer:
         places, levels = _select_nonzero([chunks[0][:0]] if is_dense else chunks)
         levels = torch.cat(chunks) if is_dense else levels
         # The scale is a mean of x_i / k_i, so it exceeds the peak only by rounding.
-        entries = _build_levels(levels, min(gain * step * self._unit, self.peak))
+        scale = min(gain * step * self._unit, self.peak)
+        entries = _build_levels(levels, scale)
+        if is_dense:  # such levels are decoded in the dtype of their scale
+            entries["scale"] = Field(Coding.RAW, scale_tensor(pieces[0], scale))
         none = _build_levels(levels[:0], 0.0)
         numbers, end = list[int](), 0
         for i, (long, *_) in factors.items():

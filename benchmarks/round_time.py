@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import io
 import json
+import logging
 import os
 import subprocess
 import sys
@@ -31,7 +32,6 @@ from torch import nn
 
 # Earlier commits run this file too, so it imports only what they have.
 from fl_lowrank.clients import CompressionMod
-from fl_lowrank.errors import quiet
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from simulations.data import load_dataset
@@ -118,15 +118,15 @@ def measure_run(name: str, num_rounds: int, *, compresses: bool) -> list[list[fl
         excluded.append((time.process_time() - begin) * (1 - 1 / _NUM_CLIENTS))
         return reply
 
+    logging.getLogger("flwr").setLevel(logging.ERROR)
     plain = FedAvg(fraction_evaluate=0.0)
     strategy: Any = Compressed(plain) if compresses else plain
-    with quiet():
-        strategy.start(
-            LoopbackGrid(call_client, _NUM_CLIENTS),
-            ArrayRecord(weights),
-            num_rounds=num_rounds,
-            evaluate_fn=lambda *_: ends.append(time.process_time() - sum(excluded)),
-        )
+    strategy.start(
+        LoopbackGrid(call_client, _NUM_CLIENTS),
+        ArrayRecord(weights),
+        num_rounds=num_rounds,
+        evaluate_fn=lambda *_: ends.append(time.process_time() - sum(excluded)),
+    )
     count, bits = sum(x.numel() for x in weights.values()), [64.0] * num_rounds
     if compresses:
         sizes = (

@@ -47,7 +47,7 @@ APPS_BY_RULE: dict[str, SearchStrategy[App]] = {
     "from-zero": _draw_with(_LOSSY, behavior="uneven", start="zeros"),
     "uneven": _draw_with(_LOSSY, behavior="uneven"),
     "large-update": _draw_with(
-        {"uplink": "waterfill(ratio=0.03, nmse=0.3)"}, shape=(40, 40), behavior="noisy"
+        {"uplink": "waterfill(ratio=0.03, nmse=0.3)"}, shape=(72, 64), behavior="noisy"
     ),
     "delta": _draw_with(_LOSSY, behavior="delta"),
     "initial": _draw_with(_DOWNLINK, shape=(72, 64)),

@@ -52,8 +52,7 @@ def test_the_server_estimates_the_mean(feedback: str, memory: str) -> None:
 @pytest.mark.parametrize("rule", APPS_BY_RULE)
 def test_a_sample_reaches_the_rule_and_has_all_properties(rule: str) -> None:
     tally = Tally()
-    count = 15 if rule == "large-update" else 8  # few apps reach that rule
-    check_sample(partial(check_app, tally=tally), APPS_BY_RULE[rule], count, rule)
+    check_sample(partial(check_app, tally=tally), APPS_BY_RULE[rule], 8, rule)
     assert tally.reasons[rule]
 
 

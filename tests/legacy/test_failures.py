@@ -154,7 +154,9 @@ def test_clients_with_the_same_name_keep_separate_state_in_one_folder(caplog, tm
             CompressedClient(Quadratic(i), name=name, memory=folder)
             for i, name in enumerate(names)
         ]
-        strategy = Compressed(Counting(), "topk(fraction=0.05)", downlink=True)
+        # A quantizer would amplify the rounding that depends on the order of replies.
+        spec = "topk(fraction=0.05)"
+        strategy = Compressed(Counting(), spec, downlink=spec)
         model, _ = train(strategy, proxies_of(clients), 3)
         assert strategy.counts == [(3, 0)] * 3
         return model

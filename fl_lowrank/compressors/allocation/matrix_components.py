@@ -158,9 +158,16 @@ class MatrixBatch:
         self._left = left * (left > noise) / (self._short * self._long)
 
     def select_ranks(self, step: float) -> None:
-        """Select the ranks that minimize the error plus the price of the bits."""
+        """Select the ranks that minimize the error plus the price of the bits.
+
+        The longer factor's step is fixed as a multiple of the step. Otherwise, the size
+        of a plan without entries would hardly respond to the step.
+        """
         _, ranks, has_entries = self._find_best(np.array([step]))
         self.ranks, self.sends_entries = ranks[:, 0, 0], has_entries[:, 0, 0]
+        self._planned_left = np.take_along_axis(self._left[:, None], ranks, 2)
+        self._coarse = self._compute_long_step(self._planned_left / step**2)
+        self._is_selected = np.arange(ranks.max()) < ranks
         self._step = step
         vars(self).pop("_planned", None)
 
@@ -176,7 +183,7 @@ class MatrixBatch:
 
     def choose_dead_zones(self, step: float) -> Floats:
         """Return the smallest entry that each matrix sends, in steps."""
-        _, left = self._estimate_factors(np.array([step]), self.ranks[:, None, None])
+        _, left = self._estimate_factors(np.array([step]), has_ranks=True)
         return choose_dead_zones(left)[:, 0, 0]
 
     @property
@@ -199,7 +206,7 @@ class MatrixBatch:
         Each is a total for each step and in its unit, at the selected or best ranks.
         """
         if has_ranks:
-            bits, left = self._estimate_factors(steps, self.ranks[:, None, None])
+            bits, left = self._estimate_factors(steps, has_ranks=True)
             costs = self._add_costs(bits, (0.0 * left, left))
             if self.sends_entries.any():
                 both = self._add_costs(bits, self._planned.estimate(left))
@@ -212,7 +219,7 @@ class MatrixBatch:
     def _find_best(self, steps: Floats) -> tuple[Floats, Ranks, NDArray[np.bool_]]:
         """Return the costs, rank and use of entries that suit each matrix and step."""
         count = self._left.shape[1]
-        bits, left = self._estimate_factors(steps, np.arange(count)[None, None])
+        bits, left = self._estimate_factors(steps, has_ranks=False)
         costs = self._add_costs(bits, (0.0 * left, left))
         costs[..., :1] = self._add_costs(0.0, self._entries.estimate(left[..., :1]))
         if self._has_remainder:
@@ -233,25 +240,32 @@ class MatrixBatch:
         count = self._short * self._long
         return np.array([bits + count * each[0], count * each[1]])
 
-    def _estimate_factors(self, steps: Floats, ranks: Ranks) -> tuple[Floats, Floats]:
-        """Return the factors' bits, and the mean square that they leave in steps."""
+    def _estimate_factors(
+        self, steps: Floats, *, has_ranks: bool
+    ) -> tuple[Floats, Floats]:
+        """Return the factors' bits, and the mean square that they leave in steps.
+
+        The axes are the matrix, the step, and the rank: the selected one, or all.
+        """
         m, n, scales = self._short, self._long, steps[:, None] ** -2.0
-        matrices = np.arange(len(self.ranks))[:, None, None]
-        spread = _SPREAD * self._squares[:, None] * scales
-        sums = (m * np.log2(1 + spread / m) + n * np.log2(1 + spread / n)).cumsum(2)
-        left = self._left[matrices, ranks] * scales
-        coarse = self._compute_long_step(left) ** 2
-        bits = sums[matrices, np.arange(len(steps))[:, None], ranks]
-        bits = (bits - ranks * n * np.log2(coarse)) / 2.0 + _HEADER_BITS * (ranks > 0)
-        return bits, left + ranks * (1.0 / n + coarse / m) / 12.0
+        spread = self._squares[:, None] * (_SPREAD * scales)
+        each = m * np.log2(1 + spread / m) + n * np.log2(1 + spread / n)
+        every = np.arange(each.shape[2])
+        if has_ranks:
+            ranks, left = self.ranks[:, None, None], self._planned_left * scales
+            bits = (each * (every <= ranks)).sum(axis=2, keepdims=True)
+            coarse = self._coarse
+        else:
+            ranks, left, bits = every, self._left[:, None] * scales, each.cumsum(2)
+            coarse = self._compute_long_step(left)
+        bits = bits / 2.0 - ranks * n * np.log2(coarse) + _HEADER_BITS * (ranks > 0)
+        return bits, left + ranks * (1.0 / n + coarse**2 / m) / 12.0
 
     def _prepare_long_factor(self, step: float) -> tuple[Tensor, Tensor]:
         """Return singular vectors, and their inverse steps; 0 beyond the rank."""
-        most, ranks = int(self.ranks.max()), self.ranks[:, None]
-        left = np.take_along_axis(self._left, ranks, 1) / step**2
-        scales = (np.arange(most) < ranks) / (step * self._compute_long_step(left))
-        basis = self._select_basis(most)
-        return basis, torch.from_numpy(scales).to(basis)[:, None]
+        scales = self._is_selected / (step * self._coarse)
+        basis = self._select_basis(scales.shape[2])
+        return basis, torch.from_numpy(scales).to(basis)
 
     def _compute_long_step(self, left: Floats) -> Floats:
         """Return the longer factor's step, given the mean square that a rank leaves."""

@@ -27,7 +27,7 @@ from fl_lowrank.plan.causes import Cause
 from .advice import format_array_names
 from .matching import is_unanswered
 
-#: The dtype, shape and serialization type of an array, and the reader of its bytes.
+#: The dtype, shape and serialization type of an array, and its stored bytes.
 _StoredArray: TypeAlias = tuple[str, tuple[int, ...], str, SupportsBytes]
 
 _FAILED = (

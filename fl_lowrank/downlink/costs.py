@@ -11,10 +11,10 @@ from ..plan.causes import Cause
 from ..plan.costs import ArrayCost, divide_group_sizes
 from ..plan.rules import ArrayPlan, Mode, Reason
 from ..types import Tensors
+from ..wire.protocol_versions import NEWEST
 from .delta import list_sizes
-from .initial import fingerprint_content
 from .message import Broadcast
-from .reference_model import ZERO_MODEL, split_link
+from .reference_model import ZERO_MODEL, fingerprint, split_link
 
 
 def list_costs(
@@ -55,7 +55,7 @@ def list_costs(
         break
     sizes, costs = divide_group_sizes(deltas, dense), []
     # Flower sends equal arrays once, such as the zeros that stand for lossless ones.
-    distinct = {fingerprint_content(whole[name]): name for name in reversed([*whole])}
+    distinct = {fingerprint({"": whole[n]}, NEWEST): n for n in reversed([*whole])}
     counted = set(distinct.values())
     for name, plan in plans.items():
         size = sizes[name] + alone[name] + dense[name] * (name in counted)

@@ -27,22 +27,23 @@ _DESCENT_THRESHOLD = 0.1
 _MIN_ENTRIES = 100
 
 
-@dataclass(frozen=True)
 class _Sent:
     """Sampled entries of a sent model, and whether the reference tracked it."""
 
-    samples: Samples
-    is_followed: bool
+    def __init__(self, samples: Samples) -> None:
+        self.is_followed = True
+        self._shapes = [(name, sample.shape) for name, sample in samples.items()]
+        self._entries = np.concatenate([[], *(x.entries for x in samples.values())])
+        self._counts = np.array([len(x.entries) for x in samples.values()], np.int64)
+        self._starts = self._counts.cumsum() - self._counts
 
-    def measure_distances(self, other: Samples) -> NDArray[np.float64] | None:
+    def measure_distances(self, other: _Sent) -> NDArray[np.float64] | None:
         """Return each array's mean squared distance; None if the layouts differ."""
-        own = self.samples
-        if [*own] != [*other] or any(own[n].shape != other[n].shape for n in own):
+        if self._shapes != other._shapes:
             return None
         with np.errstate(over="ignore"):
-            return np.array(
-                [np.mean((own[n].entries - other[n].entries) ** 2) for n in own]
-            )
+            sums = np.add.reduceat((self._entries - other._entries) ** 2, self._starts)
+        return np.asarray(sums / self._counts)
 
 
 @dataclass
@@ -70,15 +71,16 @@ class Lineage:
         The model descends from an earlier one if most of its changed entries do.
         """
         samples = sample_floats(model)
+        new = _Sent(samples)
         sizes = np.array([sample.size for sample in samples.values()])
         reference = next((s for s in reversed(self._history) if s.is_followed), None)
-        tracked = None if reference is None else reference.measure_distances(samples)
+        tracked = None if reference is None else reference.measure_distances(new)
         if tracked is None:
             tracked = np.full(len(sizes), np.inf)
         least = max(sizes[tracked > 0.0].sum() / 2, min(_MIN_ENTRIES, sizes.sum() / 2))
         ancestors = list[tuple[float, _Sent]]()
         for sent in reversed(self._history):
-            distances = sent.measure_distances(samples)
+            distances = sent.measure_distances(new)
             if distances is not None:
                 is_near = distances < _DESCENT_THRESHOLD * tracked
                 if sizes[is_near].sum() > least:
@@ -87,4 +89,5 @@ class Lineage:
         if ancestors:
             _, nearest = min(ancestors, key=itemgetter(0))
             self.is_followed = self.is_new = nearest is self._history[-1]
-        self._history.append(_Sent(samples, self.is_followed))
+        new.is_followed = self.is_followed
+        self._history.append(new)

@@ -410,10 +410,8 @@ class UpdateWriter:
         self.update, self.protocol_version = update, protocol_version
         self._state, self._rng, self._tied, self._norms = state, rng, tied, norms
         self._layout = layout_of(update)
-        self._is_large, self._store = (
-            exceeds_shard(self._layout),
-            TensorStore(self._layout),
-        )
+        self._is_large = exceeds_shard(self._layout)
+        self._store = TensorStore(self._layout)
         self._table_bytes = 0
         self._cache = dict[Group, EncodedGroup]()
 
@@ -489,16 +487,16 @@ class UpdateWriter:
         state = {key: known[key] for key in group.state_shapes if key in known}
         map_all = partial(map_shards, model_bytes=num_bytes({"": group.layout}))
         progress, written = Progress("encoding", group.layout.numel), set[int]()
+        # Planning for the last step at once saves loading a shard again.
+        step = read_number(state, STEP) if len(shards) > 1 else 0.0
+        # When they set the step, older servers do not count the bytes of a sum.
+        counts_sums = self.protocol_version >= (TIED if used.overall else CLASSED)
 
         def analyze(shard: Group) -> JointQuantizer:
-            # When they set the step, older servers do not count the bytes of a sum.
             return JointQuantizer(
                 lambda: [self.update[name] for name in shard.names],
-                read_number(state, STEP)
-                if len(shards) > 1
-                else 0.0,  # saves loading again
-                allows_sum=used.searches
-                or self.protocol_version >= (TIED if used.overall else CLASSED),
+                step,
+                allows_sum=used.searches or counts_sums,
             )
 
         def write(i: int, payload: Payload) -> tuple[Part, int]:

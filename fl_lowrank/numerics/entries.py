@@ -46,9 +46,8 @@ def allocate(
 
     Unlike PyTorch, NumPy asks for huge pages, which saves most page faults.
     """
-    if (size := math.prod(shape) * dtype.itemsize) < _HUGE_BYTES or str(
-        device
-    ) != "cpu":
+    size = math.prod(shape) * dtype.itemsize
+    if size < _HUGE_BYTES or str(device) != "cpu":
         return torch.empty(shape, dtype=dtype, device=device)
     return torch.from_numpy(np.empty(size, np.uint8)).view(dtype).view(shape)
 

@@ -60,6 +60,8 @@ class Rule:
         on an array of the global model; and on a whole message.
     persists : callable, optional
         Tests the values for the evidence that keeps the rule's last finding valid.
+    reads_result : bool
+        Whether a predicate reads the encoded result, and so is evaluated again.
     is_shared : bool
         Whether the downlink must be lossless too if clients report this reason.
     is_expected : bool
@@ -76,6 +78,7 @@ class Rule:
     down: Callable[[DownlinkFacts], object] | None = None
     whole: Callable[[MessageFacts], object] | None = None
     persists: Callable[[ArrayFacts], bool] | None = None
+    reads_result: bool = False
     is_shared: bool = False
     is_expected: bool = False
 
@@ -182,6 +185,7 @@ class Reason(StrEnum):
         up=lambda a: a.exceeds_plain_size,
         is_shared=True,
         is_expected=True,
+        reads_result=True,
     )
     HARMFUL_RULE = Rule(
         "harmful-rule",
@@ -192,6 +196,7 @@ class Reason(StrEnum):
         up=lambda a: (
             a.is_named and (a.is_recomputed or a.is_masked or values.loses_its_sign(a))
         ),
+        reads_result=True,
     )
     NAMED = Rule(
         "named",
@@ -319,6 +324,7 @@ class Reason(StrEnum):
         ),
         persists=lambda a: values.has_one_sign(a.values),
         is_shared=True,
+        reads_result=True,
     )
     FROM_ZERO = Rule(
         "from-zero",
@@ -333,6 +339,7 @@ class Reason(StrEnum):
             and not a.received.any()
         ),
         is_expected=True,
+        reads_result=True,
     )
 
     # Arrays that are compressed.
@@ -349,6 +356,7 @@ class Reason(StrEnum):
         ),
         down=lambda a: not a.is_initial and values.loses_small_entries(a),
         persists=values.has_small_weights,
+        reads_result=True,
     )
     LARGE_UPDATE = Rule(
         "large-update",
@@ -359,6 +367,7 @@ class Reason(StrEnum):
         "an uplink= without nmse has no such limit",
         up=lambda a: a.exceeds_error_limit,
         is_expected=True,
+        reads_result=True,
     )
     DELTA = Rule(
         "delta",
@@ -526,13 +535,6 @@ def plan_by_name(facts: NameFacts) -> ArrayPlan:
     return ArrayPlan(mode, reason, None if mode is Mode.EXACT else facts.name)
 
 
-#: The rules that read the encoded result. Others need not be evaluated twice.
-_REVIEWED = {
-    *(Reason.NO_SAVING, Reason.HARMFUL_RULE, Reason.ONE_SIGN),
-    *(Reason.FROM_ZERO, Reason.UNEVEN, Reason.LARGE_UPDATE),
-}
-
-
 def plan_array(facts: ArrayFacts, earlier: Reason | None = None) -> ArrayPlan:
     """Return the plan of the first rule that applies to an array.
 
@@ -543,7 +545,7 @@ def plan_array(facts: ArrayFacts, earlier: Reason | None = None) -> ArrayPlan:
     reason = next(
         r
         for r in Reason
-        if r is known or ((earlier is None or r in _REVIEWED) and _applies(r, facts))
+        if r is known or ((earlier is None or r.rule.reads_result) and _applies(r, facts))
     )
     mode, base = reason.rule.mode, facts.name
     if isinstance(facts, UplinkFacts):

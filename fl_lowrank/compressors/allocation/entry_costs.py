@@ -51,10 +51,8 @@ class EntryCosts:
         counts = np.bincount(places.ravel(), minlength=len(bins) * _NUM_BINS)
         shares = counts.reshape(-1, _NUM_BINS) / bins.shape[1]
         energies = (shares * _SQUARES).cumsum(axis=1)
-        self._shares, self._energies = (
-            shares.cumsum(axis=1),
-            energies / energies[:, -1:],
-        )
+        self._shares = shares.cumsum(axis=1)
+        self._energies = energies / energies[:, -1:]
 
     def estimate(self, variances: Floats) -> tuple[Floats, Floats]:
         """Return the bits and the squared error per entry."""

@@ -33,13 +33,13 @@ from ..quantization.sparse_dithering import LEVELS, scale_tensor
 from .entry_costs import EntryCosts, Floats, choose_dead_zones
 from .joint_payload import JOINT
 from .matrix_components import (
-    Factors,
+    RoundedFactors,
     MatrixBatch,
     max_useful_rank,
 )
 
 #: Factors by the index of their matrix.
-_Factors: TypeAlias = Mapping[int, Factors]
+_Factors: TypeAlias = Mapping[int, RoundedFactors]
 
 _LEVELS = replace(LEVELS, hasty=True)  # coded by magnitude class
 _MIN_STEP = 2.0**-23  # relative to the largest entry, unless the dtype is coarser
@@ -232,7 +232,7 @@ class JointQuantizer:
         return payload, error * step**2 / (self._energy or 1.0)
 
     def _compute_factors(self, pieces: Sequence[Tensor], step: float) -> _Factors:
-        factors = dict[int, Factors]()
+        factors = dict[int, RoundedFactors]()
         for members, batch in self._batches.items():
             if batch.ranks.any():
                 found = batch.compute_factors(_stack(pieces, members), step)
@@ -313,7 +313,7 @@ def _stack(pieces: Sequence[Tensor], members: Sequence[int]) -> Tensor:
 
 
 def _subtract_factors(
-    x: Tensor, factors: Factors | None, step: float
+    x: Tensor, factors: RoundedFactors | None, step: float
 ) -> Iterator[Tensor]:
     """Yield what factors leave of a tensor, in chunks and in units of the step."""
     if factors is None:

@@ -51,7 +51,7 @@ _SAMPLE_ENTRIES, _SAMPLE_COLUMNS, _SAMPLE_FRACTION = 1 << 13, 32, 1 / 64
 _MIN_KNOWN_ERROR = 1e-3
 
 
-class Factors(NamedTuple):
+class RoundedFactors(NamedTuple):
     """The quantized factors of a matrix, one row for each component.
 
     Attributes
@@ -111,11 +111,12 @@ class MatrixBatch:
         else:
             probe = _draw_probe(self._short).to(x)
             # An iteration on the sample costs little, and improves the first block.
-            start = sample @ (sample.mT @ probe) + self._noise[:, None] * probe
-            self._probe = orthonormal(start)
+            self._next = sample @ (sample.mT @ probe) + self._noise[:, None] * probe
             self._add_blocks(x, 2)
-        basis = self._select_basis(self._squares.shape[1] // 3 + 1)  # a typical rank
-        self._remainder = EntryCosts((sample - basis @ (basis.mT @ sample)).flatten(1))
+        if has_remainder:
+            basis = self._select_basis(self._squares.shape[1] // 3 + 1)  # typical rank
+            rest = sample - basis @ (basis.mT @ sample)
+            self._remainder = EntryCosts(rest.flatten(1))
 
     def _sample_columns(self, x: Tensor) -> Tensor:
         count = max(_SAMPLE_ENTRIES / self._short, _SAMPLE_FRACTION * self._long)
@@ -124,9 +125,7 @@ class MatrixBatch:
 
     def _select_basis(self, rank: int) -> Tensor:
         """Return the leading singular vectors of the shorter side."""
-        vectors = self._vectors[:, :, :rank]
-        squares = vectors.square().sum(dim=1).maximum(self._noise)
-        return vectors * squares.rsqrt_()[:, None]
+        return self._vectors[:, :, :rank] * self._inverses[:, None, :rank]
 
     def _add_blocks(self, x: Tensor, count: int) -> None:
         """Extend the Nystrom approximation of ``x x^T`` by block Krylov iterations.
@@ -134,22 +133,23 @@ class MatrixBatch:
         The computation is deterministic, so a resumed run continues exactly as an
         uninterrupted one would.
         """
-        known, probe = self._vectors, self._probe
+        known = self._vectors
         for _ in range(count):
+            probe = orthonormal(self._next)[:, :, -_BLOCK:]
             image = ((probe.mT @ x) @ x.mT).mT - known @ (known.mT @ probe)
             squares, turn = torch.linalg.eigh(probe.mT @ image)
             scales = squares.maximum(self._noise / _NOISE).rsqrt_()
             known = torch.cat([known, image @ (turn * scales[:, None])], dim=2)
-            probe = orthonormal(torch.cat([probe, image], dim=2))[:, :, _BLOCK:]
+            self._next = torch.cat([probe, image], dim=2)
         squares, turn = torch.linalg.eigh(known.mT @ known)
-        self._probe = probe
         self._keep(squares, known @ turn)
 
     def _keep(self, squares: Tensor, vectors: Tensor) -> None:
         """Store components that are given in ascending order."""
         most = max_useful_rank(self._short, self._long)
-        self._vectors = vectors.flip(2)
-        found = torch.cat([self._noise, squares.flip(1)[:, :most]], dim=1)
+        self._vectors, squares = vectors.flip(2), squares.flip(1)[:, :most]
+        self._inverses = squares.maximum(self._noise).rsqrt_()
+        found = torch.cat([self._noise, squares], dim=1)
         noise, own = np.hsplit(found.to("cpu", torch.float64).numpy(), [1])
         #: For each rank from 0: its last squared singular value, and the mean square of
         #: the entries that it leaves.
@@ -273,14 +273,13 @@ class MatrixBatch:
         found: Floats = np.maximum(coarse, 1.0)
         return found
 
-    def compute_factors(self, x: Tensor, step: float) -> list[Factors]:
+    def compute_factors(self, x: Tensor, step: float) -> list[RoundedFactors]:
         """Quantize the selected components of each matrix."""
         basis, scales = self._prepare_long_factor(step)
         long = ((basis * scales).mT @ x).round_()
         # Fit the other factor by least squares, to offset part of the rounding error.
-        unit = long / torch.linalg.vector_norm(long, dim=2, keepdim=True).clamp_min_(
-            1.0
-        )
+        norms = torch.linalg.vector_norm(long, dim=2, keepdim=True)
+        unit = long / norms.clamp_min_(1.0)
         gram = unit @ unit.mT
         gram.diagonal(dim1=1, dim2=2).add_(_RIDGE)
         projected = (unit @ x.mT).div_(step)
@@ -292,7 +291,7 @@ class MatrixBatch:
         errors = energies - sent.sum(dim=(1, 2)).numpy(force=True)
         errors[errors < _MIN_KNOWN_ERROR * energies] = 0.0
         return [
-            Factors(long[i, :rank], unit[i, :rank], short[i, :rank], float(errors[i]))
+            RoundedFactors(long[i, :rank], unit[i, :rank], short[i, :rank], float(errors[i]))
             for i, rank in enumerate(self.ranks)
         ]
 

@@ -161,10 +161,9 @@ class RateControl(Generic[Written]):
         self._slack = _NEAR_MISS if is_given else 0.0
         if self.calibration.all():
             self._factors[:] = self.calibration
-        if is_given and not self.calibration.all():
-            self.encode_at(step)
-        else:
-            self._encode(step := self._solve_and_plan(step, limits))
+        if not (is_given and self._try_step(step)):
+            step = self._solve_and_plan(step, limits)
+        self._encode(step)
         self._calibrate()
         self._correct(step, limits)
         if self._measure()[1] > target.max_nmse:
@@ -172,6 +171,14 @@ class RateControl(Generic[Written]):
         elif not is_given and all(x.is_empty for x in self.results.values()):
             peak = max(shard.peak for shard in self.shards)
             self.encode_at(0.99 * peak / max(DEAD_ZONES))  # sends the largest entry
+
+    def _try_step(self, step: float) -> bool:
+        """Plan for a step; return False if calibrated estimates say that it misses."""
+        self._plan_fully(step)
+        if not self.calibration.all():
+            return True
+        each = self._estimate(np.array([step]))[..., 0] * self._factors
+        return bool(abs(self._target.compute_miss(*each.sum(axis=0))) <= self._slack)
 
     def _correct(self, step: float, limits: Limits) -> None:
         """Encode again until the message meets the target; keep the best attempt."""

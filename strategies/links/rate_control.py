@@ -59,11 +59,12 @@ class RateController:
             asked.round != self._reset_round
             and _RESET_FACTOR * numel >= self._max_numel
         )
-        # The size of an update that was refined says nothing about the shared step.
-        is_refined = any(
-            p.reason is Reason.LARGE_UPDATE for p in answer.parts.plans.values()
-        )
-        if not is_informative or is_refined or asked.request.zero_step:
+        if not is_informative or asked.request.zero_step:
+            return
+        if any(p.reason is Reason.LARGE_UPDATE for p in answer.parts.plans.values()):
+            # The client has refined the shared step. If all clients have, nothing would
+            # correct that step, so they search again.
+            self.step.value = self.step.size = 0.0
             return
         codec, header_bytes = ModelCodec(asked.request.codec), 0
         if self.step.counts_headers(codec):

@@ -6,12 +6,15 @@ rounds, so the error targets start tight and relax, for a model of any size.
 
 A server optimizer amplifies an undelivered error, in late rounds as much as in early
 ones: momentum by up to ``1 / (1 - momentum)``, and FedAdam and its relatives by up to
-``eta / tau``. The defaults for such strategies therefore never relax.
+``eta / tau``. The defaults for such strategies therefore never relax. Neither does the
+uplink without error feedback.
 
 After any change of these values, ``python -m benchmarks`` measures them again.
 """
 
 from __future__ import annotations
+
+from typing import NamedTuple
 
 from .errors import SettingError
 from .parsing import values
@@ -30,6 +33,36 @@ REFACTORED_NMSE = 0.0002
 AUTO = "auto"
 #: Seconds after which a request expires if the app sets no timeout.
 DEFAULT_TIMEOUT = 86_400.0
+
+
+class Preset(NamedTuple):
+    """The spec strings that ``"auto"`` stands for.
+
+    Attributes
+    ----------
+    uplink, downlink : str
+        The usual compressors.
+    tight_uplink, tight_downlink : str
+        The compressors with a server optimizer. The uplink also serves without error
+        feedback, when an error is never delivered.
+    """
+
+    uplink: str
+    downlink: str
+    tight_uplink: str
+    tight_downlink: str
+
+
+#: The values of the setting ``preset``.
+PRESETS = {
+    "default": Preset(DEFAULT_UPLINK, DOWNLINK_50X, MOMENTUM_UPLINK, MOMENTUM_DOWNLINK),
+    "compact": Preset(
+        "waterfill(ratio=0.005, nmse=0.33)",
+        "waterfill(ratio=0.005, nmse=0.55)",
+        "waterfill(ratio=0.01, nmse=0.05)",
+        "waterfill(ratio=0.02, nmse=0.5)",
+    ),
+}
 
 
 def resolve_downlink_setting(

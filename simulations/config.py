@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from fl_lowrank import feedback
-from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK, resolve_downlink_setting
+from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK, PRESETS, resolve_downlink_setting
 from fl_lowrank.parsing import names, values
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.schedules import Cosine
@@ -151,9 +151,15 @@ class Settings(TaskSettings):
     downlink: str = option(
         AUTO,
         "Spec string of the compressor for the global model. If the uplink is "
-        "compressed, auto targets 100x compression, and less while the model changes "
+        "compressed, auto targets 50x compression, and less while the model changes "
         "quickly. identity() sends uncompressed models.",
         read=_downlink,
+    )
+    preset: str = option(
+        "default",
+        "Compressors of both directions, unless uplink or downlink is set: compact "
+        "sends fewer bytes, and trains a little more slowly.",
+        choices=tuple(PRESETS),
     )
     initial_model: str = option(
         "sent",

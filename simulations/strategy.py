@@ -125,6 +125,7 @@ def build_strategy(settings: Settings) -> Annealed:
         feedback=settings.feedback,
         memory=cast(MemoryMode, settings.memory),
         downlink=settings.downlink,
+        preset=settings.preset,
         seed=settings.seed,
         checkpoint=None if is_plain else settings.checkpoint or None,
         evict_after=settings.evict_after or None,

@@ -121,9 +121,9 @@ class Compressed(Strategy):
         ``"topk(fraction=cosine(0.5, 0.01, rounds=100))"`` (see `fl_lowrank.schedules`).
         ``"auto"`` compresses up to 100x, within an error target that relaxes over 20
         rounds. With server momentum or an adaptive server optimizer, which amplify
-        compression errors, the target does not relax. ``"identity()"`` sends updates
-        losslessly. ``None`` or ``"none"`` leaves all messages as in plain Flower, and
-        only counts their bytes.
+        compression errors, and without error feedback, the target does not relax.
+        ``"identity()"`` sends updates losslessly. ``None`` or ``"none"`` leaves all
+        messages as in plain Flower, and only counts their bytes.
     feedback : str
         The error-feedback method, with optional settings as in
         ``"ef21sgdm(momentum=0.1)"``; see `fl_lowrank.feedback`. With ``"ef"``, each
@@ -137,6 +137,10 @@ class Compressed(Strategy):
         server optimizer, and off for a model below 16 kB or a lossless uplink.
         ``None``, ``False``, ``"none"`` and ``"identity()"`` turn it off. For clients to
         train exactly the global model, also set ``feedback="ef(ahead=0)"``.
+    preset : str
+        What ``"auto"`` selects in both directions. ``"default"`` puts accuracy first.
+        ``"compact"`` sends fewer bytes, most of all in fine-tuning, and trains a little
+        more slowly.
     exact : str, int or sequence
         Arrays that are always sent losslessly, as name patterns such as ``"*.cov"``.
         Integer arrays are always lossless, and so are BatchNorm running statistics that
@@ -244,6 +248,7 @@ class Compressed(Strategy):
         feedback: str | None = "ef",
         *,
         downlink: str | Compressor | bool | None = AUTO,
+        preset: str = "default",
         exact: ArraySelection = (),
         personal: ArraySelection = (),
         scale_key: str = "lr",
@@ -278,6 +283,7 @@ class Compressed(Strategy):
             uplink=uplink,
             feedback=feedback,
             downlink=downlink,
+            preset=preset,
             exact=exact,
             personal=personal,
             scale_key=scale_key,

@@ -13,7 +13,7 @@ from flwr.serverapp.strategy import Strategy
 from fl_lowrank import defaults
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.errors import SettingError
-from fl_lowrank.feedback import Feedback
+from fl_lowrank.feedback import ByName, Feedback
 from fl_lowrank.feedback_state.create import (
     MemoryMode,
     choose_state_folder,
@@ -80,6 +80,7 @@ class Settings:
         uplink: str | Compressor | Uplink | None,
         feedback: str | Feedback | None,
         downlink: str | Compressor | Scheduled | bool | None,
+        preset: str,
         exact: ArraySelection,
         personal: ArraySelection,
         scale_key: str,
@@ -116,11 +117,10 @@ class Settings:
             folder = choose_state_folder(mode, folder, file)
         max_norm = values.parse_optional(values.parse_float, who, "max_norm", max_norm)
         NormLimit(max_norm)  # validates the range
-        default_uplink = defaults.DEFAULT_UPLINK
-        link, default_downlink = None, defaults.DOWNLINK_50X
-        if traits.has_server_optimizer(strategy):
-            default_uplink = defaults.MOMENTUM_UPLINK
-            default_downlink = defaults.MOMENTUM_DOWNLINK
+        default_uplink, default_downlink = _select_defaults(
+            who, preset, strategy, feedback
+        )
+        link = None
         if downlinks.is_auto(uplink):
             uplink = default_uplink
         if isinstance(uplink, Uplink):
@@ -165,6 +165,28 @@ class Settings:
     def with_uplink(self, **changes: Any) -> Self:
         """Return a copy in which some fields of the `Uplink` are replaced."""
         return replace(self, uplink=self.uplink and replace(self.uplink, **changes))
+
+
+def _select_defaults(
+    who: str, name: str, strategy: object, feedback: Feedback
+) -> tuple[str, str]:
+    """Return the spec strings of the uplink and the downlink that a preset selects."""
+    preset = defaults.PRESETS.get(str(name).strip().lower())
+    if preset is None:
+        names = " or ".join(f'preset="{known}"' for known in defaults.PRESETS)
+        msg = (
+            f"{who}: expected {names}, found {name!r}; pass spec strings as uplink= "
+            "and downlink="
+        )
+        raise SettingError(msg)
+    if traits.has_server_optimizer(strategy):
+        return preset.tight_uplink, preset.tight_downlink
+    methods = (
+        dict(feedback.rules).values() if isinstance(feedback, ByName) else [feedback]
+    )
+    if not all(method.has_memory for method in methods):
+        return preset.tight_uplink, preset.downlink
+    return preset.uplink, preset.downlink
 
 
 def _parse_moments(

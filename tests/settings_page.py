@@ -30,14 +30,19 @@ _INTRODUCTION = """\
 For advice, see [Choosing and tuning compression](tuning.md). For
 the syntax of compressors and rules, see [Spec strings](spec-strings.md).
 """
-_DEFAULTS = f"""\
+_DEFAULTS = """\
 ## Default compressors
 
-| Link | Ordinarily | With a [server optimizer](tuning.md#server-optimizers) |
-|---|---|---|
-| uplink | `{defaults.DEFAULT_UPLINK}` | `{defaults.MOMENTUM_UPLINK}` |
-| downlink | `{defaults.DOWNLINK_50X}` | `{defaults.MOMENTUM_DOWNLINK}` |
-"""
+The tight targets apply with a [server optimizer](tuning.md#server-optimizers), and to
+the uplink with `feedback="plain"`.
+
+| `preset` | Link | Ordinarily | Tight |
+|---|---|---|---|
+""" + "".join(
+    f'| `"{name}"` | uplink | `{preset.uplink}` | `{preset.tight_uplink}` |\n'
+    f"| | downlink | `{preset.downlink}` | `{preset.tight_downlink}` |\n"
+    for name, preset in defaults.PRESETS.items()
+)
 _ENVIRONMENT = """\
 ## Environment variables
 

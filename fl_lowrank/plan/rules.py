@@ -545,7 +545,8 @@ def plan_array(facts: ArrayFacts, earlier: Reason | None = None) -> ArrayPlan:
     reason = next(
         r
         for r in Reason
-        if r is known or ((earlier is None or r.rule.reads_result) and _applies(r, facts))
+        if r is known
+        or ((earlier is None or r.rule.reads_result) and _applies(r, facts))
     )
     mode, base = reason.rule.mode, facts.name
     if isinstance(facts, UplinkFacts):

@@ -22,6 +22,7 @@ _COMPRESSION = {
     "feedback",
     "memory",
     "downlink",
+    "preset",
     "initial-model",
     "max-norm",
     "evict-after",

@@ -222,8 +222,12 @@ def read_summary(name: str, folders: Sequence[RunFolder]) -> Summary:
     partition = first.read("partition.json") or {}
     if name == _ALONE:
         parts = [*config.get("earlier", ()), config]
-        uplinks = [part.get("run_config", {}).get("uplink") for part in parts]
-        name = ", then ".join(map(uplink_label, dict.fromkeys(filter(None, uplinks))))
+        labels = (
+            uplink_label(run["uplink"], run.get("preset", "default"))
+            for part in parts
+            if (run := part.get("run_config", {})).get("uplink")
+        )
+        name = ", then ".join(dict.fromkeys(labels))
         name = name or Path(str(first.path)).resolve().name
     return Summary(
         name,

@@ -125,6 +125,7 @@ class App(Literal):
     strategy: str = "FedAvg"
     uplink: str = "auto"
     downlink: str | bool | None = None
+    preset: str = "default"
     feedback: str = "ef"
     memory: str = "sum"
     has_memory_dir: bool = False

@@ -54,6 +54,7 @@ _APPS = st.builds(
         weight=3,
     ),
     downlink=_choose(None, True, True, "auto", "f16()", "topk(fraction=0.3)", weight=2),
+    preset=_choose("default", "compact", weight=2),
     feedback=_choose(
         *("ef", "ef(ahead=0)", "ef(ahead=1)", "ef(decay=0.5)", "plain"),
         *("ef(precision=bfloat16)", "ef21", *SHARE_RATES),

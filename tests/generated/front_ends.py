@@ -49,6 +49,7 @@ def list_settings(app: App) -> dict[str, Any]:
     return {
         "uplink": _add_rules(app, app.uplink, DEFAULT_UPLINK, uplink_rules),
         "downlink": _add_rules(app, app.downlink, DOWNLINK_50X, downlink_rules),
+        "preset": app.preset,
         "feedback": app.feedback,
         "memory": app.memory,
         "max_norm": app.max_norm,

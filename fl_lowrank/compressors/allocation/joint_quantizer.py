@@ -33,8 +33,8 @@ from ..quantization.sparse_dithering import LEVELS, scale_tensor
 from .entry_costs import EntryCosts, Floats, choose_dead_zones
 from .joint_payload import JOINT
 from .matrix_components import (
-    RoundedFactors,
     MatrixBatch,
+    RoundedFactors,
     max_useful_rank,
 )
 

@@ -291,7 +291,9 @@ class MatrixBatch:
         errors = energies - sent.sum(dim=(1, 2)).numpy(force=True)
         errors[errors < _MIN_KNOWN_ERROR * energies] = 0.0
         return [
-            RoundedFactors(long[i, :rank], unit[i, :rank], short[i, :rank], float(errors[i]))
+            RoundedFactors(
+                long[i, :rank], unit[i, :rank], short[i, :rank], float(errors[i])
+            )
             for i, rank in enumerate(self.ranks)
         ]
 

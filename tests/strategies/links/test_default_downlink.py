@@ -17,11 +17,13 @@ from fl_lowrank.defaults import (
     DOWNLINK_50X,
     MOMENTUM_DOWNLINK,
     MOMENTUM_UPLINK,
+    PRESETS,
 )
 from fl_lowrank.strategies import Compressed, CompressedGrid, DiLoCo
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.strategies.federation import NUM_NODES, Arrays, app_of, record_of, train
 
+COMPACT = PRESETS["compact"]
 WITH_MOMENTUM = partial(FedAvgM, server_momentum=0.9)
 TARGET = np.random.default_rng(0).normal(size=10_000).astype(np.float32)
 
@@ -78,9 +80,15 @@ def test_downlink_is_compressed_by_default_if_the_uplink_is(
         (DiLoCo, {}, MOMENTUM_UPLINK, MOMENTUM_DOWNLINK),
         (WITH_MOMENTUM, {"uplink": "topk(k=9)"}, "topk(k=9)", MOMENTUM_DOWNLINK),
         (WITH_MOMENTUM, {"downlink": True}, MOMENTUM_UPLINK, DOWNLINK_50X),
+        (FedAvg, {"feedback": "plain"}, MOMENTUM_UPLINK, DOWNLINK_50X),
+        (FedAvg, {"feedback": "w: plain; *: ef"}, MOMENTUM_UPLINK, DOWNLINK_50X),
+        (FedAvg, {"feedback": "ef21"}, DEFAULT_UPLINK, DOWNLINK_50X),
+        (FedAvg, {"preset": "compact"}, COMPACT.uplink, COMPACT.downlink),
+        (FedYogi, {"preset": "compact"}, COMPACT.tight_uplink, COMPACT.tight_downlink),
+        (FedAvg, {"preset": "compact", "uplink": "f16()"}, "f16()", COMPACT.downlink),
     ],
 )
-def test_a_server_optimizer_selects_more_precise_defaults(
+def test_preset_strategy_and_feedback_select_the_compressors(
     inner: Callable[[], FedAvg], settings: dict[str, Any], uplink: str, downlink: str
 ) -> None:
     strategy = Compressed(inner(), **settings)

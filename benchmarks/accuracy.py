@@ -198,9 +198,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--seeds", type=int, default=5, help="runs per task (5)")
     parser.add_argument("--first-seed", type=int, default=100, help="first seed (100)")
     parser.add_argument("--local-steps", type=int, default=0, help="for all clients")
-    names = "uplink", "downlink", "feedback"
+    names = "uplink", "downlink", "feedback", "preset"
     for name in names:
-        parser.add_argument(f"--{name}", help=f"spec string for the {name}")
+        parser.add_argument(f"--{name}", help="as for Compressed")
     options = parser.parse_args(arguments)
     settings = {name: vars(options)[name] for name in names if vars(options)[name]}
     seeds = range(options.first_seed, options.first_seed + options.seeds)

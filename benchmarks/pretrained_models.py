@@ -1,8 +1,8 @@
 """The pretrained models and the fine-tuning tasks of `benchmarks.pretrained`.
 
-Only the last blocks are trained. Their input activations are computed once and cached
-in the temporary folder, so that local training takes half a second on one core. The
-models come from Hugging Face.
+Except in `build_whole_model_task`, only the last blocks are trained. Their input
+activations are computed once and cached in the temporary folder, so that local training
+takes half a second on one core. The models come from Hugging Face.
 
 ====== =============================================================================
 images dinov2-small on 1,500 images of CIFAR-10, with non-IID labels
@@ -29,6 +29,7 @@ from torch.nn.functional import interpolate
 from simulations.data import load_dataset
 
 _SPEECHES = Path(__file__).parents[1] / "examples/finetuning/finetuning/plays.jsonl"
+_DINO = "facebook/dinov2-small"
 _LENGTH = 32  # tokens per text sample
 _ALPHA = 0.3  # concentration of the Dirichlet label distribution
 
@@ -99,11 +100,49 @@ class Task:
     batch: int
 
 
+class ImageClassifier(nn.Module):
+    """A whole vision transformer with a new head."""
+
+    def __init__(self, backbone: nn.Module) -> None:
+        super().__init__()
+        self.backbone, self.head = backbone, nn.Linear(384, 10)
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Classify images, which are enlarged to 4 x 4 patches."""
+        found = self.backbone(interpolate(x, 56, mode="bilinear"))
+        out: Tensor = self.head(found.pooler_output)
+        return out
+
+
+def build_whole_model_task(*, num_clients: int, seed: int) -> Task:
+    """Build the image classification task in which all weights are trained."""
+    from transformers import AutoModel
+
+    backbone, data = AutoModel.from_pretrained(_DINO), load_dataset("cifar10", 1500)
+    samples = Samples(data.train_x, data.train_y, data.test_x[:200], data.test_y[:200])
+    torch.manual_seed(seed)
+    clients = _split_by_label(samples.train_y, num_clients, seed)
+    return Task(ImageClassifier(backbone).eval(), samples, clients, 1e-5, 16)
+
+
+def _split_by_label(labels: Tensor, num_clients: int, seed: int) -> list[Tensor]:
+    """Return the indices of each client's samples, with non-IID labels."""
+    draws = np.random.default_rng(seed)
+    clients: list[list[int]] = [[] for _ in range(num_clients)]
+    for label in range(10):
+        own = np.flatnonzero(labels.numpy() == label)
+        shares = np.cumsum(draws.dirichlet([_ALPHA] * num_clients))
+        ends = (shares * len(own)).astype(int)[:-1]
+        for client, more in zip(clients, np.split(own, ends), strict=True):
+            client.extend(more)
+    return [torch.tensor(client, dtype=torch.int64) for client in clients]
+
+
 def images(*, adapters: bool, num_clients: int, seed: int, square: int = 0) -> Task:
     """Build the image classification task."""
     from transformers import AutoModel
 
-    model = AutoModel.from_pretrained("facebook/dinov2-small").eval()
+    model = AutoModel.from_pretrained(_DINO).eval()
     layers = model.encoder.layer
     count = 2 if adapters else 1
 
@@ -126,15 +165,7 @@ def images(*, adapters: bool, num_clients: int, seed: int, square: int = 0) -> T
     network: nn.Module = LastBlocks(layers[-count:], model.layernorm, head, 0)
     if adapters:
         network = _with_adapters(network, ["fc1", "fc2"], ["head"], square)
-    draws = np.random.default_rng(seed)
-    clients: list[list[int]] = [[] for _ in range(num_clients)]
-    for label in range(10):
-        own = np.flatnonzero(samples.train_y.numpy() == label)
-        shares = np.cumsum(draws.dirichlet([_ALPHA] * num_clients))
-        ends = (shares * len(own)).astype(int)[:-1]
-        for client, more in zip(clients, np.split(own, ends), strict=True):
-            client.extend(more)
-    parts = [torch.tensor(client, dtype=torch.int64) for client in clients]
+    parts = _split_by_label(samples.train_y, num_clients, seed)
     lr = 3e-3 if square else 1e-3 if adapters else 3e-4
     return Task(network, samples, parts, lr, 16)
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from .comparison import COMPARISON
 from .deployment import OVERHEAD, SLOW_LINKS
 from .fine_tuning import EXAMPLE, PRETRAINED
+from .no_feedback import NO_FEEDBACK
 from .privacy import PRIVACY
 from .ram import RAM
 from .results import FOLDER, Results
@@ -18,6 +19,7 @@ BENCHMARKS = {
     "large-models": RAM,
     "pretrained": PRETRAINED,
     "example": EXAMPLE,
+    "no-feedback": NO_FEEDBACK,
     "privacy": PRIVACY,
     "overhead": OVERHEAD,
     "slow-links": SLOW_LINKS,

@@ -1,8 +1,7 @@
 """The defaults beside simpler ways to save traffic, on a CNN and a language model.
 
-All methods use plain Flower's learning rate. For top-k, DCT top-k and PowerSGD, the
-quantizer and the scope are those with the least error per byte on an update of seed 0,
-and two sizes are shown instead of one that was chosen.
+All methods use plain Flower's learning rate. For top-k and PowerSGD, the quantizer and
+the scope are those with the least error per byte on an update of seed 0.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from torch import nn
 from fl_lowrank.defaults import AUTO
 
 from .. import accuracy, pretrained, pretrained_models
-from .fine_tuning import SMALLER
+from .fine_tuning import COMPACT_LINKS
 from .results import (
     SEEDS,
     TIMES,
@@ -32,33 +31,44 @@ from .results import (
 
 #: The name of each task's measure of quality.
 QUALITIES = {"cifar10": "Accuracy (%)", "distilgpt2": "Perplexity"}
-_CIFAR_ROUNDS, _CIFAR_CLIENTS, _CIFAR_LR = 16, 6, 0.05
+_CIFAR_ROUNDS, _CIFAR_STEPS, _CIFAR_LR = 60, 40, 0.04
 _TEXT_ROUNDS, _TEXT_CLIENTS, _TEXT_STEPS = 8, 4, 4
 _UNCOMPRESSED = "identity()"
 
 
 @dataclass(frozen=True)
 class Method:
-    """A way to save traffic, with the same compressor in both directions.
+    """A way to save traffic.
 
     Attributes
     ----------
     local_factor : int
         The factor by which rounds are fewer, and local training is longer.
+    downlink : str
+        The downlink's compressor, if it differs from ``spec``.
     """
 
     family: str
     spec: str = _UNCOMPRESSED
     feedback: str = "ef"
     local_factor: int = 1
+    downlink: str = ""
 
     @property
     def settings(self) -> Settings:
         """The arguments of `measure` that describe this method."""
-        return {name: x for name, x in vars(self).items() if name != "family"}
+        return {
+            "uplink": self.spec,
+            "downlink": self.downlink or self.spec,
+            "feedback": self.feedback,
+            "local_factor": self.local_factor,
+        }
 
 
-PLAIN, DEFAULT = Method("plain Flower"), Method("fl-lowrank, defaults", AUTO)
+PLAIN, DEFAULT = Method("plain Flower"), Method("fl-lowrank, default", AUTO)
+COMPACT = Method(
+    "fl-lowrank, compact", COMPACT_LINKS["uplink"], downlink=COMPACT_LINKS["downlink"]
+)
 
 
 def list_methods(task: str) -> Iterator[Method]:
@@ -66,47 +76,43 @@ def list_methods(task: str) -> Iterator[Method]:
     is_cnn = task == "cifar10"
     yield PLAIN
     yield Method("a quarter of the rounds", local_factor=4)
-    yield Method("float16", "f16()", "plain")
-    yield Method("8 bits", "uniform(bits=8)", "plain")
-    yield Method("NF4", "nf4()", "plain")
     yield Method("EDEN, 3 bits", "eden(bits=3)", "plain")
-    for fraction in (0.3, 0.05) if is_cnn else (0.7, 0.1):
+    for fraction in (0.05,) if is_cnn else (0.7, 0.1):
         yield Method("top-k", f"flat(inner=topk(fraction={fraction}) >> natural())")
-    for fraction in 0.3, 0.05:
-        yield Method("DCT top-k", f"dct_topk(fraction={fraction}) >> natural()")
-    for rank in (32, 8) if is_cnn else (4, 1):
+    for rank in (16,) if is_cnn else (4, 1):
         yield Method("PowerSGD", f"powersgd(rank={rank}) >> uniform(bits=4)")
     yield DEFAULT
-    yield Method("fl-lowrank, smaller", SMALLER)
+    yield COMPACT
 
 
 def build_cnn() -> nn.Module:
-    """Build a convolutional network of 156,410 parameters for CIFAR-10."""
-    return nn.Sequential(
-        *(nn.Conv2d(3, 16, 4, 2, 1), nn.ReLU(), nn.Conv2d(16, 32, 3, 2, 1), nn.ReLU()),
-        *(nn.Conv2d(32, 64, 3, 2, 1), nn.ReLU(), accuracy.build_mlp(1024, 128, 10)),
-    )
+    """Build a CNN with BatchNorm and 176,778 parameters for CIFAR-10."""
+    layers = list[nn.Module]()
+    for inputs, outputs, size, stride in (3, 32, 4, 2), (32, 64, 3, 1), (64, 96, 3, 1):
+        layers.append(nn.Conv2d(inputs, outputs, size, stride, 1, bias=False))
+        layers += nn.MaxPool2d(2), nn.BatchNorm2d(outputs), nn.ReLU()
+    model = nn.Sequential(*layers, accuracy.build_mlp(384, 256, 10))
+    return nn.utils.convert_conv2d_weight_memory_format(model, torch.channels_last)
 
 
-def _train_cnn(seed: int, spec: str, feedback: str, local_factor: int) -> Figures:
+def _train_cnn(seed: int, local_factor: int, links: Settings) -> Figures:
     num_rounds = _CIFAR_ROUNDS // local_factor
 
     def build_sgd(parameters: list[nn.Parameter], round_: int) -> torch.optim.Optimizer:
         remaining = 1.0 - (round_ - 1) / num_rounds
-        return torch.optim.SGD(parameters, _CIFAR_LR * math.sqrt(remaining), 0.9)
+        return torch.optim.SGD(parameters, _CIFAR_LR * remaining, 0.9, fused=True)
 
     task = accuracy.Task(
-        *("cifar10", build_cnn),
+        "cifar10",
+        build_cnn,
         optimizer=build_sgd,
-        num_samples=3000,
-        num_clients=_CIFAR_CLIENTS,
-        clients_per_round=_CIFAR_CLIENTS,
+        num_samples=50_000,
         num_rounds=num_rounds,
-        local_epochs=local_factor,
-        evaluated_rounds=1,
+        local_steps=_CIFAR_STEPS * local_factor,
+        evaluated_rounds=4 // local_factor,
     )
-    settings = {"uplink": spec, "downlink": spec, "feedback": feedback}
-    found = accuracy.run_task(task, seed, None if spec == _UNCOMPRESSED else settings)
+    is_plain = links["uplink"] == _UNCOMPRESSED
+    found = accuracy.run_task(task, seed, None if is_plain else links)
     megabytes = (found.bytes_up + found.bytes_down) / 1e6
     return {"quality": found.accuracy, "megabytes": megabytes, "seconds": found.seconds}
 
@@ -116,16 +122,15 @@ def _load_text_task(seed: int) -> pretrained_models.Task:
     return pretrained_models.text(adapters=True, num_clients=_TEXT_CLIENTS, seed=seed)
 
 
-def _fine_tune(seed: int, spec: str, feedback: str, local_factor: int) -> Figures:
+def _fine_tune(seed: int, local_factor: int, links: Settings) -> Figures:
     num_rounds = _TEXT_ROUNDS // local_factor
     found = pretrained.train(
-        *(_load_text_task(seed), spec),
+        _load_text_task(seed),
         seed=seed,
         num_rounds=num_rounds,
         num_steps=_TEXT_STEPS * local_factor,
         every_round=False,
-        feedback=feedback,
-        downlink=spec,
+        **links,
     )
     return {
         "quality": math.exp(found.losses[-1]),
@@ -134,12 +139,10 @@ def _fine_tune(seed: int, spec: str, feedback: str, local_factor: int) -> Figure
     }
 
 
-def measure(
-    task: str, seed: int, spec: str, feedback: str, local_factor: int
-) -> Figures:
+def measure(task: str, seed: int, local_factor: int, **links: str) -> Figures:
     """Return the final model's quality, the total megabytes and the CPU seconds."""
     train = _train_cnn if task == "cifar10" else _fine_tune
-    return train(seed, spec, feedback, local_factor)
+    return train(seed, local_factor, links)
 
 
 def list_gaps(results: Results, task: str, method: Method) -> list[float]:
@@ -165,7 +168,9 @@ def _format_row(results: Results, task: str, method: Method) -> tuple[str, ...]:
     )
     return (
         method.family,
-        "" if method.spec in (_UNCOMPRESSED, AUTO) else f"`{method.spec}`",
+        ""
+        if method.spec in (_UNCOMPRESSED, AUTO, COMPACT.spec)
+        else f"`{method.spec}`",
         f"{quality:.1f}",
         ""
         if method == PLAIN

@@ -1,11 +1,11 @@
-"""Fine-tuning: the image task of `benchmarks.pretrained`, and the example app."""
+"""Fine-tuning: all weights of a vision transformer, and the example app."""
 
 from __future__ import annotations
 
 import math
 from typing import Any
 
-from fl_lowrank.defaults import AUTO
+from fl_lowrank.defaults import AUTO, PRESETS
 
 from .. import pretrained, pretrained_models
 from .results import (
@@ -14,52 +14,67 @@ from .results import (
     Benchmark,
     Figures,
     Results,
+    Settings,
     format_mean,
     format_table,
     pair_runs,
 )
 
-#: A setting for users who accept a slower start in return for fewer bytes.
-SMALLER = "waterfill(ratio=0.01, nmse=0.5)"
-#: The compressor of both directions, by label.
-_SPECS = {"uncompressed": "identity()", "defaults": AUTO, f"`{SMALLER}`": SMALLER}
-_NUM_ROUNDS = 6
+PLAIN_LINKS = {"uplink": "identity()", "downlink": "identity()"}
+DEFAULT_LINKS = {"uplink": AUTO, "downlink": AUTO}
+#: Written out, so that a change of the preset outdates only the preset's runs.
+COMPACT_LINKS = {name: getattr(PRESETS["compact"], name) for name in DEFAULT_LINKS}
+_LINKS = {
+    "uncompressed": PLAIN_LINKS,
+    "default": DEFAULT_LINKS,
+    "compact": COMPACT_LINKS,
+}
+_NUM_ROUNDS, _NUM_CLIENTS, _NUM_STEPS = 4, 3, 4
 
 
-def measure_images(spec: str, seed: int, num_rounds: int) -> Figures:
+def measure_images(uplink: str, downlink: str, seed: int) -> Figures:
     """Return the loss after each round, and the kilobytes per client and round."""
-    clients = pretrained.NUM_CLIENTS
-    task = pretrained_models.images(adapters=False, num_clients=clients, seed=seed)
-    run = pretrained.train(task, spec, seed=seed, num_rounds=num_rounds, downlink=spec)
+    run = pretrained.train(
+        pretrained_models.build_whole_model_task(num_clients=_NUM_CLIENTS, seed=seed),
+        uplink,
+        seed=seed,
+        num_rounds=_NUM_ROUNDS,
+        num_steps=_NUM_STEPS,
+        downlink=downlink,
+    )
     losses = {f"loss {i}": loss for i, loss in enumerate(run.losses)}
     return losses | {"kilobytes": run.kilobytes, "seconds": run.seconds}
 
 
-def compute_image_ratio(results: Results, spec: str = AUTO) -> float:
+def compute_image_ratio(results: Results, links: Settings) -> float:
     """Return the total compression ratio of the image task."""
-    plain = results.average("kilobytes", spec="identity()")
-    return plain / results.average("kilobytes", spec=spec)
+    plain = results.average("kilobytes", **PLAIN_LINKS)
+    return plain / results.average("kilobytes", **links)
+
+
+def compute_delay(results: Results, links: Settings) -> float:
+    """Return the most rounds by which the mean loss trails the uncompressed one."""
+    plain, own = (
+        [results.average(f"loss {i}", **x) for i in range(_NUM_ROUNDS + 1)]
+        for x in (PLAIN_LINKS, links)
+    )
+    return max(0.0, *pretrained.rounds_behind(plain, own))
 
 
 def tabulate_images(results: Results) -> str:
-    """Return one row per compressor."""
-
-    def list_losses(spec: str) -> list[float]:
-        return [results.average(f"loss {i}", spec=spec) for i in range(_NUM_ROUNDS + 1)]
-
-    rows = []
-    for label, spec in _SPECS.items():
-        delays = pretrained.rounds_behind(list_losses("identity()"), list_losses(spec))
-        rows.append(
-            (
-                label,
-                format_mean(results.select(f"loss {_NUM_ROUNDS}", spec=spec), ".3f"),
-                f"{max(0.0, *delays):.2f}",
-                f"{compute_image_ratio(results, spec):.0f}{TIMES}",
-                f"{results.average('seconds', spec=spec):.0f} s",
-            )
+    """Return one row per preset."""
+    rows = [
+        (
+            label,
+            f"{results.average('loss 0', **links):.3f}",
+            format_mean(results.select(f"loss {_NUM_ROUNDS}", **links), ".3f"),
+            f"{compute_delay(results, links):.2f}",
+            f"{compute_image_ratio(results, links):.0f}{TIMES}",
+            f"{results.average('seconds', **links):.0f} s",
         )
-    headings = "Uplink and downlink", "Final loss", "Largest delay (rounds)"
+        for label, links in _LINKS.items()
+    ]
+    headings = "Preset", "Initial loss", "Final loss", "Largest delay (rounds)"
     return format_table((*headings, "Total ratio", "CPU time"), rows)
 
 
@@ -86,11 +101,7 @@ def tabulate_example(results: Results) -> str:
 
 PRETRAINED = Benchmark(
     measure_images,
-    [
-        {"spec": spec, "seed": seed, "num_rounds": _NUM_ROUNDS}
-        for spec in _SPECS.values()
-        for seed in SEEDS[:3]
-    ],
+    [{**links, "seed": seed} for links in _LINKS.values() for seed in SEEDS[:3]],
     tabulate_images,
 )
 EXAMPLE = Benchmark(measure_example, pair_runs([{"seed": SEEDS[0]}]), tabulate_example)

@@ -7,7 +7,7 @@ import re
 from .catalog import BENCHMARKS, load_results
 from .picture import draw_comparison
 from .results import ROOT
-from .summary import summarize
+from .summary import SUMMARIES
 
 PAGES = ROOT / "README.md", ROOT / "docs" / "benchmarks.md"
 PICTURE = ROOT / "docs" / "comparison.png"
@@ -19,8 +19,8 @@ def fill_blocks(text: str) -> str:
     results = {name: load_results(name) for name in BENCHMARKS}
 
     def generate(name: str) -> str:
-        if name == "summary":
-            return summarize(results)
+        if name in SUMMARIES:
+            return SUMMARIES[name](results)
         table, minutes = BENCHMARKS[name].tabulate(results[name]), results[name].minutes
         command = f"`python -m benchmarks {name} --renew`"
         return f"{table}\nCommand: {command} (runs of {minutes:.0f} min in total).\n"

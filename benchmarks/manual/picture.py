@@ -28,15 +28,11 @@ _LABELS = {
 _STYLES = {
     "plain Flower": ("black", "o"),
     "a quarter of the rounds": ("black", "x"),
-    "float16": ("dimgray", "s"),
-    "8 bits": ("dimgray", "D"),
-    "NF4": ("dimgray", "^"),
     "EDEN, 3 bits": ("dimgray", "v"),
     "top-k": ("tab:blue", "o"),
-    "DCT top-k": ("tab:green", "s"),
     "PowerSGD": ("tab:orange", "D"),
-    "fl-lowrank, defaults": ("tab:red", "*"),
-    "fl-lowrank, smaller": ("tab:red", "P"),
+    "fl-lowrank, default": ("tab:red", "*"),
+    "fl-lowrank, compact": ("tab:red", "P"),
 }
 
 
@@ -76,5 +72,5 @@ def draw_comparison(results: Results, path: Path) -> None:
     for axes, task in zip(figure.subplots(1, 2), _TITLES, strict=True):
         _draw_task(axes, results, task)
     entries = figure.axes[0].get_legend_handles_labels()
-    figure.legend(*entries, loc="outside lower center", ncols=6, frameon=False)
+    figure.legend(*entries, loc="outside lower center", ncols=4, frameon=False)
     figure.savefig(path, dpi=110, metadata={DIGEST_KEY: compute_digest(results)})

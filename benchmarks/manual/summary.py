@@ -1,12 +1,12 @@
-"""The README's table of savings and costs; each row links to its evidence."""
+"""The README's tables of savings and costs; each row links to its evidence."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from statistics import fmean, median
 
-from . import deployment, fine_tuning, ram, training
-from .results import TIMES, Results, format_table
+from . import comparison, deployment, fine_tuning, ram, training
+from .results import TIMES, Results, format_mean, format_table
 
 _Rows = Iterator[tuple[str, str]]
 _TRAINING, _LARGE = "accuracy-and-traffic", "large-models"
@@ -30,11 +30,6 @@ def _describe_savings(results: Mapping[str, Results]) -> _Rows:
         _link("Accuracy", _TRAINING),
         f"**{fmean(gaps):+.2f} percentage points** on average, "
         f"{min(gaps):+.2f} at worst",
-    )
-    ratio = fine_tuning.compute_image_ratio(results["pretrained"])
-    yield (
-        _link("Fine-tuning", "pretrained-models"),
-        f"{ratio:.0f}{TIMES} less traffic in a short run with DINOv2",
     )
     up, _ = deployment.LINKS[0]
     plain, compressed = results["slow-links"].select("seconds", mbit_up=up)
@@ -76,3 +71,24 @@ def summarize(results: Mapping[str, Results]) -> str:
         ("Default settings", "Against plain Flower, on two CPU cores"),
         [*_describe_savings(results), *_describe_costs(results)],
     )
+
+
+def compare_presets(results: Mapping[str, Results]) -> str:
+    """Return what each preset saves and costs, in training and in fine-tuning."""
+    runs, tuning = results["comparison"], results["pretrained"]
+    first = [_link("Training a CNN on CIFAR-10", "why-not-something-simpler")]
+    for method in comparison.DEFAULT, comparison.COMPACT:
+        ratio = comparison.compute_ratio(runs, "cifar10", method, "megabytes")
+        gap = format_mean(comparison.list_gaps(runs, "cifar10", method), "+.1f")
+        first.append(f"**{ratio:.0f}{TIMES}** less traffic, {gap} points")
+    second = [_link("Fine-tuning all weights of DINOv2", "pretrained-models")]
+    for links in fine_tuning.DEFAULT_LINKS, fine_tuning.COMPACT_LINKS:
+        ratio = fine_tuning.compute_image_ratio(tuning, links)
+        delay = fine_tuning.compute_delay(tuning, links)
+        second.append(f"**{ratio:.0f}{TIMES}** less traffic, {delay:.2f} rounds behind")
+    headings = "Against plain Flower", "Default", '`preset="compact"`'
+    return format_table(headings, [first, second])
+
+
+#: The functions that return the tables, by the names of their blocks.
+SUMMARIES = {"summary": summarize, "presets": compare_presets}

@@ -10,7 +10,7 @@ from PIL import Image
 
 from benchmarks import __main__ as command
 from benchmarks import accuracy
-from benchmarks.manual import pages, picture, training
+from benchmarks.manual import comparison, fine_tuning, pages, picture, training
 from benchmarks.manual.catalog import BENCHMARKS, load_results
 from benchmarks.manual.results import FOLDER, Results, pair_runs
 from fl_lowrank import defaults
@@ -26,7 +26,7 @@ def test_all_runs_were_measured_with_todays_defaults(name: str) -> None:
 def test_every_file_belongs_to_a_benchmark_that_the_manual_shows() -> None:
     assert {path.stem for path in FOLDER.iterdir()} == set(BENCHMARKS)
     text = "".join(path.read_text("utf-8") for path in pages.PAGES)
-    for name in (*BENCHMARKS, "summary"):
+    for name in (*BENCHMARKS, *pages.SUMMARIES):
         assert text.count(f"<!-- results: {name} -->") == 1, name
 
 
@@ -47,6 +47,14 @@ def test_the_stored_runs_meet_the_accuracy_bar() -> None:
     gaps = training.list_gaps(load_results("training"))
     assert -fmean(gaps) <= accuracy.MAX_MEAN_LOSS
     assert -min(gaps) <= accuracy.MAX_TASK_LOSS
+
+
+def test_the_compact_preset_meets_its_bars_on_trained_models() -> None:
+    runs, tuning = load_results("comparison"), load_results("pretrained")
+    assert runs.average("quality", task="cifar10", **comparison.PLAIN.settings) >= 70.0
+    assert fmean(comparison.list_gaps(runs, "cifar10", comparison.COMPACT)) >= -1.5
+    assert fine_tuning.compute_image_ratio(tuning, fine_tuning.COMPACT_LINKS) >= 100.0
+    assert fine_tuning.compute_delay(tuning, fine_tuning.COMPACT_LINKS) <= 0.5
 
 
 @pytest.mark.parametrize(

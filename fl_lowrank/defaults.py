@@ -36,31 +36,18 @@ DEFAULT_TIMEOUT = 86_400.0
 
 
 class Preset(NamedTuple):
-    """The spec strings that ``"auto"`` stands for.
-
-    Attributes
-    ----------
-    uplink, downlink : str
-        The usual compressors.
-    tight_uplink, tight_downlink : str
-        The compressors with a server optimizer. The uplink also serves without error
-        feedback, when an error is never delivered.
-    """
+    """The spec strings that ``"auto"`` stands for, unless errors must stay small."""
 
     uplink: str
     downlink: str
-    tight_uplink: str
-    tight_downlink: str
 
 
-#: The values of the setting ``preset``.
+#: The values of the setting ``preset``. A server optimizer overrides either: with
+#: smaller messages, a short run with momentum loses three to four points.
 PRESETS = {
-    "default": Preset(DEFAULT_UPLINK, DOWNLINK_50X, MOMENTUM_UPLINK, MOMENTUM_DOWNLINK),
+    "default": Preset(DEFAULT_UPLINK, DOWNLINK_50X),
     "compact": Preset(
-        "waterfill(ratio=0.005, nmse=0.33)",
-        "waterfill(ratio=0.005, nmse=0.55)",
-        "waterfill(ratio=0.01, nmse=0.05)",
-        "waterfill(ratio=0.02, nmse=0.5)",
+        "waterfill(ratio=0.005, nmse=0.33)", "waterfill(ratio=0.005, nmse=0.55)"
     ),
 }
 

@@ -140,7 +140,8 @@ class Compressed(Strategy):
     preset : str
         What ``"auto"`` selects in both directions. ``"default"`` puts accuracy first.
         ``"compact"`` sends fewer bytes, most of all in fine-tuning, and trains a little
-        more slowly.
+        more slowly. It changes nothing with a server optimizer, and only the downlink
+        without error feedback.
     exact : str, int or sequence
         Arrays that are always sent losslessly, as name patterns such as ``"*.cov"``.
         Integer arrays are always lossless, and so are BatchNorm running statistics that

@@ -180,13 +180,13 @@ def _select_defaults(
         )
         raise SettingError(msg)
     if traits.has_server_optimizer(strategy):
-        return preset.tight_uplink, preset.tight_downlink
+        return defaults.MOMENTUM_UPLINK, defaults.MOMENTUM_DOWNLINK
     methods = (
         dict(feedback.rules).values() if isinstance(feedback, ByName) else [feedback]
     )
     if not all(method.has_memory for method in methods):
-        return preset.tight_uplink, preset.downlink
-    return preset.uplink, preset.downlink
+        return defaults.MOMENTUM_UPLINK, preset.downlink
+    return preset
 
 
 def _parse_moments(

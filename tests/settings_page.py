@@ -30,19 +30,20 @@ _INTRODUCTION = """\
 For advice, see [Choosing and tuning compression](tuning.md). For
 the syntax of compressors and rules, see [Spec strings](spec-strings.md).
 """
-_DEFAULTS = """\
+_COMPACT = defaults.PRESETS["compact"]
+_DEFAULTS = f"""\
 ## Default compressors
 
-The tight targets apply with a [server optimizer](tuning.md#server-optimizers), and to
-the uplink with `feedback="plain"`.
+The first row that applies selects what `"auto"` stands for.
 
-| `preset` | Link | Ordinarily | Tight |
-|---|---|---|---|
-""" + "".join(
-    f'| `"{name}"` | uplink | `{preset.uplink}` | `{preset.tight_uplink}` |\n'
-    f"| | downlink | `{preset.downlink}` | `{preset.tight_downlink}` |\n"
-    for name, preset in defaults.PRESETS.items()
-)
+| Case | Uplink | Downlink |
+|---|---|---|
+| [server optimizer](tuning.md#server-optimizers) | `{defaults.MOMENTUM_UPLINK}` | \
+`{defaults.MOMENTUM_DOWNLINK}` |
+| `feedback="plain"` | `{defaults.MOMENTUM_UPLINK}` | the preset's |
+| `preset="compact"` | `{_COMPACT.uplink}` | `{_COMPACT.downlink}` |
+| `preset="default"` | `{defaults.DEFAULT_UPLINK}` | `{defaults.DOWNLINK_50X}` |
+"""
 _ENVIRONMENT = """\
 ## Environment variables
 

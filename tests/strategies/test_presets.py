@@ -33,9 +33,7 @@ def test_the_compact_preset_sends_less_in_both_directions(front_end, tmp_path) -
 
 def test_simulations_take_a_preset() -> None:
     strategy = build_strategy(Settings(preset="compact"))
-    assert (str(strategy.uplink.codec), str(strategy.downlink)) == PRESETS["compact"][
-        :2
-    ]
+    assert (str(strategy.uplink.codec), str(strategy.downlink)) == PRESETS["compact"]
 
 
 def test_a_preset_can_be_assigned_and_an_unknown_one_is_rejected() -> None:

@@ -84,7 +84,7 @@ def test_downlink_is_compressed_by_default_if_the_uplink_is(
         (FedAvg, {"feedback": "w: plain; *: ef"}, MOMENTUM_UPLINK, DOWNLINK_50X),
         (FedAvg, {"feedback": "ef21"}, DEFAULT_UPLINK, DOWNLINK_50X),
         (FedAvg, {"preset": "compact"}, COMPACT.uplink, COMPACT.downlink),
-        (FedYogi, {"preset": "compact"}, COMPACT.tight_uplink, COMPACT.tight_downlink),
+        (FedYogi, {"preset": "compact"}, MOMENTUM_UPLINK, MOMENTUM_DOWNLINK),
         (FedAvg, {"preset": "compact", "uplink": "f16()"}, "f16()", COMPACT.downlink),
     ],
 )

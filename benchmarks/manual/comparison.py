@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import cache
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from fl_lowrank.defaults import AUTO
 
@@ -95,6 +95,12 @@ def build_cnn() -> nn.Module:
     return nn.utils.convert_conv2d_weight_memory_format(model, torch.channels_last)
 
 
+def _score_with_mirror(model: nn.Module, images: Tensor, labels: Tensor) -> float:
+    """Return the accuracy in percent, from each image and its mirror image."""
+    logits = torch.cat([model(x) + model(x.flip(3)) for x in images.split(100)])
+    return 100.0 * float((logits.argmax(1) == labels).float().mean())
+
+
 def _train_cnn(seed: int, local_factor: int, links: Settings) -> Figures:
     num_rounds = _CIFAR_ROUNDS // local_factor
 
@@ -106,6 +112,7 @@ def _train_cnn(seed: int, local_factor: int, links: Settings) -> Figures:
         "cifar10",
         build_cnn,
         optimizer=build_sgd,
+        score=_score_with_mirror,
         num_samples=50_000,
         num_rounds=num_rounds,
         local_steps=_CIFAR_STEPS * local_factor,

@@ -10,7 +10,7 @@ from .results import Benchmark, Figures, Results, format_table, pair_runs
 
 GPT2 = "openai-community/gpt2"
 #: The label and the number of clients, by model.
-_MODELS = {GPT2: ("GPT-2, 124 million", 2), "125": ("synthetic, 130 million", 8)}
+_MODELS = {GPT2: ("GPT-2, 124 million", 2), "40": ("synthetic, 42 million", 8)}
 
 
 def measure(model: str, clients: int, *, compressed: bool) -> Figures:

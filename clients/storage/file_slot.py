@@ -165,7 +165,9 @@ class FileSlot(Slot):
                 bodies[key] = _read_body(self.path, head, file, verify=verify)
             client_state = bodies[key]
         if head.earlier:
-            read = partial(self._read_previous, head.earlier)
+            # With this slot, a reference cycle would keep the state in RAM.
+            reader = FileSlot(self.path, self._owner, self._fid, self._durable)
+            read = partial(reader._read_previous, head.earlier)
             client_state = replace(
                 client_state, before=_PreviousTensors(head.names, read)
             )

@@ -128,6 +128,14 @@ def _decode_cached(
     return dict(iter_update(data, dict(layout)))
 
 
+def _omit_corrected(change: Tensors, model: Arrays, plans: Plans, name: str) -> Tensor:
+    """Return a delta without the entries that corrections will set."""
+    if plans[name].mode is Mode.EXACT:
+        return torch.zeros_like(change[name])
+    x = model[name]
+    return zero_entries(change[name], x == 0.0) if has_zeros(x) else change[name]
+
+
 @dataclass
 class Delta(Draft):
     """The delta from a reference to a model, which `compress` encodes.
@@ -185,7 +193,9 @@ class Delta(Draft):
         change = difference(target, self.reference, self.layout)
         lossless = {*self.lossless, *self.select_names(Mode.LOSSLESS)}
         if self._takes_corrections:
-            self._input = provide(self.layout, partial(self._omit_corrected, change))
+            # Not a bound method, whose reference cycle would keep the model in RAM.
+            read = partial(_omit_corrected, change, self.model, self.plans)
+            self._input = provide(self.layout, read)
         else:
             self._input = change
             lossless.update(self.select_names(Mode.EXACT))
@@ -195,13 +205,6 @@ class Delta(Draft):
         decoded = encoded.iter_tensors(self.layout)
         added = ((name, _add_change(self.reference[name], x)) for name, x in decoded)
         self.result = spill(self.layout, added)
-
-    def _omit_corrected(self, change: Tensors, name: str) -> Tensor:
-        """Return a delta without the entries that corrections will set."""
-        if self.plans[name].mode is Mode.EXACT:
-            return torch.zeros(self.layout[name].shape, dtype=self.layout[name].dtype)
-        x = self.model[name]
-        return zero_entries(change[name], x == 0.0) if has_zeros(x) else change[name]
 
     def read_input(self, name: str) -> NDArray[Any]:
         """See `Draft`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections import Counter
 
 import numpy as np
@@ -9,16 +10,18 @@ import pytest
 import torch
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import FedAvg, FedMedian
 
 from fl_lowrank.clients import CompressionMod, FileHome
 from fl_lowrank.clients.storage import file_slot, state_format
 from fl_lowrank.compressors.allocation.joint_quantizer import JointQuantizer
 from fl_lowrank.downlink import reference_model
 from fl_lowrank.model import parts
+from fl_lowrank.model.lazy import Deferred
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
 from fl_lowrank.model.survey import survey_update
 from fl_lowrank.plan import values
+from fl_lowrank.runtime.blocks import Block
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 
@@ -91,6 +94,30 @@ def test_a_round_does_each_step_once(num_shards, tmp_path, monkeypatch) -> None:
         "reads": 4 * NUM_CLIENTS,  # residual and reference, to train and to evaluate
         "writes": NUM_CLIENTS + 1,  # the clients of a machine share their reference
     }
+
+
+@pytest.mark.parametrize("strategy", [FedAvg, FedMedian])
+@pytest.mark.parametrize("shard_bytes", ["", "250000"])
+def test_no_array_waits_for_the_garbage_collector(
+    strategy, shard_bytes, tmp_path, monkeypatch
+) -> None:
+    """A reference cycle would keep an earlier model in RAM for an arbitrary time."""
+    monkeypatch.setenv(SHARD_BYTES_VARIABLE, shard_bytes)
+    rng = np.random.default_rng(0)
+    model = {f"w{i}": Array(rng.standard_normal(SHAPE, "f")) for i in range(NUM_ARRAYS)}
+    grid = LoopbackGrid(create_app(tmp_path), NUM_CLIENTS, raise_errors=True)
+    wrapper = Compressed(strategy())
+    gc.collect()
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    try:
+        wrapper.start(grid, ArrayRecord(model), num_rounds=3)
+        gc.collect()
+        kinds = {type(x) for x in gc.garbage}
+    finally:
+        gc.set_debug(0)
+        gc.garbage.clear()
+    # Flower's own views of a RecordDict are cycles, so its Array cannot be checked.
+    assert not kinds & {torch.Tensor, Block, Deferred}
 
 
 def test_sparse_tables_are_not_compared_in_pairs(monkeypatch) -> None:

@@ -472,6 +472,13 @@ class Ledger:
         """Return the bytes that compression has saved in one direction."""
         return self._dense[direction] - self._sent[direction]
 
+    def count_bytes(self, reason: Reason | None = None) -> int:
+        """Return the bytes sent in both directions: all, or those with one reason."""
+        if reason is None:
+            return self.bytes_of()
+        rows = self._arrays.items()
+        return sum(size for (*_, own, _), (size, _) in rows if own is reason)
+
     def compute_ratio(self, direction: Direction) -> float:
         """Return the compression ratio of one direction; 1 without any traffic."""
         return self._dense[direction] / sent if (sent := self._sent[direction]) else 1.0

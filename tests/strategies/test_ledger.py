@@ -19,6 +19,7 @@ from fl_lowrank.flower.internals import (
     message_to_proto,
 )
 from fl_lowrank.flower.serialization import pack, unpack
+from fl_lowrank.plan.rules import Reason
 from fl_lowrank.strategies import Compressed, Ledger
 from fl_lowrank.strategies.ledger import Entry, MessageContext, select_logged_metrics
 from fl_lowrank.tools.testing import Fault, LoopbackGrid, RandomFaults, ScriptedFaults
@@ -98,6 +99,15 @@ def test_ledger_equals_the_bytes_in_the_messages(
         assert row["bytes_up_dense"] == NUM_NODES * fraction * (4 * (DIM + 3) + 8)
     assert strategy.ledger.bytes_of(direction="up") == grid.array_bytes_up
     assert strategy.ledger.bytes_of(direction="down") == grid.array_bytes_down
+
+
+def test_bytes_are_counted_by_reason_as_in_release_0_7() -> None:
+    grid, strategy = LoopbackGrid(quadratic_app(), NUM_NODES), Compressed(FedAvg())
+    train(strategy, grid=grid, num_rounds=NUM_ROUNDS)
+    ledger = strategy.ledger
+    assert ledger.count_bytes() == grid.array_bytes_up + grid.array_bytes_down
+    rows = [row for row in ledger.arrays() if row["reason"] == "small-model"]
+    assert ledger.count_bytes(Reason.SMALL_MODEL) == sum(r["bytes"] for r in rows) > 0
 
 
 def test_rejected_replies_are_counted() -> None:

@@ -202,7 +202,7 @@ def changed_settings(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[
     return sorted(key for key in shared if before[key] != now[key])
 
 
-def uplink_label(uplink: str, preset: str = "default") -> str:
+def uplink_label(uplink: str, preset: str) -> str:
     """Return the label of an uplink in tables: the preset, or its spec string."""
     return preset if uplink == DEFAULT_UPLINK else uplink
 

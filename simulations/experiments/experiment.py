@@ -84,7 +84,7 @@ class Experiment:
         found = []
         folders: dict[str, str] = {}
         for name, config in self._configs(overrides):
-            setting = name or uplink_label(str(config["uplink"]))
+            setting = name or uplink_label(str(config["uplink"]), str(config["preset"]))
             if setting not in folders:
                 folders[setting] = _new_folder(setting, folders.values())
             settings = Settings.from_run_config(config)

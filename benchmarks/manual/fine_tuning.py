@@ -23,7 +23,7 @@ from .results import (
 PLAIN_LINKS = {"uplink": "identity()", "downlink": "identity()"}
 DEFAULT_LINKS = {"uplink": AUTO, "downlink": AUTO}
 #: Written out, so that a change of the preset outdates only the preset's runs.
-COMPACT_LINKS = {name: getattr(PRESETS["compact"], name) for name in DEFAULT_LINKS}
+COMPACT_LINKS = PRESETS["compact"]._asdict()
 _LINKS = {
     "uncompressed": PLAIN_LINKS,
     "default": DEFAULT_LINKS,

@@ -13,8 +13,9 @@ from ..plan.rules import ArrayPlan, Mode, Reason
 from ..types import Tensors
 from ..wire.protocol_versions import NEWEST
 from .delta import list_sizes
+from .initial import fingerprint_content
 from .message import Broadcast
-from .reference_model import ZERO_MODEL, fingerprint, split_link
+from .reference_model import ZERO_MODEL, split_link
 
 
 def list_costs(
@@ -55,7 +56,7 @@ def list_costs(
         break
     sizes, costs = divide_group_sizes(deltas, dense), []
     # Flower sends equal arrays once, such as the zeros that stand for lossless ones.
-    distinct = {fingerprint({"": whole[n]}, NEWEST): n for n in reversed([*whole])}
+    distinct = {fingerprint_content(whole[n], NEWEST): n for n in reversed([*whole])}
     counted = set(distinct.values())
     for name, plan in plans.items():
         size = sizes[name] + alone[name] + dense[name] * (name in counted)

@@ -18,6 +18,7 @@ from ..errors import log
 from ..model.lazy import select
 from ..types import Tensors
 from ..wire.payloads import layout_of, num_bytes
+from ..wire.protocol_versions import FIRST
 from .reference_model import ReferenceChain, fingerprint, fingerprints
 from .standalone import MIN_MODEL_BYTES, START_RATIO
 
@@ -29,9 +30,9 @@ _DIFFERS = (
 )
 
 
-def fingerprint_content(x: Tensor) -> int:
+def fingerprint_content(x: Tensor, reads: int = FIRST) -> int:
     """Return the fingerprint of an array without its name."""
-    return fingerprint({"": x})
+    return fingerprint({"": x}, reads)
 
 
 @dataclass

@@ -6,11 +6,52 @@ since neither the CPU nor CUDA can factorize them.
 
 from __future__ import annotations
 
+import math
+from contextlib import suppress
+from typing import Literal
+
+import numpy as np
 import torch
 from torch import Tensor
 
 from ..rng import Rng
+from .entries import largest_magnitude
 from .products import product
+
+
+def decompose(
+    method: Literal["cholesky", "eigh", "qr", "svd"], a: Tensor, **options: bool
+) -> tuple[Tensor, ...]:
+    """Return the finite factors of a decomposition in ``torch.linalg``.
+
+    PyTorch's routines can fail or return NaN on finite matrices, such as those with
+    many zero rows. NumPy's implementation then takes over, in float64 on the CPU.
+
+    Raises
+    ------
+    numpy.linalg.LinAlgError
+        If both fail.
+    """
+    with suppress(torch.linalg.LinAlgError):  # type: ignore[attr-defined]
+        found = getattr(torch.linalg, method)(a, **options)
+        factors = found if isinstance(found, tuple) else (found,)
+        if _are_finite(factors):
+            return factors
+    with suppress(np.linalg.LinAlgError):
+        found = getattr(np.linalg, method)(a.cpu().double().numpy(), **options)
+        arrays = found if isinstance(found, tuple) else (found,)
+        factors = tuple(torch.from_numpy(x).to(a) for x in arrays)
+        if _are_finite(factors):
+            return factors
+    msg = (
+        f"expected finite factors from {method} for shape {tuple(a.shape)}, but both "
+        "PyTorch and NumPy failed; use waterfill, which can do without factors"
+    )
+    raise np.linalg.LinAlgError(msg)
+
+
+def _are_finite(factors: tuple[Tensor, ...]) -> bool:
+    return all(math.isfinite(largest_magnitude(x)) for x in factors)
 
 
 def orthonormal(a: Tensor) -> Tensor:
@@ -19,8 +60,7 @@ def orthonormal(a: Tensor) -> Tensor:
     Uses Householder QR, which, unlike Gram-Schmidt, gives an orthonormal result even
     for dependent or zero columns.
     """
-    basis: Tensor = torch.linalg.qr(a, mode="reduced").Q
-    return basis
+    return decompose("qr", a)[0]
 
 
 def squared_norm(a: Tensor) -> float:
@@ -47,7 +87,7 @@ def truncated_svd(
     most this squared error instead. The singular values are split evenly, so both
     factors have the same scale; this matters when they are quantised.
     """
-    u, s, vh = torch.linalg.svd(a, full_matrices=False)
+    u, s, vh = decompose("svd", a, full_matrices=False)
     if allowed is not None:
         rank = smallest_sufficient_rank(s.to(torch.float64).square(), allowed)
     root = s[:rank].sqrt()
@@ -77,7 +117,7 @@ def dominant_basis(a: Tensor, most: int, allowed: float) -> Tensor:
     float64.
     """
     tall = a.shape[0] > a.shape[1]
-    squares, vectors = torch.linalg.eigh(a.T @ a if tall else a @ a.T)
+    squares, vectors = decompose("eigh", a.T @ a if tall else a @ a.T)
     squares = squares.flip(0).clamp(min=0.0)
     chosen = vectors.flip(1)[:, : min(most, smallest_sufficient_rank(squares, allowed))]
     return orthonormal(a @ chosen) if tall else chosen

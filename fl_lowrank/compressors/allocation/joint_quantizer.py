@@ -21,6 +21,7 @@ from torch import Tensor
 from ...numerics.entries import (
     largest_magnitude,
     narrowest_int_dtype,
+    normalised,
     sample_vector,
     true_indices,
     working_dtype,
@@ -31,7 +32,7 @@ from ...types import Coding, Field, Payload, check_input
 from ..combinators.induced import ALLOWS_SUM, INDUCED
 from ..quantization.sparse_dithering import LEVELS, scale_tensor
 from .entry_costs import EntryCosts, Floats, choose_dead_zones
-from .joint_payload import JOINT
+from .joint_payload import JOINT, MAX_UNIT_EXPONENT
 from .matrix_components import (
     MatrixBatch,
     RoundedFactors,
@@ -371,14 +372,15 @@ def _concatenate(tensors: Sequence[Tensor]) -> Tensor:
 def relative_payload(tensors: Sequence[Tensor], step: float) -> Payload:
     """Quantize each tensor with ``step`` times its approximate root mean square."""
     most = math.log2(torch.finfo(check_input("waterfill", tensors[0]).dtype).max)
+    most = min(most - 1.0, MAX_UNIT_EXPONENT / 2)
     norms = [torch.linalg.vector_norm(x, dtype=torch.float64) for x in tensors]
     scaled, pieces = list[Tensor](), list[int]()
     for x, norm in zip(tensors, torch.stack(norms).tolist(), strict=True):
-        if not math.isfinite(norm):
-            check_input("waterfill", x)
-            norm = torch.finfo(x.dtype).max  # float64 squares may overflow
-        exponent = math.log2(norm / math.sqrt(x.numel())) if norm > 0.0 else 0.0
-        unit = round(2.0 * min(max(exponent, 1.0 - most), most - 1.0))
+        rms = norm / math.sqrt(x.numel() or 1)
+        if not 0.0 < rms < math.inf:  # float64 squares may underflow or overflow
+            fractions, peak = normalised(check_input("waterfill", x))
+            rms = peak * math.sqrt(squared_norm(fractions) / (x.numel() or 1))
+        unit = round(2.0 * min(max(math.log2(rms or 1.0), -most), most))
         scaled.append(x.detach() / 2.0 ** (unit / 2))
         if pieces and pieces[-1] == unit:
             pieces[-2] += x.numel()

@@ -13,10 +13,11 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
+from numpy.linalg import LinAlgError
 from numpy.typing import NDArray
 from torch import Tensor
 
-from ...numerics.linalg import orthonormal
+from ...numerics.linalg import decompose, orthonormal
 from ...rng import Rng
 from ...sampling import spread_indices
 from .entry_costs import EntryCosts, Floats, choose_dead_zones
@@ -105,18 +106,31 @@ class MatrixBatch:
         self._entries = EntryCosts(sample.flatten(1))
         #: The singular vectors of the shorter side, times their singular values.
         self._vectors = x.new_empty(len(x), self._short, 0)
-        if self._short <= _MAX_DIRECT:
-            squares, vectors = torch.linalg.eigh(x @ x.mT)
-            self._keep(squares, vectors * squares.clamp_min(0.0).sqrt()[:, None])
-        else:
-            probe = _draw_probe(self._short).to(x)
-            # An iteration on the sample costs little, and improves the first block.
-            self._next = sample @ (sample.mT @ probe) + self._noise[:, None] * probe
-            self._add_blocks(x, 2)
+        self._max_components = min(self._short, _MAX_COMPONENTS)
+        try:
+            self._compute_first_components(x)
+        except LinAlgError:
+            self._drop_components()
         if has_remainder:
             basis = self._select_basis(self._squares.shape[1] // 3 + 1)  # typical rank
             rest = sample - basis @ (basis.mT @ sample)
             self._remainder = EntryCosts(rest.flatten(1))
+
+    def _compute_first_components(self, x: Tensor) -> None:
+        if self._short <= _MAX_DIRECT:
+            squares, vectors = decompose("eigh", x @ x.mT)
+            self._keep(squares, vectors * squares.clamp_min(0.0).sqrt()[:, None])
+        else:
+            probe = _draw_probe(self._short).to(x)
+            # An iteration on the sample costs little, and improves the first block.
+            image = self._sample @ (self._sample.mT @ probe)
+            self._next = image + self._noise[:, None] * probe
+            self._add_blocks(x, 2)
+
+    def _drop_components(self) -> None:
+        """Send the matrices without factors, because a decomposition has failed."""
+        self._max_components = 0
+        self._keep(self._noise[:, :0], self._vectors[:, :, :0])
 
     def _sample_columns(self, x: Tensor) -> Tensor:
         count = max(_SAMPLE_ENTRIES / self._short, _SAMPLE_FRACTION * self._long)
@@ -137,11 +151,11 @@ class MatrixBatch:
         for _ in range(count):
             probe = orthonormal(self._next)[:, :, -_BLOCK:]
             image = ((probe.mT @ x) @ x.mT).mT - known @ (known.mT @ probe)
-            squares, turn = torch.linalg.eigh(probe.mT @ image)
+            squares, turn = decompose("eigh", probe.mT @ image)
             scales = squares.maximum(self._noise / _NOISE).rsqrt_()
             known = torch.cat([known, image @ (turn * scales[:, None])], dim=2)
             self._next = torch.cat([probe, image], dim=2)
-        squares, turn = torch.linalg.eigh(known.mT @ known)
+        squares, turn = decompose("eigh", known.mT @ known)
         self._keep(squares, known @ turn)
 
     def _keep(self, squares: Tensor, vectors: Tensor) -> None:
@@ -190,15 +204,17 @@ class MatrixBatch:
     def needs_components(self) -> bool:
         """Whether the selected ranks call for more components."""
         count = self._vectors.shape[2]
-        is_complete = count >= min(self._short, _MAX_COMPONENTS)
-        return not is_complete and self.ranks.max() > _USABLE * count
+        return count < self._max_components and self.ranks.max() > _USABLE * count
 
     def add_components(self, x: Tensor) -> None:
         """Compute another block of components, or two if nearly all are selected."""
         count = self._vectors.shape[2]
         is_far = self.ranks.max() > (1.0 + _USABLE) / 2.0 * count
-        fits = count + _BLOCK < min(self._short, _MAX_COMPONENTS)
-        self._add_blocks(x, 2 if is_far and fits else 1)
+        fits = count + _BLOCK < self._max_components
+        try:
+            self._add_blocks(x, 2 if is_far and fits else 1)
+        except LinAlgError:
+            self._drop_components()
 
     def estimate(self, steps: Floats, *, has_ranks: bool) -> Floats:
         """Estimate the bits and the squared error.
@@ -283,7 +299,12 @@ class MatrixBatch:
         gram = unit @ unit.mT
         gram.diagonal(dim1=1, dim2=2).add_(_RIDGE)
         projected = (unit @ x.mT).div_(step)
-        short = torch.cholesky_solve(projected, torch.linalg.cholesky(gram))
+        try:
+            short = torch.cholesky_solve(projected, decompose("cholesky", gram)[0])
+        except LinAlgError:
+            self._drop_components()
+            self.select_ranks(step)
+            short = projected  # no row of it is sent
         # The ridge term has shrunk the solution for orthogonal rows.
         short = short.mul_(1.0 + _RIDGE).round_()
         sent = short * (2.0 * projected - gram @ short + _RIDGE * short)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import torch
 
 import fl_lowrank as fll
@@ -12,6 +13,7 @@ from fl_lowrank.compressors.lowrank.tensor_train import TRAIN
 from fl_lowrank.compressors.lowrank.tucker import TUCKER
 from fl_lowrank.compressors.quantization.eden_payload import EDEN
 from fl_lowrank.types import Payload
+from tests.fl_lowrank.compressors.compressing import error
 from tests.golden.cases import (
     CASES,
     COMMAND,
@@ -24,6 +26,8 @@ from tests.golden.cases import (
 
 #: Kinds whose matrix products or transforms may round differently on other machines.
 PRODUCTS = {kind.name for kind in (LOWRANK, PROJECTED, TUCKER, TRAIN, EDEN, ROTATED)}
+#: Encoders whose choices or scales also depend on the CPU's matrix and dot products.
+CPU_DEPENDENT = ("waterfill", "budget", "ecsq", "sparse_dithering", "spherical")
 FILES = sorted(FOLDER.glob("*.json"))
 OLD_FILES = sorted(SUPERSEDED.glob("*.json"))
 
@@ -61,6 +65,17 @@ def test_recorded_messages_still_decode() -> None:
             assert torch.equal(y, golden.decoded), path.name
 
 
+def test_encoders_still_reach_the_recorded_error_and_size() -> None:
+    """On another CPU, a few of a small tensor's values may round to the next level."""
+    for golden in map(read, FILES):
+        message = encode(golden.text, golden.x)
+        assert len(message) == pytest.approx(len(golden.message), rel=0.03), golden.text
+        if golden.x.numel():
+            found = error(golden.x, fll.decode(fll.unpack(message)))
+            recorded = error(golden.x, golden.decoded)
+            assert found == pytest.approx(recorded, rel=0.03), golden.text
+
+
 def test_encoders_still_produce_the_recorded_bytes() -> None:
     examples = {case.path for case in EXAMPLE_CASES}
     golden = {path.name: read(path) for path in FILES if path not in examples}
@@ -68,6 +83,7 @@ def test_encoders_still_produce_the_recorded_bytes() -> None:
         name: g
         for name, g in golden.items()
         if not PRODUCTS & kinds(fll.unpack(g.message))
+        and not g.text.startswith(CPU_DEPENDENT)
     }
     assert len(repeatable) >= 20
     others = [n for n, g in repeatable.items() if encode(g.text, g.x) != g.message]

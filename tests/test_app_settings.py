@@ -29,7 +29,7 @@ X = DRAWS.normal(48, 2) @ DRAWS.child(1).normal(2, 40) + DRAWS.normal(48, 40) / 
 def use_unusual_settings() -> Iterator[None]:
     """Change the settings at once; tensors on "meta" have no data, and fail if read."""
     torch.set_default_dtype(torch.float64)
-    torch.use_deterministic_algorithms(True)
+    torch.set_deterministic_debug_mode("error")
     try:
         with (
             torch.device("meta"),
@@ -39,7 +39,7 @@ def use_unusual_settings() -> Iterator[None]:
         ):
             yield
     finally:
-        torch.use_deterministic_algorithms(False)
+        torch.set_deterministic_debug_mode("default")
         torch.set_default_dtype(torch.float32)
 
 

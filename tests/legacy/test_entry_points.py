@@ -86,12 +86,16 @@ def top_k_strategy():
     return Compressed(fedavg(), "topk(fraction=0.1)", downlink="topk(fraction=0.2)")
 
 
+@pytest.fixture(scope="module")
+def top_k_model():
+    return train(top_k_strategy(), wrapped(), 3)[0]
+
+
 @pytest.mark.parametrize("app", APPS)
 @pytest.mark.parametrize("workflow", [None, DefaultWorkflow()], ids=["fn", "workflow"])
-def test_server_apps_train_the_same_model(app, workflow):
-    expected, _ = train(top_k_strategy(), wrapped(), 3)
+def test_server_apps_train_the_same_model(app, workflow, top_k_model):
     model = run_server_app(used := top_k_strategy(), APPS[app], workflow=workflow)
-    assert distance(model, expected) < 1e-3
+    assert distance(model, top_k_model) < 1e-3
     last = used.ledger.round(3)
     assert last["num_replies"] == NUM_CLIENTS
     assert last["bytes_up"] < last["bytes_up_dense"] / 4

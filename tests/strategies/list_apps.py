@@ -63,6 +63,7 @@ class ListApp:
     train: Callable[[Model, int, int], Model]
     aggregate: Callable[[Model, Sequence[Model], int], Model] = average
     num_rounds: int = 6
+    num_clients: int = NUM_CLIENTS
     _model: Model = field(default_factory=list)
 
     def compare(self, api: str, **settings: Any) -> tuple[Outcome, Outcome]:
@@ -81,7 +82,7 @@ class ListApp:
         return Outcome(self._model, num_bytes, ledger, lines)
 
     def _step(self, replies: Sequence[Model], round_: int) -> Model:
-        assert len(replies) == NUM_CLIENTS
+        assert len(replies) == self.num_clients
         self._model = self.aggregate(self._model, replies, round_)
         return self._model
 
@@ -102,7 +103,8 @@ class ListApp:
                 models = [r.content["arrays"].to_numpy_ndarrays() for r in replies]
                 return ArrayRecord(self._step(models, server_round)), None
 
-        strategy, grid = Custom(fraction_evaluate=0.0), LoopbackGrid(app, NUM_CLIENTS)
+        grid = LoopbackGrid(app, self.num_clients)
+        strategy = Custom(fraction_evaluate=0.0)
         strategy = strategy if settings is None else Compressed(strategy, **settings)
         strategy.start(grid, ArrayRecord(self.initial), self.num_rounds)
         return strategy, grid.array_bytes_up + grid.array_bytes_down
@@ -124,12 +126,13 @@ class ListApp:
 
         strategy = Custom(
             **legacy.options(
+                self.num_clients,
                 initial_parameters=ndarrays_to_parameters(self.initial),
                 fraction_evaluate=0.0,
                 on_fit_config_fn=lambda round_: {"round": round_},
             )
         )
-        clients = [Client(i) for i in range(NUM_CLIENTS)]
+        clients = [Client(i) for i in range(self.num_clients)]
         if settings is not None:
             strategy = Compressed(strategy, **settings)
             clients = [CompressedClient(c, name=c.index) for c in clients]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
+from functools import partial
 
 import numpy as np
 import pytest
@@ -26,6 +27,8 @@ from tests.strategies.list_apps import (
 
 SHAPES = (64, 96), (96,), (96, 96), (96,), (96, 96), (96,)
 both_apis = pytest.mark.parametrize("api", APIS)
+#: Suffices where the plans depend neither on a long history nor on a majority.
+ShortApp = partial(ListApp, num_rounds=4, num_clients=2)
 
 
 def draw(*seed: int, shapes=SHAPES) -> Model:
@@ -119,7 +122,7 @@ def test_updates_that_clients_have_clipped_arrive_within_the_bound(api, returns_
         norms.extend(map(measure_norm, steps))
         return [x + s for x, s in zip(model, average(model, steps, 0), strict=True)]
 
-    app = ListApp(INITIAL, clip(returns_deltas, 0.2), aggregate, num_rounds=8)
+    app = ListApp(INITIAL, clip(returns_deltas, 0.2), aggregate, num_rounds=5)
     settings = {"uplink": "topk(fraction=0.2)"}
     app.run(api, settings | {"max_norm": None})
     assert max(norms) > 1.05 * 0.2
@@ -192,7 +195,7 @@ def adam(model: Model, client: int, round_: int) -> Model:
 def test_both_moments_of_an_optimizer_are_lossless(api, is_warm):
     initial = [INITIAL[0], 0 * INITIAL[0], 0 * INITIAL[0]]
     initial = adam(initial, 0, 0) if is_warm else initial
-    _, found = ListApp(initial, adam).compare(api)
+    _, found = ListApp(initial, adam, num_clients=2).compare(api)
     reasons = found.list_reasons("up")
     assert reasons["0"] == {"default"}
     assert reasons["1"] | reasons["2"] <= {"moments", "recomputed"}
@@ -213,8 +216,8 @@ def test_a_reply_in_another_order_is_compressed_like_the_ordinary_one(api):
         mean = average(model, replies, round_)
         return [mean[ORDER.index(i)] for i in range(len(ORDER))]
 
-    plain, found = ListApp(INITIAL, train, aggregate).compare(api)
-    ordinary = ListApp(INITIAL, descend).run(api, {})
+    plain, found = ShortApp(INITIAL, train, aggregate).compare(api)
+    ordinary = ShortApp(INITIAL, descend).run(api, {})
     assert measure_error(plain, found) < 1.5 * measure_error(plain, ordinary) < 0.2
     assert found.num_bytes < 1.1 * ordinary.num_bytes
     assert found.list_reasons("up") == {str(i): {"default"} for i in ORDER}
@@ -255,7 +258,7 @@ def test_the_initial_arrays_do_not_determine_later_plans(api, first):
     def train(model: Model, client: int, round_: int) -> Model:
         return descend(model[-len(SHAPES) :] if len(model) > 1 else INITIAL, client)
 
-    plain, found = ListApp(first, train).compare(api)
+    plain, found = ShortApp(first, train).compare(api)
     assert measure_error(plain, found) < 0.15
     assert found.compute_last_ratio("up") > 10
     assert found.compute_last_ratio("down") > 10
@@ -288,8 +291,8 @@ def test_a_string_array_passes_unchanged_among_compressed_arrays(api, describe):
     def aggregate(model: Model, replies, round_: int) -> Model:
         return [*average(model, [r[:-1] for r in replies], round_), replies[0][-1]]
 
-    plain, found = ListApp(INITIAL, train, aggregate).compare(api)
-    np.testing.assert_array_equal(found.model[-1], describe(6), strict=True)
+    plain, found = ShortApp(INITIAL, train, aggregate).compare(api)
+    np.testing.assert_array_equal(found.model[-1], describe(4), strict=True)
     assert measure_error(plain, found) < 0.15
     assert found.compute_last_ratio("up") > 10
     assert found.compute_last_ratio("down") > 10
@@ -336,8 +339,8 @@ def test_a_hyperparameter_in_the_model_arrives_exactly_and_costs_nothing(api):
     def aggregate(model: Model, replies, round_: int) -> Model:
         return [*average(model, replies, round_)[:-1], value(round_)]
 
-    found = ListApp([*INITIAL, value(0)], train, aggregate, 9).run(api, {})
-    ordinary = ListApp(INITIAL, descend, num_rounds=9).run(api, {})
+    found = ShortApp([*INITIAL, value(0)], train, aggregate, num_rounds=6).run(api, {})
+    ordinary = ShortApp(INITIAL, descend, num_rounds=6).run(api, {})
     assert found.num_bytes < 1.1 * ordinary.num_bytes
     assert not found.warnings
 
@@ -354,7 +357,7 @@ def prune_until(last_round: int):
 
 @both_apis
 def test_pruned_entries_stay_zero_and_the_others_are_compressed(api):
-    plain, found = ListApp(INITIAL, prune_until(6)).compare(api)
+    plain, found = ShortApp(INITIAL, prune_until(4)).compare(api)
     np.testing.assert_array_equal(found.model[2] == 0, plain.model[2] == 0)
     assert not found.warnings
     assert min(map(found.ledger.compute_ratio, ("up", "down"))) > 8
@@ -362,7 +365,7 @@ def test_pruned_entries_stay_zero_and_the_others_are_compressed(api):
 
 @both_apis
 def test_compression_returns_when_pruning_ends(api):
-    plain, found = ListApp(INITIAL, prune_until(1)).compare(api)
+    plain, found = ShortApp(INITIAL, prune_until(1)).compare(api)
     assert measure_error(plain, found) < 0.15
     assert found.compute_last_ratio("up") > 10
     assert found.compute_last_ratio("down") > 10

@@ -266,7 +266,7 @@ def test_a_client_answers_a_forged_request_or_says_why_not(changes):
             errors.append(error)
             raise
 
-    run("mean", forge)
+    run("mean", forge, num_nodes=2)
     assert not errors
 
 

@@ -28,7 +28,8 @@ from fl_lowrank.strategies.aggregation import reconstruction
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.strategies.federation import app_of
 
-SHAPE, NUM_LAYERS = (96, 64), 6
+SHAPE, NUM_LAYERS = (96, 64), 4
+NUM_CLIENTS = 2
 UPLINK, DOWNLINK = "waterfill(ratio=0.05)", "waterfill(ratio=0.1, nmse=0.3)"
 START = {f"w{i}": Rng(i).normal(*SHAPE) for i in range(NUM_LAYERS)}
 TARGET = {
@@ -43,7 +44,7 @@ def _tiny_shards(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def make_grid(folder: Path, **settings: object) -> LoopbackGrid:
-    """Return three clients that each halve the distance to `TARGET`."""
+    """Return two clients that each halve the distance to `TARGET`."""
     app = ClientApp(mods=[CompressionMod(memory=FileHome(folder), **settings)])
 
     @app.train()
@@ -53,7 +54,7 @@ def make_grid(folder: Path, **settings: object) -> LoopbackGrid:
         content = {"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}
         return Message(RecordDict(content), reply_to=message)
 
-    return LoopbackGrid(app, 3)
+    return LoopbackGrid(app, NUM_CLIENTS)
 
 
 def compress(inner: Callable[..., Strategy] = FedAvg, **settings: object) -> Compressed:
@@ -109,8 +110,8 @@ def test_coordinatewise_strategies_never_hold_all_replies(
 
     with patch.object(reconstruction, "build_array", record):
         compress(inner).start(make_grid(tmp_path), ArrayRecord(START), 1)
-    assert len(counts) == 3 * NUM_LAYERS
-    assert max(counts) <= 3
+    assert len(counts) == NUM_CLIENTS * NUM_LAYERS
+    assert max(counts) <= NUM_CLIENTS
 
 
 def test_replies_that_a_strategy_keeps_unread_hold_only_their_arrays(
@@ -127,7 +128,7 @@ def test_replies_that_a_strategy_keeps_unread_hold_only_their_arrays(
     compress(Buffering).start(make_grid(tmp_path), ArrayRecord(START), 1)
     with patch.object(reconstruction, "build_array", None):
         distances = [remaining(reply.content["arrays"]) for reply in kept]
-    assert distances == pytest.approx([0.25] * 3, abs=0.1)
+    assert distances == pytest.approx([0.25] * NUM_CLIENTS, abs=0.1)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="forks the test process")

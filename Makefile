@@ -14,6 +14,8 @@ export FLWR_DISABLE_UPDATE_CHECK := 1
 # Cache bytecode: a run starts many processes, and recompiling PyTorch and Flower in each
 # of them takes minutes.
 export PYTHONDONTWRITEBYTECODE :=
+# The workers already use all cores.
+test slow: export OMP_NUM_THREADS := 1
 
 .PHONY: run test slow soak flowers check docs reference
 
@@ -21,9 +23,11 @@ run: $(READY)
 	$(BIN)/python -m simulations $(ARGS)
 
 # At most one worker per core, since each worker spends seconds on imports. The tests of a
-# file run in one worker, so that their shared fixtures are built once.
+# file run in one worker, so that their shared fixtures are built once. Files keep their
+# order, or those with a few long tests would run last, while the other workers are idle.
 test: $(READY)
-	$(BIN)/python -m pytest --numprocesses logical --maxprocesses 4 --dist loadfile $(ARGS)
+	$(BIN)/python -m pytest --numprocesses logical --maxprocesses 4 --dist loadfile \
+	--no-loadscope-reorder $(ARGS)
 
 # Tests that take too long to run after every change.
 slow: flowers

@@ -6,6 +6,7 @@ seconds to import, are imported where tests run.
 
 from __future__ import annotations
 
+import atexit
 import gc
 import logging
 import os
@@ -36,11 +37,14 @@ def pytest_ignore_collect(collection_path: Path) -> bool | None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Iterator[None]:
-    """Disable garbage collection, which would take a sixth of the collection time."""
+    """Collect no garbage while modules are imported, and rarely afterwards."""
     gc.disable()
     try:
         return (yield)
     finally:
+        gc.freeze()
+        atexit.register(gc.unfreeze)  # or libraries would report objects as leaked
+        gc.set_threshold(20_000)
         gc.enable()
 
 
@@ -96,11 +100,6 @@ def _freeze_existing_objects() -> None:
     """
     gc.collect()
     gc.freeze()
-
-
-def pytest_sessionfinish() -> None:
-    """Unfreeze all objects, or libraries would report them as leaked at exit."""
-    gc.unfreeze()
 
 
 @pytest.fixture(scope="session", autouse=True)

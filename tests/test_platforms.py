@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import json
 import os
+import re
 import subprocess
 import sys
 import tomllib
@@ -123,6 +124,9 @@ def list_names_needed_at_import(node: ast.AST) -> Iterator[str]:
 
 
 def find_posix_names(source: str) -> set[str]:
+    words = set(re.findall(r"\w+", source))
+    if not any(words.issuperset(name.split(".")) for name in POSIX_ONLY):
+        return set()  # without parsing, which is slow
     return POSIX_ONLY.intersection(list_names_needed_at_import(ast.parse(source)))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field, fields
 from itertools import count
 from unittest import mock
@@ -21,6 +22,10 @@ _BATCH_SIZE = 100
 _MIN_DIFFERENCES = 5
 
 
+class _Complete(BaseException):
+    """Ends a batch early; Hypothesis would take an `Exception` for a failure."""
+
+
 @dataclass
 class _Sample:
     check: Callable[[App], None]
@@ -31,7 +36,9 @@ class _Sample:
     def offer(self, app: App) -> None:
         """Check an app if it is needed: while shrinking, every app is."""
         if not self.has_failed:
-            if len(self.checked) == self.num_apps or not self._is_new(app):
+            if len(self.checked) == self.num_apps:
+                raise _Complete
+            if not self._is_new(app):
                 return
             self.checked.append(app)
         try:
@@ -70,6 +77,7 @@ def check_sample(
     # sample would depend on which other tests were collected.
     with mock.patch.object(providers, "_get_local_constants", providers.Constants):
         for batch in count():
-            hypothesis.seed(f"{seed}/{batch}")(check_batch)()
+            with suppress(_Complete):
+                hypothesis.seed(f"{seed}/{batch}")(check_batch)()
             if len(sample.checked) == num_apps:
                 return

@@ -32,6 +32,7 @@ ROUNDS = st.builds(
 )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 @pytest.mark.parametrize("count", [4, pytest.param(20, marks=pytest.mark.slow)])
 def test_each_client_receives_its_model_at_a_fraction_of_its_size(front_end, count):
@@ -62,6 +63,7 @@ REGRESSIONS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 @pytest.mark.parametrize("case", REGRESSIONS)
 def test_a_lost_reply_costs_no_further_exchange(front_end, case, tmp_path):

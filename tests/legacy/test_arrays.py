@@ -75,6 +75,7 @@ class Torch(NumPyClient):
         return arrays_of(self.module), 32, {}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("inplace", [False, True])
 def test_statistics_and_counters_arrive_losslessly(inplace):
     def run(wrap, proxies, num_rounds):
@@ -108,6 +109,7 @@ def test_a_strategy_that_returns_float64_costs_no_more_bytes():
     assert received == {"float32"}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("exact", [0, -3, [0], range(1), "0", np.array([0])])
 def test_exact_accepts_indices(exact):
     expected, _ = train(fedavg(), plain(), 1)
@@ -155,6 +157,7 @@ def measure_variate_error(uplink=COARSE, first_round=1, changes=None, **settings
     return max(errors)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("first_round", [1, 3])
 @pytest.mark.parametrize("changes", [{}, {"initial_parameters": None}])
 def test_appended_control_variates_are_lossless(first_round, changes):

@@ -70,6 +70,7 @@ class Walking(NumPyClient):
         return [trained], message_api.num_examples(self.index), {}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", sorted(ATTACKS.keys() - OF_RECORDS - OF_METRICS))
 def test_the_bad_replies_of_the_message_api_are_discarded(name, caplog):
     def change(res):
@@ -135,6 +136,7 @@ def assert_discarded(proxies, server_class=Server):
     return strategy
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", BAD_RESULTS)
 def test_a_bad_result_of_an_unwrapped_client_is_discarded(name):
     proxies = plain()[:1] + wrapped()[1:]
@@ -178,6 +180,7 @@ EDITS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", EDITS)
 def test_a_server_may_edit_a_result_before_the_others_have_arrived(name):
     class Editing(Server):
@@ -257,6 +260,7 @@ def test_a_client_answers_a_bad_request_with_a_failure(name, task):
     assert statuses[task].message.startswith(wire.REJECTED)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("workflow", [None, DefaultWorkflow()], ids=["fn", "workflow"])
 def test_training_survives_the_faults_of_the_message_api(workflow):
     rates = ("lose_request", "lose_reply", "duplicate_reply", "delay", "lose_memory")

@@ -82,6 +82,7 @@ APPS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("workflow", [None, DefaultWorkflow()], ids=["fn", "workflow"])
 @pytest.mark.parametrize("name", APPS)
 def test_every_placement_of_the_wrapper_completes_all_rounds(name, workflow, caplog):

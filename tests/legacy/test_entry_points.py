@@ -91,6 +91,7 @@ def top_k_model():
     return train(top_k_strategy(), wrapped(), 3)[0]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("app", APPS)
 @pytest.mark.parametrize("workflow", [None, DefaultWorkflow()], ids=["fn", "workflow"])
 def test_server_apps_train_the_same_model(app, workflow, top_k_model):
@@ -114,6 +115,7 @@ def test_client_side_clipping_needs_the_mod_first(is_first, caplog):
     assert ("fixedclipping_mod comes before" in caplog.text) != is_first
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("workflow", [None, DefaultWorkflow()], ids=["fn", "workflow"])
 def test_an_initial_model_from_a_client_is_counted_once(workflow):
     strategy = Compressed(fedavg(initial_parameters=None))

@@ -55,6 +55,7 @@ STRATEGIES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_lossless_compression_trains_the_plain_model(name):
     expected, plain_history = train(STRATEGIES[name](), plain())

@@ -135,6 +135,7 @@ def test_report_prints_a_table_and_draws(tmp_path: Path) -> None:
     assert (tmp_path / "plot.png").read_bytes()[:4] == b"\x89PNG"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("hours", [0.0, 0.1])
 def test_the_overview_picture_has_a_fixed_size(hours: float, tmp_path: Path) -> None:
     """Twice the page width of about 830 pixels, for high-resolution screens."""
@@ -147,6 +148,7 @@ def test_the_overview_picture_has_a_fixed_size(hours: float, tmp_path: Path) -> 
     assert (width, height) == (1680, 540)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "names", [[f"fedbuff-compressed-{i}" for i in range(6)], ["a-b" * 60]]
 )

@@ -81,6 +81,7 @@ def average_to_float32(model: Model, replies, round_: int) -> Model:
     return [x.astype(np.float32) for x in average(model, replies, round_)]
 
 
+@pytest.mark.sampled
 @both_apis
 @pytest.mark.parametrize(("size", "dtype"), [(5.0, np.float32), (1e7, np.float64)])
 def test_large_masks_are_lossless_and_the_log_says_why(api, size, dtype):
@@ -92,6 +93,7 @@ def test_large_masks_are_lossless_and_the_log_says_why(api, size, dtype):
     assert "masks of secure aggregation" in table
 
 
+@pytest.mark.sampled
 @both_apis
 def test_moderate_masks_get_the_bytes_that_the_error_limit_needs(api):
     plain, found = ListApp(INITIAL, add_masks(0.3), num_rounds=18).compare(api)
@@ -112,6 +114,7 @@ def clip(returns_deltas: bool, bound: float):
     return train
 
 
+@pytest.mark.sampled
 @both_apis
 @pytest.mark.parametrize("returns_deltas", [False, True])
 def test_updates_that_clients_have_clipped_arrive_within_the_bound(api, returns_deltas):
@@ -169,6 +172,7 @@ def test_the_mean_is_right_if_one_client_sends_an_array_exactly(pruning_client):
     np.testing.assert_allclose(found, np.mean(trained, 0), atol=1e-6)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "step",
     [lambda *seed: draw(4), lambda *seed: [0.01 * np.sign(x) for x in draw(*seed)]],
@@ -190,6 +194,7 @@ def adam(model: Model, client: int, round_: int) -> Model:
     return [w, m, v]
 
 
+@pytest.mark.sampled
 @both_apis
 @pytest.mark.parametrize("is_warm", [False, True])
 def test_both_moments_of_an_optimizer_are_lossless(api, is_warm):
@@ -206,6 +211,7 @@ def test_both_moments_of_an_optimizer_are_lossless(api, is_warm):
 ORDER = [1, 0, 5, 4, 3, 2]
 
 
+@pytest.mark.sampled
 @both_apis
 def test_a_reply_in_another_order_is_compressed_like_the_ordinary_one(api):
     def train(model: Model, client: int, round_: int) -> Model:
@@ -250,6 +256,7 @@ def test_clients_that_pick_different_sources_are_averaged_correctly():
     np.testing.assert_allclose(found.arrays["w"].numpy(), expected, atol=1e-6)
 
 
+@pytest.mark.sampled
 @both_apis
 @pytest.mark.parametrize(
     "first", [[draw(7)[1], *INITIAL], [*draw(7)[2:4], *INITIAL], [np.zeros(1)], []]
@@ -272,6 +279,7 @@ def test_a_large_model_may_follow_a_placeholder():
     np.testing.assert_allclose(found, large, rtol=1e-6)
 
 
+@pytest.mark.sampled
 @both_apis
 @pytest.mark.parametrize(
     "describe",
@@ -327,6 +335,7 @@ def test_an_array_with_a_custom_serialization_passes_unchanged(tmp_path):
     assert resumed.last_model["own"] == opaque(3)
 
 
+@pytest.mark.sampled
 @both_apis
 def test_a_hyperparameter_in_the_model_arrives_exactly_and_costs_nothing(api):
     def value(round_: int) -> np.ndarray:
@@ -355,6 +364,7 @@ def prune_until(last_round: int):
     return train
 
 
+@pytest.mark.sampled
 @both_apis
 def test_pruned_entries_stay_zero_and_the_others_are_compressed(api):
     plain, found = ShortApp(INITIAL, prune_until(4)).compare(api)
@@ -363,6 +373,7 @@ def test_pruned_entries_stay_zero_and_the_others_are_compressed(api):
     assert min(map(found.ledger.compute_ratio, ("up", "down"))) > 8
 
 
+@pytest.mark.sampled
 @both_apis
 def test_compression_returns_when_pruning_ends(api):
     plain, found = ShortApp(INITIAL, prune_until(1)).compare(api)
@@ -384,6 +395,7 @@ def test_the_table_explains_weights_that_are_viewed_as_integers(api):
     assert re.search(r"downlink +'2' .* exact +integer", table)
 
 
+@pytest.mark.sampled
 @both_apis
 def test_a_small_model_is_explained_without_a_warning(api, caplog):
     app = ListApp([INITIAL[1]], lambda model, *_: [0.9 * model[0]])

@@ -103,6 +103,7 @@ def test_identity_uplink_returns_the_mean_of_every_array() -> None:
             np.testing.assert_allclose(value, expected, rtol=precision, atol=1e-7)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("feedback", ["plain", "ef", "ef21"])
 def test_statistics_and_integers_are_exact_whatever_the_compressor(
     feedback: str,

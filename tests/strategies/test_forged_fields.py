@@ -15,7 +15,7 @@ import pytest
 import torch
 from flwr.app import ArrayRecord, Message
 from flwr.serverapp.strategy import FedAvg, FedMedian
-from hypothesis import example, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fl_lowrank.clients import CompressionMod
@@ -232,23 +232,38 @@ def test_every_field_is_varied():
     assert {field.name for field in fields(Request)} == REQUEST_FIELDS.keys()
 
 
+def check_forged_reply(server: str, changes: dict, manifest: dict, client: int) -> None:
+    _, _, lines = run(server, forge_reply(changes, manifest), client)
+    rejected = [line for line in lines if "rejected the" in line]
+    assert all(f"of partition-{client}:" in line for line in rejected)
+
+
+@pytest.mark.parametrize(
+    ("server", "manifest"),
+    [
+        ("mean", {"renamed": {"w": "other"}}),
+        ("mean", {"bits": frozenset(["count"])}),
+        ("custom", {"ranges": {"w": (1e300, 1e300)}}),
+        ("no limit", {"ranges": {"half": (7e4, 7e4)}}),
+    ],
+)
+def test_a_forged_manifest_costs_only_its_sender(server, manifest):
+    check_forged_reply(server, {}, manifest, 0)
+
+
+@pytest.mark.slow
 @given(
     st.sampled_from(sorted(SERVERS)),
     st.just({}) | some_of(REPLY_FIELDS),
     some_of(MANIFEST_FIELDS),
     st.integers(0, NUM_NODES - 1),
 )
-@example("mean", {}, {"renamed": {"w": "other"}}, 0)
-@example("mean", {}, {"bits": frozenset(["count"])}, 0)
-@example("custom", {}, {"ranges": {"w": (1e300, 1e300)}}, 0)
-@example("no limit", {}, {"ranges": {"half": (7e4, 7e4)}}, 0)
 @settings(max_examples=2 * settings().max_examples)
 def test_a_forged_reply_costs_only_its_sender(server, changes, manifest, client):
-    _, _, lines = run(server, forge_reply(changes, manifest), client)
-    rejected = [line for line in lines if "rejected the" in line]
-    assert all(f"of partition-{client}:" in line for line in rejected)
+    check_forged_reply(server, changes, manifest, client)
 
 
+@pytest.mark.slow
 @given(some_of(REQUEST_FIELDS, least=1))
 def test_a_client_answers_a_forged_request_or_says_why_not(changes):
     errors = []
@@ -270,6 +285,7 @@ def test_a_client_answers_a_forged_request_or_says_why_not(changes):
     assert not errors
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("server", ["mean", "custom"])
 @pytest.mark.parametrize("bound", [1e300, 1e10])
 def test_a_range_that_moves_the_model_far_is_rejected(server, bound):
@@ -279,6 +295,7 @@ def test_a_range_that_moves_the_model_far_is_rejected(server, bound):
     assert np.abs(model["w"].numpy() - MODEL["w"]).max() < 0.2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("field", ["step", "overall", "nmse"])
 @pytest.mark.parametrize("value", [5e-324, 1.7e308])
 def test_a_reported_step_cannot_make_the_next_request_invalid(field, value):

@@ -32,6 +32,7 @@ def run(
     return {name: array.numpy() for name, array in result.arrays.items()}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "frozen",
     [UNIFORM[0], np.append(np.abs(UNIFORM[0]), np.float32(-1e-5))],
@@ -78,6 +79,7 @@ def test_frozen_layers_and_unused_rows_are_unchanged_in_any_client_dtype(
     assert np.abs(final["head"][:64] - head[:64]).mean() > 0.01
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("other", ["frozen", "lossless"])
 def test_the_size_target_counts_only_the_quantized_tensors(other: str) -> None:
     """If the target included a frozen layer, updates would grow in every round."""

@@ -371,6 +371,7 @@ def test_moments_of_small_adapters_cost_fewer_bytes_than_the_adapters() -> None:
     assert min(sizes[2:]) > adapters, sizes
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("version", "supported"), [(2, None), (3, Moments()), (4, COMPACT)]
 )

@@ -89,6 +89,7 @@ def test_a_round_takes_one_round_trip(
     assert 7 * SECONDS <= grid.now < 8 * SECONDS
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("lost", [(3, 0), (4, 0), (5, 0), (6, 0)])
 def test_a_lost_reply_does_not_affect_other_messages(
     lost: tuple[int, int],
@@ -140,6 +141,7 @@ def aggregate_metrics(contents: list[Any], key: str) -> MetricRecord:
     return MetricRecord({"mean": 1.0})
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("inner", "options"),
     [

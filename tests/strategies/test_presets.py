@@ -18,6 +18,7 @@ from tests.generated.front_ends import run_app
 from tests.strategies.federation import app_of, record_of, train
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "front_end", ["Compressed", "CompressedGrid", "legacy", "FedBuff"]
 )

@@ -159,6 +159,7 @@ def test_a_custom_loop_gets_advice_on_which_array_to_make_exact() -> None:
     assert "exact=[...]" in warning
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("num_failures", [1, 2])
 def test_compression_resumes_after_a_transient_failure(num_failures: int) -> None:
     calls, noise = iter(range(10**6)), np.random.default_rng(0)
@@ -178,6 +179,7 @@ def test_compression_resumes_after_a_transient_failure(num_failures: int) -> Non
     assert sum(row["bytes_up"] > zeros.nbytes for row in rounds) == num_failures - 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("wraps_grid", [False, True])
 @pytest.mark.parametrize("downlink", [None, "topk(fraction=0.05)"])
 def test_clients_that_need_the_exact_global_model_lose_one_round(

@@ -15,6 +15,7 @@ from tests.strategies.federation import quadratic_app, train
 TOPK = "*: topk(fraction=0.2)"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "settings",
     [
@@ -69,6 +70,7 @@ def test_an_assignment_during_a_run_is_reported(caplog):
     assert "uplink was set after the run had started" in caplog.text
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["seed", "checkpoint", "memory", "ledger"])
 def test_a_shadowed_attribute_is_reported_once_when_read(name, caplog):
     inner = FedAvg()

@@ -46,6 +46,7 @@ def test_a_released_grid_logs_one_summary(log):
     assert log("overall compression") == [f"Compressed: {summary}"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("fraction", [0.0, 1.0])
 def test_a_legacy_run_logs_one_summary(log, fraction):
     strategy = Compressed(legacy.fedavg(fraction_evaluate=fraction))
@@ -106,6 +107,7 @@ class Unprompted(legacy.Quadratic):
         return super().fit(parameters or legacy.initial_model(), config)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("connect", "options", "cause"),
     [

@@ -48,6 +48,7 @@ def create_app(folder):
     return app
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("num_shards", [1, NUM_ARRAYS])
 def test_a_round_does_each_step_once(num_shards, tmp_path, monkeypatch) -> None:
     model_bytes = 4 * NUM_ARRAYS * np.prod(SHAPE)
@@ -96,6 +97,7 @@ def test_a_round_does_each_step_once(num_shards, tmp_path, monkeypatch) -> None:
     }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("strategy", [FedAvg, FedMedian])
 @pytest.mark.parametrize("shard_bytes", ["", "250000"])
 def test_no_array_waits_for_the_garbage_collector(

@@ -54,6 +54,7 @@ LEGACY = (
     "tests/legacy/",
     "tests/conversations/legacy.py",
     "tests/generated/",
+    "tests/trained/federation.py",
     "tests/strategies/checkpoint/test_flower_types.py",
     "tests/strategies/list_apps.py",
     "examples/numpy-client/",

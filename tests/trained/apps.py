@@ -1,0 +1,137 @@
+"""The apps: tasks crossed with forms of federation, APIs and presets."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+from itertools import product
+
+from tests.trained.methods import Personal, Scaffold, Shared, Submodels
+
+#: In so many last rounds, clients score each model that they receive.
+SCORED_ROUNDS = 3
+
+
+@dataclass(frozen=True)
+class Form:
+    """Who takes part in which round, and how the server aggregates.
+
+    Attributes
+    ----------
+    num_sampled : int
+        The number of clients that train in a round.
+    num_late : int
+        The number of clients that take part only in the scored rounds.
+    num_evaluations : int
+        The number of last rounds that end with an evaluation on the clients.
+    """
+
+    method: type[Shared] = Shared
+    strategy: str = "FedAvg"
+    num_clients: int = 4
+    num_sampled: int = 4
+    num_late: int = 0
+    num_rounds: int = 12
+    num_evaluations: int = 1
+
+    def is_scored(self, round_: int) -> bool:
+        return round_ > self.num_rounds - SCORED_ROUNDS
+
+    def select_clients(self, purpose: str, round_: int, seed: int) -> list[int]:
+        count = self.num_clients - (0 if self.is_scored(round_) else self.num_late)
+        if purpose == "evaluate":
+            is_due = round_ > self.num_rounds - self.num_evaluations
+            return list(range(count)) if is_due else []
+        rng = random.Random(f"{seed}/{round_}")
+        return sorted(rng.sample(range(count), min(count, self.num_sampled)))
+
+
+FORMS = {
+    "everyone": Form(),
+    "monitored": Form(num_evaluations=12),
+    "sampled": Form(num_clients=6, num_sampled=2),
+    "late": Form(num_late=1),
+    "personal": Form(Personal),
+    "evaluation": Form(num_sampled=0, num_rounds=2, num_evaluations=2),
+    "momentum": Form(strategy="FedAvgM"),
+    "submodels": Form(Submodels),
+    "scaffold": Form(Scaffold),
+    "scaffold sampled": Form(Scaffold, num_clients=20, num_sampled=2, num_rounds=50),
+}
+
+
+@dataclass(frozen=True)
+class App:
+    """One app, whose name consists of these words."""
+
+    task: str
+    form: str
+    start: str
+    api: str = "message"
+    preset: str = "default"
+
+    def __str__(self) -> str:
+        return " ".join(vars(self).values())
+
+
+def _cross(*choices: str) -> list[App]:
+    """Return all combinations; each argument lists the values of a field of `App`."""
+    return [App(*words) for words in product(*(text.split(", ") for text in choices))]
+
+
+_ROBUST = "classifier, batchnorm, recurrent, backbone, embedding"
+_SENSITIVE = "scaler, raw, autoencoder"
+_ALL = f"{_ROBUST}, {_SENSITIVE}"
+_APPS = [
+    *_cross(_ALL, "everyone, sampled, late, personal", "untrained"),
+    *_cross(_ALL, "evaluation", "pretrained"),
+    *_cross(_SENSITIVE, "everyone, sampled, late, personal", "pretrained"),
+    *_cross("classifier, batchnorm, embedding", "sampled, personal", "pretrained"),
+    *_cross("skewed", "monitored, momentum, submodels", "untrained"),
+    *_cross("autoencoder", "monitored, momentum, submodels", "pretrained"),
+    *_cross("skewed", "scaffold, scaffold sampled, submodels", "untrained", "legacy"),
+    *_cross("batchnorm, scaler", "sampled, late, personal", "untrained", "legacy"),
+    *_cross("autoencoder", "monitored, personal, evaluation", "pretrained", "legacy"),
+    *_cross(
+        "classifier, embedding, scaler",
+        "everyone, sampled, personal",
+        "untrained",
+        "message",
+        "compact",
+    ),
+]
+APPS = {str(app): app for app in _APPS}
+
+#: The apps that compression is known to harm with seed 0. Their tests must fail.
+EXPECTED_FAILURES = [
+    # The downlink's error:
+    "autoencoder evaluation pretrained legacy default",
+    "autoencoder evaluation pretrained message default",
+    "autoencoder late pretrained message default",
+    "autoencoder personal pretrained legacy default",
+    "autoencoder personal pretrained message default",
+    "autoencoder sampled pretrained message default",
+    "autoencoder sampled untrained message default",
+    "autoencoder submodels pretrained message default",
+    "raw evaluation pretrained message default",
+    "raw late pretrained message default",
+    "raw late untrained message default",
+    "raw personal pretrained message default",
+    "raw personal untrained message default",
+    "raw sampled pretrained message default",
+    "scaler evaluation pretrained message default",
+    "scaler late pretrained message default",
+    "scaler late untrained legacy default",
+    "scaler late untrained message default",
+    "scaler personal pretrained message default",
+    "scaler personal untrained legacy default",
+    "scaler personal untrained message compact",
+    "scaler personal untrained message default",
+    "scaler sampled pretrained message default",
+    "scaler sampled untrained legacy default",
+    "scaler sampled untrained message compact",
+    "scaler sampled untrained message default",
+    # These also fail with an uncompressed downlink:
+    "raw sampled untrained message default",
+    "skewed scaffold sampled untrained legacy default",
+]

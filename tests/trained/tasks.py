@@ -1,0 +1,199 @@
+"""Small models with their data, each sensitive to another kind of error."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache
+from itertools import pairwise
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy, mse_loss
+
+from simulations.data.digits import load_digits
+
+#: The arrays of a module, in the order of its ``state_dict``.
+Model = list[np.ndarray]
+NUM_EXAMPLES = 1200
+
+
+@dataclass(frozen=True)
+class Task:
+    """A module, its examples, and how a client trains it in one round.
+
+    Clients get consecutive examples, so the order decides how their data differ.
+    """
+
+    module: nn.Module
+    inputs: Tensor
+    targets: Tensor
+    loss: Callable[[Tensor, Tensor], Tensor]
+    rate: float = 0.003
+    optimizer: type[torch.optim.Optimizer] = torch.optim.Adam
+    num_steps: int = 6
+    batch_size: int = 32
+    initial: Model = field(default_factory=list)
+
+    def split(self, num_clients: int) -> list[Task]:
+        parts = (x.tensor_split(num_clients) for x in (self.inputs, self.targets))
+        return [replace(self, inputs=x, targets=y) for x, y in zip(*parts, strict=True)]
+
+    def copy_model(self) -> Model:
+        return [x.numpy().copy() for x in self.module.state_dict().values()]
+
+    def load_model(self, model: Model) -> None:
+        """Load arrays of any width, and ignore those after the module's own."""
+        tensors = self.module.state_dict(keep_vars=True).values()
+        for tensor, array in zip(tensors, model, strict=False):
+            tensor.data = torch.tensor(array).to(tensor.dtype)
+
+    def train(self, model: Model, seed: int, drift: Sequence[np.ndarray] = ()) -> Model:
+        """Return the trained model; ``drift`` is added to each step's gradients."""
+        self.load_model(model)
+        weights = list(self.module.train().parameters())
+        optimizer = self.optimizer(weights, self.rate)
+        shape = self.num_steps, self.batch_size
+        for batch in np.random.default_rng(seed).integers(len(self.inputs), size=shape):
+            self.loss(self.module(self.inputs[batch]), self.targets[batch]).backward()
+            for weight, term in zip(weights, drift, strict=False):
+                weight.grad += torch.from_numpy(term)
+            optimizer.step()
+            optimizer.zero_grad()
+        return self.copy_model()
+
+    @torch.no_grad()
+    def compute_loss(self, model: Model) -> float:
+        self.load_model(model)
+        return float(self.loss(self.module.eval()(self.inputs), self.targets))
+
+
+def _stack_layers(*widths: int) -> nn.Sequential:
+    layers = [f for pair in pairwise(widths) for f in (nn.Linear(*pair), nn.ReLU())]
+    return nn.Sequential(*layers[:-1])
+
+
+def _classify_digits(*layers: nn.Module) -> Task:
+    digits = load_digits()
+    chosen = torch.randperm(len(digits.train_y))[:NUM_EXAMPLES]
+    module = nn.Sequential(*layers)
+    return Task(module, digits.train_x[chosen], digits.train_y[chosen], cross_entropy)
+
+
+def create_classifier() -> Task:
+    return _classify_digits(nn.Flatten(), _stack_layers(64, 96, 48, 10))
+
+
+def create_skewed() -> Task:
+    """Create a classifier for plain SGD, whose clients each see few classes."""
+    task = _classify_digits(nn.Flatten(), _stack_layers(64, 64, 64, 10))
+    order = (task.targets + torch.randn(NUM_EXAMPLES)).argsort()
+    task = replace(task, inputs=task.inputs[order], targets=task.targets[order])
+    return replace(task, optimizer=torch.optim.SGD, rate=0.1, num_steps=10)
+
+
+def create_batchnorm() -> Task:
+    blocks = (
+        nn.Sequential(nn.Conv2d(a, b, 3, 2, 1), nn.BatchNorm2d(b), nn.ReLU())
+        for a, b in pairwise((1, 24, 32))
+    )
+    return _classify_digits(*blocks, nn.Flatten(), nn.Linear(128, 10))
+
+
+class _RowReader(nn.GRU):
+    def forward(self, images: Tensor) -> Tensor:
+        return super().forward(images.view(-1, 4, 16))[1][0]
+
+
+def create_recurrent() -> Task:
+    task = _classify_digits(_RowReader(16, 40, batch_first=True), nn.Linear(40, 10))
+    return replace(task, rate=0.01)
+
+
+def create_backbone() -> Task:
+    """Create a classifier with a new head on trained, frozen layers."""
+    task = create_classifier()
+    replace(task, num_steps=200).train(task.copy_model(), 0)
+    task.module.requires_grad_(False)
+    task.module[-1][-1] = nn.Linear(48, 10)
+    return task
+
+
+def create_embedding() -> Task:
+    """Create a table of which each client uses a few rows."""
+    vocabularies = [torch.randperm(80)[:size] for size in (6, 9, 12, 20)]
+    shape = NUM_EXAMPLES // 4, 5
+    tokens = torch.cat([v[torch.randint(len(v), shape)] for v in vocabularies])
+    labels = torch.randn(80, 4)[tokens].sum(1).argmax(1)
+    module = nn.Sequential(nn.EmbeddingBag(80, 128), nn.Linear(128, 4))
+    return Task(module, tokens, labels, cross_entropy, rate=0.01)
+
+
+class _Scaler(nn.Module):
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.register_buffer("spread", 10 ** (4 * torch.rand(width) - 1))
+        self.register_buffer("center", 2 * self.spread * torch.randn(width))
+
+    def forward(self, x: Tensor) -> Tensor:
+        return (x - self.center) / self.spread
+
+
+def create_scaler() -> Task:
+    """Create a regression that standardizes its inputs with constant buffers."""
+    scaler = _Scaler(64)
+    standard = torch.randn(NUM_EXAMPLES, 64)
+    inputs = standard * scaler.spread + scaler.center
+    targets = standard[:, :8].sum(1, keepdim=True) / 3
+    targets += 0.25 * torch.randn_like(targets)
+    module = nn.Sequential(scaler, _stack_layers(64, 64, 32, 1))
+    return Task(module, inputs, targets, mse_loss)
+
+
+def create_raw() -> Task:
+    """Create a regression whose features and weights span four orders of magnitude."""
+    scales = torch.logspace(-2, 2, 100)
+    standard = torch.randn(NUM_EXAMPLES, 100)
+    targets = standard @ torch.randn(100, 50) + torch.randn(NUM_EXAMPLES, 50)
+    module = nn.Linear(100, 50, bias=False)
+    nn.init.zeros_(module.weight).register_hook(lambda gradient: gradient / scales**2)
+    task = Task(module, standard * scales, targets, mse_loss, rate=5.0)
+    return replace(task, optimizer=torch.optim.SGD, num_steps=3, batch_size=256)
+
+
+def create_autoencoder() -> Task:
+    """Create a model whose loss is tiny compared with its outputs."""
+    signal = torch.randn(NUM_EXAMPLES, 6) @ torch.randn(6, 64) / 3
+    readings = signal + 0.03 * torch.randn_like(signal)
+    return Task(_stack_layers(64, 64, 24, 64), readings, readings, mse_loss)
+
+
+TASKS = {
+    "classifier": create_classifier,
+    "skewed": create_skewed,
+    "batchnorm": create_batchnorm,
+    "recurrent": create_recurrent,
+    "backbone": create_backbone,
+    "embedding": create_embedding,
+    "scaler": create_scaler,
+    "raw": create_raw,
+    "autoencoder": create_autoencoder,
+}
+
+
+@cache
+def prepare_task(name: str, seed: int, *, is_pretrained: bool) -> Task:
+    """Return a task with its initial model.
+
+    A pretrained model has seen half of the examples, and is tuned at a low rate, so its
+    updates are far smaller than its weights.
+    """
+    with torch.random.fork_rng(devices=()):
+        torch.manual_seed(seed)
+        task = TASKS[name]()
+    if is_pretrained:
+        half = replace(task, inputs=task.inputs[::2], targets=task.targets[::2])
+        replace(half, num_steps=100 * task.num_steps).train(task.copy_model(), seed)
+        task = replace(task, rate=task.rate / 20)
+    return replace(task, initial=task.copy_model())

@@ -1,0 +1,74 @@
+"""A sample of the apps trains as well as with plain Flower."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+import pytest
+
+from tests.trained.apps import APPS, EXPECTED_FAILURES
+from tests.trained.scoring import MAX_EXCESS, Score, score_app
+
+QUICK = [
+    "embedding sampled untrained message default",
+    "raw late untrained message default",
+]
+SLOW = [
+    "autoencoder evaluation pretrained legacy default",
+    "autoencoder momentum pretrained message default",
+    "autoencoder monitored pretrained message default",
+    "autoencoder personal pretrained message default",
+    "autoencoder sampled untrained message default",
+    "autoencoder submodels pretrained message default",
+    "backbone late untrained message default",
+    "batchnorm sampled untrained legacy default",
+    "classifier everyone untrained message compact",
+    "raw everyone untrained message default",
+    "recurrent sampled untrained message default",
+    "scaler personal untrained legacy default",
+    "skewed scaffold sampled untrained legacy default",
+]
+
+
+def mark_app(name: str):
+    fails = pytest.mark.xfail(
+        name in EXPECTED_FAILURES, reason="is known to be harmed", raises=AssertionError
+    )
+    return pytest.param(name, marks=[fails] + [pytest.mark.slow] * (name in SLOW))
+
+
+@pytest.mark.parametrize("name", [mark_app(name) for name in QUICK + SLOW])
+def test_each_client_has_the_loss_of_plain_flower(name: str) -> None:
+    score = score_app(APPS[name])
+    assert score.is_good, str(score)
+    assert score.total > 2 or APPS[name].form == "evaluation"
+
+
+def test_the_sample_has_every_word_and_the_expected_failures_exist() -> None:
+    assert set(" ".join(QUICK + SLOW).split()) == set(" ".join(APPS).split())
+    assert set(EXPECTED_FAILURES) <= APPS.keys()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("link", ["uplink", "downlink"])
+def test_a_link_that_sends_too_little_is_noticed(link: str) -> None:
+    settings = {"uplink": "identity()", "downlink": None, link: "topk(k=1)"}
+    score = score_app(APPS["classifier everyone untrained message default"], **settings)
+    assert score.excess > MAX_EXCESS
+    assert not score.failure
+
+
+@pytest.mark.parametrize(
+    ("change", "aspects"),
+    [
+        ({"excess": 0.04, "total": 9.6}, []),
+        ({"excess": 0.06, "total": 20.0}, ["quality"]),
+        ({"excess": math.nan}, ["quality"]),
+        ({"failure": "1 failed replies"}, ["quality"]),
+        ({"excess": -0.1, "total": 9.0}, ["bytes"]),
+    ],
+)
+def test_a_comparison_names_what_got_worse(change: dict, aspects: list[str]) -> None:
+    old = Score(excess=0.0, total=10.0)
+    assert replace(old, **change).list_regressions(old) == aspects

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import random
+import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import numpy as np
@@ -13,6 +15,7 @@ from flwr.serverapp.strategy import FedAvg
 
 import fl_lowrank as fll
 from fl_lowrank.clients import CompressionMod
+from fl_lowrank.downlink.delta import apply_delta
 from fl_lowrank.runtime.default_device import cpu_by_default, device_of_app
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.wire.payloads import layout_of
@@ -30,6 +33,7 @@ def use_unusual_settings() -> Iterator[None]:
     """Change the settings at once; tensors on "meta" have no data, and fail if read."""
     torch.set_default_dtype(torch.float64)
     torch.set_deterministic_debug_mode("error")
+    torch.set_flush_denormal(True)
     try:
         with (
             torch.device("meta"),
@@ -40,6 +44,7 @@ def use_unusual_settings() -> Iterator[None]:
             yield
     finally:
         torch.set_deterministic_debug_mode("default")
+        torch.set_flush_denormal(False)
         torch.set_default_dtype(torch.float32)
 
 
@@ -49,6 +54,8 @@ def read_settings() -> tuple[object, ...]:
         torch.is_autocast_enabled("cpu"),
         torch.is_inference_mode_enabled(),
         torch.is_grad_enabled(),
+        torch.get_num_threads(),
+        sys.float_info.min / 2.0 == 0.0,
         *np.geterr().values(),
     )
 
@@ -87,6 +94,33 @@ def test_settings_do_not_change_a_run(name: str) -> None:
     with use_unusual_settings():
         found = record_transcript(TRAININGS[name])
     assert found == record_transcript(TRAININGS[name])
+
+
+@pytest.mark.parametrize(("still_flushes", "step"), [(True, 1e-40), (False, 1.0)])
+def test_a_client_that_flushes_subnormals_holds_the_same_reference(
+    still_flushes: bool, step: float
+) -> None:
+    """The array is large enough for PyTorch to share it among its threads."""
+    reference = {"w": torch.full((300_000,), 1e-40)}
+    layout = layout_of(reference)
+    codec = fll.ModelCodec(fll.Waterfill(step=step))
+    data, _ = codec.encode({"w": step * DRAWS.normal(300_000)}, {}, DRAWS)
+
+    def receive() -> torch.Tensor:
+        torch.set_flush_denormal(True)
+        torch.set_num_threads(2)
+        try:
+            reference["w"].square()  # starts the workers, which inherit the mode
+            torch.set_flush_denormal(still_flushes)
+            found = apply_delta(reference, data, layout)["w"]
+            assert torch.get_num_threads() == 2
+            return found
+        finally:
+            torch.set_num_threads(1)
+
+    with ThreadPoolExecutor(1) as client:
+        found = client.submit(receive).result()
+    assert torch.equal(found, reference["w"] + codec.decode(data, layout)["w"])
 
 
 def test_code_of_the_app_sees_its_own_settings() -> None:

@@ -36,6 +36,7 @@ from ..numerics.entries import allocate, working_dtype
 from ..plan.rules import ArrayPlan, Mode, Reason
 from ..plan.values import find_endangered, find_positive_runs, has_zeros
 from ..rng import Rng
+from ..runtime.default_device import cpu_by_default
 from ..sampling import Arrays
 from ..types import State, Tensors, all_finite
 from ..wire.framing import Buffer, prefix_with_length, split_by_length
@@ -91,6 +92,7 @@ def list_sizes(data: bytes, layout: Layout) -> list[tuple[tuple[str, ...], int]]
     return [*sizes, *Corrections(packed, layout, {}).sizes]
 
 
+@cpu_by_default()
 def apply_delta(reference: Tensors, data: bytes, layout: Layout) -> Tensors:
     """Decode a delta and return the reference with the delta added; see `spill`.
 
@@ -116,8 +118,12 @@ def apply_delta(reference: Tensors, data: bytes, layout: Layout) -> Tensors:
     return spill(layout, starmap(add, changes))
 
 
+@cpu_by_default()
 def _add_change(old: Tensor, change: Tensor) -> Tensor:
-    return torch.add(old, change, out=allocate(old.shape, change.dtype)).to(old.dtype)
+    """Add in this thread, since PyTorch's workers may flush subnormal numbers."""
+    total = allocate(old.shape, change.dtype)
+    np.add(old.to(change.dtype).numpy(), change.numpy(), out=total.numpy())
+    return total.to(old.dtype)
 
 
 @lru_cache(maxsize=_NUM_CACHED_DELTAS)

@@ -25,13 +25,12 @@ _SAMPLE_SIZE = 1 << 14
 _HUGE_BYTES = 1 << 22
 _PATTERNS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 #: Exponents at which a power of two becomes 0 and infinity in float64, followed by a
-#: table of all powers in that range.
+#: table of all powers in that range. It is built from bit patterns, since the importing
+#: thread may flush subnormal numbers to zero.
 _LOWEST, _HIGHEST = -1075, 1024
 _POWERS = torch.tensor(
-    [*(math.ldexp(1.0, n) for n in range(_LOWEST, _HIGHEST)), math.inf],
-    dtype=torch.float64,
-    device="cpu",
-)
+    [0, *(1 << n for n in range(52)), *(n << 52 for n in range(1, 2048))], device="cpu"
+).view(torch.float64)
 
 
 def working_dtype(dtype: torch.dtype) -> torch.dtype:

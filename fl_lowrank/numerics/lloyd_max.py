@@ -9,14 +9,16 @@ of levels is unique (P. Fleischer, 1964).
 from __future__ import annotations
 
 import math
+from decimal import Context, Decimal, localcontext
 from functools import lru_cache
+from itertools import pairwise
 
 import torch
 from torch import Tensor
 
 #: Newton's method converges to machine precision in five steps, for 2 to 1024 levels.
 _STEPS = 8
-#: Levels are rounded to multiples of this, since their last bits vary between machines.
+#: Levels are rounded to multiples of this.
 _GRID = 2.0**-32
 
 
@@ -44,7 +46,33 @@ def normal_levels(count: int) -> Tensor:
         miss, slope = _centroid_residual(levels)
         levels = levels - torch.linalg.solve(slope, miss)
         levels = (levels - levels.flip(0)) / 2.0
-    return (levels / _GRID).round_() * _GRID
+    # The solution amplifies the last bits of exp and erf, which depend on the machine.
+    levels = levels - torch.linalg.solve(slope, _compute_precise_residual(levels))
+    return (levels / _GRID).round_().add_(0.0) * _GRID  # without a negative zero
+
+
+def _compute_precise_residual(levels: Tensor) -> Tensor:
+    """Return the levels minus their centroids, computed with 40 decimal digits."""
+    with localcontext(Context(prec=40)):
+        points = [Decimal(x) for x in levels.tolist()]
+        end = Decimal(14)  # the density is below 1e-42 from here on
+        edges = [-end, *((a + b) / 2 for a, b in pairwise(points)), end]
+        cells = pairwise(map(_integrate_density, edges))
+        centroids = [(high[1] - low[1]) / (high[0] - low[0]) for low, high in cells]
+        misses = [float(x - c) for x, c in zip(points, centroids, strict=True)]
+    return levels.new_tensor(misses)
+
+
+def _integrate_density(x: Decimal) -> tuple[Decimal, Decimal]:
+    """Return antiderivatives of ``exp(-x^2 / 2)`` and of ``x exp(-x^2 / 2)``."""
+    total = term = x
+    divisor = 1
+    while total + term != total:
+        divisor += 2
+        term *= x * x / divisor
+        total += term
+    density = (-x * x / 2).exp()
+    return density * total, -density
 
 
 def _centroid_residual(levels: Tensor) -> tuple[Tensor, Tensor]:

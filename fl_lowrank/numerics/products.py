@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -86,6 +87,7 @@ def exact_product(
             room = a.new_empty(tile.numel())
         part = room[: tile.numel()].view(tile.shape)
         tile.copy_(torch.mm(left[rows], right[:, columns], out=part))
+        tile += 0.0  # the sign of a zero sum depends on the matrix kernel
         for x, y in rest:
             tile += torch.mm(x[rows], y[:, columns], out=part)
     return out
@@ -122,3 +124,8 @@ def ordered_sum(x: Tensor) -> Tensor:
         rest, x = x[half:], x[:half].clone()
         x[: len(rest)] += rest
     return x.sum(0)
+
+
+def exact_sqrt(x: Tensor) -> Tensor:
+    """Return correctly rounded square roots; PyTorch's last bit depends on the CPU."""
+    return torch.from_numpy(np.sqrt(x.numpy(force=True))).to(x.device)

@@ -3,7 +3,8 @@
 Library code creates its tensors on the CPU unless it specifies a device. It runs
 without autocast, which would round its products, and outside inference mode, whose
 tensors could not be updated later. It ignores NumPy's floating-point errors, because it
-checks for non-finite values itself. Callbacks into the app run with the app's settings.
+checks for non-finite values itself. It does not flush subnormal numbers to zero, since
+both ends must decode the same bits. Callbacks into the app run with the app's settings.
 
 Settings that all threads share, such as the default dtype and the precision of matrix
 products, are never changed; the library works with any of their values.
@@ -11,9 +12,11 @@ products, are never changed; the library works with any of their values.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import ctypes
+import sys
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import cache, partial
 from threading import local
 
 import numpy as np
@@ -50,7 +53,37 @@ def _override_settings() -> ExitStack:
             stack.enter_context(torch.no_grad())  # leaving the mode enables gradients
         for device_type in filter(torch.is_autocast_enabled, _DEVICE_TYPES):
             stack.enter_context(torch.autocast(device_type, enabled=False))
+        if sys.float_info.min / 2.0 == 0.0:
+            _keep_subnormals(stack)
         return stack.pop_all()
+
+
+def _keep_subnormals(stack: ExitStack) -> None:
+    """Stop flushing subnormal numbers to zero until the stack is closed.
+
+    PyTorch's worker threads keep the mode in which they started, so they are not used.
+    """
+    torch.set_flush_denormal(False)
+    stack.callback(torch.set_flush_denormal, True)
+    threads = torch.get_num_threads()
+    for limit in find_thread_limiters():
+        limit(1)
+        stack.callback(limit, threads)
+
+
+@cache
+def find_thread_limiters() -> tuple[Callable[[int], object], ...]:
+    """Return the functions that limit PyTorch's threads for the calling thread alone.
+
+    ``torch.set_num_threads`` calls the same functions, but also sets the number for all
+    threads that start later, including the app's. None are found on Windows.
+    """
+    try:
+        library = ctypes.CDLL(torch._C.__file__)
+    except OSError:
+        return ()
+    names = "omp_set_num_threads", "MKL_Set_Num_Threads_Local"
+    return tuple(getattr(library, name) for name in names if hasattr(library, name))
 
 
 _thread = _ThreadState()

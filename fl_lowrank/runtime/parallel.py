@@ -7,18 +7,16 @@ they share their cores.
 
 from __future__ import annotations
 
-import ctypes
 import os
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from functools import cache
 from typing import TypeVar
 
 import torch
 
-from .default_device import cpu_by_default
+from .default_device import cpu_by_default, find_thread_limiters
 
 _AHEAD_BYTES = 2**28  # RAM limit for results that are not yet consumed
 #: The limit for workers that cannot be restricted to a share of PyTorch's threads.
@@ -50,7 +48,7 @@ def map_in_threads(
     function = cpu_by_default()(function)
     threads = torch.get_num_threads()
     count = min(threads, _AHEAD_BYTES // max(num_bytes, 1), most or threads)
-    if count > _MAX_UNLIMITED_WORKERS and not _find_thread_limiters():
+    if count > _MAX_UNLIMITED_WORKERS and not find_thread_limiters():
         count = _MAX_UNLIMITED_WORKERS
     if count <= 1:
         yield from map(function, items)
@@ -89,20 +87,5 @@ def _set_up_worker(num_threads: int, is_grad_enabled: bool) -> None:
     """Give a new thread its share of PyTorch's threads, and the caller's grad mode."""
     torch.set_grad_enabled(is_grad_enabled)
     torch.get_num_threads()  # a thread's first call would overwrite the limits
-    for limit in _find_thread_limiters():
+    for limit in find_thread_limiters():
         limit(num_threads)
-
-
-@cache
-def _find_thread_limiters() -> tuple[Callable[[int], object], ...]:
-    """Return the functions that limit PyTorch's threads for the calling thread alone.
-
-    ``torch.set_num_threads`` calls the same functions, but also sets the number for all
-    threads that start later, including the app's. None are found on Windows.
-    """
-    try:
-        library = ctypes.CDLL(torch._C.__file__)
-    except OSError:
-        return ()
-    names = "omp_set_num_threads", "MKL_Set_Num_Threads_Local"
-    return tuple(getattr(library, name) for name in names if hasattr(library, name))

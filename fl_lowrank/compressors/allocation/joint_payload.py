@@ -21,7 +21,7 @@ from ...numerics.entries import (
     working_dtype,
 )
 from ...numerics.partial_sums import Addend, Dense, Factors, LowRankPlusSparse, Sparse
-from ...numerics.products import exact_product
+from ...numerics.products import exact_product, exact_sqrt, ordered_sum
 from ...types import Coding, Kind, Payload
 from ..common import (
     cast_and_clip,
@@ -148,12 +148,19 @@ def _read_matrices(
     for i, (m, n, rank) in enumerate(sides):
         long, short = parts[i].view(rank, -1), parts[i + len(sides)].view(rank, -1)
         # The rows hold integers, so a nonzero row has a norm of at least 1.
-        norms = long.square().sum(dim=1, keepdim=True).sqrt_()
-        short = short * (own[i] / norms.clamp_min_(1.0))
+        short = short * (own[i] / _compute_norms(long).clamp_min_(1.0))
         left, right = (long, short) if m > n else (short, long)
         found.append((begins[i], Factors(left.T, right.T)))
     most_rank = max(rank for *_, rank in sides)
     return found, most_rank * max(own) * float(largest_magnitude(levels))
+
+
+def _compute_norms(levels: Tensor) -> Tensor:
+    """Return a column with the norms of rows of integers, the same on every machine."""
+    sums = levels.square().sum(dim=1)
+    if float(sums.max()) >= 2.0**53:  # smaller sums are exact in any order
+        sums = ordered_sum(levels.square().T)
+    return exact_sqrt(sums)[:, None]
 
 
 @dataclass(frozen=True)

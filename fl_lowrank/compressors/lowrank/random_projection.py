@@ -71,10 +71,11 @@ def hartley(x: Tensor) -> Tensor:
 
 
 def reproducible_hartley(x: Tensor) -> Tensor:
-    """Apply `hartley` with bit-identical results on every machine.
+    """Apply `hartley` with the same order of summation on every machine.
 
     PyTorch's FFT backend sums in a different order on each type of CPU. NumPy's uses a
-    fixed order, so this function uses NumPy, in float64 on the CPU.
+    fixed order, so this function uses NumPy, in float64 on the CPU. Its sines come
+    from the C library, so the last bit in float64 can still differ.
     """
     spectrum = np.fft.fft(x.to("cpu", torch.float64).numpy(), norm="ortho")
     return torch.from_numpy(spectrum.real - spectrum.imag).to(x)

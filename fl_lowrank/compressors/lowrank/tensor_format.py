@@ -25,7 +25,7 @@ from torch import Tensor
 from ...errors import SettingError
 from ...numerics.entries import normalised, working_dtype
 from ...numerics.linalg import squared_norm
-from ...numerics.products import ordered_sum
+from ...numerics.products import exact_sqrt, ordered_sum
 from ...rng import Rng
 from ...types import (
     Coding,
@@ -51,7 +51,7 @@ MIN_ACCURACY = 1e-6
 def unit_columns(a: Tensor, dtype: torch.dtype) -> Tensor:
     """Normalize the columns to unit norm in ``dtype``; zero columns stay zero."""
     wide, _ = normalised(a.to(torch.float64))
-    norms = ordered_sum(wide.square()).sqrt_()
+    norms = exact_sqrt(ordered_sum(wide.square()))
     return (wide / torch.where(norms > 0.0, norms, 1.0)).to(dtype)
 
 

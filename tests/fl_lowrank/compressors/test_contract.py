@@ -14,6 +14,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import fl_lowrank as fll
+from fl_lowrank.numerics.lloyd_max import normal_levels
 from fl_lowrank.tools import checks
 from fl_lowrank.types import Compressor
 from tests.instances import INSTANCES
@@ -131,8 +132,10 @@ def test_another_machine_decodes_the_same_bits(tmp_path: Path) -> None:
         assert torch.equal(fll.decode(payload), y), name
 
 
-class OtherOrder(TorchDispatchMode):
-    """Reverses the order of summation in products and sums, as another CPU might."""
+class OtherCpu(TorchDispatchMode):
+    """Changes the order of sums, the sign of zero products, and inexact functions."""
+
+    INEXACT = ("sqrt", "rsqrt", "exp", "log", "erf", "sin", "cos", "linalg_vector_norm")
 
     def __torch_dispatch__(
         self,
@@ -151,7 +154,34 @@ class OtherOrder(TorchDispatchMode):
         elif name == "sum":
             dims = args[1] if len(args) > 1 else range(args[0].dim())
             args = (args[0].flip(list(dims)), *args[1:])
-        return func(*args, **(kwargs or {}))
+        y = func(*args, **(kwargs or {}))
+        if name.rstrip("_") in self.INEXACT:
+            y.nextafter_(torch.zeros_like(y))
+        elif name == "mm":
+            y.copy_(y.where(y != 0.0, -y))
+        return y
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        "waterfill(overall=0.3)",
+        "waterfill(step=1e-9)",
+        "svd(rank=1)",
+        "tucker(rank=2)",
+        "eden(bits=8.0)",
+    ],
+)
+def test_float64_decodes_to_the_same_bits_on_another_cpu(spec: str) -> None:
+    draws = fll.rng.stream(5)
+    x = (draws.normal(40, 3) @ draws.child(1).normal(3, 500)).double()
+    x[:, 0] = 0.0
+    payload, _ = fll.parse(spec).encode(x, {}, draws)
+    normal_levels.cache_clear()
+    with OtherCpu():
+        found = fll.decode(payload)
+    normal_levels.cache_clear()
+    assert torch.equal(found.view(torch.int64), fll.decode(payload).view(torch.int64))
 
 
 @pytest.mark.slow
@@ -160,7 +190,7 @@ def test_decoders_do_not_depend_on_the_order_of_sums() -> None:
     differ = []
     for name, payload in encode_examples().items():
         expected = fll.decode(payload)
-        with OtherOrder():
+        with OtherCpu():
             found = fll.decode(payload)
         if not torch.equal(found, expected):
             differ.append(name)

@@ -48,7 +48,7 @@ def test_threads_of_the_app_keep_their_count() -> None:
 def test_few_workers_run_if_they_cannot_be_limited(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(parallel, "_find_thread_limiters", tuple)
+    monkeypatch.setattr(parallel, "find_thread_limiters", tuple)
     found = list(map_in_threads(lambda i: (i, get_ident()), range(50), 8))
     assert [i for i, _ in found] == list(range(50))
     assert len({thread for _, thread in found}) <= 2

@@ -85,6 +85,8 @@ class ArrayGroup:
 
     def commit_or_roll_back(self) -> None:
         """Commit or roll back the pending update, when no new update is sent."""
+        if self.home.commit_without_tensors(self.context, self.request, self.part):
+            return
         with self.open_state() as slot:
             slot.save(
                 protocol.commit_or_roll_back(slot.memory, self.request, self.layout)

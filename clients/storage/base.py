@@ -10,6 +10,7 @@ from flwr.app import Context
 
 from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.runtime.files import STATE_FOLDER_VARIABLE
+from fl_lowrank.wire.requests import Request
 
 #: Node config key and environment variable that set the folder for client state.
 NODE_KEY = "fl-lowrank-memory-dir"
@@ -66,6 +67,17 @@ class Home(ABC):
         SettingError
             As for `open`.
         """
+
+    def commit_without_tensors(
+        self, context: Context, request: Request, part: StateKind
+    ) -> bool:
+        """Accept a request and commit the pending update, if that needs no tensors.
+
+        Returns whether that was done; otherwise the caller must open the state. Raises
+        the errors of `open` and of `accept_request`.
+        """
+        del context, request, part
+        return False
 
     @abstractmethod
     def open(

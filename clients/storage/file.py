@@ -15,6 +15,7 @@ from fl_lowrank.errors import SettingError, WireError
 from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.parsing import values
 from fl_lowrank.runtime.system import user_state_folder
+from fl_lowrank.wire.requests import Request
 
 from . import locked_files
 from .base import NODE_KEY, VARIABLE, Home, Slot, StateKind, client_key
@@ -116,6 +117,18 @@ class FileHome(Home):
             head, _ = slot.read(with_body=False)
             return head.client_state
         return None
+
+    def commit_without_tensors(
+        self, context: Context, request: Request, part: StateKind
+    ) -> bool:
+        """Read and write only a header; see `Home.commit_without_tensors`."""
+        path = self.path(context, request.run_id, part)
+        slot = FileSlot(path, client_key(context), request.run_id, self.durable)
+        lock = locked_files.locked(path.parent / LOCK, self.patience, required=False)
+        # `open` reports what is wrong with the folder or the file.
+        with suppress(WireError, OSError), lock:
+            return slot.commit_in_header(request)
+        return False
 
     @contextmanager
     def open(

@@ -16,13 +16,15 @@ from pathlib import Path
 from torch import Tensor
 
 from fl_lowrank.errors import WireError
-from fl_lowrank.feedback_state.client import ClientState
+from fl_lowrank.feedback import named
+from fl_lowrank.feedback_state.client import ClientState, commit_or_roll_back
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.lazy import LazyTensors, Source, read_tensor, select, sources_of
 from fl_lowrank.model.shards import shard_bytes
 from fl_lowrank.runtime.files import write_atomically
 from fl_lowrank.wire.framing import CHECKSUM_SIZE, verify_file_checksum
 from fl_lowrank.wire.payloads import TensorLayout
+from fl_lowrank.wire.requests import Request
 
 from . import locked_files, state_format
 from .base import VARIABLE, Slot
@@ -172,6 +174,27 @@ class FileSlot(Slot):
                 client_state, before=_PreviousTensors(head.names, read)
             )
         return head, client_state
+
+    def commit_in_header(self, request: Request) -> bool:
+        """Commit without reading the body, if it stays valid; return whether it does.
+
+        A residual is stored as if its update were applied. The body is verified by the
+        next request that reads it.
+        """
+        head, _ = self.read(with_body=False)
+        stored = head.client_state
+        last_update = stored.pending[0] if stored.pending else stored.base
+        if (
+            request.applied != last_update
+            or request.feedback != stored.feedback
+            or named(request.feedback).has_share
+            or head.payload_size
+        ):
+            return False
+        self.memory = stored
+        self._ident = head.ident
+        self.save(commit_or_roll_back(stored, request, {}))
+        return True
 
     def _read_previous(self, ident: str) -> ClientState:
         with locked_files.open_regular_file(self._before_path) as file:

@@ -190,8 +190,8 @@ class Header:
         file.
     names : list of str
         Names of the tensors in that file.
-    findings_size : int
-        Number of bytes of `ClientState.findings` in the body.
+    findings_size, payload_size : int
+        Number of bytes of `ClientState.findings` and of a pending payload in the body.
     """
 
     ident: str
@@ -202,6 +202,7 @@ class Header:
     earlier: str = ""
     names: list[str] = field(default_factory=list)
     findings_size: int = 0
+    payload_size: int = 0
 
 
 def read_header(file: BufferedIOBase) -> Header:
@@ -284,6 +285,7 @@ def _parse_header(plain: Mapping[str, Any]) -> Header:
         earlier,
         names,
         findings,
+        payload,
     )
 
 

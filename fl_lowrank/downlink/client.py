@@ -114,7 +114,8 @@ def apply_broadcast(
         # determine here: the values differ, or the list of exact arrays does.
         position = np.array([sent.reference], "<u8").view(np.uint8)
         state[_POSITION] = torch.from_numpy(position)
-        base = fingerprint(tensors, NEWEST)
+        described = {repr(layout_of(tensors)): state[_POSITION]}
+        base = fingerprint(tensors if is_approximate else described, NEWEST)
     if is_approximate:
         state[_APPROXIMATE] = torch.empty(0)
     stored = replace(

@@ -92,7 +92,7 @@ def test_a_round_does_each_step_once(num_shards, tmp_path, monkeypatch) -> None:
         "encodings": num_shards * num_messages,
         "fingerprints": num_messages,
         "rule checks": NUM_ARRAYS * num_messages,
-        "reads": 4 * NUM_CLIENTS,  # residual and reference, to train and to evaluate
+        "reads": 3 * NUM_CLIENTS,  # the reference in both messages, the residual once
         "writes": NUM_CLIENTS + 1,  # the clients of a machine share their reference
     }
 

@@ -33,6 +33,8 @@ from fl_lowrank.wire.payloads import TensorLayout
 from fl_lowrank.wire.protocol_versions import CORRECTIONS
 from fl_lowrank.wire.requests import Request, UpdateNorms
 
+from .first_copies import replace_first_copies
+
 _NUMPY = {torch.float32: np.float32, torch.float64: np.float64}
 _MAX_FACTOR = 1e100  # of an update; its square must be a finite, positive float
 _NORM_CHUNK = 1 << 16  # entries whose float64 copy fits the CPU cache
@@ -103,6 +105,7 @@ def compute_update(
     last: Findings,
     weight: float = 1.0,
     stored: Collection[str] = (),
+    first_copies: bytes = b"",
 ) -> tuple[TrainingResult, Tensors]:
     """Plan each array of a reply, and compute the update.
 
@@ -118,6 +121,8 @@ def compute_update(
         The client's weight.
     stored : collection of str
         The keys of the client's error-feedback state.
+    first_copies : bytes
+        The result of `restore_model`.
 
     Returns
     -------
@@ -135,7 +140,7 @@ def compute_update(
     settings = _read_settings(request)
     if settings.keeps_updates:
         settings = replace(settings, shared=stored)
-    arrays, renamed = _match_arrays(received, model, request, settings)
+    arrays, renamed = _match_arrays(received, model, request, settings, first_copies)
     layout = layout_of_views(arrays.after)
     if request.is_from_older_server:
         servers.check_layout(received.layout, layout, request)
@@ -187,7 +192,11 @@ def _read_settings(request: Request) -> UplinkSettings:
 
 
 def _match_arrays(
-    received: Model, model: Model, request: Request, settings: UplinkSettings
+    received: Model,
+    model: Model,
+    request: Request,
+    settings: UplinkSettings,
+    first_copies: bytes,
 ) -> tuple[TrainedArrays, dict[str, str]]:
     """Pair each returned array with the received array that it derives from.
 
@@ -223,6 +232,7 @@ def _match_arrays(
     ]
     before = {name: _zeros_like(x) for name, x in after.items()}
     before |= {name: sent[name] for name in matched}
+    after |= replace_first_copies(first_copies, sent, after, matched)
     compressed, _ = split_lossy_and_exact(received.layout, request.exact)
     after |= undo_rounding(sent, after, [n for n in matched if n in compressed])
     auxiliary = {r.prefix + name for r in received.records[1:] for name in r.names}

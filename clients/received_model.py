@@ -7,6 +7,7 @@ A model that is not the shared one comes as an own model; see `downlink.own_mode
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from dataclasses import replace
 from functools import partial
 from typing import Literal
 
@@ -17,7 +18,6 @@ from torch import Tensor
 from fl_lowrank.downlink.client import apply_broadcast
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.downlink.own_model import OwnMessage, apply_own_message
-from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.flower.arrays import (
     as_complex,
     layout_of_views,
@@ -25,11 +25,13 @@ from fl_lowrank.flower.arrays import (
     record_of_views,
     views_of,
 )
+from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.types import Tensors
 from fl_lowrank.wire.manifest import Manifest, Record
-from fl_lowrank.wire.payloads import num_bytes
+from fl_lowrank.wire.payloads import layout_of, num_bytes
 from fl_lowrank.wire.requests import OWN_KEY, REQUEST_KEY, STYPE, Request
 
+from .first_copies import record_first_copies
 from .initial_arrays import InitialArrays
 from .storage import Home, choose
 from .storage.base import Slot
@@ -44,8 +46,11 @@ def restore_model(
     context: Context,
     request: Request,
     initial: InitialArrays | None = None,
-) -> None:
-    """Decode a message's compressed model in place; other messages stay unchanged."""
+) -> bytes:
+    """Decode a message's compressed model in place; other messages stay unchanged.
+
+    Returns the packed checksums of the arrays' first copies; see `first_copies`.
+    """
     records = list(message.content.array_records.items())
     key, record = records[0] if len(records) == 1 else ("", ArrayRecord())
     packed = {
@@ -54,17 +59,20 @@ def restore_model(
         if name in record and record[name].stype == STYPE
     }
     if not packed:
-        return
+        return b""
     choose_home = partial(choose, where, context, request.run_id)
     # Build a new record, because several messages may share the old one.
     whole = ArrayRecord({n: a for n, a in record.items() if n not in packed})
     load = dict if initial is None else partial(initial.load, context)
     arrays, manifest = dict[str, Array](), Manifest()
+    first_copies = b""
     if REQUEST_KEY in packed:
         sent = Broadcast.unpack(packed[REQUEST_KEY])
         home, manifest = choose_home(sent.model_bytes), sent.manifest
         with home.open(context, request.run_id, "reference") as slot:
-            arrays = _restore_shared_model(slot, request, sent, whole, load)
+            arrays, first_copies = _restore_shared_model(
+                slot, request, sent, whole, load
+            )
     if OWN_KEY in packed:
         own = OwnMessage.unpack(packed[OWN_KEY])
         manifest = own.manifest
@@ -72,13 +80,16 @@ def restore_model(
         home, shared = choose_home(num_bytes(stored)), provide_tensors(views_of(arrays))
         with home.open(context, request.run_id, "own-model") as slot:
             client_state, model = apply_own_message(slot.memory, request, own, shared)
-            arrays = _save_after_reading(slot, client_state, model, manifest.complex)
+            arrays = _read_arrays(model, manifest.complex)
+            if client_state is not slot.memory:
+                slot.save(client_state)
     manifest.layout(layout_of_views(views_of(arrays)))  # raises for unknown names
     del message.content[key]
     for listed in manifest.records or [Record(key, tuple(arrays))]:
         message.content[listed.key] = restored = ArrayRecord()
         for name in listed.names:
             restored[name] = arrays[listed.prefix + name]
+    return first_copies
 
 
 def _restore_shared_model(
@@ -87,7 +98,7 @@ def _restore_shared_model(
     sent: Broadcast,
     whole: ArrayRecord,
     initial: Callable[[], Tensors],
-) -> dict[str, Array]:
+) -> tuple[dict[str, Array], bytes]:
     # The reference stores complex arrays as pairs of reals, so record their names.
     pairs = {name for name, x in whole.items() if x.dtype.startswith("complex")}
     notes = {
@@ -100,17 +111,20 @@ def _restore_shared_model(
     if not sent.is_uncompressed and not sent.manifest.new:
         notes = client_state.state
     marked = {name for name in model if _COMPLEX + name in notes}
-    return _save_after_reading(slot, client_state, model, marked)
-
-
-def _save_after_reading(
-    slot: Slot, client_state: ClientState, model: Tensors, pairs: Collection[str]
-) -> dict[str, Array]:
-    """Convert a model, which may be read from the stored state; then save the state."""
-    arrays = {name: _to_array(x, is_complex=name in pairs) for name, x in model.items()}
+    arrays = _read_arrays(model, marked)
     if client_state is not slot.memory:
+        if sent.is_uncompressed or sent.manifest.new:
+            lossy, _ = split_lossy_and_exact(layout_of(model), request.exact)
+            views = views_of({name: arrays[name] for name in lossy})
+            first_copies = record_first_copies(client_state.findings, views)
+            client_state = replace(client_state, findings=first_copies)
         slot.save(client_state)
-    return arrays
+    return arrays, client_state.findings
+
+
+def _read_arrays(model: Tensors, pairs: Collection[str]) -> dict[str, Array]:
+    """Convert a model, which may be read from the stored state until that is saved."""
+    return {name: _to_array(x, is_complex=name in pairs) for name, x in model.items()}
 
 
 def _to_array(x: Tensor, *, is_complex: bool) -> Array:

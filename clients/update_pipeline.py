@@ -71,6 +71,8 @@ class ArrayGroup:
         Storage backend of the client's state, and the client's Context.
     part : str
         Which part of the stored state belongs to the group.
+    first_copies : bytes
+        The result of `restore_model`.
     """
 
     request: Request
@@ -78,6 +80,7 @@ class ArrayGroup:
     home: Home
     context: Context
     part: StateKind = "memory"
+    first_copies: bytes = b""
 
     def open_state(self) -> AbstractContextManager[Slot]:
         """Open and lock the group's state; other requests wait for the lock."""
@@ -211,7 +214,13 @@ def compress_update(
         )
         client_state, last = _recall_findings(client_state, received, request)
         trained, update = compute_update(
-            received, model, request, last, weight, client_state.tensors.keys()
+            received,
+            model,
+            request,
+            last,
+            weight,
+            client_state.tensors.keys(),
+            group.first_copies,
         )
         norms = None if request.is_from_older_server else measure_norms(trained, update)
         if request.zero_step:  # learning rate 0: the residual is not sent or changed

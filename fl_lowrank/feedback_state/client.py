@@ -64,7 +64,8 @@ class ClientState:
     state : dict
         State of the compressors (warm starts, importance weights).
     findings : bytes
-        What earlier updates have shown about the arrays; see `plan.findings`.
+        What earlier updates have shown about the arrays; see `plan.findings`. With a
+        reference model, the checksums of the arrays as they were first received.
     """
 
     run_id: bytes

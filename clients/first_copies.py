@@ -1,0 +1,68 @@
+"""Recognizes an array that the app returns as the client first received it.
+
+An app may load a frozen backbone once, and ignore the more precise copies that follow.
+If the difference counted as an update, it would move the server's copy in every round.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fl_lowrank.plan.values import compute_squared_norm, is_equal
+from fl_lowrank.sampling import Arrays, sample_entries
+from fl_lowrank.wire.framing import crc32
+
+#: Two copies, each with a first message's NMSE of 0.0005, are at most this far apart.
+_MAX_NMSE = 0.002
+#: Smaller vectors and other arrays are exact in a first message, so are never refined.
+_SMALL_VECTOR = 4096
+_SMALL_ARRAY = 256
+
+
+def record_first_copies(known: bytes, arrays: Arrays) -> bytes:
+    """Add to the packed checksums those of the arrays that have none yet."""
+    checksums = json.loads(known or b"{}")
+    for name, x in arrays.items():
+        is_small = x.size < (_SMALL_VECTOR if x.size in x.shape else _SMALL_ARRAY)
+        if not is_small and (key := f"{name} {x.shape}") not in checksums:
+            checksums[key] = _compute_checksum(sample_entries(x)), _compute_checksum(x)
+    return json.dumps(checksums).encode()
+
+
+def replace_first_copies(
+    known: bytes, received: Arrays, returned: Arrays, names: Iterable[str]
+) -> Arrays:
+    """Return the received arrays for which the app has returned their first copy.
+
+    A sample rules out most trained arrays; only the checksum of all entries shows a
+    sparse change. A first copy that the server's array has left behind is an update.
+    """
+    checksums = json.loads(known or b"{}")
+
+    def is_first_copy(name: str) -> bool:
+        x = returned[name]
+        first = checksums.get(f"{name} {x.shape}")
+        return (
+            first is not None
+            and _compute_checksum(sample_entries(x)) == first[0]
+            and not is_equal(x, received[name])
+            and _compute_checksum(x) == first[1]
+            and _is_near(x, received[name])
+        )
+
+    return {name: received[name] for name in names if is_first_copy(name)}
+
+
+def _compute_checksum(x: NDArray[Any]) -> int:
+    return crc32(np.ascontiguousarray(x).data)
+
+
+def _is_near(x: NDArray[Any], received: NDArray[Any]) -> bool:
+    with np.errstate(invalid="ignore", over="ignore"):
+        distance = compute_squared_norm([x - received])
+    return distance < _MAX_NMSE * compute_squared_norm([received])

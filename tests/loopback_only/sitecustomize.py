@@ -28,11 +28,6 @@ LOG_VARIABLE = "FL_LOWRANK_REFUSED_HOSTS"
 FOLDER = os.path.dirname(os.path.abspath(__file__))
 
 _OWN_NAMES = {"", "localhost", socket.gethostname().lower()}
-#: Prefixes of the scripts and modules that spend most of their time on imports.
-_SHORT_LIVED = (
-    *("flwr", "flower-", "default_worker.py"),
-    *("simulations", "tests.legacy.", "tests.releases."),
-)
 #: The audit events that name a host, and the index of the host or address in each.
 _EVENTS = {
     "socket.connect": 1,
@@ -94,14 +89,16 @@ def _guard_subprocesses() -> None:
 
 
 def _collect_garbage_rarely() -> None:
-    """Save a quarter of the CPU time of short-lived processes, such as Flower's.
+    """Save a quarter of the CPU time of a process that mostly imports modules.
 
-    Other processes keep the usual collector, because some tests measure their memory.
+    Its forks get the usual collector back, because some tests measure their memory.
     """
-    programs = (os.path.basename(argument) for argument in sys.orig_argv[1:3])
-    if any(name.startswith(_SHORT_LIVED) for name in programs):
-        gc.set_threshold(100_000)
-        atexit.register(gc.freeze)
+    restore = functools.partial(gc.set_threshold, *gc.get_threshold())
+    gc.set_threshold(100_000)
+    atexit.register(gc.freeze)
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=gc.freeze)
+        os.register_at_fork(after_in_child=restore)
 
 
 def _run_hidden_module() -> None:

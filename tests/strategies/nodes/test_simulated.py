@@ -51,7 +51,6 @@ def count_requests(grid: LoopbackGrid) -> Counter[int]:
     return Counter(m.node_id for m in grid.messages if m.direction == "down")
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("asynchronous", [False, True])
 def test_the_same_clients_train_as_when_all_register(asynchronous: bool) -> None:
     runs = []

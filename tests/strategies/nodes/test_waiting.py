@@ -117,7 +117,6 @@ def test_fedbuff_does_not_wait_for_a_node_that_is_busy_at_the_start(
     assert set(strategy.ledger.clients) == {"partition-0", "partition-1"}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("wrap", [Compressed, lambda strategy: strategy])
 @pytest.mark.parametrize(
     ("received", "leaves", "end"),

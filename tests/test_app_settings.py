@@ -88,7 +88,7 @@ def test_settings_do_not_change_a_compressor(compressor: fll.Compressor) -> None
     assert read_generators() == generators
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["default-grid", "default-shards", "consensus"])
 def test_settings_do_not_change_a_run(name: str) -> None:
     with use_unusual_settings():

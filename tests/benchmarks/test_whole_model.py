@@ -27,6 +27,7 @@ def test_run_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     assert min(found.server_bytes, found.client_bytes) > size
 
 
+@pytest.mark.slow
 def test_threads_are_timed_with_the_default_uplink() -> None:
     table = whole_model.measure_threads(Synthetic(0.1), whole_model.Setup.uplink, 1)
     assert list(table.columns[0].cells) == ["encoding", "decoding"]

@@ -24,7 +24,12 @@ from tests.simulations.runs import ROUNDED, decentralised_in_process
 pytestmark = pytest.mark.timeout(1800)
 
 #: What the clients of decentralized training on the digits import.
-DIGITS_MODULES = ("networkx", "sklearn.datasets", "sklearn.model_selection", "torch._dynamo")
+DIGITS_MODULES = (
+    "networkx",
+    "sklearn.datasets",
+    "sklearn.model_selection",
+    "torch._dynamo",
+)
 
 
 @pytest.mark.slow(minutes=2)

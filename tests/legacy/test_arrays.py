@@ -75,7 +75,7 @@ class Torch(NumPyClient):
         return arrays_of(self.module), 32, {}
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize("inplace", [False, True])
 def test_statistics_and_counters_arrive_losslessly(inplace):
     def run(wrap, proxies, num_rounds):
@@ -96,6 +96,7 @@ def test_statistics_and_counters_arrive_losslessly(inplace):
     assert model[6] == expected[6]
 
 
+@pytest.mark.slow
 def test_a_strategy_that_returns_float64_costs_no_more_bytes():
     received = set()
 
@@ -164,6 +165,7 @@ def test_appended_control_variates_are_lossless(first_round, changes):
     assert measure_variate_error(COARSE, first_round, changes) < 1e-5
 
 
+@pytest.mark.slow
 def test_a_rule_compresses_an_appended_array_unless_exact_lists_it():
     rules = f"3: {COARSE}; *: {COARSE}"
     assert measure_variate_error(rules) > 0.1
@@ -187,6 +189,7 @@ def test_hundreds_of_appended_arrays_fit_into_a_request():
     np.testing.assert_array_equal(model[3:], variates[::-1])
 
 
+@pytest.mark.slow
 def test_personal_accepts_indices():
     model, _ = train(Compressed(fedavg(), personal=[-1]), wrapped(), 2)
     np.testing.assert_allclose(model[2], initial_model()[2], atol=1e-6)

@@ -260,7 +260,7 @@ def test_a_client_answers_a_bad_request_with_a_failure(name, task):
     assert statuses[task].message.startswith(wire.REJECTED)
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize("workflow", [None, DefaultWorkflow()], ids=["fn", "workflow"])
 def test_training_survives_the_faults_of_the_message_api(workflow):
     rates = ("lose_request", "lose_reply", "duplicate_reply", "delay", "lose_memory")

@@ -124,6 +124,7 @@ def test_an_initial_model_from_a_client_is_counted_once(workflow):
     assert strategy.ledger.round(1)["bytes_up_evaluate"] == size
 
 
+@pytest.mark.slow
 def test_a_workflow_may_push_and_pull():
     class Pushing:
         def __init__(self, grid):

@@ -107,6 +107,7 @@ def test_a_server_that_never_calls_aggregate_fit_survives_a_lost_reply():
     assert last["bytes_up"] < last["bytes_up_dense"] / 5
 
 
+@pytest.mark.slow
 def test_a_corrupted_request_is_rejected_without_an_exception(caplog):
     proxies = wrapped()
 
@@ -147,6 +148,7 @@ def test_a_client_that_reconnects_misses_no_round(name, restarts, tmp_path):
     assert_converged(model)
 
 
+@pytest.mark.slow
 def test_clients_with_the_same_name_keep_separate_state_in_one_folder(caplog, tmp_path):
     def run(names):
         folder = str(tmp_path / names)
@@ -185,6 +187,7 @@ def test_wrapped_clients_work_with_a_plain_server(caplog, monkeypatch):
     assert caplog.text.count("Compressed(FedAvg())") == 1
 
 
+@pytest.mark.slow
 def test_clients_without_evaluate_still_get_small_models():
     class OnlyFit(NumPyClient):
         __init__, fit = Quadratic.__init__, Quadratic.fit

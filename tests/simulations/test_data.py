@@ -428,6 +428,7 @@ def test_real_libsvm_datasets_have_the_expected_shapes(name: str) -> None:
     assert data.train_y.unique().tolist() == data.test_y.unique().tolist() == [0, 1]
 
 
+@pytest.mark.slow
 @needs_data
 def test_real_fashion_mnist_is_balanced_and_normalized() -> None:
     data = load_dataset("fashion-mnist")

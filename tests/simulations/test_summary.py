@@ -135,7 +135,7 @@ def test_report_prints_a_table_and_draws(tmp_path: Path) -> None:
     assert (tmp_path / "plot.png").read_bytes()[:4] == b"\x89PNG"
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize("hours", [0.0, 0.1])
 def test_the_overview_picture_has_a_fixed_size(hours: float, tmp_path: Path) -> None:
     """Twice the page width of about 830 pixels, for high-resolution screens."""
@@ -148,7 +148,7 @@ def test_the_overview_picture_has_a_fixed_size(hours: float, tmp_path: Path) -> 
     assert (width, height) == (1680, 540)
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "names", [[f"fedbuff-compressed-{i}" for i in range(6)], ["a-b" * 60]]
 )
@@ -159,6 +159,7 @@ def test_a_legend_stays_inside_a_narrow_picture(names, tmp_path: Path) -> None:
     assert (imread(tmp_path / "a.png")[:, [0, -1]] == 1.0).all()  # white at both edges
 
 
+@pytest.mark.slow
 def test_the_conclusion_reports_the_final_model(tmp_path: Path, capsys) -> None:
     _write_run(tmp_path / "a" / "seed-0", [0.1, 0.2, 0.5, 0.95])
     assert main([str(tmp_path)]) == 0

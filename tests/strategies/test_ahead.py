@@ -57,6 +57,7 @@ def measure_error(uplink: str, decades: float, num_rounds: int) -> float:
     return float(np.sum(distance**2) / np.sum(optimum**2))
 
 
+@pytest.mark.slow
 def test_step_ahead_avoids_overshooting_the_optimum() -> None:
     """Without step-ahead, the error stays about four times as large."""
     assert measure_error("*: topk(fraction=0.1)", 0, 10) < 0.05

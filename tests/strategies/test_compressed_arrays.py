@@ -128,6 +128,7 @@ def test_exact_patterns_select_more_exact_arrays() -> None:
     )
 
 
+@pytest.mark.slow
 def test_exact_arrays_have_no_error_feedback() -> None:
     """Exact arrays are sent as values in every round, not as accumulated deltas."""
     result = run(Compressed(FedAvg(), COARSE, "ef21"), num_rounds=4)

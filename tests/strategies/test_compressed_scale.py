@@ -156,6 +156,7 @@ def test_the_scale_equals_the_learning_rate_in_the_config() -> None:
     assert scales == [0.5, 0.5, 0.25, 0.25, 0.125, 0.125]
 
 
+@pytest.mark.slow
 def test_clients_may_have_different_learning_rates() -> None:
     """The mean is of unscaled updates; each residual uses its client's scale."""
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)

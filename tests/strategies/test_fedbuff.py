@@ -170,7 +170,7 @@ def slow_and_fast(**options: object) -> TimedGrid:
     return TimedGrid(app, 8, seconds=seconds, **options)
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [

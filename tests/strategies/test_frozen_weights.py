@@ -79,7 +79,7 @@ def test_frozen_layers_and_unused_rows_are_unchanged_in_any_client_dtype(
     assert np.abs(final["head"][:64] - head[:64]).mean() > 0.01
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize("other", ["frozen", "lossless"])
 def test_the_size_target_counts_only_the_quantized_tensors(other: str) -> None:
     """If the target included a frozen layer, updates would grow in every round."""

@@ -22,7 +22,7 @@ SPECS = {
 FALLBACK = "ecsq(nmse=0.05)"
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", SPECS)
 @pytest.mark.parametrize("link", ["uplink", "downlink"])
 def test_training_is_as_accurate_as_with_a_similar_compressor(

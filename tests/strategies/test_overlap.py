@@ -121,6 +121,7 @@ def test_an_app_without_evaluation_trains_in_every_round(
     assert [r["num_replies"] for r in strategy.ledger.rounds()] == [NUM_NODES] * 4
 
 
+@pytest.mark.slow
 def test_a_client_that_has_lost_its_reference_model_misses_one_round(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -46,6 +46,7 @@ def test_a_preset_can_be_assigned_and_an_unknown_one_is_rejected() -> None:
     assert str(strategy.downlink) == PRESETS["compact"].downlink
 
 
+@pytest.mark.slow
 def test_the_error_target_holds_while_all_clients_refine_the_shared_step() -> None:
     """Small, heavy-tailed updates set a step that is too coarse for the later ones."""
     rng, rounds = np.random.default_rng(0), []

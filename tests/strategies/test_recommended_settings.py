@@ -203,7 +203,7 @@ LOGGED: list[tuple[Callable[[Arrays, int], Arrays], str, str, dict[str, Any]]] =
 ]
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize(("app", "uplink", "advice", "right"), LOGGED)
 def test_the_settings_that_the_log_recommends_have_the_stated_effect(
     app: Callable[[Arrays, int], Arrays],

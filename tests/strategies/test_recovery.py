@@ -159,7 +159,7 @@ def test_a_custom_loop_gets_advice_on_which_array_to_make_exact() -> None:
     assert "exact=[...]" in warning
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize("num_failures", [1, 2])
 def test_compression_resumes_after_a_transient_failure(num_failures: int) -> None:
     calls, noise = iter(range(10**6)), np.random.default_rng(0)

@@ -46,7 +46,7 @@ def test_a_released_grid_logs_one_summary(log):
     assert log("overall compression") == [f"Compressed: {summary}"]
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize("fraction", [0.0, 1.0])
 def test_a_legacy_run_logs_one_summary(log, fraction):
     strategy = Compressed(legacy.fedavg(fraction_evaluate=fraction))
@@ -54,6 +54,7 @@ def test_a_legacy_run_logs_one_summary(log, fraction):
     assert log("overall compression") == [f"Compressed: {strategy.ledger.summary()}"]
 
 
+@pytest.mark.slow
 def test_the_advice_on_initial_arrays_predicts_the_ratio(log):
     for settings in {}, {"initial_arrays": START}:
         strategy = Compressed(FedAvg(fraction_evaluate=0.0))
@@ -66,6 +67,7 @@ def test_the_advice_on_initial_arrays_predicts_the_ratio(log):
     assert not log("ratio is only")
 
 
+@pytest.mark.slow
 def test_the_deltas_of_late_clients_do_not_count_as_the_initial_model():
     sizes = []
     for num_rounds in 2, 4:

@@ -54,7 +54,7 @@ def sum_of_files(strategy: Compressed) -> torch.Tensor:
     )
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize("feedback", ["ef21", "diana", "ef21sgdm(momentum=0.5)"])
 def test_files_equal_client_state_bit_for_bit(feedback: str, tmp_path: Path) -> None:
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)

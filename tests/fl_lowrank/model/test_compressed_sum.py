@@ -98,6 +98,7 @@ def test_norm_equals_the_norm_of_the_decoded_update(spec: str) -> None:
         assert found == pytest.approx(float(expected), rel=1e-5)
 
 
+@pytest.mark.slow
 def test_a_corrupted_update_is_rejected_or_summed_as_it_decodes() -> None:
     """Bits are flipped under a valid checksum: in tables, values and index sets."""
     sent, rng, num_rejected = list(messages(SPECS).values()), random.Random(5), 0

@@ -125,6 +125,7 @@ def test_step_of_the_server_is_adjusted_to_the_size(overall: float) -> None:
     assert nmse == pytest.approx(nmse_of(encoded[0], update), rel=0.1)
 
 
+@pytest.mark.slow
 def test_later_messages_encode_each_shard_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -169,6 +170,7 @@ def test_invalid_tensor_is_named() -> None:
         ModelCodec("waterfill(ratio=0.03)").encode(update, {}, Rng(0))
 
 
+@pytest.mark.slow
 def test_threads_do_not_change_the_message() -> None:
     codec, update = ModelCodec("waterfill(ratio=0.03)"), make_update()
     data, _ = codec.encode(update, {}, Rng(0))
@@ -203,6 +205,7 @@ def test_few_tensors_are_in_ram_at_a_time(spec: str) -> None:
     assert SHARD / 2 < most[0] <= 3 * SHARD
 
 
+@pytest.mark.slow
 def test_sum_of_differently_sharded_updates(monkeypatch: pytest.MonkeyPatch) -> None:
     specs = [
         "waterfill(ratio=0.03)",
@@ -377,6 +380,7 @@ def test_dense_residual_has_no_indices_and_is_decoded_only_by_the_receiver(
     assert encoded.measure_distortion().nmse == pytest.approx(nmse, rel=1e-3)
 
 
+@pytest.mark.slow
 def test_error_does_not_jump_where_the_residual_becomes_dense() -> None:
     update, errors, kinds = make_noisy_update(), list[float](), set[str]()
     for step in 2.5 * 0.98 ** torch.arange(16.0):

@@ -222,6 +222,7 @@ TOKENS = [
 NUMBERS = [*"01257", "-1", "1e999", "3e-400", "9" * 40]
 
 
+@pytest.mark.slow
 def test_random_specs_parse_or_raise_a_spec_error() -> None:
     """Spec strings come from the network, so they must raise no other exception."""
     rng = random.Random(9)

@@ -74,6 +74,7 @@ def test_message_fills_but_does_not_exceed_the_budget(method: str) -> None:
         assert size <= limit
 
 
+@pytest.mark.slow
 def test_waterfill_stays_within_its_byte_budget() -> None:
     """The budget must also cover the message's table of tensors."""
     for limit in range(600, 700, 7):

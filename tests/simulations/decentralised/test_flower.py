@@ -53,7 +53,7 @@ def in_one_process(text: str) -> tuple[LocalTraining, Round]:
     return training, training.measure()
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_loopback_and_one_process_agree(name: str) -> None:
     text = CASES[name]

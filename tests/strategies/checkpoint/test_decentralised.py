@@ -61,7 +61,7 @@ def interrupted(
     return second.start(grid, initial(), 12, resume=path)
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MAKERS)
 def test_a_resumed_run_equals_an_uninterrupted_one(name: str, tmp_path: Path) -> None:
     path = tmp_path / "c"

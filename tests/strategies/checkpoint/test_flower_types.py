@@ -104,6 +104,7 @@ def test_records_survive_a_resume(tmp_path: Path) -> None:
     assert resumed.rounds["1"] == first.rounds["1"]
 
 
+@pytest.mark.slow
 def test_parameters_survive_a_legacy_resume(tmp_path: Path) -> None:
     class Remembering(legacy_strategies.FedAvg):
         def __init__(self) -> None:

@@ -281,7 +281,7 @@ def test_a_client_answers_a_forged_request_or_says_why_not(changes):
             errors.append(error)
             raise
 
-    run("mean", forge, num_nodes=2)
+    run("mean", forge)
     assert not errors
 
 

@@ -29,7 +29,7 @@ from fl_lowrank.tools.testing import LoopbackGrid
 from tests.strategies.federation import app_of
 
 SHAPE, NUM_LAYERS = (96, 64), 4
-NUM_CLIENTS = 2
+NUM_CLIENTS = 3
 UPLINK, DOWNLINK = "waterfill(ratio=0.05)", "waterfill(ratio=0.1, nmse=0.3)"
 START = {f"w{i}": Rng(i).normal(*SHAPE) for i in range(NUM_LAYERS)}
 TARGET = {
@@ -44,7 +44,7 @@ def _tiny_shards(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def make_grid(folder: Path, **settings: object) -> LoopbackGrid:
-    """Return two clients that each halve the distance to `TARGET`."""
+    """Return clients that each halve the distance to `TARGET`."""
     app = ClientApp(mods=[CompressionMod(memory=FileHome(folder), **settings)])
 
     @app.train()

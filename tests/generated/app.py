@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from dataclasses import dataclass, fields
 
@@ -105,6 +106,14 @@ class App(Literal):
     storage : str
         Where clients keep their state: ``context``, which a restart erases, or
         ``file``.
+    absent : tuple of int
+        The rounds in which the last client neither trains nor evaluates.
+    own_models : str
+        Who gets a personal model: ``nobody``, ``all``, or the ``first`` client. With
+        ``head``, only the last array differs between clients.
+    initial_arrays : str
+        Who has the initial model: ``nobody``, ``all``, or the ``odd`` clients. With
+        ``body``, all lack its last array.
     rates : str
         The learning rate: ``constant``, ``decaying``, ``paused`` (0 in round 3), or
         ``by client`` (which is 0 for client 1 in round 2).
@@ -136,6 +145,9 @@ class App(Literal):
     num_clients: int = 2
     num_rounds: int = 3
     is_sampled: bool = False
+    absent: tuple[int, ...] = ()
+    own_models: str = "nobody"
+    initial_arrays: str = "nobody"
     evaluates: bool = False
     rates: str = "constant"
     clips: bool = False
@@ -156,6 +168,30 @@ class App(Literal):
         is_linear = self.strategy in ("FedAvg", *OPTIMIZERS)
         return self.front_end == "Compressed" and is_linear
 
+    @property
+    def has_ordinary_weights(self) -> bool:
+        """Whether the model has over 16 kB of weights, which only training changes."""
+        sizes = [math.prod(spec.shape) for spec in self.arrays]
+        return (
+            all(spec == ArraySpec(spec.shape) for spec in self.arrays)
+            and min(sizes) >= 200
+            and sum(sizes) > 4096
+            and self.rates in ("constant", "decaying")
+            and (self.edit, self.clips) == ("none", False)
+        )
+
+    @property
+    def is_in_step(self) -> bool:
+        """Whether all clients receive the same models, and miss none."""
+        misses = self.is_sampled or self.absent or self.mishaps or self.resume_after
+        is_shared = self.own_models == "nobody" and self.front_end != "FedBuff"
+        return is_shared and not misses
+
+    @property
+    def is_single_round(self) -> bool:
+        """Whether the server is started for one round, which may then be lossless."""
+        return 1 in (self.num_rounds, self.resume_after + self.is_killed)
+
     def name_array(self, index: int) -> str:
         if self.front_end == "legacy":
             return str(index)
@@ -164,10 +200,13 @@ class App(Literal):
     def select_arrays(self, role: str) -> list[int]:
         return [i for i, spec in enumerate(self.arrays) if spec.role == role]
 
+    def list_present_clients(self, round_: int) -> range:
+        return range(self.num_clients - (round_ in self.absent))
+
     def sample_clients(self, round_: int) -> list[int]:
-        count = max(self.num_clients - 2, 2) if self.is_sampled else self.num_clients
-        rng = random.Random(f"{self.seed}/{round_}")
-        return rng.sample(range(self.num_clients), count)
+        present = self.list_present_clients(round_)
+        count = max(len(present) // 2, 2) if self.is_sampled else len(present)
+        return random.Random(f"{self.seed}/{round_}").sample(present, count)
 
     def count_examples(self, client: int, round_: int) -> int:
         return 10 + 7 * client + self.examples_vary * 2 * ((round_ + client) % 3)

@@ -145,6 +145,25 @@ def create_model(app: App) -> Model:
     return {index: _create_array(app, index) for index in known}
 
 
+def select_initial_arrays(app: App, client: int) -> Model:
+    """Return the arrays of the initial model that a client has by itself."""
+    if app.initial_arrays == "nobody" or (app.initial_arrays, client % 2) == ("odd", 0):
+        return {}
+    pairs = list(create_model(app).items())
+    return dict(pairs[:-1] if app.initial_arrays == "body" else pairs)
+
+
+def personalize_model(app: App, model: Model, client: int) -> Model:
+    """Return the model that the server sends to a client."""
+    own = {"all": model, "head": list(model)[-1:], "first": () if client else model}
+    factor = 1.0 + 0.02 * (client + 1) * (-1) ** client
+    return model | {
+        index: _from_real(factor * to_real(model[index]), model[index].dtype)
+        for index in own.get(app.own_models, ())
+        if app.arrays[index].is_float
+    }
+
+
 def train_model(app: App, received: Model, client: int, round_: int) -> Model:
     """Return the model that a client's training produces."""
     trained: Model = {}

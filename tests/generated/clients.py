@@ -6,18 +6,25 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.client import Client, NumPyClient
 from flwr.clientapp import ClientApp
 
-from fl_lowrank.clients import CompressedClient, CompressionMod, ContextHome, FileHome
+from fl_lowrank.clients import (
+    CompressedClient,
+    CompressionMod,
+    ContextHome,
+    FileHome,
+    compression,
+)
 from fl_lowrank.clients.storage import Home
 from fl_lowrank.feedback_state.client import unpack_pending
 from tests.generated.app import App
-from tests.generated.behaviors import Model, train_model
-from tests.generated.record import Broadcast, Call, Record, read_index
+from tests.generated.behaviors import Model, select_initial_arrays, train_model
+from tests.generated.record import Call, Record, read_index
 
 
 def to_record(app: App, model: Model) -> ArrayRecord:
@@ -49,12 +56,9 @@ class WatchedHome(Home):
             with self.home.open(context, run_id, part) as slot:
                 if (stored := slot.memory) is None:
                     continue
-                if part == "own-model":
-                    call.is_approximate = True
-                    continue
                 if part == "reference":
                     call.reference = to_model(stored.tensors)
-                    call.is_approximate = "approximate" in stored.state
+                if part != "memory":
                     continue
                 for key, x in stored.tensors.items():
                     prefix = key.rpartition("/")[0]
@@ -71,8 +75,10 @@ class Clients:
 
     Attributes
     ----------
-    describe_broadcast : callable
-        Returns the server's side of the message that is being delivered.
+    select_model : callable
+        Returns the model that the strategy is sending to a client.
+    request_bytes : dict
+        By client, the size of its last request, as the transport has counted it.
     restarted : set of int
         The clients that have lost their state since their last call.
     crashing : set of int
@@ -83,13 +89,14 @@ class Clients:
         self,
         record: Record,
         folder: Path,
-        describe_broadcast: Callable[[], Broadcast],
+        select_model: Callable[[int], Model],
         *,
         compresses: bool,
     ) -> None:
         self.record, self.app = record, record.app
-        self.describe_broadcast = describe_broadcast
+        self.select_model = select_model
         self.compresses = compresses
+        self.request_bytes: dict[int, int] = {}
         self.restarted: set[int] = set()
         self.crashing: set[int] = set()
         in_files = self.app.storage == "file"
@@ -111,7 +118,9 @@ class Clients:
     ) -> tuple[Model, dict[str, int]]:
         """Train or evaluate; the metric ``call`` identifies the reply."""
         trained = train_model(self.app, received, client, round_) if trains else {}
-        call = Call(client, round_, self.describe_broadcast(), received, trained)
+        sent = self.select_model(client)
+        call = Call(client, round_, sent, received, received, trained)
+        call.bytes_down = self.request_bytes[client]
         call.unit = self.app.compute_unit(client, round_)
         call.is_saved = self.app.storage == "file" or client not in self.crashing
         if trains and client in self.restarted:
@@ -122,18 +131,35 @@ class Clients:
         return trained, {"num-examples": examples, "call": len(self.record.calls) - 1}
 
     @contextmanager
-    def watch_state(self) -> Iterator[None]:
-        """Record the stored state after a message that has reached the app."""
+    def watch_state(self, client: int) -> Iterator[None]:
+        """Record a message's model before the step-ahead, and the state after it."""
+        restore_model = compression.restore_model
+        restored: Model = {}
+
+        def watch_model(home, message, *arguments):
+            try:
+                restore_model(home, message, *arguments)
+            except Exception:
+                self.record.refusals.append(client)
+                raise
+            for arrays in message.content.array_records.values():
+                restored.update(to_model(arrays))
+
         self.home.opened.clear()
         num_calls = len(self.record.calls)
-        yield
+        with mock.patch.object(compression, "restore_model", watch_model):
+            yield
         for call in self.record.calls[num_calls:]:
+            call.restored = call.received | restored
             self.home.copy_state(call)
 
     def create_client_app(self) -> ClientApp:
-        def watch(message, context, call_next):
-            with self.watch_state():
-                return call_next(message, context)
+        def compress(message, context, call_next):
+            client = int(context.node_config["partition-id"])
+            own = to_record(self.app, select_initial_arrays(self.app, client))
+            mod = CompressionMod(memory=self.home, initial_arrays=own or None)
+            with self.watch_state(client):
+                return mod(message, context, call_next)
 
         def handle(message: Message, context: Context) -> Message:
             trained, metrics = self.answer(
@@ -147,8 +173,7 @@ class Clients:
                 content["arrays"] = to_record(self.app, trained)
             return Message(content, reply_to=message)
 
-        mods = [watch, CompressionMod(memory=self.home)] if self.compresses else []
-        client_app = ClientApp(mods=mods)
+        client_app = ClientApp(mods=[compress] if self.compresses else [])
         client_app.train()(handle)
         client_app.evaluate()(handle)
         return client_app
@@ -157,7 +182,10 @@ class Clients:
         client = _LegacyClient(self, index)
         if not self.compresses:
             return client.to_client()
-        return CompressedClient(client, context=context, memory=self.home)
+        own = list(select_initial_arrays(self.app, index).values())
+        return CompressedClient(
+            client, context=context, memory=self.home, initial_arrays=own or None
+        )
 
 
 class _LegacyClient(NumPyClient):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -69,6 +70,9 @@ _APPS = st.builds(
     num_clients=_choose(2, 3, 3, 4),
     num_rounds=_choose(1, 2, 3, 3, 4, 4, 4, 5, 5),
     is_sampled=_choose(False, True, weight=2),
+    absent=_choose((), (1,), (1, 2), (2, 3), weight=9),
+    own_models=_choose("nobody", "all", "head", "first", weight=9),
+    initial_arrays=_choose("nobody", "all", "body", "odd", weight=6),
     evaluates=_choose(False, True, weight=3),
     rates=_choose("constant", "decaying", "decaying", "paused", "by client", weight=2),
     examples_vary=st.booleans(),
@@ -90,6 +94,18 @@ def draw_apps(*arrays: ArraySpec, **settings: Any) -> st.SearchStrategy[App]:
     return _APPS.map(complete)
 
 
+def draw_ordinary_apps(**choices: Sequence[Any]) -> st.SearchStrategy[App]:
+    """Draw apps with ordinary weights, and with one of the choices for each setting."""
+    shapes = [(72, 64)], [(72, 64), (200,)], [(24, 20, 3, 3), (9, 40)]
+    ordinary = {
+        "arrays": [tuple(map(ArraySpec, model)) for model in shapes],
+        "rates": ["constant", "decaying"],
+        "edit": ["none"],
+    }
+    drawn = {name: _choose(*values) for name, values in (ordinary | choices).items()}
+    return st.builds(replace, _APPS, **drawn).map(make_valid)
+
+
 def draw_clipping_apps() -> st.SearchStrategy[App]:
     """Draw apps whose clients clip, and whose residuals show the unscaled updates."""
 
@@ -107,9 +123,15 @@ def make_valid(app: App) -> App:
     """Change what Flower or the manual does not allow, and what has no effect."""
     if app.front_end == "FedBuff":
         # A version has no moment at which all of its clients have trained.
-        app = replace(app, strategy="FedAvg", is_killed=False)
+        app = replace(app, strategy="FedAvg", is_killed=False, own_models="nobody")
         if app.rates == "by client":  # `App.compute_unit` needs rounds
             app = replace(app, rates="decaying")
+    if app.own_models != "nobody" and app.gets_mean:
+        app = replace(app, strategy="custom")  # a personal model needs its own reply
+    if app.own_models != "nobody" and app.front_end == "CompressedGrid":
+        app = replace(app, resume_after=0)  # it saves only a model that all have got
+    if app.num_clients == 2:  # Flower waits for two clients
+        app = replace(app, absent=())
     if app.feedback.startswith(("diana", "dasha")) and app.uplink != "identity()":
         app = replace(app, uplink="randk(fraction=0.5)")
     if not (app.has_share and app.gets_mean):

@@ -10,7 +10,7 @@ from flwr.app import ConfigRecord
 from flwr.server import Server as LegacyServer
 from flwr.server import SimpleClientManager
 
-from fl_lowrank.defaults import DEFAULT_UPLINK, DOWNLINK_50X
+from fl_lowrank.defaults import PRESETS
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from tests.generated.app import OPTIMIZERS, App
 from tests.generated.behaviors import create_model
@@ -46,9 +46,10 @@ def list_settings(app: App) -> dict[str, Any]:
     downlink_rules = {"downlink rule": "topk(fraction=0.5)"}
     if app.downlink is not None:
         downlink_rules["lossless rule"] = "identity()"
+    default = PRESETS["default"]
     return {
-        "uplink": _add_rules(app, app.uplink, DEFAULT_UPLINK, uplink_rules),
-        "downlink": _add_rules(app, app.downlink, DOWNLINK_50X, downlink_rules),
+        "uplink": _add_rules(app, app.uplink, default.uplink, uplink_rules),
+        "downlink": _add_rules(app, app.downlink, default.downlink, downlink_rules),
         "preset": app.preset,
         "feedback": app.feedback,
         "memory": app.memory,
@@ -62,7 +63,7 @@ def run_app(app: App, folder: Path, *, compresses: bool) -> Record:
     """Run an app. Plain Flower cannot resume, so its server is not interrupted."""
     record = Record(app)
     server = Server(record)
-    clients = Clients(record, folder, server.describe_broadcast, compresses=compresses)
+    clients = Clients(record, folder, server.select_model, compresses=compresses)
     if app.front_end == "legacy":
         network = [WatchedProxy(clients, i) for i in range(app.num_clients)]
     else:

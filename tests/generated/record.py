@@ -10,31 +10,14 @@ from tests.generated.app import App
 from tests.generated.behaviors import Model
 
 
-@dataclass(frozen=True)
-class Broadcast:
-    """The server's side of a message to a client.
-
-    Attributes
-    ----------
-    model : Model
-        The global model that the strategy has sent.
-    reference : Model
-        The server's reference model; empty without one.
-    is_ahead : bool
-        Whether a further delta follows the reference, under partial participation.
-    """
-
-    model: Model
-    reference: Model = field(default_factory=dict)
-    is_ahead: bool = False
-
-
 @dataclass(eq=False)
 class Call:
     """One call of a client's training or evaluation function.
 
     Attributes
     ----------
+    sent, restored : Model
+        The model that the strategy has sent, and what the client has decoded.
     received, trained : Model
         Input and result of the function; ``trained`` is empty for an evaluation.
     unit : float
@@ -51,8 +34,8 @@ class Call:
         The arrays in the pending update, if the method has a shared vector.
     reference : Model
         The stored reference model after the call.
-    is_approximate : bool
-        Whether that reference, or the whole model, was coded on its own.
+    bytes_down, bytes_up : int
+        The bytes of the arrays in the request, and in the reply if it has arrived.
     has_arrived : bool
         Whether the reply has reached the server in time.
     decoded : Model, optional
@@ -61,7 +44,8 @@ class Call:
 
     client: int
     round: int
-    sent: Broadcast
+    sent: Model
+    restored: Model
     received: Model
     trained: Model
     unit: float = 0.0
@@ -71,7 +55,8 @@ class Call:
     state: dict[str, Model] = field(default_factory=dict)
     updated: set[int] = field(default_factory=set)
     reference: Model = field(default_factory=dict)
-    is_approximate: bool = False
+    bytes_down: int = 0
+    bytes_up: int = 0
     has_arrived: bool = False
     decoded: Model | None = None
 
@@ -98,6 +83,8 @@ class Record:
     ----------
     calls, transfers : list
         In order. The transfers omit what a killed server has not checkpointed.
+    refusals : list of int
+        The client of each model that has arrived, but could not be decoded.
     means : dict
         By round, the mean that the strategy has received instead of the replies.
     models : dict
@@ -113,6 +100,7 @@ class Record:
     app: App
     calls: list[Call] = field(default_factory=list)
     transfers: list[Transfer] = field(default_factory=list)
+    refusals: list[int] = field(default_factory=list)
     means: dict[int, Model] = field(default_factory=dict)
     models: dict[int, Model] = field(default_factory=dict)
     ledger: Any = None

@@ -7,7 +7,8 @@ from typing import Any
 from hypothesis.strategies import SearchStrategy
 
 from tests.generated.app import App, ArraySpec, Mishap
-from tests.generated.drawing import draw_apps, draw_clipping_apps
+from tests.generated.drawing import draw_apps, draw_clipping_apps, draw_ordinary_apps
+from tests.generated.properties.targets import TARGETS
 
 
 def _draw_with(settings: dict[str, Any] | None = None, **array: Any) -> SearchStrategy:
@@ -17,6 +18,19 @@ def _draw_with(settings: dict[str, Any] | None = None, **array: Any) -> SearchSt
 
 _LOSSY = {"uplink": "auto", "num_rounds": 4}
 _DOWNLINK = {"downlink": True, "num_rounds": 3}
+_IN_STEP = {
+    "front_end": ["Compressed", "CompressedGrid", "legacy"],
+    "feedback": ["ef", "ef(ahead=0)", "ef(decay=0.5)", "plain"],
+    "is_sampled": [False],
+    "absent": [()],
+    "own_models": ["nobody"],
+    "mishaps": [()],
+    "resume_after": [0],
+    "num_rounds": [3, 4, 6],
+}
+_BY_ERROR = [spec for spec, target in TARGETS.items() if target.nmse]
+_BY_SIZE = [spec for spec in TARGETS if spec not in _BY_ERROR]
+_BOUNDED = [*_BY_ERROR, "topk(fraction=0.3)", "f16()"]
 
 APPS_BY_RULE: dict[str, SearchStrategy[App]] = {
     "opaque": _draw_with({"strategy": "custom"}, role="text"),
@@ -55,6 +69,13 @@ APPS_BY_RULE: dict[str, SearchStrategy[App]] = {
 }
 #: Likewise for guarantees and rare events, by a label of the checks to be reached.
 APPS_BY_CHECK: dict[str, SearchStrategy[App]] = {
+    "uplink error": draw_ordinary_apps(
+        uplink=["auto", *_BY_ERROR], downlink=_BY_SIZE, **_IN_STEP
+    ),
+    "uplink size": draw_ordinary_apps(uplink=_BY_SIZE, downlink=_BY_ERROR, **_IN_STEP),
+    "initial arrays": draw_ordinary_apps(
+        downlink=[True], initial_arrays=["all", "body", "odd"], num_rounds=[2, 3]
+    ),
     "scaled update": draw_clipping_apps(),
     "estimate": draw_apps(  # only this mean reads a sum that has lost a client
         ArraySpec(),
@@ -83,5 +104,32 @@ APPS_BY_CHECK: dict[str, SearchStrategy[App]] = {
         downlink="auto",
         mishaps=(),
         resume_after=0,
+    ),
+}
+#: Apps in which clients hold different models. Most are long, and so take longer.
+APPS_OUT_OF_STEP: dict[str, SearchStrategy[App]] = {
+    "long absence": draw_ordinary_apps(
+        downlink=[*_BOUNDED, True],
+        absent=[tuple(range(1, 8)), tuple(range(2, 8)), (2, 3, 4, 6, 7, 8)],
+        num_clients=[3],
+        num_rounds=[10],
+    ),
+    "many clients": draw_ordinary_apps(
+        downlink=[*_BOUNDED, True],
+        is_sampled=[True],
+        num_clients=[5, 7],
+        num_rounds=[8],
+    ),
+    "own models": draw_ordinary_apps(
+        downlink=_BOUNDED, own_models=["all", "head", "first"]
+    ),
+    "any array of a late client": _draw_with(
+        {
+            "downlink": True,
+            "absent": (1, 2, 3, 4, 5),
+            "num_clients": 3,
+            "num_rounds": 7,
+        },
+        shape=(72, 64),
     ),
 }

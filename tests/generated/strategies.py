@@ -7,14 +7,19 @@ from typing import Any
 
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
-from flwr.common import FitIns, ndarrays_to_parameters, parameters_to_ndarrays
+from flwr.common import (
+    EvaluateIns,
+    FitIns,
+    ndarrays_to_parameters,
+    parameters_to_ndarrays,
+)
 from flwr.server import strategy as legacy
 from flwr.serverapp import strategy as flower
 
 from fl_lowrank.strategies import FedBuff
-from tests.generated.behaviors import Model, create_model, edit_model
+from tests.generated.behaviors import Model, create_model, edit_model, personalize_model
 from tests.generated.clients import to_model, to_record
-from tests.generated.record import Broadcast, Record
+from tests.generated.record import Record
 from tests.generated.transport import ServerKilled
 
 _OPTIONS: dict[str, dict[str, float]] = {
@@ -39,15 +44,8 @@ class Server:
         self.model: Model = {}
         self.wrapper: Any = None
 
-    def describe_broadcast(self) -> Broadcast:
-        """Read the server's reference model, in the form that checkpoints store."""
-        members = {} if self.wrapper is None else vars(self.wrapper)
-        run = members.get("_run") or members.get("_current_run")
-        if run is None or run.state.downlink is None:
-            return Broadcast(self.model)
-        state = run.state.downlink.state_dict()
-        reference = to_model(state["tensors"] or {})
-        return Broadcast(self.model, reference, is_ahead=len(state["step"]) > 0)
+    def select_model(self, client: int) -> Model:
+        return personalize_model(self.app, self.model, client)
 
     def note_reply(self, content: RecordDict) -> None:
         call = self.record.calls[content["metrics"]["call"]]
@@ -108,6 +106,13 @@ def create_strategy(server: Server, node_ids: Sequence[int]) -> flower.Strategy:
                 server.note_reply(content)
         return MetricRecord()
 
+    def personalize(messages):
+        for message in messages if app.own_models != "nobody" else ():
+            model = server.select_model(node_ids.index(message.metadata.dst_node_id))
+            own = to_record(app, model)
+            message.content = RecordDict({**message.content, "arrays": own})
+        return messages
+
     is_buffered = app.front_end == "FedBuff"
     base = FedBuff if is_buffered else getattr(flower, app.strategy, flower.FedAvg)
 
@@ -117,7 +122,7 @@ def create_strategy(server: Server, node_ids: Sequence[int]) -> flower.Strategy:
             nodes = [node_ids[client] for client in app.sample_clients(server_round)]
             sampled = _SampledNodes(grid, nodes)
             messages = super().configure_train(server_round, arrays, config, sampled)
-            for message in messages:  # they share one content
+            for message in personalize(messages):  # they share one content
                 client = node_ids.index(message.metadata.dst_node_id)
                 own = ConfigRecord(dict(message.content["config"]))
                 own["lr"] = app.compute_rate(client, server_round)
@@ -126,7 +131,10 @@ def create_strategy(server: Server, node_ids: Sequence[int]) -> flower.Strategy:
 
         def configure_evaluate(self, server_round, arrays, config, grid):
             server.model = to_model(arrays)
-            return super().configure_evaluate(server_round, arrays, config, grid)
+            nodes = [node_ids[c] for c in app.list_present_clients(server_round)]
+            present = _SampledNodes(grid, nodes)
+            messages = super().configure_evaluate(server_round, arrays, config, present)
+            return personalize(messages)
 
     class Individual(Sampling):
         """For strategies that do not pass the arrays to the metrics function."""
@@ -176,6 +184,10 @@ def create_legacy_strategy(server: Server, fatal_round: int) -> legacy.Strategy:
     def write_model(model: Model):
         return ndarrays_to_parameters(list(model.values()))
 
+    def personalize(parameters, client: int):
+        is_shared = app.own_models == "nobody"
+        return parameters if is_shared else write_model(server.select_model(client))
+
     class Watched(getattr(legacy, app.strategy, legacy.FedAvg)):
         def configure_fit(self, server_round, parameters, client_manager):
             server.model = read_model(parameters)
@@ -183,13 +195,18 @@ def create_legacy_strategy(server: Server, fatal_round: int) -> legacy.Strategy:
             by_client = {}
             for proxy, ins in pairs:
                 own = ins.config | {"lr": app.compute_rate(proxy.index, server_round)}
-                by_client[proxy.index] = proxy, FitIns(ins.parameters, own)
+                model = personalize(ins.parameters, proxy.index)
+                by_client[proxy.index] = proxy, FitIns(model, own)
             return [by_client[client] for client in app.sample_clients(server_round)]
 
         def configure_evaluate(self, server_round, parameters, client_manager):
             server.model = read_model(parameters)
             pairs = super().configure_evaluate(server_round, parameters, client_manager)
-            return sorted(pairs, key=lambda pair: pair[0].index)
+            return [
+                (proxy, EvaluateIns(personalize(parameters, proxy.index), ins.config))
+                for proxy, ins in sorted(pairs, key=lambda pair: pair[0].index)
+                if proxy.index in app.list_present_clients(server_round)
+            ]
 
         def aggregate_fit(self, server_round, results, failures):
             for failure in failures:  # Flower hides the exceptions of clients here

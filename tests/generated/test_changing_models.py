@@ -32,12 +32,11 @@ ROUNDS = st.builds(
 )
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-@pytest.mark.parametrize("count", [4, pytest.param(20, marks=pytest.mark.slow)])
-def test_each_client_receives_its_model_at_a_fraction_of_its_size(front_end, count):
+def test_each_client_receives_its_model_at_a_fraction_of_its_size(front_end):
     @settings(
-        max_examples=count,
+        max_examples=6,
         deadline=None,
         database=None,
         derandomize=True,

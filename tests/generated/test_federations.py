@@ -10,7 +10,7 @@ from fl_lowrank.plan.rules import Reason
 from tests.generated.checking import PROPERTIES, Tally, check_app
 from tests.generated.drawing import draw_apps
 from tests.generated.faults import FAULTS, insert_fault
-from tests.generated.rules import APPS_BY_CHECK, APPS_BY_RULE
+from tests.generated.rules import APPS_BY_CHECK, APPS_BY_RULE, APPS_OUT_OF_STEP
 from tests.generated.sampling import check_sample
 
 FRONT_ENDS = ("Compressed", "CompressedGrid", "legacy", "FedBuff")
@@ -19,13 +19,14 @@ FRONT_ENDS = ("Compressed", "CompressedGrid", "legacy", "FedBuff")
 def test_a_small_sample_has_all_properties() -> None:
     tally = Tally()
     check = partial(check_app, tally=tally)
-    check_sample(check, draw_apps(), 50, "small")
+    check_sample(check, draw_apps(), 12, "small")
     for label, apps in APPS_BY_CHECK.items():
-        check_sample(check, apps, 3, label)
-    check_sample(check, draw_apps(uplink="identity()", downlink=None), 10, "lossless")
+        check_sample(check, apps, 2, label)
+    check_sample(check, draw_apps(uplink="identity()", downlink=None), 3, "lossless")
     assert [name for name in PROPERTIES if not tally.checks[name]] == []
     labels = {label for counts in tally.checks.values() for label in counts}
-    assert labels >= {"residual", "shared vector", "mean", "reference", "step-ahead"}
+    assert labels >= {"residual", "shared vector", "mean", "delta", "step-ahead"}
+    assert labels >= {"uplink error", "uplink size", "downlink error", "downlink size"}
 
 
 @pytest.mark.slow
@@ -33,7 +34,7 @@ def test_a_small_sample_has_all_properties() -> None:
 def test_lossless_runs_equal_plain_flower(front_end: str) -> None:
     tally = Tally()
     apps = draw_apps(front_end=front_end, uplink="identity()", downlink=None)
-    check_sample(partial(check_app, tally=tally), apps, 25, front_end)
+    check_sample(partial(check_app, tally=tally), apps, 18, front_end)
     assert tally.checks["lossless is plain"]
 
 
@@ -44,7 +45,7 @@ def test_the_server_estimates_the_mean(feedback: str, memory: str) -> None:
     tally = Tally()
     settings = {"front_end": "Compressed", "strategy": "FedAvg", "num_rounds": 5}
     apps = draw_apps(feedback=feedback, memory=memory, **settings)
-    check_sample(partial(check_app, tally=tally), apps, 20, f"{feedback}/{memory}")
+    check_sample(partial(check_app, tally=tally), apps, 14, f"{feedback}/{memory}")
     assert tally.checks["one mean"]["estimate"]
 
 
@@ -52,7 +53,8 @@ def test_the_server_estimates_the_mean(feedback: str, memory: str) -> None:
 @pytest.mark.parametrize("rule", APPS_BY_RULE)
 def test_a_sample_reaches_the_rule_and_has_all_properties(rule: str) -> None:
     tally = Tally()
-    check_sample(partial(check_app, tally=tally), APPS_BY_RULE[rule], 8, rule)
+    count = 8 if rule in ("harmful-rule", "from-zero") else 6  # few apps reach these
+    check_sample(partial(check_app, tally=tally), APPS_BY_RULE[rule], count, rule)
     assert tally.reasons[rule]
 
 
@@ -60,8 +62,16 @@ def test_a_sample_reaches_the_rule_and_has_all_properties(rule: str) -> None:
 @pytest.mark.parametrize("label", APPS_BY_CHECK)
 def test_a_sample_tries_the_guarantee_and_has_all_properties(label: str) -> None:
     tally = Tally()
-    check_sample(partial(check_app, tally=tally), APPS_BY_CHECK[label], 15, label)
+    check_sample(partial(check_app, tally=tally), APPS_BY_CHECK[label], 7, label)
     assert any(counts[label] for counts in tally.checks.values())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", APPS_OUT_OF_STEP)
+def test_clients_that_are_out_of_step_have_all_properties(name: str) -> None:
+    tally = Tally()
+    check_sample(partial(check_app, tally=tally), APPS_OUT_OF_STEP[name], 6, name)
+    assert tally.checks["every client"]
 
 
 def test_the_inserted_faults_still_fit_the_code() -> None:

@@ -51,7 +51,7 @@ def _count_dense_reply(app: App, call: Call) -> int:
     )
     if sent == returned:
         # The server assumes that the same arrays are equal as in the request.
-        pairs = call.sent.model.items()
+        pairs = call.sent.items()
         return _count_dense_bytes(
             {i: x.astype(call.received[i].dtype) for i, x in pairs}
         )
@@ -132,10 +132,11 @@ class WatchedGrid(LoopbackGrid):
         node, purpose = message.metadata.dst_node_id, message.metadata.message_type
         self.round = message.content["config"]["server-round"]
         size = _count_bytes(message.content["arrays"].values())
-        dense = _count_dense_bytes(self.clients.describe_broadcast().model)
+        client = self.node_ids.index(node)
+        self.clients.request_bytes[client] = size
+        dense = _count_dense_bytes(self.clients.select_model(client))
         self.record.transfers.append(Transfer(self.round, "down", purpose, size, dense))
         if purpose == "train":
-            client = self.node_ids.index(node)
             mishaps = self.record.app.find_mishaps(client, self.number_job(client))
             self.faults.faults[client] = self.select_fault(mishaps)
             self.clients.prepare_job(client, self.contexts[node], mishaps)
@@ -164,7 +165,7 @@ class WatchedGrid(LoopbackGrid):
             return
         call.has_arrived = self.is_awaited(number)
         purpose = "train" if call.has_arrived else "late"
-        size = _count_bytes(reply.content["arrays"].values())
+        size = call.bytes_up = _count_bytes(reply.content["arrays"].values())
         dense = _count_dense_reply(self.record.app, call)
         self.record.transfers.append(Transfer(self.round, "up", purpose, size, dense))
 
@@ -212,7 +213,9 @@ class WatchedProxy(LocalProxy):
         size = sum(map(len, set(tensors)))
         if ins.parameters.tensor_type == REQUEST_TYPE:
             size = _count_bytes(unpack_request(tensors)[1].values())
-        app, model = self.record.app, self.clients.describe_broadcast().model
+        self.clients.request_bytes[self.index] = size
+        app = self.record.app
+        model = self.clients.select_model(self.index)
         if app.uplink != "identity()" or app.select_arrays("uplink rule"):
             # With a lossy uplink, floats are sent in their initial dtypes.
             floats = (i for i in model if app.arrays[i].dtype.startswith("float"))
@@ -224,7 +227,7 @@ class WatchedProxy(LocalProxy):
 
     def evaluate(self, ins, timeout, group_id):
         self._count_instruction(ins, "evaluate")
-        with self.clients.watch_state():
+        with self.clients.watch_state(self.index):
             return super().evaluate(ins, timeout, group_id)
 
     def fit(self, ins, timeout, group_id):
@@ -235,7 +238,7 @@ class WatchedProxy(LocalProxy):
         saved = deepcopy(self.context.state)
         if "lost request" in mishaps:
             raise TimeoutError
-        with self.clients.watch_state():
+        with self.clients.watch_state(self.index):
             result = super().fit(ins, timeout, group_id)
         if self.index in self.clients.crashing:
             self.context.state = saved
@@ -244,7 +247,7 @@ class WatchedProxy(LocalProxy):
         if "call" in result.metrics:
             call = self.record.calls[result.metrics["call"]]
             call.has_arrived = True
-            size = sum(map(len, set(result.parameters.tensors)))
+            size = call.bytes_up = sum(map(len, set(result.parameters.tensors)))
             dense = _count_dense_reply(self.record.app, call)
             self.record.transfers.append(Transfer(round_, "up", "train", size, dense))
         return result

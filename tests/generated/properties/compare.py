@@ -8,6 +8,9 @@ from tests.generated.app import App, ArraySpec
 from tests.generated.behaviors import to_real
 from tests.generated.record import Call
 
+#: The bytes of a message beyond its compressed arrays: headers, manifest and checksums.
+FRAMING_BYTES = 400
+
 
 class Violation(AssertionError):
     """A property does not hold. ``kind`` is equal for failures of the same check."""

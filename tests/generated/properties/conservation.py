@@ -38,7 +38,7 @@ def read_state(call: Call | None, index: int, prefix: str = "") -> np.ndarray | 
 def read_message(app: App, turn: Turn, index: int) -> np.ndarray:
     """Return what a reply has added to the shared vector, in the stored units."""
     call = turn.call
-    change = to_real(call.decoded[index]) - to_real(call.sent.model[index])
+    change = to_real(call.decoded[index]) - to_real(call.sent[index])
     change *= turn.weight / call.unit
     # An individual reply holds the shared vector too.
     return change if app.gets_mean else change - read_state(call, index)
@@ -76,7 +76,7 @@ def _check_clipped_update(record: Record, turn: Turn) -> str:
     app, call = record.app, turn.call
     found, expected = {}, {}
     for i, trained in call.trained.items():
-        found[i] = to_real(call.decoded[i]) - call.sent.model[i]
+        found[i] = to_real(call.decoded[i]) - call.sent[i]
         released = call.unit * (read_state(turn.last, i) - read_state(call, i))
         expected[i] = to_real(trained) - call.received[i] + released
     norm, unscaled = (
@@ -138,13 +138,13 @@ def _has_rounding_undone(call: Call, index: int) -> bool:
 
 
 def _is_as_sent(app: App, call: Call, index: int) -> bool:
-    return is_equal(app, index, call.decoded[index], call.sent.model[index])
+    return is_equal(app, index, call.decoded[index], call.sent[index])
 
 
 def _check_residual(app: App, turn: Turn, index: int) -> None:
     call, spec, rate = turn.call, app.arrays[index], turn.call.unit
     decoded, trained = to_real(call.decoded[index]), to_real(call.trained[index])
-    sent, received = (to_real(m[index]) for m in (call.sent.model, call.received))
+    sent, received = (to_real(m[index]) for m in (call.sent, call.received))
     waits = not app.gets_mean and (is_identical(trained, received) or not trained.any())
     decay = 0.5 if "decay" in app.feedback else 1.0
     if waits and np.array_equal(read_state(turn.last, index), read_state(call, index)):
@@ -167,6 +167,11 @@ def _check_residual(app: App, turn: Turn, index: int) -> None:
     where = f"{call}, array {index}"
     # An entry that arrives exactly has no residual, like an array that does.
     exempt = find_corrected(call, index) & (after == 0.0)
+    if is_identical(trained.astype(np.float16), trained):
+        # An entry that was only rounded to the client's dtype counts as unchanged.
+        is_rounded = received.astype(np.float16) == trained
+        unchanged = sent + before - after
+        exempt |= is_rounded & find_close(decoded, unchanged, tolerance)
     best = max(
         candidates, key=lambda x: (find_close(decoded, x, tolerance) | exempt).sum()
     )
@@ -193,7 +198,7 @@ def _check_shared_vector(
         exempt = exempt | find_corrected(last.call, index)
         error = error - shared - message
         factor = last.weight / last.call.unit
-        models = last.call.decoded, last.call.sent.model
+        models = last.call.decoded, last.call.sent
         terms = [factor * to_real(model[index]) for model in models]
     expected = shared + SHARE_RATES[app.feedback] * message + np.zeros_like(found)
     tolerance = compute_rounding(spec, found, shared, *terms)

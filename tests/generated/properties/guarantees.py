@@ -9,7 +9,9 @@ import numpy as np
 
 from tests.generated.app import App
 from tests.generated.behaviors import Model, to_real
+from tests.generated.properties import every_client
 from tests.generated.properties.compare import (
+    FRAMING_BYTES,
     compute_rounding,
     is_equal,
     is_identical,
@@ -18,9 +20,6 @@ from tests.generated.properties.compare import (
     require_close,
 )
 from tests.generated.record import Call, Record, read_index
-
-#: The bytes of a reply beyond its compressed update: headers, manifest and checksums.
-_FRAMING_BYTES = 400
 
 
 def _list_sent(record: Record) -> Iterator[tuple[Call, int, str]]:
@@ -63,7 +62,7 @@ def check_unchanged(record: Record) -> Iterator[str]:
         if is_identical(
             call.trained[index], call.received.get(index, np.array([None]))
         ):
-            decoded, sent = call.decoded[index], call.sent.model[index]
+            decoded, sent = call.decoded[index], call.sent[index]
             is_kept = is_equal(app, index, decoded, sent)
             require(is_kept, "an unchanged array has changed", where)
             yield (
@@ -85,7 +84,9 @@ def check_zeros(record: Record) -> Iterator[str]:
     app = record.app
     for call, index, where in _list_sent(record):
         found = to_real(call.received[index]) == 0.0
-        sent = to_real(call.sent.model[index].astype(call.received[index].dtype)) == 0.0
+        sent = to_real(call.sent[index].astype(call.received[index].dtype)) == 0.0
+        if app.downlink and not every_client.is_tracked(app):
+            found &= sent  # an untracked error may cancel a value
         require(is_identical(found, sent), "other zeros", where)
         yield from ["zeros down"] * bool(sent.any())
     for call, index, where in _list_returned(record) if _shows_replies(app) else ():
@@ -128,17 +129,17 @@ def check_variances(record: Record) -> Iterator[str]:
 
     for call, index, where in _list_sent(record):
         if is_free(index):
-            found, sources = to_real(call.received[index]), [call.sent.model[index]]
+            found, sources = to_real(call.received[index]), [call.sent[index]]
             yield from check(found, sources, where, "variances down")
     for call, index, where in _list_returned(record) if _shows_replies(app) else ():
         if index in call.received and is_free(index) and not may_be_delta(app, call):
-            sources = [call.sent.model[index], call.trained[index]]
+            sources = [call.sent[index], call.trained[index]]
             yield from check(
                 to_real(call.decoded[index]), sources, where, "variances up"
             )
     for calls, index, mean, where in _list_means(record) if _shows_replies(app) else ():
         if index in calls[0].received and is_free(index):
-            sources = [calls[0].sent.model[index], *(c.trained[index] for c in calls)]
+            sources = [calls[0].sent[index], *(c.trained[index] for c in calls)]
             yield from check(mean, sources, where, "variances of the mean")
 
 
@@ -147,13 +148,13 @@ def check_spec_rules(record: Record) -> Iterator[str]:
     for call, index, where in _list_sent(record):
         spec = app.arrays[index]
         if spec.role == "lossless rule":  # it has no residual, and thus no step-ahead
-            found, sent = (to_real(m[index]) for m in (call.received, call.sent.model))
+            found, sent = (to_real(m[index]) for m in (call.received, call.sent))
             largest = max(largest, compute_rounding(spec, sent))
             require_close(found, sent, 4.0 * largest, "a rule is ignored", where)
             yield "lossless rule"
     is_rejected = any(row["dropped"] for row in record.ledger.rounds())
     if app.uplink.startswith("budget") and not (is_rejected or app.is_killed):
-        limit = int(app.uplink.removeprefix("budget(bytes=")[:-1]) + _FRAMING_BYTES
+        limit = int(app.uplink.removeprefix("budget(bytes=")[:-1]) + FRAMING_BYTES
         sizes = [
             t.num_bytes
             for t in record.transfers
@@ -172,7 +173,7 @@ def _has_few_values(x: np.ndarray) -> bool:
 def check_few_values(record: Record) -> Iterator[str]:
     app = record.app
     for call, index, where in _list_sent(record):
-        sent = call.sent.model[index]
+        sent = call.sent[index]
         if app.arrays[index].role == "weight" and _has_few_values(sent):
             is_exact = is_equal(app, index, call.received[index], sent)
             require(is_exact, "few values are not exact", where)

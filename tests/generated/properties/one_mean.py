@@ -58,7 +58,7 @@ def _check_array(
     if not spec.is_float:  # the mean loses its fractional part
         require_close(found, expected, 1.0 - 1e-6, "wrong mean of integers", where)
         return "mean of integers"
-    sent = to_real(calls[0].sent.model.get(index, np.zeros(())))
+    sent = to_real(calls[0].sent.get(index, np.zeros(())))
     # The server clamps each individual reply, but the mean only as a whole.
     updates = (call for call in calls if may_be_update(app, call, index))
     exempt = np.any([find_clamped(call, index) for call in updates], axis=0)
@@ -114,7 +114,7 @@ def _list_estimate_terms(
             new = own if is_shift else shared
             terms.append(rate * new * read_message(app, turn, index))
         else:  # an exact array replaces the client's estimate
-            change = to_real(call.decoded[index]) - to_real(call.sent.model[index])
+            change = to_real(call.decoded[index]) - to_real(call.sent[index])
             terms.append(change * examples[client] / sum(examples.values()))
     for turn in absent.values() if has_absent else ():
         terms.append(rate * stored * read_state(turn.call, index))

@@ -1,4 +1,4 @@
-"""One model: a client's reference equals the server's, and the app receives it.
+"""One model: a client decodes each model that it is sent, and the app receives it.
 
 A model to train also holds the step-ahead: a fraction of the client's residual.
 """
@@ -15,6 +15,7 @@ from tests.generated.properties.compare import (
     compute_rounding,
     find_bounds,
     find_close,
+    is_equal,
     is_identical,
     may_be_delta,
     require,
@@ -30,49 +31,43 @@ _AHEAD = {"ef(ahead=0)": 0.0, "ef(ahead=1)": 1.0, "plain": 0.0}
 def check_one_model(record: Record) -> Iterator[str]:
     app = record.app
     turns = {turn.call: turn for turn in list_turns(record)}
-    largest: dict[int, float] = {}  # the largest entry of each array so far
+    forgetful = {
+        m.client for m in app.mishaps if m.kind.startswith(("crash", "restart"))
+    }
+    # A fingerprint makes a client refuse a delta to another reference than its own.
+    is_excused = set(record.refusals) <= forgetful or app.resume_after
+    require(is_excused, "references differ", f"clients {record.refusals}")
     for call in record.calls:
-        require(list(call.received) == list(call.sent.model), "other arrays", call)
-        if call.is_approximate:  # `tests.generated.test_changing_models` checks these
-            continue
-        for index, x in call.sent.reference.items() if call.reference else ():
-            is_same = is_identical(call.reference.get(index, np.array([None])), x)
-            require(is_same, "references differ", f"{call}, array {index}")
-            yield "reference"
-        for index, x in call.sent.model.items():
-            if app.arrays[index].is_float:
-                size = np.abs(np.nan_to_num(to_real(x), neginf=0.0)).max(initial=0.0)
-                largest[index] = max(largest.get(index, 0.0), size)
-            turn = turns.get(call)
-            yield from _check_received(app, call, turn, index, largest.get(index, 0.0))
+        require(list(call.received) == list(call.sent), "other arrays", call)
+        for index in call.sent:
+            yield from _check_restored(app, call, index)
+            yield from _check_received(app, call, turns.get(call), index)
+
+
+def _check_restored(app: App, call: Call, index: int) -> Iterator[str]:
+    spec = app.arrays[index]
+    # Flower's own mean may have turned integers into floats.
+    is_float = call.sent[index].dtype.kind in "fc"
+    if not (is_float and app.downlink) or spec.role in ("exact", "statistic"):
+        is_same = is_equal(app, index, call.restored[index], call.sent[index])
+        require(is_same, "an exact array has changed", f"{call}, array {index}")
+        yield "exact array"
 
 
 def _check_received(
-    app: App, call: Call, turn: Turn | None, index: int, largest: float
+    app: App, call: Call, turn: Turn | None, index: int
 ) -> Iterator[str]:
-    spec, where = app.arrays[index], f"{call}, array {index}"
-    is_compressed = call.reference and index in call.sent.reference
+    spec = app.arrays[index]
+    where = f"{call}, array {index}"
     if not spec.is_float:
-        if is_compressed and call.sent.model[index].dtype.kind == "f":
-            return  # Flower's own mean has turned these integers into floats
-        is_same = is_identical(call.received[index], call.sent.model[index])
-        require(is_same, "an exact array has changed", where)
+        is_same = is_identical(call.received[index], call.restored[index])
+        require(is_same, "wrong model received", where)
         return
-    found, sent = to_real(call.received[index]), to_real(call.sent.model[index])
-    is_compressed = is_compressed and spec.role not in ("exact", "statistic")
+    found, base = (to_real(model[index]) for model in (call.received, call.restored))
     shift = _compute_shift(app, turn, index)
-    tolerance = compute_rounding(spec, found, sent, shift)
+    tolerance = compute_rounding(spec, found, base, shift)
     if "bfloat16" in app.feedback:  # the shift is computed in float32
         tolerance += 2.0**-23 * np.abs(shift).max(initial=0.0)
-    is_precise = app.downlink == "f16()" and spec.role != "downlink rule"
-    if is_compressed and is_precise and call.round > 1 and not np.any(shift):
-        # So precise a downlink shows whether clients follow the global model.
-        error = 2.0**-10 * largest + tolerance
-        require_close(found, sent, error, "the model is stale", where)
-        yield "fresh model"
-    if is_compressed and call.sent.is_ahead:
-        return  # a further delta leads from the reference to the received model
-    base = to_real(call.sent.reference[index]) if is_compressed else sent
     expected = np.asarray(base + shift)
     # The step-ahead skips entries that it would move out of the array's range.
     low, high = find_bounds(base)

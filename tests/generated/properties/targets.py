@@ -1,0 +1,140 @@
+"""Targets: a message has the error and the size that its spec string asks for.
+
+The manual's exceptions, such as lossless arrays and large updates, do not arise with
+ordinary weights. So these properties check only such apps, and exempt no array.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from tests.generated.app import OPTIMIZERS, App
+from tests.generated.behaviors import Model, to_real
+from tests.generated.properties.compare import FRAMING_BYTES, require
+from tests.generated.properties.conservation import read_state
+from tests.generated.properties.history import list_turns
+from tests.generated.record import Call, Record
+
+#: A sender that searches for its step comes at least this close to the error target.
+_MIN_ERROR_SHARE = 0.75
+#: The factor by which the mean of a short run may miss a target that holds on average.
+_AVERAGE_SLACK = 1.25
+
+
+class Target(NamedTuple):
+    """The parameters of ``waterfill``; 0 for those that are not set."""
+
+    nmse: float = 0.0
+    ratio: float = 0.0
+    num_bytes: int = 0
+
+    def compute_size(self, model: Model) -> float:
+        dense = sum(x.nbytes for x in model.values())
+        return max(self.ratio * dense, 1000) if self.ratio else self.num_bytes
+
+
+TARGETS = {
+    "waterfill(nmse=0.02)": Target(nmse=0.02),
+    "waterfill(bytes=2500)": Target(num_bytes=2500),
+    "waterfill(ratio=0.1)": Target(ratio=0.1),
+    "waterfill(ratio=0.03, nmse=0.3)": Target(nmse=0.3, ratio=0.03),
+}
+
+
+class Measurement(NamedTuple):
+    """The error and the bytes of a message, and their targets."""
+
+    nmse: float
+    wanted_nmse: float
+    size: float
+    wanted_size: float
+
+
+def compute_distance(a: Model, b: Model) -> float:
+    """Return the squared distance of two models."""
+    return sum(float(np.sum((to_real(a[i]) - b[i]) ** 2)) for i in a)
+
+
+def _check_messages(
+    messages: Sequence[Measurement], link: str, where: object, slack: float = 1.001
+) -> Iterator[str]:
+    """Check that messages meet each target on average, and one of them narrowly."""
+    errors, wanted_errors, sizes, wanted_sizes = np.transpose(messages)
+    where = f"{where}: {Measurement(*np.mean(messages, 0).round(5).tolist())}"
+    narrow = []
+    if wanted_errors.all():
+        share = np.mean(errors / wanted_errors)
+        require(share <= slack, f"the {link} misses its error target", where)
+        narrow += [f"{link} error"] * bool(slack * share >= _MIN_ERROR_SHARE)
+    if wanted := wanted_sizes.mean():
+        size = sizes.mean()
+        require(slack * size >= 0.95 * wanted, f"the {link} sends too little", where)
+        narrow += [f"{link} size"] * bool(size <= slack * wanted + FRAMING_BYTES)
+    require(narrow, f"the {link} sends too much", where)
+    yield from narrow
+
+
+def _find_uplink_target(app: App, round_: int) -> Target:
+    """Return the spec's target, or that of the table of default compressors."""
+    if app.uplink != "auto":
+        return TARGETS[app.uplink]
+    if app.strategy in OPTIMIZERS or app.feedback == "plain":
+        return Target(nmse=0.02, ratio=0.025)
+    if app.preset == "compact":
+        return Target(nmse=0.33, ratio=0.005)
+    return Target(nmse=0.003 * 100 ** ((round_ - 1) / 19), ratio=0.01)
+
+
+def check_uplink_targets(record: Record) -> Iterator[str]:
+    """Each reply of round 1 meets the targets, and the whole run does on average."""
+    app = record.app
+    has_target = app.uplink in ("auto", *TARGETS) and not app.is_single_round
+    if not (app.has_ordinary_weights and has_target) or app.has_share:
+        return
+    decay = 0.5 if "decay" in app.feedback else 1.0
+    messages = []
+    for turn in list_turns(record):
+        call = turn.call
+        if call.decoded is None:
+            continue
+        exact = {}  # the reply that a lossless compressor would give
+        for i, trained in call.trained.items():
+            residual = decay * call.unit * read_state(turn.last, i)
+            exact[i] = to_real(call.sent[i]) + trained - call.received[i] + residual
+        error = compute_distance(exact, call.decoded)
+        nmse = error / compute_distance(exact, call.sent)
+        target = _find_uplink_target(app, call.round)
+        size = target.compute_size(call.trained)
+        messages.append(Measurement(nmse, target.nmse, call.bytes_up, size))
+        if call.round == 1 and app.front_end != "FedBuff":
+            yield from _check_messages(messages[-1:], "uplink", call)
+    if messages:
+        yield from _check_messages(messages, "uplink", "whole run", _AVERAGE_SLACK)
+
+
+def check_downlink_targets(record: Record) -> Iterator[str]:
+    """While all clients are up to date, each delta meets the targets."""
+    app = record.app
+    if not (app.has_ordinary_weights and app.is_in_step and app.downlink in TARGETS):
+        return
+    if app.is_single_round:
+        return
+    target = TARGETS[app.downlink]
+    last_calls: dict[int, Call] = {}
+    for call in record.calls:
+        last = last_calls.get(call.client)
+        last_calls[call.client] = call
+        if last is None or last.restored[0].dtype != call.restored[0].dtype:
+            continue  # a first model, also after FedAdam has widened the arrays
+        if not compute_distance(call.sent, last.sent):
+            require(call.bytes_down <= FRAMING_BYTES, "a model is sent twice", call)
+            yield "evaluated model"
+            continue
+        error = compute_distance(call.sent, call.restored)
+        nmse = error / compute_distance(call.sent, last.restored)
+        size = target.compute_size(call.restored)
+        message = Measurement(nmse, target.nmse, call.bytes_down, size)
+        yield from _check_messages([message], "downlink", call)

@@ -1,0 +1,41 @@
+"""Late clients and clients with their own models are as precise as the others."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tests.generated.app import App, ArraySpec
+from tests.generated.checking import Tally, check_app
+from tests.generated.process import observe_app
+from tests.generated.properties import every_client
+from tests.generated.properties.compare import Violation
+
+pytestmark = pytest.mark.slow
+
+APP = App((ArraySpec((72, 64)),), downlink="waterfill(nmse=0.02)", num_clients=3)
+APPS = {
+    "late first model": replace(APP, downlink="topk(fraction=0.3)", absent=(1, 2)),
+    "catching up": replace(APP, absent=(2, 3, 4, 5), num_rounds=8),
+    "own model": replace(APP, strategy="custom", own_models="all", num_rounds=4),
+}
+
+
+@pytest.mark.xfail(
+    not every_client.TRACKS_CLIENTS, reason="the error is untracked", raises=Violation
+)
+@pytest.mark.parametrize("label", APPS)
+def test_no_client_keeps_an_error(label: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(every_client, "TRACKS_CLIENTS", True)
+    tally = Tally()
+    check_app(APPS[label], tally)
+    assert tally.checks["every client"][label]
+
+
+@pytest.mark.xfail(reason="the server sends the whole model", raises=Violation)
+@pytest.mark.parametrize(("holders", "num_rounds"), [("odd", 2), ("all", 1)])
+def test_a_client_is_not_sent_its_initial_arrays(holders: str, num_rounds: int) -> None:
+    app = replace(APP, downlink=True, initial_arrays=holders, num_rounds=num_rounds)
+    first = next(call for call in observe_app(app).calls if call.client == 1)
+    assert list(every_client.check_initial_arrays(app, first))

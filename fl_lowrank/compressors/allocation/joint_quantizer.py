@@ -325,7 +325,8 @@ def _subtract_factors(
     height = max(_CHUNK // x.shape[1], 1)
     for top in range(0, len(x), height):
         rest = x[top : top + height].to(right) / step
-        yield rest.addmm_(left.T[top : top + height], right, alpha=-1.0).to(x.dtype)
+        rest.addmm_(left.T[top : top + height], right, alpha=-1.0)
+        yield from torch.split(rest.to(x.dtype).reshape(-1), _CHUNK)
 
 
 def _join_small(pairs: Iterator[tuple[Tensor, Tensor]]) -> Iterator[Iterator[Tensor]]:

@@ -48,8 +48,10 @@ _NOISE = 8.0
 _RIDGE = 1e-4
 #: The sample of a matrix has at least so many entries and columns, and this fraction.
 _SAMPLE_ENTRIES, _SAMPLE_COLUMNS, _SAMPLE_FRACTION = 1 << 13, 32, 1 / 64
-#: A smaller NMSE cannot be computed as a difference of energies.
+#: A smaller NMSE cannot be computed as a difference of energies. For long matrices, the
+#: limit grows with the rounding error of their products.
 _MIN_KNOWN_ERROR = 1e-3
+_MAX_NORM_LENGTH = 1 << 12
 
 
 class RoundedFactors(NamedTuple):
@@ -95,8 +97,7 @@ class MatrixBatch:
     def __init__(self, x: Tensor, *, has_remainder: bool) -> None:
         self._has_remainder = has_remainder
         _, self._short, self._long = x.shape
-        norms = torch.linalg.vector_norm(x, dim=2 if x.stride(2) == 1 else 1)
-        energies = norms.square_().sum(dim=1, keepdim=True)
+        energies = _sum_squares(x if x.stride(2) == 1 else x.mT).sum(dim=1)
         info = torch.finfo(x.dtype)
         self._noise = (_NOISE * info.eps * energies).clamp_min_(info.tiny)
         self.energies = energies.to("cpu", torch.float64).numpy()
@@ -294,8 +295,7 @@ class MatrixBatch:
         basis, scales = self._prepare_long_factor(step)
         long = ((basis * scales).mT @ x).round_()
         # Fit the other factor by least squares, to offset part of the rounding error.
-        norms = torch.linalg.vector_norm(long, dim=2, keepdim=True)
-        unit = long / norms.clamp_min_(1.0)
+        unit = long / _sum_squares(long).sqrt_().clamp_min_(1.0)
         gram = unit @ unit.mT
         gram.diagonal(dim1=1, dim2=2).add_(_RIDGE)
         projected = (unit @ x.mT).div_(step)
@@ -310,13 +310,24 @@ class MatrixBatch:
         sent = short * (2.0 * projected - gram @ short + _RIDGE * short)
         energies = self.energies[:, 0] / step**2
         errors = energies - sent.sum(dim=(1, 2)).numpy(force=True)
-        errors[errors < _MIN_KNOWN_ERROR * energies] = 0.0
+        least = max(_MIN_KNOWN_ERROR, _NOISE * self._long * torch.finfo(x.dtype).eps)
+        errors[errors < least * energies] = 0.0
         return [
             RoundedFactors(
                 long[i, :rank], unit[i, :rank], short[i, :rank], float(errors[i])
             )
             for i, rank in enumerate(self.ranks)
         ]
+
+
+def _sum_squares(x: Tensor) -> Tensor:
+    """Return the squared norm of each row of a batch, as a column.
+
+    The rounding error of ``vector_norm`` grows with the length, so long rows are split.
+    """
+    parts = torch.split(x, _MAX_NORM_LENGTH, dim=2)
+    norms = torch.stack([torch.linalg.vector_norm(part, dim=2) for part in parts], 2)
+    return norms.square_().sum(dim=2, keepdim=True)
 
 
 @lru_cache(maxsize=32)

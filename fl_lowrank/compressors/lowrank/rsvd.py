@@ -79,6 +79,7 @@ class Rsvd(ByEnergy):
         self, matrix: Tensor, rank: int, state: State, rng: Rng
     ) -> tuple[Tensor, Tensor, State]:
         """Find an approximate range, then compute a truncated SVD within it."""
+        matrix = self._widen(matrix)
         allowed = self.allowed(matrix)
         most = min(matrix.shape)
         target_rank = rank if allowed is None else FIRST_COLUMNS

@@ -182,6 +182,12 @@ class ByEnergy(LowRank):
             return super().inner_shapes(shape)
         return ((math.prod(shape),),)
 
+    def _widen(self, matrix: Tensor) -> Tensor:
+        """Convert to float64 if rounding in long sums could break ``energy``."""
+        rounding = max(matrix.shape) * torch.finfo(matrix.dtype).eps
+        is_long = self.energy is not None and rounding > 1.0 - self.energy
+        return matrix.double() if is_long else matrix
+
     def allowed(self, matrix: Tensor) -> float | None:
         """Return the squared error that ``energy`` allows, or None for a fixed rank."""
         if self.energy is None:
@@ -238,4 +244,4 @@ class Svd(ByEnergy):
     ) -> tuple[Tensor, Tensor, State]:
         """Compute the truncated SVD."""
         del rng
-        return *truncated_svd(matrix, rank, self.allowed(matrix)), state
+        return *truncated_svd(self._widen(matrix), rank, self.allowed(matrix)), state

@@ -84,6 +84,13 @@ def test_zero_rows_meet_the_error_target() -> None:
         assert error(x, send("waterfill(ratio=0.01, nmse=0.003)", x)) <= 0.003
 
 
+@pytest.mark.parametrize("method", ["svd", "rsvd"])
+def test_a_long_matrix_keeps_its_energy(method: str) -> None:
+    """With few distinct values, the rounding errors of a sum do not cancel."""
+    x = Rng(0).normal(1_000_000, 1).sign() + 0.04 * Rng(1).normal(1_000_000, 3).sign()
+    assert error(x, send(f"{method}(energy=0.9995)", x)) <= 0.0005
+
+
 def break_routine(
     patch: pytest.MonkeyPatch, library: Any, method: str, after: int = 0
 ) -> list[object]:

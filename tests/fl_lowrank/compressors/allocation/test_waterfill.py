@@ -298,6 +298,15 @@ def test_finer_step_wins_between_size_and_error_targets() -> None:
     assert error(x, send("waterfill(ratio=0.01, nmse=0.001)", x)) <= 0.001
 
 
+@pytest.mark.parametrize("shape", [(1_000_000, 3), (3, 1_000_000)])
+def test_the_encoder_knows_its_error_on_long_matrices(shape: tuple[int, int]) -> None:
+    x = RNG.normal(shape[0], 1) @ RNG.child(1).normal(1, shape[1])
+    x = x / x.std() + 0.045 * RNG.child(2).normal(*shape)
+    payload, believed = JointQuantizer([x], 0.22).quantize(0.22)
+    assert ranks(payload) == [1]
+    assert believed == pytest.approx(error(x, fll.decode(payload)), rel=0.001)
+
+
 def test_a_coarser_step_sends_less() -> None:
     """If components of a flat spectrum were missed, a finer step could send less."""
     x = low_rank(128, 512, 60) + 0.3 * RNG.normal(128, 512)

@@ -89,7 +89,7 @@ class Model:
         )
         # Shallow copies: the app may assign to `Array.data` before the views are read.
         self.arrays: dict[str, Array] = {
-            record.prefix + name: copy(array)
+            record.prefix + name: copy_array(array)
             for record in self.records
             for name, array in records[record.key].items()
         }
@@ -107,7 +107,8 @@ class Model:
 
     def replace_values(self, name: str, array: Array) -> None:
         """Replace an array by one of the same shape and dtype, freeing the old one."""
-        self.arrays[name], self.views[name] = copy(array), _read_array(name, array)
+        self.arrays[name] = copy_array(array)
+        self.views[name] = _read_array(name, array)
 
     @cached_property
     def has_opaque_arrays(self) -> bool:
@@ -340,12 +341,22 @@ class SentModel(Model):
         return plan_by_name(NameFacts(name, is_float, self._patterns))
 
 
+def copy_array(array: Array) -> Array:
+    """Return an Array that shares its bytes with another.
+
+    Flower caches memoryviews in an Array that it has sent, and they cannot be pickled.
+    """
+    other = copy(array)
+    other.data = array.data  # clears that cache
+    return other
+
+
 def snapshot(arrays: Mapping[str, Array]) -> ArrayRecord:
     """Return a record that later assignments to ``arrays`` or its data do not affect.
 
     The bytes are shared, not copied.
     """
-    return ArrayRecord({name: copy(array) for name, array in arrays.items()})
+    return ArrayRecord({name: copy_array(array) for name, array in arrays.items()})
 
 
 def views_of(arrays: Mapping[str, Array]) -> dict[str, NDArray[Any]]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
@@ -17,7 +16,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fl_lowrank.feedback_state.server import SLICE
-from fl_lowrank.flower.arrays import ReplyLayout, SentModel, build_array
+from fl_lowrank.flower.arrays import ReplyLayout, SentModel, build_array, copy_array
 from fl_lowrank.flower.lazy_record import create_lazy_record
 from fl_lowrank.flower.opaque import unwrap_opaque
 from fl_lowrank.model.corrections import Correction
@@ -84,7 +83,7 @@ class Reconstruction:
         if before is not None and (
             name in sent.personal or not (name in self.exact or name in parts.lossy)
         ):
-            return copy(before)  # the strategy may assign to its data
+            return copy_array(before)  # the strategy may assign to its data
         if name in parts.lossy:
             values = self.compute_values(name)
         else:

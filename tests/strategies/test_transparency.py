@@ -352,6 +352,28 @@ def test_a_metrics_function_may_read_the_clients_models() -> None:
     np.testing.assert_allclose(*found, rtol=1e-5)
 
 
+@pytest.mark.parametrize("downlink", [False, True])
+def test_a_strategy_can_pickle_replies_after_flower_has_sent_the_model(
+    downlink: bool,
+) -> None:
+    kept = []
+
+    class Keeping(FedAvg):
+        def configure_train(self, server_round, arrays, *args):
+            assert arrays.object_id  # caches memoryviews, as sending does
+            return super().configure_train(server_round, arrays, *args)
+
+        def aggregate_train(self, server_round, replies):
+            kept.extend(pickle.loads(pickle.dumps(copy.deepcopy(replies))))
+            return super().aggregate_train(server_round, replies)
+
+    app = app_of(lambda arrays, _: arrays | {"w": arrays["w"] + 1})
+    model = record_of(w=np.ones((50, 50), np.float32), same=np.arange(3))
+    train(Compressed(Keeping(), downlink=downlink), app, arrays=model, num_rounds=1)
+    found = [reply.content["arrays"]["same"].numpy().tolist() for reply in kept]
+    assert found == [[0, 1, 2]] * NUM_NODES
+
+
 ACCESSES = {
     "read": lambda r: r,
     "printed": lambda r: eval(repr(r), {"Array": lambda **a: a}) and r,

@@ -203,7 +203,10 @@ class ParsedReply(ReceivedReply):
 
     def measure_other_changes(self) -> float:
         """Return the norm by which ranges, corrections and few values move arrays."""
-        square, views = self.measure_corrections() ** 2, self.asked.sent.views
+        views = self.asked.sent.views
+        square = self.measure_corrections() ** 2
+        # The mean subtracts the updates that corrections claim to replace.
+        square += compute_squared_norm(c.updates for c in self.corrections.values())
         for name in self.exact.keys() & views.keys():
             if self.parts.plans[name].reason is Reason.FEW_VALUES:
                 x, old = self.exact[name].numpy(), views[name]

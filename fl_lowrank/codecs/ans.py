@@ -93,6 +93,11 @@ def ans_decode(
             "ans_decode: expected a nonzero last byte, found padding; the data are "
             "extended or corrupted"
         )
+    if len(data) > (most := 4 * count + 8):  # a word for each symbol, and the state
+        raise WireError(
+            f"ans_decode: expected exactly {count} symbols in at most {most} bytes, "
+            f"found {len(data)}; the data are extended or corrupted"
+        )
     words = np.frombuffer(data + bytes(-len(data) % 4), dtype="<u4").astype(np.uint32)
     try:
         symbols = _decode_words(words, weights, count)

@@ -37,6 +37,9 @@ from .symbols import StreamPlan
 #: Values must be below ``2**MAX_BITS``.
 MAX_BITS = 40
 _CHUNK = 1 << 16  # values processed at a time, to stay in the cache
+#: At the best width, the unary parts take less than a byte each. The decoder accepts
+#: this many bytes more.
+_SPARE_BYTES = 1 << 10
 
 
 def encode_rice(numbers: Tensor) -> bytes:
@@ -102,7 +105,7 @@ def decode_rice(data: bytes, count: int) -> Tensor:
     data : bytes
         The complete output of :func:`encode_rice`.
     count : int
-        Number of values; this and the size of ``data`` bound the memory use.
+        Number of values; this bounds the memory use.
 
     Returns
     -------
@@ -118,10 +121,11 @@ def decode_rice(data: bytes, count: int) -> Tensor:
         return torch.empty(0, dtype=torch.int64)
     width = data[0] if data else MAX_BITS
     begin = 1 + width // 8 * count + (width % 8 * count + 7) // 8
-    if count < 1 or width >= MAX_BITS or begin >= len(data):
+    fits = 0 < len(data) - begin <= count + _SPARE_BYTES
+    if count < 1 or width >= MAX_BITS or not fits:
         raise WireError(
             f"decode_rice: expected {count} numbers with {width} low bits, found "
-            f"{len(data)} bytes; the data are truncated or corrupted"
+            f"{len(data)} bytes; the data are truncated, extended or corrupted"
         )
     low = unpack_uints(data[1:begin], width, count).view(np.int64)
     (ends,) = unpack_mask(data[begin:], 8 * (len(data) - begin)).nonzero()

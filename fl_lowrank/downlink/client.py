@@ -74,6 +74,8 @@ def apply_broadcast(
         If the message is corrupted.
     """
     before, new = _stored_reference(client_state, request), sent.manifest.new
+    if new and sent.is_uncompressed and new != layout_of(whole):
+        raise WireError("downlink: its manifest does not describe the model's arrays")
     if new and not sent.continues:
         before = _begin_reference(before, sent, initial)
     model = whole if sent.is_uncompressed else _with_exact_arrays(before)

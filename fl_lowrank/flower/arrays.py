@@ -303,7 +303,6 @@ class SentModel(Model):
         listed = {r.prefix + name for r in manifest.records for name in r.names}
         strange |= manifest.renamed.keys() - listed
         strange |= manifest.complex - manifest.new.keys()
-        strange |= {n for n, t in manifest.new.items() if t.dtype is torch.bfloat16}
         if strange:
             msg = (
                 f"reply: its manifest does not match the model in {sorted(strange)[:3]}"
@@ -564,5 +563,11 @@ def as_real(array: NDArray[Any]) -> NDArray[Any]:
 
 def as_complex(array: NDArray[Any]) -> NDArray[Any]:
     """Convert pairs of reals back to complex values; the inverse of `as_real`."""
+    if array.shape[-1:] != (2,) or array.dtype not in (np.float32, np.float64):
+        msg = (
+            f"expected a complex array as pairs of floats, found {array.dtype} of "
+            f"shape {array.shape}; the message is corrupted"
+        )
+        raise WireError(msg)
     pairs = np.ascontiguousarray(array)
     return pairs.view(np.result_type(pairs.dtype, np.complex64))[..., 0]

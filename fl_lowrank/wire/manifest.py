@@ -46,6 +46,7 @@ EARLIER_REASONS = {
 }
 _REASONS = {**REASONS, **{text: reason for reason, text in EARLIER_REASONS.items()}}
 _DTYPES = {str(dtype).removeprefix("torch."): dtype for dtype in DTYPES.values()}
+del _DTYPES["bfloat16"]  # a manifest describes NumPy arrays
 
 
 @dataclass(frozen=True)

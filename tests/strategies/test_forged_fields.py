@@ -8,18 +8,21 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import fields, replace
 
 import numpy as np
 import pytest
 import torch
-from flwr.app import ArrayRecord, Message
+from flwr.app import ArrayRecord, Message, MetricRecord
 from flwr.serverapp.strategy import FedAvg, FedMedian
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from fl_lowrank.clients import CompressionMod
-from fl_lowrank.errors import SettingError
+from fl_lowrank.downlink.message import Broadcast
+from fl_lowrank.errors import CompressionError, SettingError
+from fl_lowrank.flower.arrays import wrap_bytes_in_record
 from fl_lowrank.model.corrections import Correction, pack_corrections
 from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
 from fl_lowrank.strategies import Compressed
@@ -296,6 +299,55 @@ def test_a_range_that_moves_the_model_far_is_rejected(server, bound):
 
 
 @pytest.mark.sampled
+@pytest.mark.parametrize("server", ["mean", "custom"])
+@pytest.mark.parametrize(("value", "replaced"), [(1e17, 0.0), (1.0, -1e17)])
+def test_a_correction_that_moves_the_model_far_is_rejected(server, value, replaced):
+    entry = Correction(240, None, np.array([0]), *np.float32([[value], [replaced]]))
+    data = pack_corrections({"w": entry.pack(None, torch.float32)}, MODEL)
+    model, strategy, _ = run(server, forge_reply({"corrections": data}, {}))
+    assert [row["dropped"] for row in strategy.ledger.rounds()] == [1] * NUM_ROUNDS
+    assert np.abs(model["w"].numpy() - MODEL["w"]).max() < 0.2
+
+
+@pytest.mark.parametrize("kind", ["uncompressed", "first", "delta"])
+@settings(max_examples=settings().max_examples // 5)
+@given(some_of(MANIFEST_FIELDS), st.dictionaries(st.sampled_from([*MODEL]), LAYOUTS))
+@example({}, {"w": TensorLayout((12, 20), torch.bfloat16)})
+@example({}, {"w": TensorLayout((12, 20), torch.int32)})
+@example({}, {"other": TensorLayout((), torch.float32)})
+@example({"complex": frozenset(["count"])}, {})
+def test_a_client_answers_a_forged_model_or_says_why_not(kind, changes, layouts):
+    forged, errors = [], []
+    num_rounds = 1 if kind == "uncompressed" else 2
+    forged_round = 2 if kind == "delta" else 1
+
+    def forge(message: Message, context, call_next) -> Message:
+        if message.content.get("config", {}).get("server-round") == forged_round:
+            sent = Broadcast.unpack(message.content["arrays"][REQUEST_KEY].data)
+            manifest = replace(sent.manifest, new={**sent.manifest.new, **layouts})
+            forged.append(replace(sent, manifest=replace(manifest, **changes)))
+            message.content["arrays"].update(wrap_bytes_in_record(forged[-1].pack()))
+        try:
+            return call_next(message, context)
+        except Exception as error:
+            errors.append(error)
+            raise
+
+    def answer(message: Message, *_) -> Message:
+        message.content["metrics"] = MetricRecord({"num-examples": 1})
+        return Message(message.content, reply_to=message)
+
+    large = np.random.default_rng(0).standard_normal(5000, np.float32)
+    strategy = Compressed(FedAvg(1.0, 0.0, 1, 0, 1), downlink=True)
+    app = app_of(step, [forge, CompressionMod(), answer])
+    arrays = record_of(**MODEL, large=large)
+    with suppress(CompressionError):  # a run without any usable reply
+        train(strategy, app, arrays=arrays, num_rounds=num_rounds, num_nodes=1)
+    assert forged[0].is_uncompressed == (kind == "uncompressed")
+    if errors:
+        raise errors[0]
+
+
 @pytest.mark.parametrize("field", ["step", "overall", "nmse"])
 @pytest.mark.parametrize("value", [5e-324, 1.7e308])
 def test_a_reported_step_cannot_make_the_next_request_invalid(field, value):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import tracemalloc
 from collections.abc import Callable, Iterable
 
 import numpy as np
@@ -303,3 +304,19 @@ def test_indices_from_a_cuda_device() -> None:
     indices = torch.from_numpy(random_positions(UNIVERSE, 1000))
     data = encode_indices(indices.cuda(), UNIVERSE)
     assert data == encode_indices(indices, UNIVERSE)
+
+
+@pytest.mark.parametrize("filler", [b"\x00", b"\xff"])
+@pytest.mark.parametrize("form", range(RICE + 1))
+def test_an_oversized_set_is_rejected_before_it_is_expanded(
+    form: int, filler: bytes
+) -> None:
+    data = bytes([form, 1, 0]) + filler * UNIVERSE + b"\x01"
+    tracemalloc.start()
+    try:
+        with pytest.raises(WireError):
+            decode_indices(data, 2048)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 4 * len(data)

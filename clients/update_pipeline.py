@@ -168,8 +168,10 @@ def _shift_array(model: Model, name: str, shift: Tensor) -> Array:
         ahead = torch.where((sent == 0.0) | (ahead == 0.0), sent, ahead)
     if (runs := find_positive_runs(view)) is not None:
         places = torch.from_numpy(np.flatnonzero(runs))
-        far = places[shift.take(places).abs() > MAX_STEP_AHEAD * sent.take(places)]
-        ahead.view(-1)[far] = sent.take(far)
+        old = sent.take(places)
+        # A correction drops the residual, so skipping the shift would bias the entry.
+        most = MAX_STEP_AHEAD * old.nan_to_num()
+        ahead.view(-1)[places] = ahead.take(places).clamp(old - most, old + most)
     if all_entries_satisfy(view, lambda x: x >= 0.0):
         low = max(low, 0.0)
     if (low, high) != UNBOUNDED:

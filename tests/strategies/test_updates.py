@@ -110,8 +110,7 @@ def distance_to_plain(name: str) -> float:
     plain, compressed = plain_and_compressed(
         lambda: FedAvg(fraction_evaluate=0.0),
         lambda mods: quadratic_app([*mods, with_examples(count_examples)]),
-        # The step-ahead would skip the runs of positive entries of this small vector.
-        {"uplink": UPLINK, "feedback": "ef(ahead=0)"},
+        {"uplink": UPLINK},
         num_rounds=40,
     )
     return distance(plain, compressed)

@@ -9,6 +9,7 @@ this effect.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 
 import numpy as np
 import pytest
@@ -36,11 +37,17 @@ def run(strategy: Strategy, seed: int = 0) -> Result:
     return train(strategy, grid=grid, arrays=arrays, num_rounds=NUM_ROUNDS)
 
 
+@cache
+def run_plain(name: str) -> Result:
+    return run(STRATEGIES[name]())
+
+
 @pytest.mark.slow
+@pytest.mark.parametrize("feedback", ["plain", "ef", "ef21"])
 @pytest.mark.parametrize("name", STRATEGIES)
-def test_ten_rounds_deviate_by_at_most_a_millionth(name: str) -> None:
-    plain = run(STRATEGIES[name]())
-    compressed = run(Compressed(STRATEGIES[name](), "identity()"))
+def test_ten_rounds_deviate_by_at_most_a_millionth(name: str, feedback: str) -> None:
+    plain = run_plain(name)
+    compressed = run(Compressed(STRATEGIES[name](), "identity()", feedback))
 
     losses = [m["loss"] for m in plain.train_metrics_clientapp.values()]
     assert losses[-1] < 0.8 * losses[0]  # it has learnt something

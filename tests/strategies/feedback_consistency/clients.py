@@ -12,6 +12,7 @@ from flwr.clientapp import ClientApp
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.clients.storage import client_key
 from fl_lowrank.model.codec import ModelCodec
+from fl_lowrank.model.corrections import Correction, Corrections
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.strategies.matching import refusal_to_error
 from fl_lowrank.tools.testing import EventKind, LoopbackGrid
@@ -97,6 +98,10 @@ class Clients:
         header = Reply.unpack(array.data)
         weight = request.weight or num_examples * request.example_weight
         sent = flat(ModelCodec.decode(header.lossy, LOSSY), LOSSY)
+        corrections = Corrections(header.corrections, LOSSY, {})
+        is_corrected = np.concatenate(
+            [corrections.get(n, Correction(t.numel)).affected for n, t in LOSSY.items()]
+        )
         return ClientUpdate(
             client,
             header.request_id,
@@ -111,6 +116,7 @@ class Clients:
             self.oracle.move(sent),
             np.zeros(SIZE),
             np.ones(SIZE),
+            np.where(is_corrected, trained, np.nan),
         )
 
     def _make_app(self) -> ClientApp:

@@ -41,6 +41,8 @@ class ClientUpdate:
         The expected state from which the update was computed.
     left : Vector
         The fraction of that state that remained after decay, for each entry.
+    corrected : Vector
+        The trained values that the reply's corrections set; NaN for all other entries.
     saved : bool
         Whether the client saved its state after this update.
     counted : bool
@@ -67,6 +69,7 @@ class ClientUpdate:
     move: Vector
     before: Vector
     left: Vector
+    corrected: Vector
     saved: bool = False
     counted: bool = False
     applied: bool = False

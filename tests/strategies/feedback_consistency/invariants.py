@@ -49,9 +49,13 @@ def check_step(oracle: Oracle, before: Vector, after: Vector, scale: float) -> N
     If clients received an approximation of the global model, the global model first
     moves towards it, to the extent that their training corrects the difference.
     """
-    missing = [received - before for received in oracle.received]
+    missing = [turn.received - before for turn in oracle.averaged]
     other = max(missing, key=np.linalg.norm, default=oracle.zero)
     moved = after - before - scale * oracle.step
+    examples = sum(turn.num_examples for turn in oracle.averaged)
+    for turn in oracle.averaged if oracle.step.any() else ():
+        replaced = before + scale * turn.sent / turn.weight
+        moved -= np.nan_to_num(turn.corrected - replaced) * turn.num_examples / examples
     distance = np.abs(moved - oracle.part(other, moved) * other).max()
     if distance > TOLERANCE * max(1.0, np.abs(before).max()):
         oracle.verdict.record_violation("step", f"the model's is off by {distance:.2g}")

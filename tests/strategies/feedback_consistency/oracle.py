@@ -106,7 +106,7 @@ class Oracle:
         self.history: list[ClientUpdate] = []  # applied updates, in order
         self.claimed: list[ClientUpdate] = []
         self.step = self.zero  # this round's mean update, divided by the scale
-        self.received: list[Vector] = []  # models that clients trained from
+        self.averaged: list[ClientUpdate] = []  # the updates in that mean
         self.cause_of_reset = False
         self._calls: dict[str, Call] = {}
 
@@ -178,7 +178,9 @@ class Oracle:
                 if compare:
                     turn.left = self._left(turn)
                 memory = turn.left * turn.before + turn.update
-                self.started[client].discarded += (1.0 - turn.left) * turn.before
+                # A corrected entry leaves no residual.
+                memory = np.where(np.isnan(turn.corrected), memory, turn.sent)
+                self.started[client].discarded += turn.before + turn.update - memory
             after = replace(after, memory=memory, pending=turn)
         self.expected_states[client] = after
         if compare:
@@ -191,7 +193,7 @@ class Oracle:
         `compare` still detects any other deviation.
         """
         _, memory, _ = self.actual(turn.client)
-        return self.part(turn.before, memory - turn.update)
+        return self.part(turn.before * np.isnan(turn.corrected), memory - turn.update)
 
     def part(self, whole: Vector, found: Vector) -> Vector:
         """Fit ``found = c * whole``, with c in [0, 1] per array; return c per entry."""
@@ -258,7 +260,7 @@ class Oracle:
         for turn in self.claimed:
             self._apply(turn)
         self.step = self._mean(before)
-        self.received = [turn.received for turn in self.claimed]
+        self.averaged = self.claimed
         self.claimed = []
 
     def _mean(self, before: Vector) -> Vector:

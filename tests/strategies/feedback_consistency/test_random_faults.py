@@ -128,11 +128,7 @@ def test_per_client_states_agree_under_network_faults(feedback: str) -> None:
 
 @pytest.mark.slow  # `test_downlink` also covers restarts
 @pytest.mark.parametrize("feedback", ["ef21", "ef"])
-def test_states_agree_after_restarts_from_older_checkpoints(
-    feedback: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # The oracle does not model the corrections that keep variances positive.
-    monkeypatch.setattr("fl_lowrank.plan.values.find_positive_runs", lambda _: None)
+def test_states_agree_after_restarts_from_older_checkpoints(feedback: str) -> None:
     conditions = Conditions(
         feedback,
         faults=network_faults(9),

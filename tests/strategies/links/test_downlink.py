@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from flwr.app import ArrayRecord, Message, RecordDict
+from flwr.app import Array, ArrayRecord, Message, RecordDict
 from flwr.common.serde import recorddict_to_proto
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, Strategy
 
+from fl_lowrank.clients import CompressionMod
 from fl_lowrank.errors import SettingError
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.strategies.federation import (
+    DIM,
     NUM_NODES,
+    distance,
     fedavg_by_hand,
     initial_arrays,
     quadratic_app,
     train,
 )
+from tests.strategies.links.downlink_oracle import ReferenceOracle
 from tests.strategies.links.federation import DOWNLINK, UPLINK, grid_with_oracle, run
 
 
@@ -160,3 +164,33 @@ def test_unusable_downlink_settings_are_rejected(
     with pytest.raises(SettingError, match=reason):
         train(Compressed(FedAvg(), **({"uplink": UPLINK} | options)), grid=grid)
     assert not grid.events
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "inner", [lambda: FedAdam(eta=0.2), FedMedian], ids=["fedadam", "fedmedian"]
+)
+def test_server_applies_updates_to_the_global_model(inner: type[Strategy]) -> None:
+    """The result is the same with and without downlink compression."""
+    found = []
+    for downlink in (None, DOWNLINK):
+        strategy = Compressed(inner(), "identity()", "plain", downlink=downlink)
+        found.append(train(strategy, num_rounds=12).arrays)
+    assert distance(*found) <= 0.05
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dtype", [np.float16, np.float64])
+def test_downlink_supports_float16_and_float64(dtype: type[np.floating]) -> None:
+    arrays = ArrayRecord({"w": Array(np.zeros(DIM, dtype))})
+    grid = LoopbackGrid(quadratic_app(), NUM_NODES)
+    oracle = ReferenceOracle(grid, arrays)
+    grid.client_app = quadratic_app([CompressionMod(), oracle.mod])
+    strategy = Compressed(FedAvg(), "identity()", downlink=DOWNLINK)
+    result = train(strategy, grid=grid, arrays=arrays, num_rounds=12)
+    assert oracle.check_clients() == NUM_NODES
+    assert oracle.counts["whole"] == NUM_NODES
+    assert result.arrays["w"].dtype == np.dtype(dtype).name
+    expected = fedavg_by_hand(12, range(NUM_NODES))
+    error = np.linalg.norm(result.arrays["w"].numpy() - expected)
+    assert error <= 0.05 * np.linalg.norm(expected)

@@ -218,8 +218,9 @@ def test_shared_step_allocates_bytes_to_large_updates() -> None:
     assert len(data) < 0.051 * sum(x.nbytes for x in update.values()) + 20
     assert torch.equal(decoded["steps"], update["steps"])
     assert not decoded["head.weight"].any()
-    for name in "conv.bias", "dense.weight":
-        assert error(update[name], decoded[name]) < 0.05
+    # The small entries of the matrices set the scale of all levels, at 0.9 steps.
+    assert error(update["conv.bias"], decoded["conv.bias"]) < 0.021
+    assert error(update["dense.weight"], decoded["dense.weight"]) < 0.05
 
 
 @pytest.mark.slow
@@ -293,6 +294,8 @@ def test_finer_step_wins_between_size_and_error_targets() -> None:
     x = low_rank(200, 300, 4)
     by_size = send("waterfill(ratio=0.01)", x)
     assert 0.001 < error(x, by_size) < 0.01
+    assert torch.equal(send("waterfill(ratio=0.01, nmse=0.1)", x), by_size)
+    # A nearby error target enters the interpolation by which the step is found.
     with_both = error(x, send("waterfill(ratio=0.01, nmse=0.01)", x))
     assert with_both == pytest.approx(error(x, by_size), rel=0.01)
     assert error(x, send("waterfill(ratio=0.01, nmse=0.001)", x)) <= 0.001

@@ -26,6 +26,7 @@ RELEASES = {
     "8c0c662": ["message"],
     "1d53238": ["message", "legacy"],
     "ae123ea": ["message", "legacy"],
+    "01fa5a9": ["message", "legacy"],
 }
 NUM_ROUNDS = 4
 OTHER_VERSION = " runs fl-lowrank "
@@ -124,6 +125,7 @@ def test_old_and_new_releases_train_together(
         ("1d53238", "legacy", None),
         ("ae123ea", "legacy", 50_000),
         ("ae123ea", "message", 50_000),
+        ("01fa5a9", "message", 50_000),
     ],
     indirect=["old"],
 )

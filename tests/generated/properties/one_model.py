@@ -73,13 +73,16 @@ def _check_received(
     low, high = find_bounds(base)
     low = max(low, 0.0) if (base >= 0.0).all() else low
     is_kept = (expected <= low + tolerance) | (expected >= high - tolerance)
-    # It also skips zeros, possible variances that it would change much, and few values.
-    is_kept |= (base == 0.0) | ((base > 0.0) & (np.abs(shift) > 0.099 * base))
+    # It also skips zeros and few values.
+    is_kept |= base == 0.0
     is_kept |= len(np.unique(base)) <= 16
     # Deltas get no step-ahead; the client goes by its previous reply.
     if turn and any(c and may_be_delta(app, c) for c in (turn.previous, turn.last)):
         is_kept |= find_close(found, base, tolerance).all()
     exempt = is_kept & find_close(found, base, tolerance)
+    # Possible variances move by at most a tenth.
+    limited = base + np.clip(shift, -0.1 * base, 0.1 * base)
+    exempt |= (base > 0.0) & find_close(found, limited, tolerance)
     require_close(found, expected, tolerance, "wrong model received", where, exempt)
     yield "step-ahead" if np.any(shift) else "received model"
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import shutil
+import tempfile
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import numpy as np
@@ -12,7 +14,7 @@ import pytest
 
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
 from tests.releases.app import NUM_CLIENTS, Model, initial_model, train_uncompressed
-from tests.releases.peers import OldPeer, Peer, start_release, train
+from tests.releases.peers import OldPeer, Outcome, Peer, start_release, train
 
 pytestmark = pytest.mark.slow
 
@@ -42,6 +44,13 @@ TODAY = Peer()
 def distance(a: Model, b: Model) -> float:
     assert [(n, x.shape) for n, x in a.items()] == [(n, x.shape) for n, x in b.items()]
     return float(np.sqrt(sum(np.sum((a[name] - b[name]) ** 2) for name in a)))
+
+
+@cache
+def train_today(api: str, **settings: object) -> Outcome:
+    """Train with today's code on both ends, once for all releases."""
+    with tempfile.TemporaryDirectory() as folder:
+        return train(TODAY, TODAY, api, Path(folder), settings, NUM_ROUNDS)
 
 
 @pytest.fixture
@@ -86,22 +95,22 @@ def test_old_and_new_releases_train_together(
     moved = distance(expected, initial_model())
     dense = NUM_ROUNDS * NUM_CLIENTS * sum(x.nbytes for x in initial_model().values())
     mixed = {"old clients": (TODAY, old), "old server": (old, TODAY)}
-    unmixed = {"all new": (TODAY, TODAY), "all old": (old, old)}
+    unmixed = "all new", "all old"
 
     for name, peers in mixed.items():
         settings = {"uplink": "identity()", "downlink": None}
         found = train(*peers, api, tmp_path / name, settings, NUM_ROUNDS)
         assert distance(found.model, expected) < 1e-5 * moved, name
 
-    settings = {"uplink": "identity()", "downlink": True}
-    found = train(TODAY, TODAY, api, tmp_path / "downlink", settings, NUM_ROUNDS)
+    found = train_today(api, uplink="identity()", downlink=True)
     floors = {"defaults": distance(found.model, expected) / moved}
 
     for case, settings in LOSSY.items():
         runs = {
             name: train(*peers, api, tmp_path / case / name, settings, NUM_ROUNDS)
-            for name, peers in (mixed | unmixed).items()
+            for name, peers in (mixed | {"all old": (old, old)}).items()
         }
+        runs["all new"] = train_today(api, **settings)
         errors = {n: distance(run.model, expected) / moved for n, run in runs.items()}
         for name, run in runs.items():
             print(

@@ -61,6 +61,7 @@ _DIGITS = Task("digits", partial(build_mlp, 64, 128, 128, 10), optimizer=sgd(0.1
 TASKS = {
     "sgd": Task(),
     "adam": Task(optimizer=adam),
+    "client_evaluation": Task(evaluates_on_clients=True),
     "few_sampled": Task(
         optimizer=sgd(0.05), num_clients=40, clients_per_round=4, num_rounds=30
     ),
@@ -161,7 +162,7 @@ def run_strategy(federation: Federation, settings: Settings) -> Outcome:
             scores.append(federation.score(model))
         return fmean(scores)
 
-    strategy = task.strategy(fraction_evaluate=0.0)
+    strategy = task.strategy(fraction_evaluate=float(task.evaluates_on_clients))
     return run_on_grid(federation, strategy, initial, train, score, settings)
 
 

@@ -88,6 +88,7 @@ class Task:
     loss: Callable[[nn.Module, Tensor, Tensor], Tensor] = compute_loss
     score: Callable[[nn.Module, Tensor, Tensor], float] = measure_accuracy
     local: tuple[str, ...] = ()
+    evaluates_on_clients: bool = False  # all do; the models that they get are scored
     run: Callable[[Federation, Settings], Outcome] | None = None
 
 

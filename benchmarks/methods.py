@@ -50,6 +50,14 @@ def run_on_grid(
         if federation.is_scored(round_):
             scores.append(score(arrays.to_torch_state_dict()))
 
+    @app.evaluate()
+    def evaluate_on_client(message: Message, context: Context) -> Message:
+        del context
+        content = message.content
+        evaluate(int(content["config"]["server-round"]), content["arrays"])
+        metrics = MetricRecord({"num-examples": 1})
+        return Message(RecordDict({"metrics": metrics}), reply_to=message)
+
     configure_all = strategy.configure_train
 
     def configure_train(round_: int, *arguments: Any) -> Iterable[Message]:
@@ -60,7 +68,8 @@ def run_on_grid(
     vars(strategy)["configure_train"] = configure_train
     grid, begin = LoopbackGrid(app, task.num_clients), time.process_time()
     outer = strategy if settings is None else Compressed(strategy, **settings)
-    outer.start(grid, ArrayRecord(initial), task.num_rounds, evaluate_fn=evaluate)
+    on_server = None if task.evaluates_on_clients else evaluate
+    outer.start(grid, ArrayRecord(initial), task.num_rounds, evaluate_fn=on_server)
     seconds = time.process_time() - begin
     return Outcome(fmean(scores), grid.bytes_up, grid.bytes_down, seconds)
 

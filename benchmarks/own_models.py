@@ -29,8 +29,9 @@ class _OwnModels(FedAvg):
     ) -> Iterable[Message]:
         self.model: State = arrays.to_torch_state_dict()
         config["server-round"] = server_round
+        self.nodes = sorted(grid.get_node_ids())
         messages = []
-        for client, node in enumerate(sorted(grid.get_node_ids())):
+        for client, node in enumerate(self.nodes):
             own = ArrayRecord(self.select_model(client, self.model))
             content = RecordDict({"arrays": own, "config": config})
             messages.append(Message(content, node, "train"))
@@ -81,7 +82,7 @@ class _Clusters(_OwnModels):
         del server_round
         groups: list[list[Message]] = [[] for _ in self.models]
         for reply in replies:
-            client = int(reply.content["metrics"]["client"])
+            client = self.nodes.index(reply.metadata.src_node_id)
             groups[client % _NUM_CLUSTERS].append(reply)
         for cluster, states in enumerate(map(read_replies, groups)):
             if states:

@@ -1,7 +1,7 @@
 """Decodes a compressed global model before other mods or the app see it.
 
 The client stores a reference model, and the server sends compressed deltas against it.
-A model that is not the shared one comes as an own model; see `downlink.own_model`.
+A server of release 0.8 may also send an own model; see `compat.own_model`.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ import torch
 from flwr.app import Array, ArrayRecord, Context, Message
 from torch import Tensor
 
+from fl_lowrank.compat.own_model import OwnMessage, apply_own_message
 from fl_lowrank.downlink.client import apply_broadcast
 from fl_lowrank.downlink.message import Broadcast
-from fl_lowrank.downlink.own_model import OwnMessage, apply_own_message
 from fl_lowrank.flower.arrays import (
     as_complex,
     layout_of_views,

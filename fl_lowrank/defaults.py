@@ -22,11 +22,18 @@ from .types import Compressor
 
 #: 1% of the model's bytes (100x), or more where the error target needs them.
 DEFAULT_UPLINK = "waterfill(ratio=0.01, nmse=exponential(0.003, 0.3, rounds=20))"
-#: 2% of the model's bytes (50x), or more while the model changes fast.
-DOWNLINK_50X = "waterfill(ratio=0.02, nmse=exponential(0.05, 0.9, rounds=20))"
-#: The defaults for strategies with a server optimizer: at most 40x and 33x.
+#: A step of twice the clients' updates, or of twice the delta if that is smaller.
+DEFAULT_DOWNLINK = "waterfill(overall=2.0, updates=2.0)"
+#: In runs that evaluate on clients, ``updates`` is multiplied by this factor.
+EVALUATION_FACTOR = 0.5
+#: The defaults for strategies with a server optimizer; the uplink saves at most 40x.
 MOMENTUM_UPLINK = "waterfill(ratio=0.025, nmse=0.02)"
-MOMENTUM_DOWNLINK = "waterfill(ratio=0.03, nmse=0.2)"
+MOMENTUM_DOWNLINK = "waterfill(overall=2.0, updates=1.0)"
+#: What replaces any default once the messages have shown control variates.
+VARIATES_UPLINK = "waterfill(nmse=0.001)"
+VARIATES_DOWNLINK = "waterfill(overall=1.0, updates=0.25)"
+#: The default downlink of releases 0.6 to 0.8: 2% of the model's bytes, or more.
+DOWNLINK_50X = "waterfill(ratio=0.02, nmse=exponential(0.05, 0.9, rounds=20))"
 #: The largest error target while the server factors its model again, as by an SVD.
 REFACTORED_NMSE = 0.0002
 #: Selects the default downlink, unless the model is tiny or the uplink is lossless.
@@ -45,11 +52,17 @@ class Preset(NamedTuple):
 #: The values of the setting ``preset``. A server optimizer overrides either: with
 #: smaller messages, a short run with momentum loses three to four points.
 PRESETS = {
-    "default": Preset(DEFAULT_UPLINK, DOWNLINK_50X),
+    "default": Preset(DEFAULT_UPLINK, DEFAULT_DOWNLINK),
     "compact": Preset(
-        "waterfill(ratio=0.005, nmse=0.33)", "waterfill(ratio=0.005, nmse=0.55)"
+        "waterfill(ratio=0.005, nmse=0.33)", "waterfill(overall=3.0, updates=3.5)"
     ),
 }
+
+
+def is_default(spec: str) -> bool:
+    """Return whether ``"auto"`` can stand for a spec string."""
+    is_preset = any(spec in preset for preset in PRESETS.values())
+    return is_preset or spec in (MOMENTUM_UPLINK, MOMENTUM_DOWNLINK)
 
 
 def resolve_downlink_setting(
@@ -57,7 +70,7 @@ def resolve_downlink_setting(
 ) -> str | Compressor | None:
     """Return the compressor that a ``downlink`` setting names; None for no compression.
 
-    True stands for `DOWNLINK_50X` and False for None, also as strings.
+    True stands for `DEFAULT_DOWNLINK` and False for None, also as strings.
     """
     if value is None or isinstance(value, Compressor):
         return value
@@ -66,4 +79,4 @@ def resolve_downlink_setting(
     except SettingError:
         text = str(value)
         return None if values.is_none(text) else text
-    return DOWNLINK_50X if is_on else None
+    return DEFAULT_DOWNLINK if is_on else None

@@ -54,6 +54,10 @@ _REFACTORED = (
     "does. Later rounds cannot correct their compression error, so both directions "
     "keep it small, and save only about 6x"
 )
+_VARIATES = (
+    "%s: the model is followed by arrays of the same shapes, like the control variates "
+    "of SCAFFOLD. Their errors would bias training, so the defaults are more precise"
+)
 _INITIAL_MODEL = (
     "%s: the initial model makes up %s of the %s that were sent. If clients can build "
     "or load it themselves, write %s; the overall ratio would have been about %.0fx "
@@ -150,6 +154,10 @@ class Advice:
     def explain_refactoring(self) -> None:
         """Say why a run whose server factors its model again saves less."""
         self.warn_once(_REFACTORED, level=INFO)
+
+    def explain_variates(self) -> None:
+        """Say why a run with control variates saves less."""
+        self.warn_once(_VARIATES, level=INFO)
 
     def warn_of_low_ratios(self, ledger: Ledger, round_: int) -> None:
         """Warn once of arrays that keep a ratio low, by a cost that was not chosen.

@@ -33,7 +33,7 @@ from .grid import CompressedGrid
 from .inner import traits
 from .ledger import Ledger, Purpose
 from .links.client_selection import ClientSelectionGrid
-from .links.shared_model import is_same
+from .links.downlink import is_same
 from .loop import EvaluateFn, Patience, RunArguments, ShouldStop, run_rounds
 from .nodes.coalescing import with_coalescing
 from .nodes.nonblocking_grid import with_nonblocking_pull
@@ -133,8 +133,9 @@ class Compressed(Strategy):
         participation, ``"ef"`` is usually more accurate than ``"ef21"``.
     downlink : bool, str or Compressor, optional
         The compressor of the global model's deltas, in the same forms as ``uplink``.
-        ``True`` and ``"auto"`` compress up to 50x. ``"auto"`` is more precise with a
-        server optimizer, and off for a model below 16 kB or a lossless uplink.
+        ``True`` and ``"auto"`` select a quantization step that follows the clients'
+        updates. ``"auto"`` is more precise with a server optimizer, and off for a model
+        below 16 kB or a lossless uplink.
         ``None``, ``False``, ``"none"`` and ``"identity()"`` turn it off. For clients to
         train exactly the global model, also set ``feedback="ef(ahead=0)"``.
     preset : str
@@ -169,8 +170,9 @@ class Compressed(Strategy):
         ``round_timeout`` is shorter.
     checkpoint : str or Path, optional
         A file that is replaced after every round, and from which a run can resume. It
-        is as large as the model plus the inner strategy's arrays. Downlink compression
-        or an aggregated feedback state adds two more models.
+        is as large as the model plus the inner strategy's arrays. An aggregated
+        feedback state adds two more models. The downlink's references are stored in the
+        folder ``<checkpoint>.references``.
     resume : str or Path, optional
         A checkpoint to resume from; the default of ``start(resume=...)``. In the legacy
         API, the rounds that the checkpoint covers are skipped, so ``num_rounds``

@@ -22,7 +22,7 @@ from fl_lowrank.flower.arrays import ReplyLayout, SentModel
 from fl_lowrank.flower.lazy_record import build_unread_arrays
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.corrections import Corrections
-from fl_lowrank.model.encoding import split_update
+from fl_lowrank.model.encoding import ALL_ZERO, split_update
 from fl_lowrank.model.exact_arrays import iter_exact, split_exact
 from fl_lowrank.model.lazy import NumpyViews, spill
 from fl_lowrank.model.parts import SplitUpdate
@@ -38,6 +38,8 @@ from .aggregation.checks import check_correction, find_degenerate_arrays
 from .aggregation.reconstruction import Reconstruction
 from .matching import PendingRequest, reply_bytes
 
+#: The size of the payload that stands for frozen arrays, at most.
+_EMPTY_BYTES = 14
 _NO_EXAMPLES = "it holds a model that was trained on 0 examples"
 
 
@@ -228,6 +230,16 @@ class ParsedReply(ReceivedReply):
             base[~np.isfinite(base)] = 0.0
             square += compute_squared_norm([correction.apply(base) - base])
         return math.sqrt(square)
+
+    def measure_update_rms(self) -> float:
+        """Return the root mean square of the trained arrays' update; 0 if unknown."""
+        count = sum(
+            part.layout.numel
+            for part in self.encoded.parts
+            if part.kind != ALL_ZERO.kind or len(part.body) > _EMPTY_BYTES
+        )
+        norms = self.reply.norms
+        return norms.encoded / math.sqrt(count) if norms and count else 0.0
 
     def read_base(self, name: str) -> NDArray[Any]:
         """Return the flat array to which an update is added."""

@@ -19,7 +19,6 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.feedback_state.create import create_server_state
 from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
 from fl_lowrank.feedback_state.update_statistics import NormLimit
-from fl_lowrank.flower.arrays import snapshot
 from fl_lowrank.flower.internals import log
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.runtime.default_device import cpu_by_default
@@ -33,12 +32,12 @@ from .checkpoint.files import (
     read_progress,
     write_checkpoint,
 )
+from .checkpoint.references import ReferenceFolder
 from .inner.state import InnerState
 from .ledger import Purpose
 from .links import downlink as downlinks
 from .links.model_cache import ClientModelCache
 from .links.run_state import RunState
-from .links.shared_model import is_same
 from .loop import TrainingProgress
 from .nodes.registry import ClientRegistry
 from .nodes.waiting import unwrap_grid
@@ -103,6 +102,7 @@ class Run:
             linear=settings.linear,
             evict_after=settings.evict_after,
             pipeline_evaluation=overlaps,
+            is_private=settings.is_private,
         )
         if is_single_round and settings.uplink and settings.uplink.has_error_target:
             self.state.recovery = Recovery(uncompressed=True, cause=Cause.SINGLE_ROUND)
@@ -117,7 +117,8 @@ class Run:
                 self._checkpoint["progress"]
             )
         self._to_evict: tuple[str, ...] = ()
-        self._model_number, self._last_sent = -1, ArrayRecord()
+        path = settings.checkpoint
+        self._references = None if path is None else ReferenceFolder(path)
 
     @cpu_by_default()
     def begin(self, initial: ArrayRecord, grid: Grid | None = None) -> TrainingProgress:
@@ -174,10 +175,12 @@ class Run:
                 settings.seed,
                 state,
                 auto=settings.auto_downlink,
+                amplifies_updates=settings.has_server_optimizer,
             )
         run_state.begin(state)
-        if isinstance(run_state.downlink, Downlink):
-            self._model_number = run_state.downlink.number
+        if isinstance(run_state.downlink, Downlink) and state.get("downlink"):
+            assert settings.resume is not None
+            ReferenceFolder(settings.resume).load(run_state.downlink, state["downlink"])
         self.has_begun, self._checkpoint = True, {}
         if self._to_evict:
             run_state.evict(self._to_evict)
@@ -229,7 +232,12 @@ class Run:
         if path is None or not self.has_begun:
             return
         state = run_state.state_dict()
+        link = run_state.downlink
+        assert self._references is not None
         state |= {
+            "downlink": self._references.save(link)
+            if isinstance(link, Downlink)
+            else None,
             "progress": self.progress.state_dict(),
             "inner": self._inner_state.state_dict(),
         }
@@ -237,6 +245,7 @@ class Run:
             self.settings.who, path, run_state.feedback_state.run_id, state
         ):
             self._protect_client_vectors()
+            self._references.write_files()
 
     @cpu_by_default()
     def evict(self, clients: str | Iterable[str]) -> None:
@@ -246,19 +255,6 @@ class Run:
         elif clients:
             self.state.evict(clients)
             self.save_checkpoint()
-
-    def record_shared_model(self, messages: Sequence[Message]) -> ArrayRecord | None:
-        """Return the model that all messages share, if any, and number it if it is new.
-
-        The downlink needs these numbers when the app, not `Compressed`, runs the loop.
-        """
-        model = downlinks.shared_array_record(messages)
-        if model is None:
-            return None
-        self._model_number += not is_same(model, self._last_sent)
-        # A copy of the record, because a loop may modify the one that it has sent.
-        self._last_sent = snapshot(model)
-        return self._last_sent
 
     @cpu_by_default()
     def compress(
@@ -270,12 +266,13 @@ class Run:
         num_nodes: int,
         **options: Any,
     ) -> None:
-        """Attach requests, and compress the ``model`` from `record_shared_model`.
+        """Attach requests, and compress the models; ``model`` is the one of all.
 
         See `RunState.attach_requests` for the ``options``.
         """
+        number = round_ - (purpose == "train")
         self.state.attach_requests(
-            messages, purpose, round_, model, num_nodes, self._model_number, **options
+            messages, purpose, round_, model, num_nodes, number, **options
         )
 
     @cpu_by_default()

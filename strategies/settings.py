@@ -51,6 +51,8 @@ class Settings:
         The compressor of the global model. None sends the model uncompressed.
     auto_downlink : bool
         Whether the downlink is ``"auto"``, which sends tiny models uncompressed.
+    has_server_optimizer, is_private : bool
+        Whether the strategy amplifies updates, and provides differential privacy.
     """
 
     who: str
@@ -70,6 +72,8 @@ class Settings:
     max_norm: float | None
     moments: Moments | None
     registration: bool
+    has_server_optimizer: bool
+    is_private: bool
 
     @classmethod
     def parse(
@@ -148,6 +152,8 @@ class Settings:
             max_norm=max_norm,
             moments=_parse_moments(who, moments, link),
             registration=values.parse_bool(who, "registration", registration),
+            has_server_optimizer=traits.has_server_optimizer(strategy),
+            is_private=traits.is_or_wraps(strategy, traits.PRIVATE),
         )
 
     def check_strategy(self, strategy: Strategy) -> None:

@@ -38,17 +38,20 @@ The first row that applies selects what `"auto"` stands for.
 
 | Case | Uplink | Downlink |
 |---|---|---|
+| [control variates](downlink.md#control-variates) | `{defaults.VARIATES_UPLINK}` | \
+`{defaults.VARIATES_DOWNLINK}` |
 | [server optimizer](tuning.md#server-optimizers) | `{defaults.MOMENTUM_UPLINK}` | \
 `{defaults.MOMENTUM_DOWNLINK}` |
 | `feedback="plain"` | `{defaults.MOMENTUM_UPLINK}` | the preset's |
 | `preset="compact"` | `{_COMPACT.uplink}` | `{_COMPACT.downlink}` |
-| `preset="default"` | `{defaults.DEFAULT_UPLINK}` | `{defaults.DOWNLINK_50X}` |
+| `preset="default"` | `{defaults.DEFAULT_UPLINK}` | `{defaults.DEFAULT_DOWNLINK}` |
 """
 _ENVIRONMENT = """\
 ## Environment variables
 
 | Variable | Sets |
 |---|---|
+| `FL_LOWRANK_REFERENCE_BYTES` | the server's [room for references](downlink.md#cost) |
 | `FL_LOWRANK_MEMORY_DIR` | the folder of the [client state](client-state.md#location) |
 | `XDG_STATE_HOME`, `LOCALAPPDATA` | the parent of that folder's default |
 | `TMPDIR` | the folder of temporary files |

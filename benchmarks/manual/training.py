@@ -33,6 +33,7 @@ _SEEDS = {
 _DESCRIPTIONS = {
     "sgd": "",
     "adam": "Adam on the clients",
+    "client_evaluation": "all clients evaluate; scores the models that they receive",
     "few_sampled": "4 of 40 clients, 30 rounds",
     "lr_decay": "digits, 3 of 6 clients, step decay over 24 rounds",
     "fedavgm": "server momentum 0.9",

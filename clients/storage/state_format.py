@@ -36,7 +36,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fl_lowrank.downlink.own_model import OWN_MODEL
+from fl_lowrank.compat.own_model import OWN_MODEL
 from fl_lowrank.errors import InputError, WireError
 from fl_lowrank.feedback_state.client import REFERENCE, ClientState
 from fl_lowrank.model.lazy import Deferred, Source, bytes_of, from_sources, read_tensor

@@ -17,6 +17,8 @@ _RUN: dict[str, Any] = {
     "step": None,
     "downlink": None,
     "moments": None,
+    "variates": False,
+    "refactoring": {"is_found": False, "last": {}},
 }
 #: Before 0.6, clients multiplied their residuals by their numbers of examples.
 _FEEDBACK_STATE = {"examples": {"clients": {}}, "weighted": True}

@@ -22,11 +22,20 @@ from ..model.exact_arrays import split_lossy_and_exact
 
 def interpolate_to_client_model(downlink: Downlink, sent: SentModel) -> SentModel:
     """Interpolate the server's model towards the copy that clients decoded."""
-    assert downlink.chain is not None  # a model has been sent
-    given = downlink.chain.tensors
+    deliveries = downlink.deliveries.values()
+    every = {
+        (e.reference.id, e.rest): e
+        for d in deliveries
+        for e in d.encodings.values()
+        if e
+    }
+    if len(every) != 1:  # the clients have decoded different copies
+        return sent
+    (encoding,) = every.values()
+    given = downlink.store.read(encoding.reference)
     layout, _ = split_lossy_and_exact(layout_of(given), downlink.exact)
-    if downlink.current.rest:
-        given = apply_delta(given, downlink.current.rest, layout)
+    if encoding.rest:
+        given = apply_delta(given, encoding.rest, layout)
     found = copy(sent)
     found.arrays = {**sent.arrays}
     found.__dict__.pop("views", None)  # cached views of the old arrays

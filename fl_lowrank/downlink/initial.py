@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from logging import WARNING
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
@@ -19,8 +19,9 @@ from ..model.lazy import select
 from ..types import Tensors
 from ..wire.payloads import layout_of, num_bytes
 from ..wire.protocol_versions import FIRST
-from .reference_model import ReferenceChain, fingerprint, fingerprints
-from .standalone import MIN_MODEL_BYTES, START_RATIO
+from .precision import MIN_MODEL_BYTES, START_RATIO
+from .reference_model import fingerprint, fingerprints
+from .target import Target
 
 _DIFFERS = (
     "Compressed: %s has different initial arrays from the server. %s of %s differ, "
@@ -35,6 +36,24 @@ def fingerprint_content(x: Tensor, reads: int = FIRST) -> int:
     return fingerprint({"": x}, reads)
 
 
+class OwnArrays(NamedTuple):
+    """What a client has of the initial model.
+
+    Attributes
+    ----------
+    reference : int
+        See `InitialModel`.
+    missing : frozenset of str
+        The arrays that the client lacks.
+    known : tuple
+        The names of the others, each with the fingerprint by which the client finds it.
+    """
+
+    reference: int
+    missing: frozenset[str]
+    known: tuple[tuple[str, str], ...]
+
+
 @dataclass
 class InitialModel:
     """The initial global model, described by the fingerprints of its arrays.
@@ -44,8 +63,7 @@ class InitialModel:
     arrays : Mapping
         Fingerprint of each array, by name; empty if no client has initial arrays.
     reference : int
-        Fingerprint of the first reference; 0 if that only approximates the initial
-        model.
+        The ID of the model as a reference; 0 if clients have too little of it.
     contents : Mapping
         Like ``arrays`` without the names, as clients from release 0.8 on report them.
     """
@@ -82,31 +100,21 @@ class InitialModel:
         missing_bytes = sum(_size(model, self._differing_names(has)) for has in own)
         return bool(self.arrays) and missing_bytes <= START_RATIO * size
 
-    def missing_arrays(
-        self, client: str, own: Collection[int], chain: ReferenceChain
-    ) -> frozenset[str] | None:
-        """Return the names of the arrays that a client needs in addition to its own.
-
-        Return None if the client must be sent the complete model. The first client
-        whose arrays differ is logged.
-        """
-        if not self.arrays or not own or chain.num_bytes < MIN_MODEL_BYTES:
+    def match(
+        self, client: str, own: Collection[int], target: Target
+    ) -> OwnArrays | None:
+        """Compare a client's arrays; the first client whose arrays differ is logged."""
+        is_comparable = own and self.arrays.keys() == target.lossy.keys()
+        if not is_comparable or target.num_bytes < MIN_MODEL_BYTES:
             return None
         other = self._differing_names(own)
         if other and not self._has_logged:
             self._has_logged = True
-            size = _size(chain.tensors, other) / 1e6
+            size = _size(target.tensors, other) / 1e6
             counts = len(other), len(self.arrays)
             log(WARNING, _DIFFERS, client, *counts, min(other), size)
-        links = chain.links_since(self.reference) if self.reference else None
-        if links is None:
-            return None
-        needed = _size(chain.tensors, other) + sum(len(link.source) for link in links)
-        return other if needed < chain.num_bytes else None
-
-    def identify_held(self, own: Collection[int]) -> dict[str, str]:
-        """Return by which fingerprint a client finds each array that it has."""
-        return {name: f"{x:x}" for name, x in self.contents.items() if x in own}
+        known = tuple((name, f"{x:x}") for name, x in self.contents.items() if x in own)
+        return OwnArrays(self.reference, other, known)
 
     def _differing_names(self, own: Collection[int]) -> frozenset[str]:
         return frozenset(

@@ -12,9 +12,8 @@ links      deltas that advance the client's reference to the server's, in order
            since the last complete model
 =========  =========================================================================
 
-A client that holds no reference, or none from which a link starts, gets the reference
-coded on its own. Clients before release 0.8 get it as ordinary arrays, next to a
-broadcast without links.
+A client that holds no reference gets links from zeros or from its own initial arrays,
+or else the reference as ordinary arrays, next to a broadcast without links.
 
 References are identified by a hash of their content (`reference_model.fingerprint`).
 """
@@ -85,8 +84,8 @@ class Broadcast:
         is in ``new``; ``renamed`` then has the fingerprints of the client's own initial
         arrays, in hexadecimal.
     is_approximate : bool
-        Whether the only link codes the reference on its own. The client then follows
-        the later deltas with that link's error, and cannot verify fingerprints.
+        Only from servers of release 0.8: the link approximates the reference, so the
+        client cannot verify fingerprints.
     continues : bool
         Whether the links apply to the stored reference although the layout is new.
     """

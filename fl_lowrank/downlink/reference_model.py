@@ -1,11 +1,11 @@
-"""The reference model that the server and all clients share, and its deltas.
+"""The reference model that the server and a client share, and its deltas.
 
 Given the model x and the reference w, both sides compute ``w + D(x - w)`` from the same
 bytes, where D(x - w) is the decoded compressed difference. The compression error
 remains in ``x - w`` and is sent later. This is EF21-P of K. Gruntkowska, A. Tyurin, P.
 Richtarik, "EF21-P and Friends: Improved Theoretical Communication Complexity for
 Distributed Optimization with Bidirectional Compression", ICML 2023, arXiv 2209.15218,
-algorithm 1, except that the paper advances w in every round.
+algorithm 1, except that the paper has one w for all clients.
 
 References have the dtypes of the model. A delta is added on the CPU in float32 (float64
 for float64 tensors) and the sum is rounded once. Compressors decode to the same bits on
@@ -16,32 +16,27 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
 
 from ..errors import ProtocolError, WireError
-from ..model.codec import ModelCodec
 from ..model.lazy import (
-    TensorStore,
     bytes_of,
     from_sources,
     merge,
     provide_zeros,
     select,
     sources_of,
-    spill,
 )
 from ..types import Tensors
-from ..wire.framing import checksum, prefix_with_length, split_by_length
+from ..wire.framing import checksum, open_sealed, prefix_with_length, split_by_length
 from ..wire.manifest import Manifest
-from ..wire.payloads import layout_of, num_bytes
+from ..wire.payloads import Layout, layout_of
 from ..wire.protocol_versions import CORRECTIONS, FIRST
-from .delta import apply_delta, working_layout
-from .message import MAX_LINKS, Link
-from .standalone import encode_standalone
+from .delta import apply_delta, encode_losslessly, split_delta, working_layout
+from .message import Link
 
 #: Fingerprint that stands for an all-zero reference, which need not be sent.
 ZERO_MODEL = 0
-#: Begins a link that changes the reference's layout; see `ReferenceChain.rearrange`.
+#: Begins a link that changes the reference's layout; see `rearrange`.
 _REARRANGED = b"FB"
 _MIN_CHECKSUM_BYTES = 1 << 14
 
@@ -83,6 +78,16 @@ def split_link(data: bytes) -> tuple[Manifest | None, bytes]:
     return Manifest.unpack(bytes(packed)), bytes(delta)
 
 
+def is_readable(link: Link) -> bool:
+    """Return whether this release can read a link that a checkpoint has stored."""
+    try:
+        if delta := split_link(link.data)[1]:
+            open_sealed(split_delta(delta)[1])
+    except WireError:
+        return False
+    return True
+
+
 def _collect_arrays(reference: Tensors, manifest: Manifest, others: Tensors) -> Tensors:
     """Return the arrays of a new layout: those taken over, and the ``others``."""
     held, layout, sources = (
@@ -104,6 +109,20 @@ def _apply_link(reference: Tensors, data: bytes) -> Tensors:
     zeros, layout = provide_zeros(others), working_layout(others)
     coded = apply_delta(zeros, delta, layout) if others else {}
     return _collect_arrays(reference, manifest, coded)
+
+
+def rearrange(
+    reference: Tensors, layout: Layout, sources: Mapping[str, str]
+) -> tuple[bytes, Tensors]:
+    """Return a link to another layout, and its result.
+
+    Each array in ``sources`` takes over an array of the reference. All others are zero.
+    """
+    others = {name: t for name, t in layout.items() if name not in sources}
+    manifest = Manifest(new=layout, renamed=sources)
+    zeros = encode_losslessly({}, working_layout(others)) if others else b""
+    link = b"".join((_REARRANGED, prefix_with_length(manifest.pack()), zeros))
+    return link, _collect_arrays(reference, manifest, provide_zeros(others))
 
 
 def apply_links(
@@ -132,8 +151,8 @@ def apply_links(
         Arrays of the final reference that replace the client's, because its initial
         arrays differed, or because they have infinite entries.
     is_approximate : bool
-        Whether the client's reference only approximates the server's, so that the
-        result cannot be verified.
+        Whether the client's reference only approximates that of a server of release
+        0.8, so that the result cannot be verified.
 
     Raises
     ------
@@ -169,100 +188,3 @@ def apply_links(
         )
         raise ProtocolError(msg)
     return tensors
-
-
-@dataclass
-class ReferenceChain:
-    """The server's reference model, and the deltas that lead to it from earlier ones.
-
-    Attributes
-    ----------
-    tensors : Mapping
-        The reference. A large one is kept on disk, and so are its deltas.
-    links : list of Link
-        The most recent deltas; in total at most as large as the reference.
-    reads : int
-        The protocol version of new fingerprints.
-    end : int
-        Fingerprint of the reference.
-    untracked : frozenset of str
-        Arrays that the reference does not follow, because they are sent losslessly.
-    constant : dict
-        Fingerprints of the exact arrays that have not changed since the chain began.
-        All clients already have these arrays.
-    form : int, optional
-        Hash of the layout of the chain's models, including their exact arrays.
-    """
-
-    tensors: Tensors
-    links: list[Link] = field(default_factory=list)
-    reads: int = FIRST
-    end: int = field(init=False)
-    untracked: frozenset[str] = frozenset()
-    constant: dict[str, int] = field(default_factory=dict)
-    form: int | None = None
-
-    def __post_init__(self) -> None:
-        self.end = fingerprint(self.tensors, self.reads)
-        self.links = [self.store_link(link.before, link.data) for link in self.links]
-
-    @classmethod
-    def copying(
-        cls, model: Tensors, reads: int, links: Sequence[Link] = ()
-    ) -> ReferenceChain:
-        """Start a chain whose reference is a model, without keeping that in RAM."""
-        return cls(spill(layout_of(model), model.items()), list(links), reads)
-
-    def store_link(self, before: int, data: bytes) -> Link:
-        """Return a link whose delta is on disk if the model is large."""
-        return Link(before, TensorStore(layout_of(self.tensors)).add_bytes(data))
-
-    @classmethod
-    def approximating(cls, model: Tensors, codec: ModelCodec) -> ReferenceChain:
-        """Start a chain with a delta from zero that codes the model on its own."""
-        data, tensors = encode_standalone(model, codec)
-        return cls(tensors, [Link(ZERO_MODEL, data)], codec.reads)
-
-    def rearrange(
-        self, model: Tensors, sources: Mapping[str, str], codec: ModelCodec
-    ) -> None:
-        """Advance to the layout of another model.
-
-        Each array in ``sources`` takes over an array of the present reference. All
-        others are coded on their own.
-        """
-        others = select(model, (name for name in model if name not in sources))
-        data, coded = encode_standalone(others, codec) if others else (b"", others)
-        manifest = Manifest(new=layout_of(model), renamed=sources)
-        link = b"".join((_REARRANGED, prefix_with_length(manifest.pack()), data))
-        # A client without a reference knows only the present layout.
-        self.links = [link for link in self.links if link.before != ZERO_MODEL]
-        self.advance(link, _collect_arrays(self.tensors, manifest, coded))
-
-    @property
-    def num_bytes(self) -> int:
-        """Uncompressed size of the reference."""
-        return num_bytes(layout_of(self.tensors))
-
-    def advance(self, data: bytes, tensors: Tensors) -> None:
-        """Advance the reference to ``tensors``; keep the delta for absent clients."""
-        end = fingerprint(tensors, self.reads)
-        if end == self.end:
-            return
-        self.links.append(self.store_link(self.end, data))
-        self.tensors, self.end = tensors, end
-        rest = self.num_bytes
-        for place in reversed(range(len(self.links))):
-            rest -= len(self.links[place].source)
-            if rest < 0 or len(self.links) - place > MAX_LINKS:
-                del self.links[: place + 1]
-                return
-
-    def links_since(self, held: int) -> tuple[Link, ...] | None:
-        """Return the links from an earlier reference, or None if it is unknown."""
-        if held == self.end:
-            return ()
-        starts = [link.before for link in self.links]
-        if held not in starts:
-            return None
-        return tuple(self.links[len(starts) - 1 - starts[::-1].index(held) :])

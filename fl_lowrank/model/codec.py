@@ -18,6 +18,7 @@ from dataclasses import replace
 from fnmatch import fnmatchcase
 from functools import lru_cache
 from operator import attrgetter
+from types import MappingProxyType
 from typing import Self, TypeAlias
 
 import torch
@@ -154,6 +155,7 @@ class ModelCodec:
     server_compressor: Waterfill | None = None
     size_factor: float = 0.0
     separate_prefixes: tuple[str, ...] = ()
+    _overrides: Mapping[str, Compressor] = MappingProxyType({})
 
     def __init__(
         self,
@@ -210,13 +212,21 @@ class ModelCodec:
 
     def with_error_limit(self, nmse: float) -> Self:
         """Return a copy in which no `Waterfill` has an error target above ``nmse``."""
-        return self.with_compressors(
-            lambda c: (
-                replace(c, nmse=min(c.nmse, nmse))
-                if isinstance(c, Waterfill) and c.nmse is not None
-                else c
-            )
-        )
+
+        def limit(c: Compressor) -> Compressor:
+            if not isinstance(c, Waterfill):
+                return c
+            if c.updates:
+                return Waterfill(nmse=nmse)
+            return c if c.nmse is None else replace(c, nmse=min(c.nmse, nmse))
+
+        return self.with_compressors(limit)
+
+    def with_overrides(self, compressors: Mapping[str, Compressor]) -> Self:
+        """Return a copy that encodes the named tensors with other compressors."""
+        other = copy(self)
+        other._overrides = compressors
+        return other
 
     def with_compressors(self, change: Callable[[Compressor], Compressor]) -> Self:
         """Return a copy with the same rules, whose compressors ``change`` replaces."""
@@ -261,7 +271,11 @@ class ModelCodec:
         must be removed from the groups first.
         """
         given, requested = self.server_compressor, self.shared_compressor
-        if given is None or requested is None or not requested.searches:
+        if (
+            given is None
+            or requested is None
+            or not (requested.searches or requested.updates)
+        ):
             return tuple(groups)
         with_step = list(groups)
         for i, group in enumerate(groups):
@@ -364,6 +378,7 @@ class ModelCodec:
         lossless = {tied.get(name, name) for name in lossless}
         layout = {n: t for n, t in layout_of(update).items() if n not in tied}
         special = dict.fromkeys(layout.keys() & relative, Natural()) | special
+        special = {n: c for n, c in self._overrides.items() if n in layout} | special
         if lossless:
             exact = dict.fromkeys(
                 self._lossless_within_budget(lossless, layout), Identity()
@@ -374,7 +389,7 @@ class ModelCodec:
             groups = regroup_special_tensors(groups, special, layout)
         groups = self._with_shared_step(groups)
         shared = self.shared_compressor
-        if shared is not None and shared.nmse is not None:
+        if shared is not None and (shared.nmse or shared.updates):
             groups = [*split_groups_by_scale(groups, layout, survey.norms)]
         if exceeds_shard(layout):
             groups = [*split_independent_groups(groups, layout)]

@@ -144,8 +144,8 @@ def concatenated_layout(names: Sequence[str], layout: Layout) -> TensorLayout:
 def regroup_special_tensors(
     groups: Sequence[Group], special: Mapping[str, Compressor], layout: Layout
 ) -> list[Group]:
-    """Move the tensors in ``special`` to new groups, one per compressor and dtype."""
-    moved: dict[tuple[Compressor, torch.dtype], list[str]] = {}
+    """Move the tensors in ``special`` to new groups, which are joint if possible."""
+    moved: dict[tuple[Compressor, torch.dtype, str], list[str]] = {}
     result = []
     for group in groups:
         staying = tuple(name for name in group.names if name not in special)
@@ -154,9 +154,11 @@ def regroup_special_tensors(
             result.append(replace(group, names=staying, layout=joint))
         for name in group.names:
             if name in special:
-                moved.setdefault((special[name], layout[name].dtype), []).append(name)
+                used = special[name]
+                alone = "" if used.elementwise or used is ALL_ZERO else name
+                moved.setdefault((used, layout[name].dtype, alone), []).append(name)
     order = {name: i for i, name in enumerate(layout)}
-    for (compressor, _), names in moved.items():
+    for (compressor, *_), names in moved.items():
         names.sort(key=order.__getitem__)
         result.append(
             Group(tuple(names), compressor, concatenated_layout(names, layout))

@@ -144,10 +144,12 @@ class TensorStore:
     ----------
     layout : Layout
         Layout of the model.
+    to_disk : bool
+        Whether to use the file for a smaller model too.
     """
 
-    def __init__(self, layout: Layout) -> None:
-        self._is_large = exceeds_shard(layout)
+    def __init__(self, layout: Layout, *, to_disk: bool = False) -> None:
+        self._is_large = to_disk or exceeds_shard(layout)
         self._size = 0  # bytes written to the file
 
     def add(self, x: Tensor) -> Source:

@@ -28,20 +28,25 @@ _LOG_INTERVAL_SECONDS = 10.0
 
 
 def shard_bytes() -> int:
-    """Return the largest uncompressed size of a shard of several arrays.
+    """Return the largest uncompressed size of a shard of several arrays."""
+    return read_size_variable(SHARD_BYTES_VARIABLE, DEFAULT_SHARD_BYTES)
+
+
+def read_size_variable(name: str, default: int) -> int:
+    """Return the number of bytes that an environment variable sets.
 
     Raises
     ------
     SettingError
         If the environment variable is not a positive integer.
     """
-    text = os.environ.get(SHARD_BYTES_VARIABLE, "").strip()
+    text = os.environ.get(name, "").strip()
     if not text:
-        return DEFAULT_SHARD_BYTES
+        return default
     if not text.isdecimal() or not int(text):
         msg = (
-            f"{SHARD_BYTES_VARIABLE}: expected a positive number of bytes, found "
-            f"{text!r}; unset it to use {DEFAULT_SHARD_BYTES}"
+            f"{name}: expected a positive number of bytes, found "
+            f"{text!r}; unset it to use {default}"
         )
         raise SettingError(msg)
     return int(text)

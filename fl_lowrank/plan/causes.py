@@ -56,9 +56,10 @@ class Cause(Enum):
         "is part of the initial model, which Flower fetches from one client",
         "pass initial_parameters= to the strategy",
     )
-    SMALL_OWN_MODEL = (
-        Reason.SMALL_MODEL,
-        "is part of a model below 16 kB that the reference model does not follow",
+    NOT_TRAINED = (
+        Reason.INITIAL,
+        "is part of a model that is evaluated before any training, and so is exact",
+        Reason.INITIAL.rule.setting,
     )
     WHOLE_MODEL = (
         Reason.NO_REFERENCE,

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 
@@ -15,6 +15,8 @@ from .facts import DownlinkFacts, NameFacts, Patterns
 from .findings import Finding, identify_arrays, is_same_array, select_valid
 from .relations import find_companions
 from .rules import REASONS, ArrayPlan, Mode, Reason, plan_array, plan_by_name
+
+Plans: TypeAlias = Mapping[str, ArrayPlan]
 
 #: Rounds for which one client's report of a recomputed array holds. A client needs two
 #: updates to detect such an array, so most clients of a round may be unable to tell.
@@ -145,10 +147,11 @@ class DownlinkPlanner:
 
     def remember(self, plans: Mapping[str, ArrayPlan], model: Arrays) -> None:
         """Replace the findings about a model's arrays by the reasons of these plans."""
-        for name, identity in identify_arrays(model).items():
+        identities = identify_arrays(model)
+        for name in filter(plans.__contains__, identities):
             self.findings.pop(name, None)
             if plans[name].reason.rule.persists:
-                self.findings[name] = Finding(identity, plans[name].reason)
+                self.findings[name] = Finding(identities[name], plans[name].reason)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
@@ -184,7 +187,7 @@ class DownlinkPlanner:
 def plan_initial_arrays(
     model: Arrays, *, takes_corrections: bool
 ) -> dict[str, ArrayPlan]:
-    """Plan arrays that are coded on their own, such as those of the initial model."""
+    """Plan arrays of which a client holds nothing, as in its first message."""
     facts = (_describe(name, model, Patterns()) for name in model)
     return {
         own.name: plan_array(

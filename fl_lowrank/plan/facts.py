@@ -180,13 +180,11 @@ class MessageFacts:
         Whether the message belongs to the exchange of models.
     is_only_request : bool
         Whether the client has no other unanswered message.
-    is_small, follows_reference : bool
-        Whether the model is too small for ``downlink="auto"``, and whether it descends
-        from the reference model.
+    is_small : bool
+        Whether the model is too small for ``downlink="auto"``.
     """
 
     is_off: bool = False
     is_train_or_evaluate: bool = True
     is_only_request: bool = True
     is_small: bool = False
-    follows_reference: bool = True

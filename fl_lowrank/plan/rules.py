@@ -354,7 +354,7 @@ class Reason(StrEnum):
             a.has_error_target
             and (values.loses_small_entries(a) or _was_uneven_from_zero(a))
         ),
-        down=lambda a: not a.is_initial and values.loses_small_entries(a),
+        down=values.loses_small_entries,
         persists=values.has_small_weights,
         reads_result=True,
     )
@@ -380,8 +380,7 @@ class Reason(StrEnum):
     INITIAL = Rule(
         "initial",
         Mode.COMPRESSED,
-        "is part of the initial model, which each new client receives at about a "
-        "fifth of its size",
+        "is part of a client's first model, which takes about a fifth of its size",
         "initial_arrays= on the clients lets them load it themselves",
         down=lambda a: a.is_initial,
         is_expected=True,
@@ -445,22 +444,21 @@ class Reason(StrEnum):
     OWN_MODEL = Rule(
         "own-model",
         Mode.COMPRESSED,
-        "is sent to a minority of the round's clients, and so is coded on its own",
-        "for personalization, send one model and use personal=[...]",
+        "was sent to a minority of the round's clients, before release 0.9",
         is_expected=True,
     )
     ALTERNATING = Rule(
         "alternating",
         Mode.COMPRESSED,
-        "is part of one of several models in turn, and so is coded on its own",
+        "has changed by far more than a round of training, as with models in turn; it "
+        "is sent as precisely as a first model",
         "send all models in each message, as separate ArrayRecords",
-        whole=lambda m: not m.follows_reference,
         is_expected=True,
     )
     NEW_LAYOUT = Rule(
         "new-layout",
         Mode.COMPRESSED,
-        "resembles no array of the previous global model, and so is coded on its own",
+        "resembles no array of the client's last model, and so is coded on its own",
         "keep the model's shapes fixed",
         is_expected=True,
     )

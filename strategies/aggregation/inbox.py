@@ -38,6 +38,7 @@ from fl_lowrank.wire.requests import GRADIENTS_KEY, OMITTED_KEY
 
 from ..ledger import Purpose
 from ..links.run_state import RunState
+from ..links.variates import returns_variates
 from ..matching import (
     NO_REQUEST,
     MatchedReply,
@@ -332,8 +333,13 @@ class Inbox:
         if isinstance(run_state.downlink, Downlink):
             identities = answer.asked.sent.identities
             run_state.downlink.planner.record_reply(answer.parts.plans, identities)
+            if not run_state.is_private and (rms := answer.measure_update_rms()):
+                activity = run_state.downlink.activity
+                activity.record_update(answer.asked.client, round_, rms)
+        run_state.has_variates = run_state.has_variates or returns_variates(answer)
         if run_state.uplink is not None and run_state.uplink.has_shared_step:
-            run_state.rate_controller.record_reply(answer)
+            if not run_state.is_private:
+                run_state.rate_controller.record_reply(answer)
             if reply.manifest.nmse:
                 run_state.ledger.add_error(round_, reply.manifest.nmse)
         if run_state.moment_average is not None:
@@ -360,7 +366,7 @@ class Inbox:
             failed = (known[error.metadata.reply_to_message_id] for error in errors)
             first = next((a for a in failed if a.request is not NO_REQUEST), None)
             if first is not None and first.purpose == "train":
-                self.fall_back(errors, ArrayRecord(first.sent.arrays))
+                self.fall_back(errors)
         restored, trained = restored + errors, list[MatchedReply]()
         for asked, message in matched:
             if asked.purpose == "train":
@@ -390,13 +396,11 @@ class Inbox:
             run_state.advice.warn_of_low_ratios(run_state.ledger, round_)
         return restored + self.rejected
 
-    def fall_back(
-        self, errors: Sequence[Message], model: ArrayRecord
-    ) -> ArrayRecord | None:
-        """Handle the failure of all clients on ``model``; see `Recovery`."""
+    def fall_back(self, errors: Sequence[Message]) -> ArrayRecord | None:
+        """Handle the failure of all clients; see `Recovery`."""
         run_state, lossy = self.run_state, list[str]()
         if isinstance(run_state.downlink, Downlink):
-            lossy = run_state.downlink.list_lossy_arrays(Model({"": model}))
+            lossy = run_state.downlink.list_lossy_arrays()
         feedback = run_state.feedback_state.feedback
         return run_state.recovery.record_failure(
             run_state.advice.who, errors, lossy, feedback

@@ -280,7 +280,7 @@ def uses_default_metric_aggregation(strategy: Strategy) -> bool:
     return getattr(function, "__module__", "").startswith("flwr.")
 
 
-def is_or_wraps(strategy: Strategy, kinds: tuple[type, ...]) -> bool:
+def is_or_wraps(strategy: object, kinds: tuple[type, ...]) -> bool:
     """Return whether a strategy, or one that it wraps, has one of Flower's classes."""
     names = {kind.__name__ for kind in kinds}  # the same in both of Flower's APIs
     return any(

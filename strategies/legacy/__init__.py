@@ -14,7 +14,6 @@ module          purpose
 `register`      asks clients, through ``get_properties``, whether they are wrapped
 `calls`         compresses an instruction, and decompresses its result
 `checks`        rejects results that would end or spoil the run
-`shared_model`  decides which model the downlink follows
 ==============  ===============================================================
 
 Only ``Compressed`` imports this package, when it meets a legacy strategy.

@@ -46,7 +46,6 @@ from ..matching import is_compressed
 from ..run import Run
 from .inbox import Exchange, LegacyInbox
 from .pending import PendingParameters, release_parameters
-from .shared_model import SharedModel
 
 #: Starts the status of a result that the server has rejected.
 _REJECTED = "fl-lowrank rejected the result: "
@@ -120,11 +119,10 @@ class Calls:
         self.namer = ModelNamer(keeps_dtypes=is_lossy, rules=rules)
         self._needs_equal_shapes = needs_equal_shapes
         self._num_model_arrays = 0  # in the initial model; 0 while that is unknown
-        self._shared = SharedModel()
         self._last_read = Parameters([], ""), ArrayRecord()
-        #: The models of the instructions that have yet to be sent.
-        self._announced: dict[tuple[int, Purpose], list[bytes]] = {}
-        self._num_announced = self._num_absent = 0
+        #: The instructions that have yet to be sent.
+        self._announced = set[tuple[int, Purpose]]()
+        self._num_nodes = 0
         self._open: list[Call] = []
         self._has_result = False  # whether a client has trained in this round
         self._ids = count(1)
@@ -145,7 +143,6 @@ class Calls:
         self._num_model_arrays = self._num_model_arrays or len(model.tensors)
         if record := to_record(model.tensors, model.tensor_type):
             self.namer.note_global_model(record)
-        self._shared.begin_phase("between rounds", model.tensors)
 
     def begin(self, model: ArrayRecord) -> None:
         """Begin the run with its initial model, whose indices the settings refer to."""
@@ -166,13 +163,9 @@ class Calls:
         with self.lock:
             self.settle()  # a custom Server may never aggregate
             self._give_up(call for call in self._open if call.reply is not None)
-            self._announced = {
-                (n, purpose): model.tensors for n, model in models.items()
-            }
-            self._shared.announce(purpose, self._announced.values())
-            # A few clients may evaluate a model before many train it.
-            self._num_absent = max(num_nodes - max(len(models), self._num_announced), 0)
-            self._num_announced, self._has_result = len(models), False
+            self._announced = {(node, purpose) for node in models}
+            self._num_nodes = num_nodes
+            self._has_result = False
             if not self.run.has_begun and (
                 model := next(filter(None, map(self.read_model, models.values())), None)
             ):
@@ -200,9 +193,9 @@ class Calls:
             if earlier:  # the request acknowledges their updates
                 self.settle()
                 self._give_up(call for call in earlier if call in self._open)
-            announced = None
+            is_announced = (node, purpose) in self._announced
             if hasattr(ins, "parameters"):
-                announced = self._announced.pop((node, purpose), None)
+                self._announced.discard((node, purpose))
             run, registry = self.run, self.run.state.registry
             compresses = registry.is_registered(node) and self.can_compress(ins)
             model = self.read_model(sent) if compresses else _as_bytes(sent)
@@ -214,18 +207,14 @@ class Calls:
                 [call.message],
                 purpose,
                 self.round,
-                counts_as="train" if sent.tensors and announced is None else None,
+                counts_as="train" if sent.tensors and not is_announced else None,
             )
             if not compresses:
                 send(None, 0, bypass=self._explain_plain_call(ins))
                 return call, ins
             # The transport enforces shorter timeouts, whatever the client's clock says.
             run.set_timeout(max(timeout or 0.0, DEFAULT_TIMEOUT))
-            names, every = None, list(model)
-            if not self._shared.is_shared(sent.tensors, announced):
-                names = {every[i] for i in self._shared.list_common(sent.tensors)}
-            shared = run.record_shared_model([call.message]) if names is None else None
-            send(shared, 1 + self._num_absent, shared=names)
+            send(None, self._num_nodes)
             content = call.message.content
             request = content.config_records["config"].get(REQUEST_KEY)
             if not isinstance(request, bytes):  # the client is busy with another call
@@ -272,8 +261,8 @@ class Calls:
             self.settle()
             failed = [call for call in self._open if call.reply is not None]
             self._give_up(failed, reports_errors=not self._has_result)
-            self._announced, self._has_result = {}, False
-            self._shared.begin_phase(f"after {purpose}", None)
+            self._announced = set()
+            self._has_result = False
 
     def settle(self) -> None:
         """Decompress and check all results that have arrived, together."""

@@ -6,7 +6,9 @@ corrected by a later message. Both directions then need a tight error target.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Any, Self
 
 from fl_lowrank.plan.relations import Sample, Samples
 from fl_lowrank.plan.values import is_orthogonal
@@ -42,3 +44,14 @@ class RefactoringDetector:
         if any(changed.values()):
             self.is_found = changed[True] > changed[False]
         self._last = samples
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state for a checkpoint."""
+        last = {name: [x.shape, x.entries] for name, x in self._last.items()}
+        return {"is_found": self.is_found, "last": last}
+
+    @classmethod
+    def from_state_dict(cls, plain: Mapping[str, Any]) -> Self:
+        """Restore the detector from a checkpoint."""
+        last = {n: Sample(tuple(shape), x) for n, (shape, x) in plain["last"].items()}
+        return cls(plain["is_found"], last)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from logging import WARNING
 from typing import TYPE_CHECKING, Any
@@ -14,7 +14,12 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, Metadata, RecordDict
 from fl_lowrank.compat.model_interpolation import interpolate_to_client_model
 from fl_lowrank.compat.specs import strip_ahead_setting
 from fl_lowrank.compressors import plugins
-from fl_lowrank.defaults import REFACTORED_NMSE
+from fl_lowrank.defaults import (
+    REFACTORED_NMSE,
+    VARIATES_DOWNLINK,
+    VARIATES_UPLINK,
+    is_default,
+)
 from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.feedback import Feedback
 from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE, ServerFeedbackState
@@ -23,6 +28,7 @@ from fl_lowrank.flower.arrays import Model, SentModel, record_of_views
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.step_controller import StepController
+from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost, list_uncompressed
 from fl_lowrank.plan.facts import MessageFacts, Patterns
@@ -48,6 +54,7 @@ from .model_cache import ClientModelCache
 from .rate_control import RateController
 from .refactoring import RefactoringDetector
 from .uplink import Uplink
+from .variates import sends_new_variates
 
 if TYPE_CHECKING:
     from ..moments import MomentAverage, Moments
@@ -121,6 +128,11 @@ class RunState:
         it.
     refactoring : RefactoringDetector
         Tells whether the server factors its model again in every round.
+    has_variates : bool
+        Whether the messages have shown control variates.
+    is_private : bool
+        Whether the strategy provides differential privacy. No quantization step may
+        then depend on single updates, since other clients learn it.
     is_averaged : bool
         Whether Flower's own strategy averages the individual replies; see `Request`.
     in_flight : list of (metadata, request)
@@ -153,6 +165,8 @@ class RunState:
     app_evaluates: bool = False
     clipping: ClippingBound = field(default_factory=ClippingBound)
     is_averaged: bool = False
+    has_variates: bool = False
+    is_private: bool = False
     refactoring: RefactoringDetector = field(default_factory=RefactoringDetector)
     in_flight: list[tuple[Metadata, PendingRequest]] = field(default_factory=list)
 
@@ -170,15 +184,15 @@ class RunState:
             self.advice.log_summary(self.ledger)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state for a checkpoint."""
-        link = self.downlink if isinstance(self.downlink, Downlink) else None
+        """Return the state for a checkpoint, except that of the downlink."""
         self._average_moments()
         return {
             "feedback": str(self.feedback_state.feedback),
             "book": self.feedback_state.state_dict(),
             "ledger": self.ledger.plain(),
             "averages": self.averages_statistics,
-            "downlink": None if link is None else link.state_dict(),
+            "variates": self.has_variates,
+            "refactoring": self.refactoring.state_dict(),
             "moments": None
             if self.moment_average is None
             else self.moment_average.state_dict(),
@@ -200,8 +214,8 @@ class RunState:
     def begin(self, plain: Mapping[str, Any]) -> None:
         """Start the run, once ``feedback_state`` and ``downlink`` are set.
 
-        ``plain`` is the state in the checkpoint, or empty for a new run. The downlink
-        and the moments start from scratch if the checkpoint has none.
+        ``plain`` is the state in the checkpoint, or empty for a new run. The moments
+        start from scratch if the checkpoint has none.
         """
         self.registry.asks_initial = self.downlink is not None
         if self.moments is not None:
@@ -220,8 +234,8 @@ class RunState:
         self.averages_statistics = plain["averages"]
         self.clipping.bounds = list(plain["clipping"])
         self.rate_controller.step = StepController.from_state_dict(plain["step"])
-        if isinstance(self.downlink, Downlink) and plain["downlink"] is not None:
-            self.downlink.load_state_dict(plain["downlink"])
+        self.has_variates = plain["variates"]
+        self.refactoring = RefactoringDetector.from_state_dict(plain["refactoring"])
         if self.moment_average is not None and plain["moments"] is not None:
             self.moment_average.load_state_dict(plain["moments"])
 
@@ -236,7 +250,6 @@ class RunState:
         *,
         reads_replies: bool = False,
         bypass: Reason | Cause | None = None,
-        shared: Collection[str] | None = None,
         counts_as: Purpose | None = None,
     ) -> list[PendingRequest]:
         """Attach a request to each message, and record which replies are awaited.
@@ -258,14 +271,11 @@ class RunState:
         num_nodes : int
             The number of nodes, sampled or not; the downlink plans for absent ones.
         number : int
-            The version number of the model, which grows with each new model.
+            The number of rounds that have produced the models.
         reads_replies : bool
             Whether the caller reads the arrays of evaluation replies.
         bypass : Reason or Cause, optional
             Why the messages must stay unchanged; their bytes are then only counted.
-        shared : collection of str, optional
-            The arrays that most other clients get too, if the messages hold a model
-            that differs from theirs.
         counts_as : str, optional
             The purpose under which the ledger counts the messages, if not ``purpose``.
         """
@@ -281,10 +291,8 @@ class RunState:
             pairs = zip(messages, asked, strict=True)
             single = {a.client: message for message, a in pairs if not a.bypass}
             by_client = {a.client: a for a in asked if not a.bypass}
-            self._detect_refactoring(asked[0].sent)
-            costs = self._send_models(
-                single, by_client, arrays, num_nodes, number, shared=shared
-            )
+            self._tighten_links(asked[0].sent)
+            costs = self._send_models(single, by_client, arrays, num_nodes, number)
             asked = self._attach_to_selected(
                 messages, asked, single, reads_replies=reads_replies
             )
@@ -333,10 +341,16 @@ class RunState:
         if self.downlink is not None:
             self.downlink.exact = self.uplink.exact
 
-    def _detect_refactoring(self, model: Model) -> None:
-        """Tighten the error targets while the server factors its model again."""
+    def _tighten_links(self, model: Model) -> None:
+        """Raise the precision for control variates, and for a refactored model."""
         self.refactoring.observe(model.views)
+        self.has_variates = self.has_variates or sends_new_variates(model)
+        if self.has_variates and self.uplink and is_default(str(self.uplink.codec)):
+            self.uplink = replace(self.uplink, codec=parse_scheduled(VARIATES_UPLINK))
+            self.advice.explain_variates()
         if isinstance(self.downlink, Downlink):
+            if self.has_variates and is_default(str(self.downlink.codec)):
+                self.downlink.codec = parse_scheduled(VARIATES_DOWNLINK)
             is_found = self.refactoring.is_found
             self.downlink.max_nmse = REFACTORED_NMSE if is_found else 1.0
 
@@ -366,9 +380,6 @@ class RunState:
             needs_individual_update=individually,
             is_averaged=self.is_averaged,
         )
-        if isinstance(self.downlink, Downlink) and not self.downlink.keeps_zeros:
-            # A reply's masks refer to the zeros of the model that was sent.
-            common = replace(common, protocol_version=protocol_versions.PLANS)
         if self.moment_average is not None and trains:
             due = replace(common, deadline=time.time() + self.timeout)
             by_client = {pending.client: pending for pending in asked}
@@ -402,8 +413,6 @@ class RunState:
         arrays: ArrayRecord | None,
         num_nodes: int,
         number: int,
-        *,
-        shared: Collection[str] | None,
     ) -> Mapping[str, Sequence[ArrayCost]]:
         """Compress the models in the messages, and return the costs of their arrays."""
         link, cached = self.downlink, set[str]()
@@ -415,14 +424,13 @@ class RunState:
                 number,
                 num_nodes,
                 savings=self.ledger.count_savings("down"),
-                shared=shared,
                 fallback=self.recovery.cause if self.recovery.fallback else None,
             )
             codec = ModelCodec(link.codec.at(number + 1))
             for own in costs.values() if codec.size_limit else ():
                 self.advice.warn_of_exceeded_limit("down", codec, own)
             return costs
-        if link is not None and arrays is not None and shared is None:
+        if link is not None and arrays is not None:
             cached = link.send(messages, arrays, num_nodes)
         return {
             client: [

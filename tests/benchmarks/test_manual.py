@@ -58,7 +58,8 @@ def test_the_compact_preset_meets_its_bars_on_trained_models() -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["DEFAULT_UPLINK", "DOWNLINK_50X", "MOMENTUM_UPLINK", "MOMENTUM_DOWNLINK"]
+    "name",
+    ["DEFAULT_UPLINK", "DEFAULT_DOWNLINK", "MOMENTUM_UPLINK", "MOMENTUM_DOWNLINK"],
 )
 def test_a_changed_default_outdates_the_stored_runs(
     name: str, monkeypatch: pytest.MonkeyPatch

@@ -20,7 +20,7 @@ from flwr.server import Server, SimpleClientManager
 from flwr.server.server import fit_clients
 from flwr.server.strategy import FedAvg
 
-from fl_lowrank.downlink.standalone import START_NMSE
+from fl_lowrank.downlink.precision import START_NMSE
 from fl_lowrank.errors import SettingError
 from fl_lowrank.strategies import Compressed
 from tests.legacy.federation import (

@@ -8,8 +8,8 @@ import pytest
 
 from fl_lowrank.compat.compressors import downgrade_downlink_spec
 from fl_lowrank.errors import ProtocolError
-from fl_lowrank.wire.protocol_versions import FIRST, NEWEST, PLANS, TIED, WATERFILL
-from tests.fl_lowrank.downlink.test_server import make_downlink, normal, offer
+from fl_lowrank.wire.protocol_versions import FIRST, PLANS, TIED, WATERFILL
+from tests.fl_lowrank.downlink.network import Network, train_model
 from tests.releases.app import Model, train_uncompressed
 from tests.releases.peers import Peer, start_release, train
 from tests.releases.test_releases import distance
@@ -57,21 +57,13 @@ def test_downlink_keeps_first_release_compressors_and_plugins(spec: str) -> None
     assert downgrade_downlink_spec(spec, FIRST) == spec
 
 
-@pytest.mark.parametrize(("spec", "is_kept"), [("nf4()", False), ("natural()", True)])
-def test_stored_deltas_are_dropped_if_a_new_client_cannot_decode_them(
-    spec: str, is_kept: bool
-) -> None:
-    server, weight = make_downlink(spec), normal(100, 100)
-    for number, version in enumerate([PLANS, PLANS, PLANS, TIED]):
-        weight = weight + 0.01 * normal(100, 100, seed=number + 1)
-        clients = {"a": NEWEST, "b": version}
-        server.send(offer(server, {"weight": weight}), number, clients, 2)
-        for client in clients:
-            server.record_reply(client)
-        if number == 2:
-            stored = list(server.chain.links)
-    assert stored
-    assert any(link in stored for link in server.chain.links) == is_kept
+@pytest.mark.parametrize("version", [PLANS, TIED])
+def test_a_new_client_replays_only_deltas_that_it_can_decode(version: int) -> None:
+    network = Network("nf4()", 3)
+    network.send(train_model(0), 0, "ab", reads=PLANS)
+    network.get(train_model(1), 1, "c", reads=version)
+    (stored,) = network.messages["a"].links
+    assert (stored in network.messages["c"].links) == (version == PLANS)
 
 
 @pytest.mark.slow

@@ -61,7 +61,8 @@ class Waterfill(Compressor):
 
     Set exactly one of ``ratio``, ``bytes``, ``nmse``, ``step``, ``overall`` and
     ``relative``. Alternatively, combine ``nmse`` (and optionally ``most``) with
-    ``ratio`` or ``bytes``, or combine ``overall`` with ``bytes``.
+    ``ratio`` or ``bytes``, or combine ``overall`` with ``bytes``, ``step`` or
+    ``updates``.
 
     Guarantee: with ``nmse``, ``Contractive(1 - nmse)`` for every message; with
     ``most``, the error bound is ``max(nmse, 0.5)``. Otherwise there is no guarantee,
@@ -90,7 +91,8 @@ class Waterfill(Compressor):
         only to keep the error at or below ``max(nmse, 0.5)``. Requires ``nmse``, and
         ``ratio`` or ``bytes``.
     step : float, optional
-        Quantization step, in the units of the tensors.
+        Quantization step, in the units of the tensors. With ``overall``, the finer of
+        the two steps is used.
     overall : float, optional
         Quantization step relative to the root mean square of all tensors together. With
         ``bytes``, the step is adjusted if the message would be more than 1.2 times
@@ -98,6 +100,9 @@ class Waterfill(Compressor):
     relative : float, optional
         Quantization step relative to the root mean square of each tensor. Use this if
         all tensors matter equally regardless of scale, as Adam's first moments do.
+    updates : float, optional
+        In the last `Waterfill` rule of a downlink, the step is also at most this
+        multiple of the root mean square of recent client updates. Requires ``overall``.
 
     Notes
     -----
@@ -128,19 +133,22 @@ class Waterfill(Compressor):
     nmse: float | None = None
     overall: float | None = None
     most: int | None = None
+    updates: float | None = None
 
     def __post_init__(self) -> None:
         given = {k: v for k, v in vars(self).items() if v is not None}
         pairs = [{"ratio", "nmse"}, {"bytes", "nmse"}, {"bytes", "overall"}]
         pairs += [pair | {"most"} for pair in pairs[:2]]
-        is_alone = len(given) == 1 and self.most is None
+        pairs += [{"overall", "step"}, {"overall", "updates"}]
+        is_alone = len(given) == 1 and not given.keys() & {"most", "updates"}
         if not is_alone and set(given) not in pairs:
             found = " and ".join(f"{k}={v}" for k, v in given.items()) or "none"
             if self.most is None:
                 msg = (
                     f"{self.name}: expected one of ratio, bytes, nmse, step, overall "
                     "and relative, or one of the pairs ratio and nmse, bytes and nmse, "
-                    f"bytes and overall; found {found}; write waterfill(ratio=0.01)"
+                    "bytes and overall, step and overall, updates and overall; "
+                    f"found {found}; write waterfill(ratio=0.01)"
                 )
             else:
                 msg = (
@@ -164,7 +172,7 @@ class Waterfill(Compressor):
         for size in (self.bytes, self.most):
             if size is not None:
                 check_bytes(self.name, size)
-        for step in (self.step, self.overall, self.relative):
+        for step in (self.step, self.overall, self.relative, self.updates):
             if step is None or 0.0 < step < math.inf:
                 continue
             msg = f"{self.name}: expected a step above 0, found {step}"
@@ -244,7 +252,8 @@ def read_number(state: State, key: str) -> float:
 
 def encode_shards(used: Waterfill, control: RateControl[Any], state: State) -> State:
     """Have a rate control encode its shards as a compressor asks; return the state."""
-    given = used.step or (used.overall or 0.0) * control.rms
+    steps = used.step, (used.overall or 0.0) * control.rms
+    given = min(filter(None, steps), default=0.0)
     if not (control.rms and (used.searches or used.bytes)):
         control.encode_at(given)
         return used.init(())

@@ -13,13 +13,15 @@ from fl_lowrank.parsing.scheduled import parse_scheduled
 
 def test_resumed_old_runs_interpolate_towards_the_clients_model() -> None:
     old, new = (np.random.default_rng(i).normal(size=(2, 50)) for i in (0, 1))
+    new = old + new / 9
     server = Downlink(parse_scheduled("*: topk(fraction=0.2)"), (), 0)
     for server_round, (a, b) in enumerate((old, new)):
         model = Model({"": ArrayRecord({"a": Array(a), "b": Array(b)})})
-        server.plan_model(model, digest=server_round + 1)
-        server.send(model, server_round, {"x": 6, "y": 6}, 2)
-    assert server.chain is not None
-    reference = server.chain.tensors
+        server.begin(server_round, "x", trains=True)
+        server.send(model, 6, {"x": ()}, 1)
+        server.record_reply("x")
+    reference = server.store.read(server.store.references[server.clients["x"].held])
+    assert not np.allclose(reference["a"], new[0])
     server.slopes = {"a": 0.3, "gone": 0.0}
     arrays = ArrayRecord({"a": Array(new[0]), "b": Array(new[1])})
     found = interpolate_to_client_model(server, SentModel({"arrays": arrays}))

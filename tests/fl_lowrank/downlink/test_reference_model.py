@@ -8,14 +8,14 @@ import pytest
 import torch
 from torch import Tensor
 
-from fl_lowrank.downlink import message, reference_model
+from fl_lowrank.downlink import message
 from fl_lowrank.downlink.delta import apply_delta, difference
 from fl_lowrank.downlink.message import Link
 from fl_lowrank.downlink.reference_model import (
-    ReferenceChain,
     apply_links,
     fingerprint,
 )
+from fl_lowrank.downlink.store import Reference, ReferenceStore
 from fl_lowrank.errors import ProtocolError, WireError
 from fl_lowrank.model.codec import Layout, ModelCodec, layout_of
 from fl_lowrank.model.encoding import iter_update
@@ -60,8 +60,19 @@ def encode_delta(
     return ModelCodec(codec).encode(delta, {}, stream(0, key))[0]
 
 
+class ReferenceChain:
+    def __init__(self, tensors: dict[str, Tensor]) -> None:
+        self.tensors = tensors
+        self.links = []
+
+    @property
+    def end(self) -> int:
+        return fingerprint(self.tensors)
+
+
 def advance(chain: ReferenceChain, data: bytes, layout: Layout = LAYOUT) -> None:
-    chain.advance(data, apply_delta(chain.tensors, data, layout))
+    chain.links.append(Link(chain.end, data))
+    chain.tensors = apply_delta(chain.tensors, data, layout)
 
 
 def make_chain(
@@ -153,38 +164,17 @@ def test_corrupted_links_are_rejected() -> None:
         apply_links(references[0], first.before, doubled, chain.end)
 
 
-def test_chain_keeps_deltas_up_to_the_size_of_the_model() -> None:
-    chain, references = make_chain("*: topk(fraction=0.2)", 12)
-    size = chain.num_bytes
-    assert size == sum(t.numel() * t.element_size() for t in model(0).values())
-    total = sum(len(link.data) for link in chain.links)
-    assert size - 2_000 < total <= size
-    assert 2 < len(chain.links) < 12
-    oldest = len(references) - 1 - len(chain.links)
-    assert chain.links_since(fingerprint(references[oldest - 1])) is None
-    for number in range(oldest, len(references)):
-        links = chain.links_since(fingerprint(references[number]))
-        assert links is not None
-        assert len(links) == len(references) - 1 - number
-    assert chain.links_since(0) is None
-
-
-def test_the_number_of_links_is_bounded(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    assert reference_model.MAX_LINKS == message.MAX_LINKS
-    monkeypatch.setattr(reference_model, "MAX_LINKS", 4)
-    chain, _ = make_chain("*: topk(k=1)", 9)
-    assert len(chain.links) == 4
-
-
-def test_a_zero_delta_adds_no_link() -> None:
-    chain, _ = make_chain("*: topk(fraction=0.2)", 2)
-    before, links = chain.end, list(chain.links)
-    advance(
-        chain, encode_delta("*: topk(fraction=0.2)", chain.tensors, chain.tensors, 0)
-    )
-    assert (chain.end, chain.links) == (before, links)
+def test_the_number_and_the_size_of_stored_links_are_bounded() -> None:
+    store = ReferenceStore()
+    for i in range(300):
+        store.add(
+            Reference(i + 1, 8, parent=i, link=Link(i, bytes(10)), is_public=True)
+        )
+    assert len(store.find_path(0, message.MAX_LINKS)) == message.MAX_LINKS
+    assert store.find_path(0, message.MAX_LINKS + 1) is None
+    store.release_links(held=[5], unanswered=[9], max_bytes=25)
+    assert [i for i, kept in store.references.items() if kept.link] == [9, 299, 300]
+    assert list(store.references) == [5, 9, 299, 300]
 
 
 def test_a_repeated_reference_uses_its_latest_position() -> None:
@@ -197,8 +187,6 @@ def test_a_repeated_reference_uses_its_latest_position() -> None:
         data, _ = ModelCodec("*: topk(k=1)").encode(delta, {}, stream(0))
         advance(chain, data, layout)
     assert chain.links[0].before == chain.links[2].before
-    links = chain.links_since(fingerprint(tensors))
-    assert links == tuple(chain.links[2:])
     got = apply_links(tensors, fingerprint(tensors), chain.links, chain.end)
     assert_same(got, chain.tensors)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from flwr.app import Array, ArrayRecord
 
-import fl_lowrank.downlink.clients
+import fl_lowrank.downlink.server
 from fl_lowrank.clients.storage import default
 from fl_lowrank.feedback_state.create import MemoryMode
 from tests.strategies.feedback_consistency.clients import MODEL
@@ -22,7 +22,7 @@ from tests.strategies.links.downlink_oracle import ReferenceOracle
 @pytest.fixture(autouse=True)
 def _advance_reference_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
     # With so few nodes, the reference model would otherwise advance in every round.
-    monkeypatch.setattr(fl_lowrank.downlink.clients, "CATCH_UP_RATIO", 0.3)
+    monkeypatch.setattr(fl_lowrank.downlink.server, "CATCH_UP_RATIO", 0.3)
 
 
 def set_up_with_references(conditions: Conditions) -> tuple[Run, ReferenceOracle]:

@@ -143,10 +143,17 @@ class ReferenceOracle:
         return num_kept
 
     def check_server(self, downlink: Downlink) -> None:
-        """Check the server's reference model."""
-        assert downlink.chain is not None
-        own = {k: v.numpy() for k, v in downlink.chain.tensors.items()}
-        assert_bitwise_equal(own, self.references[downlink.chain.end])
+        """Check the server's copy of the reference that each client was last sent."""
+        assert downlink.clients
+        for client in downlink.clients:
+            own = read_reference(downlink, client)
+            known = downlink.store.references[downlink.clients[client].sent].fingerprint
+            assert_bitwise_equal(own, self.references[known])
+
+
+def read_reference(downlink: Downlink, client: str = "partition-0") -> Arrays:
+    reference = downlink.store.references[downlink.clients[client].sent]
+    return {name: x.numpy() for name, x in downlink.store.read(reference).items()}
 
 
 def load_reference(context: Context) -> ClientState | None:

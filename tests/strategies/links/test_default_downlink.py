@@ -13,8 +13,8 @@ from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import FedAdagrad, FedAvg, FedAvgM, FedYogi
 
 from fl_lowrank.defaults import (
+    DEFAULT_DOWNLINK,
     DEFAULT_UPLINK,
-    DOWNLINK_50X,
     MOMENTUM_DOWNLINK,
     MOMENTUM_UPLINK,
     PRESETS,
@@ -72,17 +72,17 @@ def test_downlink_is_compressed_by_default_if_the_uplink_is(
 @pytest.mark.parametrize(
     ("inner", "settings", "uplink", "downlink"),
     [
-        (FedAvg, {}, DEFAULT_UPLINK, DOWNLINK_50X),
-        (FedAvgM, {}, DEFAULT_UPLINK, DOWNLINK_50X),  # its momentum defaults to 0
+        (FedAvg, {}, DEFAULT_UPLINK, DEFAULT_DOWNLINK),
+        (FedAvgM, {}, DEFAULT_UPLINK, DEFAULT_DOWNLINK),  # its momentum defaults to 0
         (WITH_MOMENTUM, {}, MOMENTUM_UPLINK, MOMENTUM_DOWNLINK),
         (FedAdagrad, {}, MOMENTUM_UPLINK, MOMENTUM_DOWNLINK),
         (FedYogi, {}, MOMENTUM_UPLINK, MOMENTUM_DOWNLINK),
         (DiLoCo, {}, MOMENTUM_UPLINK, MOMENTUM_DOWNLINK),
         (WITH_MOMENTUM, {"uplink": "topk(k=9)"}, "topk(k=9)", MOMENTUM_DOWNLINK),
-        (WITH_MOMENTUM, {"downlink": True}, MOMENTUM_UPLINK, DOWNLINK_50X),
-        (FedAvg, {"feedback": "plain"}, MOMENTUM_UPLINK, DOWNLINK_50X),
-        (FedAvg, {"feedback": "w: plain; *: ef"}, MOMENTUM_UPLINK, DOWNLINK_50X),
-        (FedAvg, {"feedback": "ef21"}, DEFAULT_UPLINK, DOWNLINK_50X),
+        (WITH_MOMENTUM, {"downlink": True}, MOMENTUM_UPLINK, DEFAULT_DOWNLINK),
+        (FedAvg, {"feedback": "plain"}, MOMENTUM_UPLINK, DEFAULT_DOWNLINK),
+        (FedAvg, {"feedback": "w: plain; *: ef"}, MOMENTUM_UPLINK, DEFAULT_DOWNLINK),
+        (FedAvg, {"feedback": "ef21"}, DEFAULT_UPLINK, DEFAULT_DOWNLINK),
         (FedAvg, {"preset": "compact"}, COMPACT.uplink, COMPACT.downlink),
         (FedYogi, {"preset": "compact"}, MOMENTUM_UPLINK, MOMENTUM_DOWNLINK),
         (FedAvg, {"preset": "compact", "uplink": "f16()"}, "f16()", COMPACT.downlink),
@@ -103,7 +103,7 @@ def test_downlink_spec_is_logged(caplog: pytest.LogCaptureFixture) -> None:
         arrays = record_of(w=np.zeros(size, np.float32))
         train(strategy, app_of(lambda x, _: x), arrays=arrays, num_rounds=1)
     found = [line.partition("Downlink: ")[2] for line in caplog.messages]
-    expected = ["auto", DOWNLINK_50X, DOWNLINK_50X, "uncompressed"]
+    expected = ["auto", DEFAULT_DOWNLINK, DEFAULT_DOWNLINK, "uncompressed"]
     assert list(filter(None, found)) == expected
 
 

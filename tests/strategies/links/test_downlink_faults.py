@@ -12,8 +12,8 @@ from flwr.app import Context, Message
 from torch import Tensor
 
 import fl_lowrank.downlink.client
-import fl_lowrank.downlink.clients
 import fl_lowrank.downlink.reference_model
+import fl_lowrank.downlink.server
 import fl_lowrank.strategies.nodes.registry
 from fl_lowrank.clients import FileHome
 from fl_lowrank.downlink.message import Link
@@ -48,7 +48,7 @@ def _tune_for_small_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     # No time passes on the loopback grid, so ask silent nodes again at once.
     monkeypatch.setattr(fl_lowrank.strategies.nodes.registry, "RETRY_SECONDS", -1.0)
     # With so few nodes, the reference model would otherwise advance in every round.
-    monkeypatch.setattr(fl_lowrank.downlink.clients, "CATCH_UP_RATIO", 0.4)
+    monkeypatch.setattr(fl_lowrank.downlink.server, "CATCH_UP_RATIO", 0.4)
 
 
 # Exchange 1 registers the nodes; then each round is one exchange.
@@ -238,4 +238,4 @@ def test_client_with_different_rounding_falls_back_to_uncompressed_models(
     train_rounds(grid, strategy, 12)
     replies = [r["num_replies"] for r in strategy.ledger.rounds()]
     assert replies == [4, 3, 4, 3, 4, 3, 4, 4, 4, 4, 4, 4]
-    assert downlink_of(strategy).clients.refusals == {"partition-1": 3}
+    assert downlink_of(strategy).clients["partition-1"].refusals == 3

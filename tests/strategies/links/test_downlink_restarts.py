@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -61,11 +62,9 @@ def test_resumed_run_equals_an_uninterrupted_run(name: str, tmp_path: Path) -> N
         ours = [r[key] for r in resumed.ledger.rounds()]
         assert ours == [r[key] for r in uninterrupted.ledger.rounds()]
     mine, theirs = downlink_of(resumed), downlink_of(uninterrupted)
-    assert mine.chain is not None
-    assert theirs.chain is not None
-    assert mine.chain.end == theirs.chain.end
-    assert mine.clients.held == theirs.clients.held
-    assert mine.state
+    assert mine.clients == theirs.clients
+    assert mine.store.arrays.keys() == theirs.store.arrays.keys()
+    assert any(r.history.state for r in mine.store.references.values())
 
 
 def matrix_arrays() -> ArrayRecord:
@@ -87,13 +86,12 @@ def test_clients_resynchronize_after_resuming_from_an_older_checkpoint(
         )
 
     train_rounds(grid, make(inner()), 3)
-    old = path.read_bytes()
+    shutil.copytree(tmp_path, tmp_path / "old")
     train_rounds(grid, make(inner()), 6, resume=path)
-    path.write_bytes(old)
     # A different learning rate, so that the models differ from the first attempt's.
     grid.client_app = quadratic_app([CompressionMod(), oracle.mod, triple_lr_mod])
     strategy = make(inner())
-    rounds = train_rounds(grid, strategy, 8, resume=path)
+    rounds = train_rounds(grid, strategy, 8, resume=tmp_path / "old" / "c")
     assert rounds == [ALL_DELTAS, ALL_UNCOMPRESSED, ALL_DELTAS, ALL_DELTAS, ALL_DELTAS]
     replies = {r["round"]: r["num_replies"] for r in strategy.ledger.rounds()}
     assert replies == {1: 4, 2: 4, 3: 4, 4: 0, 5: 4, 6: 4, 7: 4, 8: 4}

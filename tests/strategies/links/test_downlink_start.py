@@ -11,7 +11,11 @@ from fl_lowrank.clients import CompressionMod
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid, RandomFaults
 from tests.strategies.federation import NUM_NODES, quadratic_app, train
-from tests.strategies.links.downlink_oracle import ReferenceOracle, downlink_of
+from tests.strategies.links.downlink_oracle import (
+    ReferenceOracle,
+    downlink_of,
+    read_reference,
+)
 from tests.strategies.links.federation import UPLINK, inner
 from tests.strategies.test_upgrades import FirstRelease
 
@@ -26,12 +30,8 @@ def model(seed: int = 0) -> ArrayRecord:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lost", [0.2, 0.0])
-def test_server_and_clients_hold_identical_references(
-    lost: float, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_server_and_clients_hold_identical_references(lost: float) -> None:
     """This also holds if clients lose their state and start again."""
-    # Otherwise a late client would get an approximation.
-    monkeypatch.setattr("fl_lowrank.downlink.server._MAX_CATCH_UP", 100.0)
     faults = RandomFaults(seed=3, lose_memory=lost)
     grid = LoopbackGrid(quadratic_app(), NUM_NODES, faults=faults)
     oracle = ReferenceOracle(grid, model())
@@ -52,10 +52,9 @@ def test_the_first_broadcast_is_small_and_accurate() -> None:
     train(strategy, quadratic_app(), arrays=arrays, num_rounds=1)
     (row,) = strategy.ledger.rounds()
     assert row["bytes_down"] < 0.2 * row["bytes_down_dense"]
-    chain = downlink_of(strategy).chain
-    assert chain is not None
+    held = read_reference(downlink_of(strategy))
     wanted = arrays["w"].numpy()
-    error = np.linalg.norm(chain.tensors["w"].numpy() - wanted)
+    error = np.linalg.norm(held["w"] - wanted)
     assert error < 0.025 * np.linalg.norm(wanted)
 
 
@@ -77,6 +76,5 @@ def test_a_schedule_that_starts_lossless_sends_the_exact_initial_model() -> None
         FedAvg(fraction_evaluate=0.0), UPLINK, "ef(ahead=0)", downlink=text
     )
     train(strategy, quadratic_app(), arrays=model(), num_rounds=1)
-    chain = downlink_of(strategy).chain
-    assert chain is not None
-    assert not chain.links
+    held = read_reference(downlink_of(strategy))
+    assert np.array_equal(held["w"], model()["w"].numpy())

@@ -11,7 +11,6 @@ import torch
 from flwr.app import ArrayRecord, Context, Message
 
 from fl_lowrank.clients import CompressionMod
-from fl_lowrank.downlink.standalone import START_NMSE
 from fl_lowrank.errors import SettingError
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
@@ -22,7 +21,7 @@ from tests.strategies.federation import (
     record_of,
     train,
 )
-from tests.strategies.links.downlink_oracle import broadcast_in, downlink_of
+from tests.strategies.links.downlink_oracle import broadcast_in
 from tests.strategies.links.federation import inner
 
 NUM_NODES = 6
@@ -90,15 +89,6 @@ def arrays_equal(found: Arrays, expected: ArrayRecord) -> bool:
     )
 
 
-def arrays_close(found: Arrays, expected: ArrayRecord) -> bool:
-    """Allow the error of arrays that are coded on their own."""
-    error, norm = (
-        sum(np.linalg.norm(k * x - expected[n].numpy()) ** 2 for n, x in found.items())
-        for k in (1, 0)
-    )
-    return list(found) == list(expected) and error < 1.1 * START_NMSE * norm
-
-
 def test_initial_model_is_not_sent_to_clients_that_have_it() -> None:
     federation = Federation(lambda context: pretrained())
     _, warnings = federation.train(rounds=2)
@@ -127,7 +117,7 @@ def test_only_the_differing_head_is_sent() -> None:
     """Each call creates a random head, as `transformers` does for new layers."""
     draws = iter(range(1, 100))
     federation = Federation(lambda context: pretrained(next(draws)))
-    strategy, warnings = federation.train(rounds=3)
+    _, warnings = federation.train(rounds=3)
     assert [arrays_equal(x, pretrained()) for _, x in federation.given[:NUM_NODES]] == [
         True
     ] * NUM_NODES
@@ -135,12 +125,10 @@ def test_only_the_differing_head_is_sent() -> None:
     assert len(federation.given) == 3 * NUM_NODES
     (line,) = warnings
     assert "1 of 3 differ, such as 'head'" in line
-    chain = downlink_of(strategy).chain
-    assert chain is not None
-    assert chain.links
+    assert not any(uncompressed for _, _, uncompressed in federation.sent)
 
 
-def test_a_client_with_another_model_receives_it_coded_on_its_own() -> None:
+def test_a_client_with_another_model_receives_it_exactly() -> None:
     def initial(context: Context) -> ArrayRecord:
         arrays = pretrained()
         if partition_of(context) == 2:
@@ -149,11 +137,10 @@ def test_a_client_with_another_model_receives_it_coded_on_its_own() -> None:
 
     federation = Federation(initial)
     _, warnings = federation.train(rounds=2)
-    for node, arrays in federation.given[:NUM_NODES]:
-        assert arrays_close(arrays, pretrained())
-        assert arrays_equal(arrays, pretrained()) == (node != 2)
+    for _, arrays in federation.given[:NUM_NODES]:
+        assert arrays_equal(arrays, pretrained())
     sizes = {node: size for node, size, _ in federation.sent[:NUM_NODES]}
-    assert max(sizes[0], sizes[3]) < 400 < sizes[2] < pretrained().count_bytes() / 4
+    assert max(sizes[0], sizes[3]) < 400 < sizes[2]
     assert "partition-2 has different initial arrays" in warnings[0]
     assert len(federation.given) == 2 * NUM_NODES
 
@@ -193,7 +180,7 @@ def test_a_client_that_lost_its_initial_arrays_receives_them() -> None:
     federation = Federation(initial)
     federation.train(rounds=3)
     assert len(federation.given) == 2 * NUM_NODES
-    assert all(arrays_close(x, pretrained()) for _, x in federation.given[:NUM_NODES])
+    assert all(arrays_equal(x, pretrained()) for _, x in federation.given[:NUM_NODES])
     assert not any(uncompressed for _, _, uncompressed in federation.sent)
 
 

@@ -1,0 +1,56 @@
+"""Reads the downlink's state of releases up to 0.8, which had one shared reference."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from ..downlink.clients import ClientRecord
+from ..downlink.message import Link
+from ..downlink.precision import MIN_MODEL_BYTES
+from ..downlink.reference_model import ZERO_MODEL, fingerprint, is_readable, split_link
+from ..downlink.server import Activity, Downlink
+from ..downlink.store import ZEROS, History, Reference
+from ..downlink.target import project_array
+from ..wire.payloads import layout_of, num_bytes
+from ..wire.protocol_versions import CORRECTIONS, FIRST
+
+
+def restore_shared_reference(downlink: Downlink, plain: Mapping[str, Any]) -> None:
+    """Turn the stored chain of deltas into references, and record who holds them."""
+    if (tensors := plain["tensors"]) is None:
+        return
+    count = plain["last_asked"] or len(plain["held"])
+    served = dict.fromkeys(map(str, range(count)))  # only their number matters
+    downlink.activity = Activity(served=served, audience=count, has_trained=True)
+    reads = plain.get("reads", FIRST)
+    links = [Link(before, data.tobytes()) for before, data in plain["links"]]
+    links *= all(map(is_readable, links))
+    ends = [*(link.before for link in links), fingerprint(tensors, reads)]
+    ids = {}
+    last = Reference(ZERO_MODEL, reads)
+    for link, end in zip([None, *links], ends, strict=True):
+        if end != ZERO_MODEL:
+            last = Reference(end, reads, "", plain["number"], last.id, is_public=True)
+            if link is not None:
+                last.link = Link(link.before, downlink.store.keep_link(link.data))
+                last.changes_layout = split_link(link.data)[0] is not None
+            ids[end] = downlink.store.add(last).id
+    tracked = [name for name in tensors if name not in plain["untracked"]]
+    projections = {name: project_array(tensors[name].numpy()) for name in tracked}
+    last.arrays = downlink.store.write(tensors)
+    last.history = History(projections, (), plain["state"])
+    downlink.initial.reference = ids.get(downlink.initial.reference, ZEROS)
+    size = num_bytes(layout_of(tensors))
+    # Release 0.8 did not record which clients held only an approximation.
+    is_unsure = reads >= CORRECTIONS and size >= MIN_MODEL_BYTES
+    for client, held in () if is_unsure else plain["held"].items():
+        downlink.clients[client] = ClientRecord(
+            held=ids.get(held, ZEROS),
+            sent=ids.get(held, ZEROS),
+            form=0 if client in plain.get("outdated", ()) else plain["form"],
+            constant=plain["constant"],
+            home_bytes=plain.get("home_bytes") or size,
+        )
+    for client, refusals in plain["refusals"].items():
+        downlink.clients.setdefault(client, ClientRecord()).refusals = refusals

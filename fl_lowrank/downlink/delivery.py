@@ -1,0 +1,261 @@
+"""Encodes one model for the references that its recipients hold, each only once."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from ..model.codec import ModelCodec
+from ..model.lazy import NumpyViews, merge, provide_zeros, select
+from ..plan.causes import Cause
+from ..plan.downlink import DownlinkPlanner, Plans, plan_initial_arrays, review_plans
+from ..plan.facts import Patterns
+from ..plan.relations import find_predictors
+from ..plan.rules import Mode
+from ..rng import Rng
+from ..sampling import Arrays
+from ..types import Tensors, all_finite
+from ..wire.payloads import layout_of
+from ..wire.protocol_versions import CORRECTIONS
+from .delta import NotFiniteError
+from .encoder import Delta
+from .message import Link
+from .precision import choose_precision
+from .reference_model import ZERO_MODEL, fingerprint, rearrange
+from .store import ZEROS, History, Reference, ReferenceStore
+from .target import Target
+
+#: A model is encoded for at most this many references. Other clients start again.
+MAX_ENCODINGS = 16
+
+
+class Terms(NamedTuple):
+    """What holds for all recipients of a model.
+
+    Attributes
+    ----------
+    number : int
+        Number of rounds that produced the model.
+    update_rms : float
+        See `choose_precision`.
+    replays, joins : bool
+        Whether returning clients, and new ones, replay links to share a reference.
+    interval : float
+        The rounds after which a reference advances. Earlier deltas are not stored.
+    """
+
+    number: int
+    update_rms: float
+    replays: bool
+    joins: bool
+    interval: float
+
+
+@dataclass(frozen=True, eq=False)
+class Encoding:
+    """A model as a reference, plus a delta that clients do not store.
+
+    ``plans`` replace those of the delivery, and ``new`` are the arrays of
+    which the clients held nothing useful.
+    """
+
+    reference: Reference
+    rest: bytes = b""
+    plans: Plans = field(default_factory=dict)
+    new: Collection[str] = ()
+
+
+@dataclass
+class Delivery:
+    """What the server remembers of a model during its round.
+
+    Attributes
+    ----------
+    recipients : dict
+        The keys of the clients that were sent the model.
+    bases, created : list of int
+        The IDs of the references for which it was encoded, and of the results.
+    plans, encodings
+        Caches, which a checkpoint omits.
+    """
+
+    terms: Terms
+    recipients: dict[str, None] = field(default_factory=dict)
+    bases: list[int] = field(default_factory=list)
+    created: list[int] = field(default_factory=list)
+    plans: Plans = field(default_factory=dict)
+    encodings: dict[object, Encoding | None] = field(default_factory=dict)
+
+
+@dataclass
+class Sender:
+    """Encodes a target, and stores the references that result.
+
+    ``cause`` says why the target must arrive exactly, if it must.
+    """
+
+    target: Target
+    delivery: Delivery
+    store: ReferenceStore
+    planner: DownlinkPlanner
+    patterns: Patterns
+    codec: ModelCodec
+    rng: Rng
+    cause: Cause | None
+
+    def record_recipients(self, clients: Iterable[str]) -> int:
+        """Record who was sent the model; return how many were in total."""
+        recipients = self.delivery.recipients
+        recipients.update(dict.fromkeys(clients))
+        for reference in self._list_created():
+            reference.is_public = len(recipients) > 1
+        return len(recipients)
+
+    def _list_created(self) -> list[Reference]:
+        return [*filter(None, map(self.store.references.get, self.delivery.created))]
+
+    def _find_result(self, parent: int | None) -> Encoding | None:
+        """Return a result that is stored but not cached, as after a resume."""
+        for reference in self._list_created():
+            if reference.parent == parent:
+                if not reference.changes_layout:
+                    return Encoding(reference) if reference.digest else None
+                parent = reference.id
+        return None
+
+    def copy_target(self) -> Encoding:
+        """Return the target itself as a reference."""
+        known = self.delivery.encodings.get(None) or self._find_result(None)
+        if known is None:
+            history = History(self.target.projections, [*self.target.lossy], {})
+            known = Encoding(self._add_reference(self.target.tensors, history))
+        self.delivery.encodings[None] = known
+        return known
+
+    def encode_from_zeros(self) -> Encoding:
+        """Return the first message of a client that holds nothing."""
+        return self.encode_from(Reference(ZERO_MODEL, 0)) or self.copy_target()
+
+    def encode_from(
+        self, base: Reference, *, is_first: bool = False
+    ) -> Encoding | None:
+        """Return the target as a delta from a reference; None if that is impossible."""
+        encodings = self.delivery.encodings
+        if (base.id, is_first) not in encodings:
+            encodings[base.id, is_first] = self._find_encoding(base, is_first=is_first)
+        return encodings[base.id, is_first]
+
+    def _find_encoding(self, base: Reference, *, is_first: bool) -> Encoding | None:
+        is_same = base.digest == self.target.digest
+        if is_same and base.parent is None:
+            return Encoding(base)
+        if self.cause or self.codec.is_lossless:
+            return self.copy_target()
+        if is_same and base.number == self.delivery.terms.number:
+            return Encoding(base)
+        if not is_first and (known := self._find_result(base.id)):
+            return known
+        bases = self.delivery.bases
+        if base.id != ZEROS and not (is_first or base.id in bases):
+            if len(bases) == MAX_ENCODINGS or not base.arrays:
+                return None
+            bases.append(base.id)
+        try:
+            return self._encode(base, is_first=is_first)
+        except NotFiniteError:
+            return None
+
+    def _encode(self, base: Reference, *, is_first: bool) -> Encoding | None:
+        """Give the reference the target's layout, and compress the difference."""
+        target = self.target
+        terms = self.delivery.terms
+        layout = layout_of(target.tensors)
+        held = self.store.read(base)
+        history = base.history
+        if base.id == ZEROS:
+            held = merge(provide_zeros(layout), select_infinite(target.tensors))
+        elif [*layout_of(held).items()] != [*layout.items()]:
+            sources = find_predictors(NumpyViews(held), NumpyViews(target.tensors))
+            if not sources or is_first or target.reads < CORRECTIONS:
+                return None
+            data, held = rearrange(held, layout, sources)
+            known = history.projections
+            taken = {name: known[old] for name, old in sources.items() if old in known}
+            history = History(taken, (), {})
+            base = self._add_reference(held, None, base, data)
+        age = max(terms.number - base.number, 1)
+        delta = self._create_delta(held, history, age, is_first=is_first)
+        data = delta.compress()
+        new = delta.precision.new
+        found = {n: plan for n, plan in delta.plans.items() if n not in new}
+        if not found.items() <= self.delivery.plans.items():
+            self.planner.remember(found, target.model.views)
+        if len(data) >= target.num_bytes:
+            return self.copy_target()
+        is_due = age >= terms.interval or not base.arrays or delta.has_limits
+        if (is_first or not is_due) and not delta.remainder:
+            return Encoding(base, data, delta.plans, new)
+        history = History(
+            target.projections, sorted(delta.precision.frozen), delta.state
+        )
+        result = self._add_reference(delta.result, history, base, data)
+        if delta.remainder:
+            result.digest = ""  # the reference alone is not the model
+        return Encoding(result, delta.remainder, delta.plans, new)
+
+    def _create_delta(
+        self, held: Tensors, history: History, age: int, *, is_first: bool
+    ) -> Delta:
+        target = self.target
+        terms = self.delivery.terms
+        views = target.model.views
+        num_rounds = min(age, terms.interval) if terms.replays else age
+        precision = choose_precision(
+            target, history, self.codec, terms.update_rms, num_rounds, is_first=is_first
+        )
+        plans = dict(self.delivery.plans)
+        plans |= plan_initial_arrays(
+            {n: views[n] for n in precision.new if plans[n].mode is Mode.COMPRESSED},
+            takes_corrections=target.reads >= CORRECTIONS,
+        )
+        reviews = self.planner.reads_values
+
+        def plan_again(plans: Plans, decoded: Arrays) -> Plans:
+            return (
+                review_plans(plans, decoded, views, self.patterns) if reviews else plans
+            )
+
+        return Delta(
+            held, target, precision, plans, plan_again, history.state, self.rng, reviews
+        )
+
+    def _add_reference(
+        self,
+        tensors: Tensors,
+        history: History | None,
+        parent: Reference | None = None,
+        data: bytes = b"",
+    ) -> Reference:
+        """Store a result; without a history, it only has a new layout."""
+        target = self.target
+        reference = Reference(
+            fingerprint(tensors, target.reads),
+            target.reads,
+            "" if history is None else target.digest,
+            self.delivery.terms.number,
+            changes_layout=history is None,
+        )
+        if parent is not None:
+            reference.link = Link(parent.fingerprint, self.store.keep_link(data))
+            reference.parent = parent.id
+        if history is not None and self.store.has_room(target.num_bytes):
+            reference.arrays = self.store.write(tensors)
+            reference.history = history
+        self.delivery.created.append(self.store.add(reference).id)
+        return reference
+
+
+def select_infinite(arrays: Tensors) -> Tensors:
+    """Return the arrays with entries that are not finite, which no delta can hold."""
+    return select(arrays, (name for name in arrays if not all_finite(arrays[name])))

@@ -1,0 +1,231 @@
+"""Compresses the difference between a target and the arrays that a client holds."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from ..compressors import F16, Budget, Ecsq, Identity, Waterfill
+from ..compressors.quantization.sparse_dithering import MIN_ERROR
+from ..model.codec import ModelCodec
+from ..model.corrections import Correction, find_mask, pack_corrections, zero_entries
+from ..model.lazy import (
+    NumpyViews,
+    Source,
+    TensorStore,
+    from_sources,
+    merge,
+    provide,
+    spill,
+)
+from ..model.review import Draft, encode_and_review
+from ..plan.downlink import Plans
+from ..plan.rules import Mode, Reason
+from ..plan.values import compute_squared_norm, find_endangered, has_zeros
+from ..rng import Rng
+from ..sampling import Arrays
+from ..types import Compressor, State, Tensors, all_finite
+from ..wire.protocol_versions import CORRECTIONS
+from .delta import add_change, difference, encode_losslessly, join_delta
+from .precision import Precision, follows_updates
+from .target import Target
+
+
+@dataclass
+class Delta(Draft):
+    """The delta from a reference to a target, which `compress` encodes.
+
+    Attributes
+    ----------
+    reference : Mapping
+        The arrays that the receivers hold, in the target's layout.
+    plan_again : callable
+        Returns new plans, given the last ones and the decoded arrays.
+    state, rng
+        See `ModelCodec.encode`. After `compress`, ``state`` is the new state.
+    result : Mapping
+        The reference plus the decoded delta.
+    """
+
+    reference: Tensors
+    target: Target
+    precision: Precision
+    plans: Plans
+    plan_again: Callable[[Plans, Arrays], Plans]
+    state: State
+    rng: Rng
+    limits_error: bool
+    result: Tensors = field(init=False)
+
+    def compress(self) -> bytes:
+        """Return the encoded delta; raise `NotFiniteError` if there is none."""
+        codec = self.precision.codec
+        self.model = NumpyViews(self.target.tensors)
+        self.limits_error &= codec.shared_compressor is not None
+        self._takes_corrections = codec.reads >= CORRECTIONS
+        self._change = difference(
+            self.target.tensors, self.reference, self.target.lossy
+        )
+        self._omitted = {
+            name
+            for name, tolerance in self.precision.tolerances.items()
+            if self._measure_change(name) <= tolerance
+        }
+        self._overrides = {
+            name: self._meet_limit(name, limit)
+            for name, limit in self.precision.limits.items()
+            if follows_updates(codec) and codec.is_common(name)
+        }
+        if self.precision.new:  # the exception from a hard size limit
+            codec = codec.with_compressors(
+                lambda c: Waterfill(bytes=c.bytes) if isinstance(c, Budget) else c
+            )
+        encode_and_review(self, codec)
+        self.state = {} if self.precision.new else self._next_state
+        return join_delta(self.corrections, self.data)
+
+    @property
+    def has_limits(self) -> bool:
+        """Whether an array has needed more than a usual delta."""
+        return not self.precision.limits.keys() <= self._omitted
+
+    @cached_property
+    def remainder(self) -> bytes:
+        """A second delta with the last bits of lossless arrays, for older clients."""
+        layout = self.target.lossy
+        lossless = {n: t for n, t in layout.items() if not self.plans[n].is_lossy}
+        if self._takes_corrections:
+            return b""
+        left = difference(self.target.tensors, self.result, lossless)
+        return (
+            encode_losslessly(left, layout)
+            if any(x.any() for x in left.values())
+            else b""
+        )
+
+    def _measure_change(self, name: str) -> float:
+        return compute_squared_norm([self._change[name].numpy()])
+
+    def _meet_limit(self, name: str, limit: float) -> Compressor:
+        """Return a compressor that leaves at most a squared error."""
+        if not limit or name in self._omitted:
+            return Identity()
+        if self.plans[name].mode is Mode.RELATIVE:
+            return F16()
+        nmse = limit / max(self._measure_change(name), 2.0 * limit)
+        return Ecsq(nmse=nmse) if nmse > MIN_ERROR else F16()
+
+    def encode(self, codec: ModelCodec) -> None:
+        """Encode until each array is within its limit; see `Draft`."""
+        limits = dict(self.precision.limits)
+        for name in self.select_names(Mode.RELATIVE):
+            # Relative rounding alone would leave a fifth of a long absence.
+            step = self.precision.step
+            limits.setdefault(name, self.model[name].size * step * step / 12.0)
+            if name in self._overrides or name in self.precision.new:
+                self._overrides[name] = self._meet_limit(name, limits[name])
+        while True:
+            self._encode_once(codec)
+            missed = {
+                name: self._meet_limit(name, limit)
+                for name, limit in limits.items()
+                if name not in self._overrides
+                and self.plans[name].is_lossy
+                and compute_squared_norm([self.compute_error(name)]) > limit
+            }
+            if not missed:
+                return
+            self._overrides |= missed
+
+    def _encode_once(self, codec: ModelCodec) -> None:
+        layout = self.target.lossy
+        lossless = {name for name in layout if not self.plans[name].is_lossy}
+        self._corrected = {
+            name
+            for name in lossless
+            if self._takes_corrections and all_finite(self.target.tensors[name])
+        }
+        omitted = self._corrected | (self._omitted - lossless)
+        # Not a bound method, whose reference cycle would keep the model in RAM.
+        self._input = provide(
+            layout, partial(_read_input, self._change, self.target, omitted)
+        )
+        overrides = {n: c for n, c in self._overrides.items() if n not in lossless}
+        relative = {*self.select_names(Mode.RELATIVE)} - overrides.keys()
+        encoded = codec.with_overrides(overrides).encode(
+            self._input, self.state, self.rng, lossless - omitted, relative
+        )
+        self.data, self._next_state = encoded
+        self.signal = encoded.squared_norm
+        decoded = encoded.iter_tensors(layout)
+        added = ((name, add_change(self.reference[name], x)) for name, x in decoded)
+        self.result = spill(layout, added)
+
+    def read_input(self, name: str) -> NDArray[Any]:
+        """See `Draft`."""
+        return self._input[name].numpy()
+
+    def compute_error(self, name: str) -> NDArray[Any]:
+        """See `Draft`."""
+        with np.errstate(invalid="ignore"):  # for infinite entries
+            return np.asarray(self.model[name] - self._decode(name))
+
+    def _decode(self, name: str) -> NDArray[Any]:
+        """Return an array of the result, with the zeros that its mask will restore."""
+        x = self.result[name].numpy()
+        true = self.model[name]
+        return x * (true != 0.0) if self._takes_corrections and has_zeros(true) else x
+
+    def review(self, *, is_refined: bool) -> None:
+        """See `Draft`."""
+        del is_refined
+        decoded = provide(self.target.lossy, lambda n: torch.as_tensor(self._decode(n)))
+        self.plans = self.plan_again(self.plans, NumpyViews(decoded))
+
+    def correct(self) -> None:
+        """See `Draft`."""
+        layout = self.target.lossy
+        packed = dict[str, bytes]()
+        corrected = dict[str, Source]()
+        store = TensorStore(layout)
+        for name, t in layout.items() if self._takes_corrections else ():
+            decoded = self.result[name].numpy()
+            if not (correction := self._find_correction(name, decoded)).is_empty:
+                packed[name] = correction.pack(self.reference[name].numpy(), t.dtype)
+                corrected[name] = store.add(torch.from_numpy(correction.apply(decoded)))
+        self.corrections = pack_corrections(packed, layout)
+        self.result = merge(self.result, from_sources(corrected))
+
+    def _find_correction(self, name: str, decoded: NDArray[Any]) -> Correction:
+        true = self.model[name]
+        zeros = None
+        if name in self._corrected:
+            differs = (decoded != true).reshape(-1)
+            # Listing all entries costs no more than their values.
+            places = np.flatnonzero(differs | (differs.sum() > true.size / 8))
+        else:
+            is_named = self.plans[name].reason is Reason.NAMED
+            places = (
+                np.empty(0, np.int64) if is_named else find_endangered(true, decoded)
+            )
+            if has_zeros(true) or has_zeros(decoded):
+                zeros = find_mask(true == 0.0, decoded)
+        return Correction(true.size, zeros, places, true.reshape(-1)[places])
+
+
+def _read_input(
+    change: Tensors, target: Target, omitted: Collection[str], name: str
+) -> Tensor:
+    """Return a delta without the arrays and entries that need no update."""
+    if name in omitted:
+        return torch.zeros(target.lossy[name].shape, dtype=target.lossy[name].dtype)
+    x = target.model.views[name]
+    is_masked = target.reads >= CORRECTIONS and has_zeros(x)
+    return zero_entries(change[name], x == 0.0) if is_masked else change[name]

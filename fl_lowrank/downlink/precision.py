@@ -1,0 +1,128 @@
+"""Decides how precisely a delta sends each array."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+
+from ..compressors.quantization.sparse_dithering import MIN_ERROR
+from ..model.codec import ModelCodec
+from ..plan.values import compute_squared_norm
+from ..wire.payloads import TensorLayout
+from .store import History
+from .target import Target
+
+#: The largest error of an array in its first message, at about six bits per entry.
+START_NMSE = 0.0005
+#: The usual size of a first message, as a fraction of the model's bytes.
+START_RATIO = 0.2
+#: The error to which the default downlink refines an array that does not change.
+FROZEN_NMSE = 0.00001
+#: Smaller models are sent uncompressed, because their metadata would cost as much.
+MIN_MODEL_BYTES = 1 << 14
+#: Vectors and other arrays below these sizes are exact when they are first sent. They
+#: may be constants, such as the means of an input scaler.
+_SMALL_VECTOR, _SMALL_ARRAY = 4096, 256
+#: A model that moves by this many client updates in a round is another model.
+_JUMP_FACTOR = 5.0
+#: So is one at this squared distance, relative to its own squared norm.
+_UNRELATED = 1.25
+
+
+@dataclass(frozen=True)
+class Precision:
+    """The compressors and error limits of one delta.
+
+    Attributes
+    ----------
+    codec : ModelCodec
+        The downlink's codec, with the step if it follows the clients' updates.
+    step : float
+        That step; infinite if there is none.
+    limits : dict
+        The largest squared error of some arrays, whatever the codec does.
+    tolerances : dict
+        The squared error up to which an array needs no update.
+    new : set of str
+        The arrays of which the client holds nothing useful.
+    frozen : set of str
+        See `History`.
+    """
+
+    codec: ModelCodec
+    step: float
+    limits: dict[str, float]
+    tolerances: dict[str, float]
+    new: set[str]
+    frozen: set[str]
+
+
+def follows_updates(codec: ModelCodec) -> bool:
+    """Return whether a codec's step follows the updates, and so can close any gap."""
+    return bool(codec.shared_compressor and codec.shared_compressor.updates)
+
+
+def choose_precision(
+    target: Target,
+    history: History,
+    codec: ModelCodec,
+    update_rms: float,
+    num_rounds: float,
+    *,
+    is_first: bool,
+) -> Precision:
+    """Choose the precision of the delta from a reference to a target.
+
+    Parameters
+    ----------
+    target, history, codec
+        The model to send, the history of the reference, and the downlink's codec.
+    update_rms : float
+        The root mean square of recent client updates. If it is 0, the step follows the
+        model's own change, which reveals nothing but the models that were sent.
+    num_rounds : float
+        The rounds of training that the delta is meant to cover.
+    is_first : bool
+        Whether the delta is part of a client's first message.
+    """
+    moves = target.measure_moves(history.projections)
+    moved = [name for name, move in moves.items() if move]
+    new = target.lossy.keys() - moves.keys()
+    frozen = new | ({*history.frozen} & moves.keys()).difference(moved)
+    distance = sum(moves.values())
+    move_rms = math.sqrt(distance / (sum(target.lossy[n].numel for n in moved) or 1))
+    step = math.inf
+    unchanged = set[str]()
+    if (asked := codec.shared_compressor) and asked.updates:
+        step = asked.updates * (update_rms or move_rms / num_rounds) or math.inf
+        finite = step if step < math.inf else None
+        codec = codec.with_shared_compressor(replace(asked, updates=None, step=finite))
+        unchanged = set(filter(codec.is_common, moves.keys() - moved))
+    else:
+        # Such a codec is sized for a round of training, and would lag after a jump.
+        size = compute_squared_norm(target.projections[name] for name in moved)
+        is_fast = 0.0 < _JUMP_FACTOR * num_rounds * update_rms < move_rms
+        if distance > (START_NMSE if is_fast else _UNRELATED) * size:
+            new.update(moved)
+    if is_first:
+        new.update(moves)
+    tolerances = {name: _limit_error(target, name, FROZEN_NMSE) for name in unchanged}
+    # Half of the tolerance, so that rounding cannot cause a second refinement.
+    limits = {name: tolerances[name] / 2.0 for name in unchanged & frozen}
+    first = {name: _limit_error(target, name, START_NMSE, step) for name in new}
+    return Precision(codec, step, limits | first, tolerances | first, new, frozen)
+
+
+def _limit_error(
+    target: Target, name: str, nmse: float, step: float = math.inf
+) -> float:
+    """Return the squared error of an NMSE or of a step, whichever is smaller."""
+    size = compute_squared_norm([target.model.views[name]])
+    if _is_small(target.lossy[name]) or not math.isfinite(size):
+        return 0.0
+    by_step = target.lossy[name].numel * step * step / 12.0
+    return min(nmse * size, max(by_step, MIN_ERROR * size))
+
+
+def _is_small(t: TensorLayout) -> bool:
+    return t.numel < (_SMALL_VECTOR if t.numel in t.shape else _SMALL_ARRAY)

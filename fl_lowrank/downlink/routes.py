@@ -1,0 +1,223 @@
+"""Finds the links that lead from what a client holds to a model."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from ..plan.rules import Reason
+from ..wire.protocol_versions import CORRECTIONS, MANIFESTS, ZERO_MODEL
+from .clients import MAX_REFUSALS, ClientRecord
+from .delivery import Encoding, Sender
+from .initial import OwnArrays
+from .precision import MIN_MODEL_BYTES, START_RATIO, follows_updates
+from .store import ZEROS, Reference, count_link_bytes
+
+#: Links are replayed if they are at most this many times as large as a first message.
+_MAX_REPLAY = 1.5
+#: A client starts again with a model that has grown more, to store it elsewhere.
+_MAX_GROWTH = 4
+
+
+class Route(NamedTuple):
+    """What a message consists of; clients with the same route get the same bytes.
+
+    Attributes
+    ----------
+    start : int, optional
+        The ID of the reference at which the links start. None sends the reference of
+        ``encoding`` uncompressed.
+    own : OwnArrays, optional
+        The client's initial arrays, if they stand for that start.
+    continues : bool
+        See `Broadcast`.
+    unchanged : frozenset of str
+        The exact arrays that the client has already.
+    home_bytes : int
+        See `ClientRecord`.
+    reason : Reason
+        Why the client held nothing useful of some arrays.
+    """
+
+    encoding: Encoding
+    start: int | None
+    own: OwnArrays | None = None
+    continues: bool = False
+    unchanged: frozenset[str] = frozenset()
+    home_bytes: int = 0
+    reason: Reason = Reason.INITIAL
+
+    @property
+    def begins(self) -> bool:
+        """Whether the message replaces whatever the client has stored."""
+        return self.start in (None, ZEROS) or self.own is not None
+
+
+def find_route(sender: Sender, record: ClientRecord, own: OwnArrays | None) -> Route:
+    """Return a client's route, and record that it was sent."""
+    target = sender.target
+    route = (
+        _route_returning(sender, record)
+        or (own and _route_from_initial(sender, record, own))
+        or _route_from_zeros(sender, record, _encode_first(sender))
+    )
+    exact = target.exact_fingerprints
+    continues = not route.begins and record.form not in (target.form, None)
+    unchanged = frozenset[str]()
+    if route.begins or continues:
+        record.constant = exact
+        record.form = 0
+    else:
+        record.constant = dict(record.constant.items() & exact.items())
+        unchanged = frozenset(record.constant if target.reads >= MANIFESTS else ())
+    reason = Reason.NO_REFERENCE if route.begins else Reason.ALTERNATING
+    if record.sent_form != target.form:
+        reason = Reason.NEW_LAYOUT if record.sent else Reason.INITIAL
+    if route.begins:
+        record.held = ZEROS
+        record.home_bytes = target.num_bytes
+    record.sent = route.encoding.reference.id
+    record.sent_form = target.form
+    record.is_awaited = True
+    record.is_whole = route.start is None
+    return Route(*route[:3], continues, unchanged, record.home_bytes, reason)
+
+
+def _route_returning(sender: Sender, record: ClientRecord) -> Route | None:
+    """Return the route from a client's last reference; None if it must start again."""
+    target = sender.target
+    last = sender.store.references.get(record.sent)
+    if last is None or last.reads > target.reads:
+        return None
+    if record.is_lost or record.refusals >= MAX_REFUSALS:
+        encoding = _encode_after_replay(sender, last, [])
+        return _route_from_zeros(sender, record, encoding) if encoding else None
+    unanswered = sender.store.find_path(record.held, record.sent)
+    if (
+        record.held == ZEROS
+        or unanswered is None
+        or target.num_bytes > _MAX_GROWTH * record.home_bytes
+        or (target.reads < CORRECTIONS and record.form not in (target.form, None))
+        or (encoding := _encode_after_replay(sender, last, unanswered)) is None
+    ):
+        return None
+    path = sender.store.find_path(record.held, encoding.reference.id)
+    if path is None or count_link_bytes(path) > target.num_bytes:
+        return _route_from_zeros(sender, record, encoding)
+    return Route(encoding, record.held)
+
+
+def _route_from_initial(
+    sender: Sender, record: ClientRecord, own: OwnArrays
+) -> Route | None:
+    """Return the route from a client's own initial arrays, if they are of use."""
+    target = sender.target
+    initial = sender.store.references.get(own.reference)
+    if initial is None or initial.reads > target.reads:
+        return None
+    if record.refusals:  # the client may not have the arrays that it has announced
+        own = own._replace(missing=frozenset(target.lossy), known=())
+    missing_bytes = sum(target.model.sizes[name] for name in own.missing)
+    is_initial = initial.digest == target.digest
+    if missing_bytes > START_RATIO * target.num_bytes and not is_initial:
+        return None
+    encoding = _encode_after_replay(sender, initial, [])
+    if encoding is None or not _can_begin(sender, initial.id, encoding.reference):
+        return None
+    has_arrays = encoding.reference.arrays or is_initial or not own.missing
+    return Route(encoding, initial.id, own) if has_arrays else None
+
+
+def _route_from_zeros(sender: Sender, record: ClientRecord, to: Encoding) -> Route:
+    """Return the route of a client that holds nothing: all links, or the reference."""
+    reference = to.reference
+    if not (reference.arrays or reference.parent == ZEROS):
+        to = _encode_first(sender)
+    decodes = sender.target.reads >= ZERO_MODEL and record.refusals < MAX_REFUSALS
+    if decodes and _can_begin(sender, ZEROS, to.reference):
+        return Route(to, ZEROS)
+    return Route(to if to.reference.arrays else sender.copy_target(), None)
+
+
+def _can_begin(sender: Sender, start: int, end: Reference) -> bool:
+    """Return whether links lead to a reference, for a client that knows no layout."""
+    path = sender.store.find_path(start, end.id)
+    if path is None or any(reference.changes_layout for reference in path):
+        return False
+    return count_link_bytes(path) < sender.target.num_bytes
+
+
+def _encode_first(sender: Sender) -> Encoding:
+    """Encode a first message: from zeros, or from a reference that others share."""
+    target = sender.target
+    is_whole = target.num_bytes < MIN_MODEL_BYTES or target.reads < ZERO_MODEL
+    references = sender.store.references.values() if sender.delivery.terms.joins else ()
+    for shared in reversed(
+        [r for r in references if r.arrays and _may_replay(sender, r)]
+    ):
+        path = sender.store.find_path(ZEROS, shared.id) or []
+        is_near = 0 < count_link_bytes(path) <= _MAX_REPLAY * count_link_bytes(path[:1])
+        if is_whole or (is_near and _can_begin(sender, ZEROS, shared)):
+            if encoding := sender.encode_from(shared, is_first=not is_whole):
+                return encoding
+            break
+    return sender.copy_target() if is_whole else sender.encode_from_zeros()
+
+
+def _encode_after_replay(
+    sender: Sender, last: Reference, unanswered: Sequence[Reference]
+) -> Encoding | None:
+    """Encode the target for a reference, or for a later one that others share."""
+    if _is_too_long(sender, unanswered):
+        return None
+    if not sender.delivery.terms.replays and (own := sender.encode_from(last)):
+        return own
+    path = _find_replay(sender, last)
+    if _is_too_long(sender, [*unanswered, *path]):
+        return sender.encode_from(last) if follows_updates(sender.codec) else None
+    return sender.encode_from(path[-1] if path else last)
+
+
+def _is_too_long(sender: Sender, path: Sequence[Reference]) -> bool:
+    """Return whether a first message would be clearly smaller than these links."""
+    size = sender.target.num_bytes
+    # With precise rules, all messages are larger, and one link shows by how much.
+    first = max(START_RATIO * size, count_link_bytes(path[:1]))
+    limit = size if size < MIN_MODEL_BYTES else _MAX_REPLAY * first
+    return len(path) > 1 and count_link_bytes(path) > limit
+
+
+def _may_replay(sender: Sender, reference: Reference) -> bool:
+    """Return whether a reference is of an earlier round, and no personal model."""
+    return (
+        reference.is_public
+        and reference.reads <= sender.target.reads
+        and reference.number < sender.delivery.terms.number
+    )
+
+
+def _find_replay(sender: Sender, last: Reference) -> list[Reference]:
+    """Return the references through which the other holders of one have advanced.
+
+    The path ends where they have parted, and must lead towards the target.
+    """
+    children = dict[int | None, list[Reference]]()
+    for reference in sender.store.references.values():
+        if reference.id > last.id and reference.link and _may_replay(sender, reference):
+            children.setdefault(reference.parent, []).append(reference)
+    path = [last]
+    while len(following := children.get(path[-1].id, [])) == 1:
+        path += following
+    while len(path) > 1 and not path[-1].arrays:
+        path.pop()
+
+    def measure_distance(reference: Reference) -> float:
+        moves = sender.target.measure_moves(reference.history.projections)
+        return sum(moves.values()) if moves else math.inf
+
+    # Near an optimum, all models are about equally far from each other.
+    leads_away = len(path) > 1 and measure_distance(path[-1]) > 4 * measure_distance(
+        last
+    )
+    return [] if leads_away else path[1:]

@@ -1,0 +1,201 @@
+"""The server's copies of the references that clients hold, and the links between them.
+
+References form a forest. A root is a model that clients hold exactly, or the result of
+a link from zeros. Every other reference is its parent plus one link.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from torch import Tensor
+
+from ..model.lazy import Source, TensorStore, bytes_of, from_sources, sources_of
+from ..model.shards import exceeds_shard, read_size_variable, shard_bytes
+from ..runtime.blocks import Block, write_block
+from ..types import State, Tensors
+from ..wire.payloads import layout_of, num_bytes
+from .message import MAX_LINKS, Link
+from .target import Projections
+
+#: Environment variable that overrides `DEFAULT_MAX_BYTES`.
+MAX_BYTES_VARIABLE = "FL_LOWRANK_REFERENCE_BYTES"
+#: The limit on the stored arrays. Two references fit in any case.
+DEFAULT_MAX_BYTES = 2**32
+#: Arrays beyond this size in total, and those of a large model, go to a temporary file.
+_MAX_RAM_BYTES = 2**25
+_LARGE_LINK = 0.01  # as a fraction of a shard
+#: The ID that stands for the zeros of a new client.
+ZEROS = 0
+
+
+class History(NamedTuple):
+    """What the next delta from a reference must know about the earlier ones.
+
+    Attributes
+    ----------
+    projections : Mapping
+        Of the model that the reference approximates; an array without one is new.
+    frozen : collection of str
+        The arrays that have not changed since they were first sent.
+    state : dict
+        State of the compressors (warm starts).
+    """
+
+    projections: Projections
+    frozen: Collection[str]
+    state: State
+
+
+NO_HISTORY = History({}, (), {})
+
+
+@dataclass
+class Reference:
+    """Arrays that a client holds, or has held.
+
+    Attributes
+    ----------
+    fingerprint : int
+        The hash by which clients verify the arrays.
+    reads : int
+        The protocol version of ``fingerprint`` and ``link``.
+    digest, number
+        The model that the arrays approximate, and the rounds that produced it.
+    parent : int, optional
+        The ID of the reference to which ``link`` applies; None for an exact model.
+    link : Link, optional
+        The delta from the parent; None if there is none, or no longer.
+    changes_layout : bool
+        Whether the link rearranges the arrays.
+    is_public : bool
+        Whether several clients were sent the model, which is then no personal one.
+    arrays : Mapping
+        The content hash of each array; empty if the server no longer has the arrays.
+    """
+
+    fingerprint: int
+    reads: int
+    digest: str = ""
+    number: int = 0
+    parent: int | None = None
+    link: Link | None = None
+    changes_layout: bool = False
+    is_public: bool = False
+    arrays: Mapping[str, str] = field(default_factory=dict)
+    history: History = NO_HISTORY
+    id: int = ZEROS
+
+
+@dataclass
+class ReferenceStore:
+    """Stores references; an array that several of them contain is stored once.
+
+    Attributes
+    ----------
+    references : dict
+        The references by ID, oldest first.
+    arrays : dict
+        The arrays by the SHA-256 of their content.
+    ram_bytes, disk_bytes : int
+        The size of these arrays.
+    """
+
+    references: dict[int, Reference] = field(default_factory=dict)
+    arrays: dict[str, Source] = field(default_factory=dict)
+    last_id: int = ZEROS
+    ram_bytes: int = 0
+    disk_bytes: int = 0
+    max_bytes: int = field(
+        default_factory=lambda: read_size_variable(
+            MAX_BYTES_VARIABLE, DEFAULT_MAX_BYTES
+        )
+    )
+
+    def add(self, reference: Reference) -> Reference:
+        """Give a new reference its ID."""
+        reference.id = self.last_id = self.last_id + 1
+        self.references[reference.id] = reference
+        return reference
+
+    def read(self, reference: Reference) -> Tensors:
+        """Return the arrays of a reference."""
+        return from_sources({n: self.arrays[k] for n, k in reference.arrays.items()})
+
+    def has_room(self, size: int) -> bool:
+        """Return whether a further reference of this size stays within the limit."""
+        return self.ram_bytes + self.disk_bytes <= max(self.max_bytes - size, size)
+
+    def write(self, tensors: Tensors) -> dict[str, str]:
+        """Store arrays, and return their hashes by name; none if the disk is full."""
+        layout = layout_of(tensors)
+        fits = self.ram_bytes + num_bytes(layout) <= _MAX_RAM_BYTES
+        to_disk = exceeds_shard(layout) or not fits
+        keys = {}
+        for name, source in sources_of(tensors).items():
+            x = tensors[name]
+            digest = hashlib.sha256(repr(layout[name]).encode())
+            digest.update(bytes_of(x))
+            key = keys[name] = digest.hexdigest()
+            if key in self.arrays:
+                continue
+            if to_disk and source is x and x.numel():
+                source = TensorStore(layout, to_disk=True).add(x)
+                if source is x:
+                    return {}
+            self.arrays[key] = source
+            self._count(source, 1)
+        return keys
+
+    @staticmethod
+    def keep_link(data: bytes) -> bytes | Block:
+        """Return the bytes of a link, on disk if they are many."""
+        is_large = len(data) > _LARGE_LINK * shard_bytes()
+        return (write_block(memoryview(data)) if is_large else None) or data
+
+    def _count(self, source: Source, sign: int) -> None:
+        if isinstance(source, Tensor):
+            self.ram_bytes += sign * source.nbytes
+        else:
+            self.disk_bytes += sign * num_bytes({"": source.layout})
+
+    def find_path(self, start: int, end: int) -> list[Reference] | None:
+        """Return the references after ``start`` up to ``end``; None without links."""
+        path = list[Reference]()
+        while end != start:
+            last = self.references.get(end)
+            if last is None or last.link is None or len(path) == MAX_LINKS:
+                return None
+            assert last.parent is not None
+            path.append(last)
+            end = last.parent
+        return path[::-1]
+
+    def release_arrays(self, unused: Iterable[Reference]) -> None:
+        """Drop the arrays of these references, except those that others contain."""
+        for reference in unused:
+            reference.arrays = {}
+            reference.history = NO_HISTORY
+        used = {key for r in self.references.values() for key in r.arrays.values()}
+        for key in self.arrays.keys() - used:
+            self._count(self.arrays.pop(key), -1)
+
+    def release_links(
+        self, held: Collection[int], unanswered: Collection[int], max_bytes: int
+    ) -> None:
+        """Keep the unanswered links, and the newest public ones up to a size."""
+        for reference in reversed([*self.references.values()]):
+            max_bytes -= count_link_bytes([reference]) * reference.is_public
+            is_kept = reference.is_public and max_bytes >= 0
+            if not is_kept and reference.id not in unanswered:
+                reference.link = None
+            if reference.link is None and reference.id not in held:
+                del self.references[reference.id]
+
+
+def count_link_bytes(path: Sequence[Reference]) -> int:
+    """Return the size of the links that lead to these references."""
+    return sum(len(reference.link.source) for reference in path if reference.link)

@@ -1,0 +1,119 @@
+"""A model that the strategy sends, and how far it has moved from an earlier one."""
+
+from __future__ import annotations
+
+import hashlib
+import zlib
+from collections.abc import Mapping, Sequence
+from functools import cached_property, lru_cache
+from typing import Any, TypeAlias
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from ..flower.arrays import Model, copy_to_tensors, view_as_tensor
+from ..model.exact_arrays import split_lossy_and_exact
+from ..plan.values import compute_squared_norm
+from ..types import Tensors
+from ..wire.payloads import Layout, num_bytes
+from ..wire.protocol_versions import PLANS
+from .reference_model import fingerprints
+
+#: A random projection of each array, which roughly preserves distances.
+Projections: TypeAlias = Mapping[str, NDArray[np.float64]]
+
+_PROJECTION_SIZE = 61  # a prime, so that the columns of a matrix do not line up
+
+
+class Target:
+    """A model that clients should receive. Its tensors must not be modified.
+
+    Attributes
+    ----------
+    model : Model
+        The arrays, as the strategy has sent them.
+    reads : int
+        The protocol version of the recipients.
+    lossy : Layout
+        The layout of a delta: all arrays that are not exact by name or dtype.
+    num_bytes : int
+        The size of these arrays.
+    """
+
+    def __init__(self, model: Model, patterns: Sequence[str], reads: int) -> None:
+        self.model = model
+        self.reads = reads
+        self.lossy, self._exact = split_lossy_and_exact(model.layout, patterns)
+        self.num_bytes = num_bytes({name: model.layout[name] for name in self.lossy})
+
+    @cached_property
+    def tensors(self) -> Tensors:
+        """The arrays that deltas cover."""
+        return {name: view_as_tensor(self.model.views[name]) for name in self.lossy}
+
+    @cached_property
+    def exact_tensors(self) -> Tensors:
+        """The other arrays."""
+        return copy_to_tensors({name: self.model.views[name] for name in self._exact})
+
+    @cached_property
+    def exact_fingerprints(self) -> dict[str, int]:
+        """The fingerprint of each of the `exact_tensors`."""
+        return fingerprints(self.exact_tensors)
+
+    @cached_property
+    def resizable(self) -> Layout:
+        """The byte strings, whose size may change without a new layout."""
+        layout = self.model.layout.items() if self.reads >= PLANS else ()
+        return {n: t for n, t in layout if t.dtype == torch.uint8 and len(t.shape) == 1}
+
+    @cached_property
+    def form(self) -> int:
+        """A hash of the layout; checkpoints store it."""
+        layout = self.model.layout.items()
+        form = [(name, name in self.resizable or str(t)) for name, t in layout]
+        return zlib.crc32(repr(form).encode())
+
+    @cached_property
+    def digest(self) -> str:
+        """A hash of the names, layouts and values of the `tensors`."""
+        digest = hashlib.sha256(repr(self.lossy).encode())
+        for name in self.lossy:
+            digest.update(self.model.arrays[name].data)
+        return digest.hexdigest()
+
+    @cached_property
+    def projections(self) -> Projections:
+        """What the server remembers of the model, to compare later ones with."""
+        return {name: project_array(self.model.views[name]) for name in self.lossy}
+
+    def measure_moves(self, earlier: Projections) -> dict[str, float]:
+        """Estimate each array's squared distance to an earlier model that has it.
+
+        The distance is 0 if it is as small as the rounding of a mean of equal values.
+        """
+        moves = {}
+        for name, new in self.projections.items():
+            if name in earlier:
+                move = compute_squared_norm([new - earlier[name]])
+                rounding = (8.0 * torch.finfo(self.lossy[name].dtype).eps) ** 2
+                moves[name] = move * (move > rounding * compute_squared_norm([new]))
+        return moves
+
+
+def project_array(x: NDArray[Any]) -> NDArray[np.float64]:
+    """Add up the entries with random signs; unlike a sample, this misses no change."""
+    flat = x.reshape(-1)
+    count, extra = divmod(flat.size, _PROJECTION_SIZE)
+    rows = flat[extra:].reshape(count, _PROJECTION_SIZE)
+    with np.errstate(over="ignore", invalid="ignore"):
+        sums = np.einsum("i,ij", _draw_signs(count), rows, dtype=np.float64)
+        sums[:extra] += flat[:extra]
+    return np.where(np.isfinite(sums), sums, 0.0)
+
+
+@lru_cache(maxsize=64)
+def _draw_signs(count: int) -> NDArray[np.int8]:
+    noise = np.frombuffer(hashlib.shake_128().digest(count), np.int8)
+    return np.where(noise < 0, np.int8(-1), np.int8(1))

@@ -1,0 +1,27 @@
+"""Detects control variates, as in SCAFFOLD, beside the model's arrays.
+
+A client keeps its own variate, and the server the mean of all. An undelivered error of
+either link biases the gradients until that client's next round, so both links need more
+precise defaults.
+"""
+
+from __future__ import annotations
+
+from fl_lowrank.flower.arrays import Model
+from fl_lowrank.plan.relations import find_companions
+from fl_lowrank.plan.rules import Reason
+
+from ..replies import ParsedReply
+
+
+def sends_new_variates(model: Model) -> bool:
+    """Return whether zeros with the model's shapes follow its arrays."""
+    names = find_companions({name: t.shape for name, t in model.layout.items()})
+    return bool(names) and not any(model.views[name].any() for name in names)
+
+
+def returns_variates(answer: ParsedReply) -> bool:
+    """Return whether deltas with the shapes of a reply's weights follow these."""
+    deltas = {n for n, p in answer.parts.plans.items() if p.reason is Reason.DELTA}
+    shapes = {name: t.shape for name, t in answer.parts.layout.items()}
+    return bool(deltas) and deltas == find_companions(shapes)

@@ -1,0 +1,100 @@
+"""How precisely a client receives a model."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from fl_lowrank.defaults import DEFAULT_DOWNLINK
+from tests.fl_lowrank.downlink.network import (
+    UPDATE,
+    Network,
+    measure_nmse,
+    normal,
+    train_model,
+)
+
+
+@pytest.mark.parametrize("number", [0, 3])
+@pytest.mark.parametrize(
+    ("spec", "nmse"),
+    [
+        (DEFAULT_DOWNLINK, 5e-4),
+        ("topk(fraction=0.01)", 5e-4),
+        ("budget(bytes=300)", 5e-4),
+        ("waterfill(ratio=0.5)", 1e-7),
+        ("w: waterfill(step=0.001); *: sign()", 1e-7),
+    ],
+)
+def test_a_first_message_is_precise_whenever_a_client_joins(spec, nmse, number):
+    network = Network(spec, 3)
+    for i in range(number + 1):
+        model = train_model(i) | {"v": 1e-3 * normal(20, 20), "mean": normal(48)}
+        found = network.send(model, i, "abc" if i == number else "ab")
+    assert measure_nmse(found["c"]["w"], model["w"]) <= nmse
+    assert measure_nmse(found["c"]["v"], model["v"]) <= 5e-4
+    assert torch.equal(found["c"]["mean"], model["mean"])
+
+
+@pytest.mark.parametrize("scale", [1.0, 5.0])
+def test_the_error_follows_the_updates_and_not_the_weights(scale):
+    """Client b returns after a long absence, and client c is new."""
+    network = Network(num_nodes=20)
+    network.send({"w": scale * normal(80, 60)}, 0, "ab")
+    model = {"w": scale * normal(80, 60) + 30 * UPDATE * normal(80, 60, seed=1)}
+    network.server.activity.record_update("outlier", 0, 1e6)
+    for found in network.send(model, 30, "bc").values():
+        assert 0.4 * UPDATE < (found["w"] - model["w"]).std() < 0.8 * UPDATE
+
+
+def test_the_error_keeps_shrinking_while_the_updates_stay_large():
+    network = Network()
+    for number in range(20):
+        model = {"w": normal(80, 60) + 0.7**number * UPDATE * normal(80, 60, seed=1)}
+        found = network.get(model, number)
+    assert (found["w"] - model["w"]).std() < UPDATE / 100
+
+
+def test_a_model_is_exact_if_it_is_evaluated_before_any_training():
+    network = Network()
+    for number in range(2):
+        found = network.get(train_model(0), number, trains=False)
+        assert torch.equal(found["w"], train_model(0)["w"])
+    assert network.count_bytes() == 0
+
+
+def test_an_evaluated_model_is_not_sent_again():
+    network = Network(num_nodes=10)
+    network.get(train_model(0) | {"p": normal(9, 40).softmax(-1)}, 0)
+    model = train_model(1) | {"p": normal(9, 40, seed=1).softmax(-1)}
+    evaluated = network.get(model, 1, trains=False)
+    assert torch.equal(network.get(model, 1)["w"], evaluated["w"])
+    assert network.count_bytes() == 0
+
+
+def test_a_frozen_array_is_refined_once_although_means_round_it():
+    network = Network()
+    sizes = []
+    for number in range(5):
+        frozen = normal(90, 60, seed=9) * (1.0 + 1e-7 * (number % 2))
+        found = network.get(train_model(number) | {"frozen": frozen}, number)
+        sizes.append(network.costs["a"]["frozen"].size_bytes / frozen.nbytes)
+    assert measure_nmse(found["frozen"], frozen) <= 1e-5
+    assert sum(sizes) < 0.32
+    assert max(sizes[2:]) < 0.001
+
+
+@pytest.mark.parametrize("spec", [DEFAULT_DOWNLINK, "topk(fraction=0.01)"])
+@pytest.mark.parametrize("other", [train_model(20), train_model(0, seed=7)])
+def test_models_in_turn_do_not_blend(spec, other):
+    network = Network(spec)
+    for number, model in enumerate([train_model(0), other] * 2):
+        assert measure_nmse(network.get(model, number)["w"], model["w"]) <= 5.01e-4
+
+
+def test_uneven_weights_keep_their_small_entries_in_every_message():
+    network = Network(num_nodes=9)
+    model = {"w": normal(100, 50) * torch.logspace(-2, 2, 100)[:, None]}
+    network.send({"w": torch.zeros(100, 50)}, 0, "ab")
+    for found in network.send(model, 12, "bc").values():
+        assert (found["w"] / model["w"] - 1.0).abs().median() < 0.02

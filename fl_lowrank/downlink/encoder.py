@@ -34,7 +34,7 @@ from ..sampling import Arrays
 from ..types import Compressor, State, Tensors, all_finite
 from ..wire.protocol_versions import CORRECTIONS
 from .delta import add_change, difference, encode_losslessly, join_delta
-from .precision import Precision, follows_updates
+from .precision import Precision
 from .target import Target
 
 
@@ -81,7 +81,7 @@ class Delta(Draft):
         self._overrides = {
             name: self._meet_limit(name, limit)
             for name, limit in self.precision.limits.items()
-            if follows_updates(codec) and codec.is_common(name)
+            if name in self.precision.tolerances
         }
         if self.precision.new:  # the exception from a hard size limit
             codec = codec.with_compressors(

@@ -42,7 +42,8 @@ class Precision:
     limits : dict
         The largest squared error of some arrays, whatever the codec does.
     tolerances : dict
-        The squared error up to which an array needs no update.
+        The squared error up to which an array needs no update. Only for arrays whose
+        step follows the updates; other codecs may be more precise than the limits.
     new : set of str
         The arrays of which the client holds nothing useful.
     frozen : set of str
@@ -92,12 +93,12 @@ def choose_precision(
     distance = sum(moves.values())
     move_rms = math.sqrt(distance / (sum(target.lossy[n].numel for n in moved) or 1))
     step = math.inf
-    unchanged = set[str]()
+    stepped = set[str]()
     if (asked := codec.shared_compressor) and asked.updates:
         step = asked.updates * (update_rms or move_rms / num_rounds) or math.inf
         finite = step if step < math.inf else None
         codec = codec.with_shared_compressor(replace(asked, updates=None, step=finite))
-        unchanged = set(filter(codec.is_common, moves.keys() - moved))
+        stepped = set(filter(codec.is_common, target.lossy))
     else:
         # Such a codec is sized for a round of training, and would lag after a jump.
         size = compute_squared_norm(target.projections[name] for name in moved)
@@ -106,11 +107,13 @@ def choose_precision(
             new.update(moved)
     if is_first:
         new.update(moves)
+    unchanged = stepped.difference(moved, new)
     tolerances = {name: _limit_error(target, name, FROZEN_NMSE) for name in unchanged}
     # Half of the tolerance, so that rounding cannot cause a second refinement.
     limits = {name: tolerances[name] / 2.0 for name in unchanged & frozen}
-    first = {name: _limit_error(target, name, START_NMSE, step) for name in new}
-    return Precision(codec, step, limits | first, tolerances | first, new, frozen)
+    limits |= {name: _limit_error(target, name, START_NMSE, step) for name in new}
+    tolerances |= {name: limits[name] for name in new & stepped}
+    return Precision(codec, step, limits, tolerances, new, frozen)
 
 
 def _limit_error(

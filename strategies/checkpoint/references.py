@@ -44,10 +44,6 @@ class ReferenceFolder:
     def save(self, downlink: Downlink) -> dict[str, Any]:
         """Return the state for the checkpoint, which `write_files` completes."""
         self._used = {}
-        held = {
-            downlink.initial.reference,
-            *(c.sent for c in downlink.clients.values()),
-        }
         constants = dict[tuple[tuple[str, int], ...], int]()  # most clients share them
         clients = {}
         for client, record in downlink.clients.items():
@@ -57,7 +53,7 @@ class ReferenceFolder:
         return {
             "exact": list(downlink.exact),
             "references": [
-                self._save_reference(downlink, r, is_held=r.id in held)
+                self._save_reference(downlink, r)
                 for r in downlink.store.references.values()
             ],
             "last_id": downlink.store.last_id,
@@ -74,7 +70,7 @@ class ReferenceFolder:
         }
 
     def _save_reference(
-        self, downlink: Downlink, reference: Reference, *, is_held: bool
+        self, downlink: Downlink, reference: Reference
     ) -> dict[str, Any]:
         files = {"link": "", "arrays": "", "history": ""}
         if link := reference.link:
@@ -82,7 +78,7 @@ class ReferenceFolder:
                 (reference.id, "link"),
                 lambda: [link.before, np.frombuffer(link.data, np.uint8)],
             )
-        if reference.arrays and is_held:
+        if reference.arrays:
             for name in reference.arrays.values():
                 self._used[name] = partial(downlink.store.arrays.get, name)
             for part in "arrays", "history":

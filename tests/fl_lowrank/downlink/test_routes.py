@@ -65,7 +65,12 @@ def test_a_replay_never_passes_through_a_personal_model():
 def test_an_array_that_references_share_is_stored_once():
     network = Network(num_nodes=4)
     for i, client in enumerate("abcd"):
-        network.get(train_model(i) | {"backbone": normal(80, 60, seed=9)}, 0, client)
+        network.get(
+            train_model(i) | {"backbone": normal(80, 60, seed=9)},
+            0,
+            client,
+            lose="reply",
+        )
     assert network.server.store.ram_bytes == 5 * MODEL_BYTES
 
 

@@ -26,7 +26,7 @@ def report(server: Downlink, tensors: dict[str, Tensor], **reasons: Reason) -> N
 
 def list_lossless(network: Network) -> dict[str, Reason]:
     costs = network.costs["a"].values()
-    return {c.name: c.reason for c in costs if c.mode is not Mode.COMPRESSED}
+    return {c.name: c.reason for c in costs if c.mode in (Mode.EXACT, Mode.LOSSLESS)}
 
 
 def test_arrays_that_must_be_lossless_arrive_unchanged() -> None:

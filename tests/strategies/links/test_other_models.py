@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 
 import numpy as np
 import pytest
@@ -117,33 +117,19 @@ def error_of(arrays: ArrayRecord, plain: ArrayRecord) -> float:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("choose", "wanted"),
-    [
-        # Clients repeat an earlier round, and continue from there.
-        (repeat_old_model, [*[""] * 5, "plain", "plain", "", "", ""]),
-        (lambda: per_client_models, ["plain"] * 10),
-    ],
-    ids=["a stored one", "models of their own"],
+    "choose",
+    [repeat_old_model, lambda: per_client_models, lambda: one_client_differs],
+    ids=["a stored one", "models of their own", "one client differs"],
 )
-def test_unrelated_model_is_sent_uncompressed(
-    choose: Callable[[], Choose], wanted: Sequence[str]
-) -> None:
+def test_any_model_is_sent_as_a_delta(choose: Callable[[], Choose]) -> None:
     plain, _ = run(without_downlink, choose())
     arrays, kinds = run(with_downlink, choose())
-    assert kinds == [kind for kind in wanted for _ in range(NUM_NODES)]
+    assert kinds == [""] * 10 * NUM_NODES
     assert error_of(arrays, plain) < 0.05
 
 
 @pytest.mark.slow
-def test_majority_model_is_compressed_if_one_client_gets_another() -> None:
-    plain, _ = run(without_downlink, one_client_differs)
-    arrays, kinds = run(with_downlink, one_client_differs)
-    assert kinds == ["", "plain", "", ""] * 10
-    assert error_of(arrays, plain) < 0.05
-
-
-@pytest.mark.slow
-def test_alternating_models_are_coded_on_their_own() -> None:
+def test_alternating_models_stay_precise() -> None:
     """The delta between them never shrinks, so its compression error would not."""
     given: list[np.ndarray] = []
     models = [initial(), record_of(w=TARGET, v=TARGET[:9])]
@@ -162,7 +148,7 @@ def test_alternating_models_are_coded_on_their_own() -> None:
     for number, model in enumerate(given[::NUM_NODES][2:], 3):
         right = models[number % 2]["w"].numpy()
         assert np.linalg.norm(model - right) < 0.05 * np.linalg.norm(right)
-    rows = [row for row in strategy.ledger.arrays() if row["reason"] == "alternating"]
+    rows = [row for row in strategy.ledger.arrays() if row["direction"] == "down"]
     assert rows[0]["array"] == "w"
     assert rows[0]["bytes"] < rows[0]["bytes_dense"] / 4
 

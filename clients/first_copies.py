@@ -13,23 +13,20 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fl_lowrank.downlink.precision import START_NMSE, is_small
 from fl_lowrank.plan.values import compute_squared_norm, is_equal
 from fl_lowrank.sampling import Arrays, sample_entries
 from fl_lowrank.wire.framing import crc32
 
-#: Two copies, each with a first message's NMSE of 0.0005, are at most this far apart.
-_MAX_NMSE = 0.002
-#: Smaller vectors and other arrays are exact in a first message, so are never refined.
-_SMALL_VECTOR = 4096
-_SMALL_ARRAY = 256
+#: Two copies, each with the error of a first message, are at most this far apart.
+_MAX_NMSE = 4 * START_NMSE
 
 
 def record_first_copies(known: bytes, arrays: Arrays) -> bytes:
     """Add to the packed checksums those of the arrays that have none yet."""
     checksums = json.loads(known or b"{}")
     for name, x in arrays.items():
-        is_small = x.size < (_SMALL_VECTOR if x.size in x.shape else _SMALL_ARRAY)
-        if not is_small and (key := f"{name} {x.shape}") not in checksums:
+        if not is_small(x.shape) and (key := f"{name} {x.shape}") not in checksums:
             checksums[key] = _compute_checksum(sample_entries(x)), _compute_checksum(x)
     return json.dumps(checksums).encode()
 

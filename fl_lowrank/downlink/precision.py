@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 from ..compressors.quantization.sparse_dithering import MIN_ERROR
 from ..model.codec import ModelCodec
 from ..plan.values import compute_squared_norm
-from ..wire.payloads import TensorLayout
 from .store import History
 from .target import Target
 
@@ -121,11 +120,13 @@ def _limit_error(
 ) -> float:
     """Return the squared error of an NMSE or of a step, whichever is smaller."""
     size = compute_squared_norm([target.model.views[name]])
-    if _is_small(target.lossy[name]) or not math.isfinite(size):
+    if is_small(target.lossy[name].shape) or not math.isfinite(size):
         return 0.0
     by_step = target.lossy[name].numel * step * step / 12.0
     return min(nmse * size, max(by_step, MIN_ERROR * size))
 
 
-def _is_small(t: TensorLayout) -> bool:
-    return t.numel < (_SMALL_VECTOR if t.numel in t.shape else _SMALL_ARRAY)
+def is_small(shape: tuple[int, ...]) -> bool:
+    """Return whether an array is exact in its first message."""
+    size = math.prod(shape)
+    return size < (_SMALL_VECTOR if size in shape else _SMALL_ARRAY)

@@ -1,6 +1,6 @@
 """Time, server RAM and compression ratios with many clients, beside plain Flower.
 
-In each of six rounds, 50 clients train an MLP of 101,770 parameters.
+By default, in each of six rounds, 50 clients train an MLP of 101,770 parameters.
 
 ``python -m benchmarks.scale ray 100 1000`` runs ``python -m simulations`` on
 Fashion-MNIST. Times are wall-clock times, so the machine must be idle. The RAM is the
@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import argparse
 import logging
+import math
 import subprocess
 import sys
 import tempfile
@@ -37,7 +38,6 @@ from simulations.results import RunFolder
 from simulations.runner.flower import SERVER_PROCESS
 from simulations.runner.parallel import process_context
 
-CLIENTS_PER_ROUND, NUM_ROUNDS = 50, 6
 #: Flags of ``python -m simulations``. ``identity`` has the protocol but no compressor.
 VARIANTS = {
     "plain": ("--uplink", "none"),
@@ -47,14 +47,14 @@ VARIANTS = {
 }
 _TASK = (
     "--dataset fashion-mnist --model mlp --fraction-evaluate 0 --alpha 0.3 "
-    f"--local-epochs 1 --num-rounds {NUM_ROUNDS}"
+    "--local-epochs 1"
 )
 _SHAPES = ((128, 784), (128,), (10, 128), (10,))
 _POLL_SECONDS = 0.5
 
 
 class Measurement(NamedTuple):
-    """The figures of one run; a later round is the median of rounds 2 to 6."""
+    """The figures of one run; a later round is the median of those after round 1."""
 
     total_seconds: float
     seconds_to_first_round: float
@@ -62,15 +62,19 @@ class Measurement(NamedTuple):
     server_megabytes: float
     uplink_ratio: float
     downlink_ratio: float
+    reference_megabytes: float = math.nan  # the peak; only on the loopback engine
 
 
-def measure_on_ray(num_clients: int, variant: str) -> Measurement:
+def measure_on_ray(
+    num_clients: int, variant: str, cohort: int, num_rounds: int
+) -> Measurement:
     """Run the repository's app with Flower's simulation runtime."""
     with tempfile.TemporaryDirectory() as out:
         command = [
             *(sys.executable, "-m", "simulations", *_TASK.split(), *VARIANTS[variant]),
             *("--num-clients", str(num_clients), "--out", out, "--name", "run"),
-            *("--fraction-train", str(CLIENTS_PER_ROUND / num_clients)),
+            *("--fraction-train", str(cohort / num_clients)),
+            *("--num-rounds", str(num_rounds)),
         ]
         folder = RunFolder(Path(out, "run"))
         begin, first, peak = time.monotonic(), 0.0, 0
@@ -130,35 +134,52 @@ def add_noise(message: Message, context: Context) -> Message:
     return Message(content, reply_to=message)
 
 
-def measure_on_loopback(num_clients: int, variant: str) -> Measurement:
+def measure_on_loopback(
+    num_clients: int, variant: str, cohort: int, num_rounds: int
+) -> Measurement:
     """Run synthetic clients in this process, plain or with the default compression."""
     app = TimedApp(mods=[] if variant == "plain" else [CompressionMod()])
     app.train()(add_noise)
     grid = LoopbackGrid(app, num_clients, raise_errors=True)
-    inner = FedAvg(CLIENTS_PER_ROUND / num_clients, fraction_evaluate=0.0)
+    inner = FedAvg(cohort / num_clients, fraction_evaluate=0.0)
     compressed = None if variant == "plain" else Compressed(inner)
     rng = np.random.default_rng(0)
     initial = ArrayRecord([0.03 * rng.standard_normal(s, np.float32) for s in _SHAPES])
     times, sizes = list[float](), list[int]()
+    stored = [0]
 
     def record(server_round: int, arrays: ArrayRecord) -> None:
         times.append(time.process_time() - app.seconds)
         states = (c.state.array_records.values() for c in grid.contexts.values())
         of_clients = sum(r.count_bytes() for records in states for r in records)
         sizes.append(psutil.Process().memory_info().rss - of_clients)
+        if compressed:
+            store = compressed._require_run().state.downlink.store
+            stored.append(store.ram_bytes + store.disk_bytes)
 
-    (compressed or inner).start(grid, initial, NUM_ROUNDS, evaluate_fn=record)
+    (compressed or inner).start(grid, initial, num_rounds, evaluate_fn=record)
     first, *later = np.diff(times).tolist()
     ratios = _compute_ratios(compressed.ledger.rounds()) if compressed else (1.0, 1.0)
     total = first + sum(later)
-    return Measurement(total, first, float(np.median(later)), max(sizes) / 1e6, *ratios)
+    return Measurement(
+        total,
+        first,
+        float(np.median(later)),
+        max(sizes) / 1e6,
+        *ratios,
+        max(stored) / 1e6,
+    )
 
 
-def _measure_in_new_process(num_clients: int, variant: str) -> Measurement:
+def _measure_in_new_process(
+    num_clients: int, variant: str, cohort: int, num_rounds: int
+) -> Measurement:
     """Run `measure_on_loopback` in a process that no earlier run has grown."""
     context = process_context("clients", "strategies")
     with context.Pool(1, logging.disable, (logging.WARNING,)) as pool:
-        return pool.apply(measure_on_loopback, (num_clients, variant))
+        return pool.apply(
+            measure_on_loopback, (num_clients, variant, cohort, num_rounds)
+        )
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -172,24 +193,33 @@ def main(arguments: Sequence[str] | None = None) -> None:
         "--variants", nargs="+", choices=VARIANTS, default=["plain", "compressed"]
     )
     parser.add_argument("--repeats", type=int, default=3)
+    parser.add_argument("--cohort", type=int, default=50, help="clients per round")
+    parser.add_argument("--rounds", type=int, default=6)
     args = parser.parse_args(arguments)
-    if min(args.num_clients) < CLIENTS_PER_ROUND or args.repeats < 1:
-        parser.error(f"expected at least {CLIENTS_PER_ROUND} clients and one repeat")
+    if min(args.num_clients) < args.cohort or args.repeats < 1:
+        parser.error(f"expected at least {args.cohort} clients and one repeat")
     if args.engine == "loopback" and set(args.variants) - {"plain", "compressed"}:
         parser.error("the loopback engine has only the variants plain and compressed")
     measure = measure_on_ray if args.engine == "ray" else _measure_in_new_process
     print(
         "| Clients | Run | Whole run (s) | Until round 1 ends (s) | Later round (s) "
-        "| Server RAM (MB) | Uplink ratio | Downlink ratio |\n" + "|---" * 8 + "|"
+        "| Server RAM (MB) | Uplink ratio | Downlink ratio | References (MB) |\n"
+        + "|---" * 9
+        + "|"
     )
     for num_clients in args.num_clients:
         runs = [
-            [measure(num_clients, variant) for variant in args.variants]
+            [
+                measure(num_clients, variant, args.cohort, args.rounds)
+                for variant in args.variants
+            ]
             for _ in range(args.repeats)
         ]
         for variant, row in zip(args.variants, np.median(runs, axis=0), strict=True):
             cells = "{:.1f} | {:.1f} | {:.2f} | {:.0f} | {:.1f}x | {:.1f}x".format(*row)
-            print(f"| {num_clients:,} | {variant} | {cells} |", flush=True)
+            print(
+                f"| {num_clients:,} | {variant} | {cells} | {row[-1]:.1f} |", flush=True
+            )
 
 
 if __name__ == "__main__":

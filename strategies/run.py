@@ -6,6 +6,7 @@ import math
 import weakref
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 from logging import INFO
 from typing import Any
 
@@ -241,11 +242,10 @@ class Run:
             "progress": self.progress.state_dict(),
             "inner": self._inner_state.state_dict(),
         }
-        if write_checkpoint(
-            self.settings.who, path, run_state.feedback_state.run_id, state
-        ):
+        run_id = run_state.feedback_state.run_id
+        write = partial(write_checkpoint, self.settings.who, path, run_id, state)
+        if self._references.write_files(write):
             self._protect_client_vectors()
-            self._references.write_files()
 
     @cpu_by_default()
     def evict(self, clients: str | Iterable[str]) -> None:

@@ -7,7 +7,7 @@ missing or damaged costs its clients a first message.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -93,24 +93,35 @@ class ReferenceFolder:
         self._used[self._names[key]] = read
         return self._names[key]
 
-    def write_files(self) -> None:
-        """Make the folder hold just the files that the last state names.
+    def write_files(self, write_checkpoint: Callable[[], bool]) -> bool:
+        """Write the files of the last state, then the checkpoint; return if it was.
 
-        This follows the checkpoint, which matters more if the disk is nearly full.
+        Old files are removed last, so that a crash leaves a complete checkpoint. On a
+        full disk, the new files make way for the checkpoint.
         """
         used = self._used
         self._used = {}
-        self._written &= used.keys()
         self._names = {key: name for key, name in self._names.items() if name in used}
+        earlier = {path.name for path in self.path.glob(_HASH_PATTERN)}
+        self._written &= earlier
         remove_leftovers(self.path)
         with suppress(OSError):
-            for path in self.path.glob(_HASH_PATTERN):
-                if path.name not in used:
-                    path.unlink()
             for name in used.keys() - self._written:
-                self.path.mkdir(0o700, exist_ok=True)
+                self.path.mkdir(0o700, parents=True, exist_ok=True)
                 write_atomically(self.path / name, Packed(used[name]()), durable=False)
                 self._written.add(name)
+        is_written = write_checkpoint()
+        if not is_written and (new := used.keys() - earlier):
+            self._remove(new)
+            is_written = write_checkpoint()
+        if is_written:
+            self._remove(earlier - used.keys())
+        return is_written
+
+    def _remove(self, names: Iterable[str]) -> None:
+        for name in names:
+            with suppress(OSError):
+                (self.path / name).unlink()
 
     def load(self, downlink: Downlink, plain: Mapping[str, Any]) -> None:
         """Restore the state that `save` returned, unless ``exact`` has changed."""

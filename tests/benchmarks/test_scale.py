@@ -8,12 +8,10 @@ from benchmarks import scale
 
 
 @pytest.mark.slow
-def test_the_loopback_engine_measures_both_ratios(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(scale, "CLIENTS_PER_ROUND", 2)
+def test_the_loopback_engine_measures_both_ratios() -> None:
     plain, compressed = (
-        scale.measure_on_loopback(200, variant) for variant in ("plain", "compressed")
+        scale.measure_on_loopback(200, variant, 2, 6)
+        for variant in ("plain", "compressed")
     )
     assert (plain.uplink_ratio, plain.downlink_ratio) == (1.0, 1.0)
     assert compressed.uplink_ratio > 5.0  # the first rounds get the most bytes

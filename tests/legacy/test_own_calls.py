@@ -20,7 +20,6 @@ from flwr.server import Server, SimpleClientManager
 from flwr.server.server import fit_clients
 from flwr.server.strategy import FedAvg
 
-from fl_lowrank.downlink.precision import START_NMSE
 from fl_lowrank.errors import SettingError
 from fl_lowrank.strategies import Compressed
 from tests.legacy.federation import (
@@ -34,6 +33,8 @@ from tests.legacy.federation import (
     train,
     wrapped,
 )
+from tests.strategies.federation import run_state_of
+from tests.strategies.links.downlink_oracle import downlink_of, read_reference
 
 TOPK = "topk(fraction=0.1)"
 
@@ -112,8 +113,10 @@ def test_a_server_may_change_or_repeat_its_instructions(name, caplog):
     )
 
 
-def test_per_client_models_are_coded_on_their_own():
-    errors, sent = [], {}
+def test_the_server_knows_each_personal_model_bit_for_bit():
+    errors = []
+    lags = []
+    sent = {}
 
     def prepare(server, proxy, ins):
         index = int(proxy.cid[1:])
@@ -123,14 +126,20 @@ def test_per_client_models_are_coded_on_their_own():
     class Checking(Quadratic):
         def fit(self, parameters, config):
             own = parameters_to_ndarrays(sent[self.index])
-            errors.append(
-                distance(parameters, own) / distance(own, [0 * x for x in own])
+            client = run_state_of(strategy).registry.client_key(
+                proxies[self.index].node_id
             )
-            return super().fit(parameters, config)
+            known = read_reference(downlink_of(strategy), client)
+            errors.append(distance([parameters[int(n)] for n in known], known.values()))
+            result = super().fit(parameters, config)
+            lags.append(distance(parameters, own) / distance(parameters, result[0]))
+            return result
 
     strategy = Compressed(fedavg(fraction_evaluate=0.0), TOPK, "ef(ahead=0)")
-    train(strategy, wrapped(Checking), 3, editing(prepare))
-    assert max(errors[3:]) < 1.1 * START_NMSE**0.5
+    proxies = wrapped(Checking)
+    train(strategy, proxies, 3, editing(prepare))
+    assert errors == [0.0] * 9
+    assert max(lags) < 1.0  # the error of a copy is below one update
     last = strategy.ledger.round(3)
     assert last["bytes_down"] < last["bytes_down_dense"] / 4
     assert strategy.ledger.round(3)["bytes_up"] < 15_000

@@ -87,7 +87,7 @@ class Network:
     def restart(self, path, damage=lambda folder: None) -> None:
         folder = ReferenceFolder(path)
         state = unpack(b"".join(pack(folder.save(self.server))))
-        folder.write_files()
+        folder.write_files(lambda: True)
         damage(folder.path)
         self.server = Downlink(self.server.codec, (), 0)
         folder.load(self.server, state)

@@ -61,7 +61,7 @@ _VARIATES = (
 _INITIAL_MODEL = (
     "%s: the initial model makes up %s of the %s that were sent. If clients can build "
     "or load it themselves, write %s; the overall ratio would have been about %.0fx "
-    "or more"
+    "or more, unless clients join late"
 )
 _MOD_LINE = "CompressionMod(initial_arrays=model)"
 _LEGACY_LINE = "CompressedClient(client, initial_arrays=model)"

@@ -120,7 +120,7 @@ class Delta(Draft):
         if self.plans[name].mode is Mode.RELATIVE:
             return F16()
         nmse = limit / max(self._measure_change(name), 2.0 * limit)
-        return Ecsq(nmse=nmse) if nmse > MIN_ERROR else F16()
+        return Ecsq(nmse=max(nmse, MIN_ERROR)) if nmse > MIN_ERROR / 2.0 else F16()
 
     def encode(self, codec: ModelCodec) -> None:
         """Encode until each array is within its limit; see `Draft`."""

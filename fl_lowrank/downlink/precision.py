@@ -101,8 +101,11 @@ def choose_precision(
     else:
         # Such a codec is sized for a round of training, and would lag after a jump.
         size = compute_squared_norm(target.projections[name] for name in moved)
-        is_fast = 0.0 < _JUMP_FACTOR * num_rounds * update_rms < move_rms
-        if distance > (START_NMSE if is_fast else _UNRELATED) * size:
+        by_training = num_rounds * update_rms
+        least = (
+            START_NMSE if 0.0 < _JUMP_FACTOR * by_training < move_rms else _UNRELATED
+        )
+        if move_rms > by_training and distance > least * size:
             new.update(moved)
     if is_first:
         new.update(moves)

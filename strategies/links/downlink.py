@@ -28,7 +28,7 @@ from fl_lowrank.parsing.patterns import check_names
 from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost, list_uncompressed
-from fl_lowrank.plan.facts import MessageFacts
+from fl_lowrank.plan.facts import MessageFacts, Patterns
 from fl_lowrank.plan.rules import Mode, Reason, plan_message
 from fl_lowrank.types import Compressor
 from fl_lowrank.wire import protocol_versions
@@ -159,6 +159,10 @@ def compress_messages(
     for client, request in asked.items():
         if why := _find_obstacle(downlink, request):
             costs[client] = list_uncompressed(request.sent.sizes, why)
+        elif not num_bytes(
+            split_lossy_and_exact(request.sent.layout, downlink.exact)[0]
+        ):
+            costs[client] = _list_exact_costs(downlink, request.sent)
         else:
             version = min(request.reads.protocol_version, protocol_versions.NEWEST)
             groups.setdefault((id(request.sent), version), {})[client] = request
@@ -211,11 +215,17 @@ def _find_obstacle(
     is_old = request.reads.protocol_version < protocol_versions.SEVERAL_RECORDS
     if is_old and len(model.records) != 1:
         return Cause.OLD_CLIENT
-    lossy, _ = split_lossy_and_exact(model.layout, downlink.exact)
     is_small = num_bytes(model.layout) < downlink.min_bytes
-    return plan_message(
-        MessageFacts(is_off=not (is_small or num_bytes(lossy)), is_small=is_small)
+    return plan_message(MessageFacts(is_small=is_small))
+
+
+def _list_exact_costs(downlink: Downlink, model: Model) -> list[ArrayCost]:
+    """Return the costs of a model that has nothing to compress."""
+    plans = downlink.planner.plan(
+        model.views, Patterns(downlink.exact), is_untrained=False
     )
+    costs = list_uncompressed(model.sizes, Reason.OFF)
+    return [cost.with_reason(plans[cost.name].reason) for cost in costs]
 
 
 def _as_uncompressed(cost: ArrayCost) -> ArrayCost:

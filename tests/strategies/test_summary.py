@@ -68,14 +68,12 @@ def test_the_advice_on_initial_arrays_predicts_the_ratio(log):
 
 
 @pytest.mark.slow
-def test_the_deltas_of_late_clients_do_not_count_as_the_initial_model():
-    sizes = []
-    for num_rounds in 2, 4:
-        strategy = Compressed(FedAvg(fraction_train=0.1, fraction_evaluate=0.0))
-        train(strategy, grid=create_grid(20), arrays=START, num_rounds=num_rounds)
-        (row,) = (r for r in strategy.ledger.arrays() if r["reason"] == "initial")
-        sizes.append(row["bytes"] / len(strategy.ledger.clients))
-    assert sizes[0] == sizes[1]
+def test_only_the_first_message_of_each_client_counts_as_the_initial_model():
+    strategy = Compressed(FedAvg(fraction_train=0.4, fraction_evaluate=0.0))
+    train(strategy, grid=create_grid(5), arrays=START, num_rounds=4)
+    (row,) = (r for r in strategy.ledger.arrays() if r["reason"] == "initial")
+    size = START[row["array"]].numpy().nbytes
+    assert row["bytes_dense"] == len(strategy.ledger.clients) * size
 
 
 def list_explanations(ledger, reason):

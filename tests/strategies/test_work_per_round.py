@@ -15,7 +15,7 @@ from flwr.serverapp.strategy import FedAvg, FedMedian
 from fl_lowrank.clients import CompressionMod, FileHome
 from fl_lowrank.clients.storage import file_slot, state_format
 from fl_lowrank.compressors.allocation.joint_quantizer import JointQuantizer
-from fl_lowrank.downlink import reference_model
+from fl_lowrank.downlink import delivery, reference_model
 from fl_lowrank.model import parts
 from fl_lowrank.model.lazy import Deferred
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
@@ -69,6 +69,7 @@ def test_a_round_does_each_step_once(num_shards, tmp_path, monkeypatch) -> None:
     count("encodings", JointQuantizer, "quantize")
     count("parses", parts, "unpack_body")
     count("fingerprints", reference_model, "fingerprint")
+    count("fingerprints", delivery, "fingerprint")
     count("rule checks", values, "is_symmetric")
     count("reads", state_format, "read_body", lambda h, _: h.body_size > model_bytes)
     count("reads", file_slot, "verify_file_checksum")

@@ -21,7 +21,7 @@ from ..wire.protocol_versions import CORRECTIONS
 from .delta import NotFiniteError
 from .encoder import Delta
 from .message import Link
-from .precision import choose_precision
+from .precision import MIN_MODEL_BYTES, choose_precision
 from .reference_model import ZERO_MODEL, fingerprint, rearrange
 from .store import ZEROS, History, Reference, ReferenceStore
 from .target import Target
@@ -158,7 +158,8 @@ class Sender:
             return known
         bases = self.delivery.bases
         if base.id != ZEROS and not (is_first or base.id in bases):
-            if len(bases) == MAX_ENCODINGS or not base.arrays:
+            is_costly = self.target.num_bytes >= MIN_MODEL_BYTES
+            if (is_costly and len(bases) >= MAX_ENCODINGS) or not base.arrays:
                 return None
             bases.append(base.id)
         try:

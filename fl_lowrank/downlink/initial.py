@@ -7,7 +7,7 @@ differ.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from logging import WARNING
 from typing import Any, NamedTuple
@@ -66,39 +66,30 @@ class InitialModel:
         The ID of the model as a reference; 0 if clients have too little of it.
     contents : Mapping
         Like ``arrays`` without the names, as clients from release 0.8 on report them.
+    digest : str
+        See `Target`.
     """
 
     arrays: Mapping[str, int] = field(default_factory=dict)
     reference: int = 0
     contents: Mapping[str, int] = field(default_factory=dict)
+    digest: str = ""
     _has_logged: bool = False
 
-    @classmethod
-    def of(cls, model: Tensors, own: Sequence[Collection[int]]) -> InitialModel:
-        """Fingerprint the initial model if any client has its own initial arrays."""
-        if not any(own):
-            return cls()
-        contents = {name: fingerprint_content(x) for name, x in model.items()}
-        return cls(fingerprints(model), 0, contents)
+    def is_held(self, target: Target, own: Collection[Collection[int]]) -> bool:
+        """Return whether a target is the initial model, and a client has most of it.
 
-    def is_held_by_clients(
-        self, model: Tensors, own: Sequence[Collection[int]]
-    ) -> bool:
-        """Whether clients have enough of the model to use it as the first reference.
-
-        Otherwise all clients start from an approximation, which costs at most
-        `START_RATIO` of the model's bytes.
-
-        Parameters
-        ----------
-        model : Mapping
-            The initial global model.
-        own : sequence of collections of int
-            Fingerprints of each client's own initial arrays.
+        ``own`` holds the fingerprints of each client's own initial arrays. The others
+        are sent exactly, and must cost less than a first message.
         """
-        size = num_bytes(layout_of(model)) * len(own)
-        missing_bytes = sum(_size(model, self._differing_names(has)) for has in own)
-        return bool(self.arrays) and missing_bytes <= START_RATIO * size
+        if self.reference or target.digest != self.digest or not any(own):
+            return False
+        model = target.tensors
+        if not self.arrays:
+            self.arrays = fingerprints(model)
+            self.contents = {name: fingerprint_content(x) for name, x in model.items()}
+        missing = min(_size(model, self._differing_names(has)) for has in own)
+        return missing <= START_RATIO * target.num_bytes
 
     def match(
         self, client: str, own: Collection[int], target: Target
@@ -125,7 +116,7 @@ class InitialModel:
 
     def checkpoint_state(self) -> list[Any]:
         """Return the state for a checkpoint."""
-        return [dict(self.arrays), self.reference, dict(self.contents)]
+        return [dict(self.arrays), self.reference, dict(self.contents), self.digest]
 
 
 def _size(tensors: Tensors, names: Collection[str]) -> int:

@@ -118,8 +118,14 @@ def _route_from_initial(
         return None
     if record.refusals:  # the client may not have the arrays that it has announced
         own = own._replace(missing=frozenset(target.lossy), known=())
-    missing_bytes = sum(target.model.sizes[name] for name in own.missing)
     is_initial = initial.digest == target.digest
+    if not is_initial and initial.number == sender.delivery.terms.number:
+        # A personal initial model: the client lacks the arrays that differ.
+        common = initial.arrays.items()
+        initial = sender.copy_target().reference
+        equal = dict(common & initial.arrays.items())
+        own = own._replace(missing=own.missing.union(target.lossy.keys() - equal))
+    missing_bytes = sum(target.model.sizes[name] for name in own.missing)
     if missing_bytes > START_RATIO * target.num_bytes and not is_initial:
         return None
     encoding = _encode_after_replay(sender, initial, [])
@@ -151,18 +157,19 @@ def _can_begin(sender: Sender, start: int, end: Reference) -> bool:
 def _encode_first(sender: Sender) -> Encoding:
     """Encode a first message: from zeros, or from a reference that others share."""
     target = sender.target
-    is_whole = target.num_bytes < MIN_MODEL_BYTES or target.reads < ZERO_MODEL
+    if target.num_bytes < MIN_MODEL_BYTES or target.reads < ZERO_MODEL:
+        return sender.copy_target()
     references = sender.store.references.values() if sender.delivery.terms.joins else ()
     for shared in reversed(
         [r for r in references if r.arrays and _may_replay(sender, r)]
     ):
         path = sender.store.find_path(ZEROS, shared.id) or []
         is_near = 0 < count_link_bytes(path) <= _MAX_REPLAY * count_link_bytes(path[:1])
-        if is_whole or (is_near and _can_begin(sender, ZEROS, shared)):
-            if encoding := sender.encode_from(shared, is_first=not is_whole):
-                return encoding
-            break
-    return sender.copy_target() if is_whole else sender.encode_from_zeros()
+        if is_near and _can_begin(sender, ZEROS, shared):
+            return (
+                sender.encode_from(shared, is_first=True) or sender.encode_from_zeros()
+            )
+    return sender.encode_from_zeros()
 
 
 def _encode_after_replay(

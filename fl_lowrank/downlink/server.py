@@ -156,10 +156,9 @@ class Downlink:
         target = Target(model, self.exact, reads)
         cause = fallback or (None if self.activity.has_trained else Cause.NOT_TRAINED)
         sender = self._open_delivery(target, len(clients), num_nodes, cause)
-        if not self.store.last_id:
-            self.initial = InitialModel.of(target.tensors, [*clients.values()])
-            if self.initial.is_held_by_clients(target.tensors, [*clients.values()]):
-                self.initial.reference = sender.copy_target().reference.id
+        self.initial.digest = self.initial.digest or target.digest
+        if self.initial.is_held(target, clients.values()):
+            self.initial.reference = sender.copy_target().reference.id
         built = dict[Route, ModelMessage]()
         messages = []
         for client, own in clients.items():

@@ -10,7 +10,6 @@ from tests.generated.app import App, ArraySpec
 from tests.generated.checking import Tally, check_app
 from tests.generated.process import observe_app
 from tests.generated.properties import every_client
-from tests.generated.properties.compare import Violation
 
 pytestmark = pytest.mark.slow
 
@@ -22,18 +21,13 @@ APPS = {
 }
 
 
-@pytest.mark.xfail(
-    not every_client.TRACKS_CLIENTS, reason="the error is untracked", raises=Violation
-)
 @pytest.mark.parametrize("label", APPS)
-def test_no_client_keeps_an_error(label: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(every_client, "TRACKS_CLIENTS", True)
+def test_no_client_keeps_an_error(label: str) -> None:
     tally = Tally()
     check_app(APPS[label], tally)
     assert tally.checks["every client"][label]
 
 
-@pytest.mark.xfail(reason="the server sends the whole model", raises=Violation)
 @pytest.mark.parametrize(("holders", "num_rounds"), [("odd", 2), ("all", 1)])
 def test_a_client_is_not_sent_its_initial_arrays(holders: str, num_rounds: int) -> None:
     app = replace(APP, downlink=True, initial_arrays=holders, num_rounds=num_rounds)

@@ -104,34 +104,8 @@ APPS = {str(app): app for app in _APPS}
 
 #: The apps that compression is known to harm with seed 0. Their tests must fail.
 EXPECTED_FAILURES = [
-    # The downlink's error:
-    "autoencoder evaluation pretrained legacy default",
-    "autoencoder evaluation pretrained message default",
-    "autoencoder late pretrained message default",
-    "autoencoder personal pretrained legacy default",
-    "autoencoder personal pretrained message default",
-    "autoencoder sampled pretrained message default",
-    "autoencoder sampled untrained message default",
-    "autoencoder submodels pretrained message default",
-    "raw evaluation pretrained message default",
-    "raw late pretrained message default",
-    "raw late untrained message default",
-    "raw personal pretrained message default",
-    "raw personal untrained message default",
-    "raw sampled pretrained message default",
-    "scaler evaluation pretrained message default",
-    "scaler late pretrained message default",
-    "scaler late untrained legacy default",
-    "scaler late untrained message default",
-    "scaler personal pretrained message default",
-    "scaler personal untrained legacy default",
-    "scaler personal untrained message compact",
-    "scaler personal untrained message default",
-    "scaler sampled pretrained message default",
-    "scaler sampled untrained legacy default",
-    "scaler sampled untrained message compact",
-    "scaler sampled untrained message default",
-    # These also fail with an uncompressed downlink:
+    # A late client does not find the weights uneven, so its uplink delays small ones.
     "raw sampled untrained message default",
-    "skewed scaffold sampled untrained legacy default",
+    # The preset's uplink alone takes nearly all of the tolerance.
+    "scaler sampled untrained message compact",
 ]

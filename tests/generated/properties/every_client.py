@@ -18,10 +18,6 @@ from tests.generated.properties.compare import (
 from tests.generated.properties.targets import compute_distance
 from tests.generated.record import Call, Record
 
-#: Whether the server knows what each client holds. Until it does, samples do not check
-#: the clients that it loses track of, and `test_every_client` expects them to fail.
-TRACKS_CLIENTS = False
-
 _FIRST_NMSE = 0.0005
 #: The guaranteed errors of the downlink's compressors, relative to the delta.
 _MAX_NMSE = {
@@ -31,10 +27,6 @@ _MAX_NMSE = {
 }
 
 
-def is_tracked(app: App) -> bool:
-    return TRACKS_CLIENTS or app.is_in_step
-
-
 def check_every_client(record: Record) -> Iterator[str]:
     app = record.app
     last_numbers: dict[int, int] = {}
@@ -42,8 +34,6 @@ def check_every_client(record: Record) -> Iterator[str]:
         last = last_numbers.get(call.client)
         last_numbers[call.client] = number
         is_initial = call.round == 1 and bool(call.trained) and last is None
-        if not (is_tracked(app) or is_initial):
-            continue
         if last is None:
             # A late client that has the initial model receives deltas, like the others.
             if is_initial or not select_initial_arrays(app, call.client):
@@ -74,16 +64,10 @@ def _check_first_model(app: App, call: Call) -> Iterator[str]:
 
 
 def _uses_initial_arrays(app: App) -> bool:
-    """Return whether every client has nearly all of the model, in a longer run.
-
-    The manual has no such conditions; see `test_every_client`.
-    """
+    """Return whether the clients with initial arrays have nearly all of the model."""
     has_small_head = app.has_ordinary_weights and np.prod(app.arrays[-1].shape) < 400
-    is_held = app.initial_arrays == "all" or (
-        app.initial_arrays == "body" and has_small_head
-    )
-    is_compressed = app.downlink is True and not app.is_single_round
-    return is_held and is_compressed and app.own_models == "nobody"
+    is_held = app.initial_arrays != "body" or has_small_head
+    return is_held and app.downlink is True and app.own_models == "nobody"
 
 
 def check_initial_arrays(app: App, call: Call) -> Iterator[str]:

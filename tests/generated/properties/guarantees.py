@@ -9,7 +9,6 @@ import numpy as np
 
 from tests.generated.app import App
 from tests.generated.behaviors import Model, to_real
-from tests.generated.properties import every_client
 from tests.generated.properties.compare import (
     FRAMING_BYTES,
     compute_rounding,
@@ -85,8 +84,6 @@ def check_zeros(record: Record) -> Iterator[str]:
     for call, index, where in _list_sent(record):
         found = to_real(call.received[index]) == 0.0
         sent = to_real(call.sent[index].astype(call.received[index].dtype)) == 0.0
-        if app.downlink and not every_client.is_tracked(app):
-            found &= sent  # an untracked error may cancel a value
         require(is_identical(found, sent), "other zeros", where)
         yield from ["zeros down"] * bool(sent.any())
     for call, index, where in _list_returned(record) if _shows_replies(app) else ():

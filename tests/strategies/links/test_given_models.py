@@ -9,6 +9,7 @@ import pytest
 from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import FedAvg, Strategy
 
+from fl_lowrank.defaults import DOWNLINK_50X
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.strategies.federation import Arrays, Overriding, app_of, record_of, train
@@ -99,10 +100,12 @@ def test_weights_of_very_different_scales_converge() -> None:
     assert max(errors[3:]) < 0.05
 
 
-def test_alternating_least_squares_converges() -> None:
+@pytest.mark.parametrize(("downlink", "excess"), [(DOWNLINK_50X, 0.005), (True, 0.02)])
+def test_alternating_least_squares_converges(downlink: object, excess: float) -> None:
     """Clients solve for the user factors, and then for the item factors.
 
-    In the first rounds, the model still contains the latest downlink error.
+    In the first rounds, the model still contains the latest downlink error. The factors
+    keep drifting in scale, so the default step, which follows them, shrinks slowly.
     """
     users, items, rank = 40, 800, 8
     true_ratings = normal(0, size=(NUM_CLIENTS * users, rank)) @ normal(
@@ -129,8 +132,11 @@ def test_alternating_least_squares_converges() -> None:
     start = 0.5 * normal(3, size=(items, rank))
     plain, found = (
         run(wrap(FedAvg(fraction_evaluate=0.0)), step, start, error, 25)
-        for wrap in (lambda s: s, lambda s: Compressed(s, "identity()", downlink=True))
+        for wrap in (
+            lambda s: s,
+            lambda s: Compressed(s, "identity()", downlink=downlink),
+        )
     )
     assert max(np.subtract(found, plain)) < 0.15
     # The downlink is lossless while clients report the array, and then tries again.
-    assert np.median(np.subtract(found, plain)[-9:]) < 0.005
+    assert np.median(np.subtract(found, plain)[-9:]) < excess

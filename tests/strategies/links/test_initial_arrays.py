@@ -145,13 +145,14 @@ def test_a_client_with_another_model_receives_it_exactly() -> None:
     assert len(federation.given) == 2 * NUM_NODES
 
 
-def test_the_initial_model_is_compressed_if_few_clients_have_it() -> None:
+def test_the_initial_model_is_compressed_for_the_clients_that_lack_it() -> None:
     federation = Federation(
         lambda context: pretrained() if partition_of(context) < 2 else record_of()
     )
     federation.train()
     assert not any(uncompressed for _, _, uncompressed in federation.sent)
-    assert len({size for _, size, _ in federation.sent}) == 1
+    for node, size, _ in federation.sent:
+        assert size < (400 if node < 2 else pretrained().count_bytes() / 4)
 
 
 @pytest.mark.slow

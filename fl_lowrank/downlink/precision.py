@@ -22,6 +22,9 @@ MIN_MODEL_BYTES = 1 << 14
 #: Vectors and other arrays below these sizes are exact when they are first sent. They
 #: may be constants, such as the means of an input scaler.
 _SMALL_VECTOR, _SMALL_ARRAY = 4096, 256
+#: Updates count as at most this fraction of the weights. Training that changes more
+#: also undoes much of the last error, which thereby enters the next model.
+_MAX_UPDATE = 0.1
 #: A model that moves by this many client updates in a round is another model.
 _JUMP_FACTOR = 5.0
 #: So is one at this squared distance, relative to its own squared norm.
@@ -90,17 +93,19 @@ def choose_precision(
     new = target.lossy.keys() - moves.keys()
     frozen = new | ({*history.frozen} & moves.keys()).difference(moved)
     distance = sum(moves.values())
-    move_rms = math.sqrt(distance / (sum(target.lossy[n].numel for n in moved) or 1))
+    size = compute_squared_norm(target.projections[name] for name in moved)
+    count = sum(target.lossy[name].numel for name in moved) or 1
+    move_rms = math.sqrt(distance / count)
     step = math.inf
     stepped = set[str]()
     if (asked := codec.shared_compressor) and asked.updates:
         step = asked.updates * (update_rms or move_rms / num_rounds) or math.inf
+        step = min(step, asked.updates * _MAX_UPDATE * math.sqrt(size / count) or step)
         finite = step if step < math.inf else None
         codec = codec.with_shared_compressor(replace(asked, updates=None, step=finite))
         stepped = set(filter(codec.is_common, target.lossy))
     else:
         # Such a codec is sized for a round of training, and would lag after a jump.
-        size = compute_squared_norm(target.projections[name] for name in moved)
         by_training = num_rounds * update_rms
         least = (
             START_NMSE if 0.0 < _JUMP_FACTOR * by_training < move_rms else _UNRELATED

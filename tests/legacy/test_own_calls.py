@@ -33,7 +33,6 @@ from tests.legacy.federation import (
     train,
     wrapped,
 )
-from tests.strategies.federation import run_state_of
 from tests.strategies.links.downlink_oracle import downlink_of, read_reference
 
 TOPK = "topk(fraction=0.1)"
@@ -126,18 +125,15 @@ def test_the_server_knows_each_personal_model_bit_for_bit():
     class Checking(Quadratic):
         def fit(self, parameters, config):
             own = parameters_to_ndarrays(sent[self.index])
-            client = run_state_of(strategy).registry.client_key(
-                proxies[self.index].node_id
-            )
-            known = read_reference(downlink_of(strategy), client)
+            link = downlink_of(strategy)
+            known = read_reference(link, sorted(link.clients)[self.index])
             errors.append(distance([parameters[int(n)] for n in known], known.values()))
             result = super().fit(parameters, config)
             lags.append(distance(parameters, own) / distance(parameters, result[0]))
             return result
 
     strategy = Compressed(fedavg(fraction_evaluate=0.0), TOPK, "ef(ahead=0)")
-    proxies = wrapped(Checking)
-    train(strategy, proxies, 3, editing(prepare))
+    train(strategy, wrapped(Checking), 3, editing(prepare))
     assert errors == [0.0] * 9
     assert max(lags) < 1.0  # the error of a copy is below one update
     last = strategy.ledger.round(3)

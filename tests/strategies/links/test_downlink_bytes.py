@@ -19,6 +19,14 @@ from tests.strategies.links.downlink_oracle import broadcast_in, downlink_of
 from tests.strategies.links.federation import DOWNLINK, UPLINK, grid_with_oracle, run
 
 
+class StartingTogether(FedAvg):
+    """Sends the first model to all clients, so that they share a reference."""
+
+    def configure_train(self, server_round, arrays, config, grid):
+        self.min_train_nodes = len(grid.get_node_ids()) if server_round == 1 else 2
+        return super().configure_train(server_round, arrays, config, grid)
+
+
 def test_no_delta_is_sent_for_training_after_evaluation() -> None:
     grid, _ = grid_with_oracle()
     sizes: list[tuple[str, int, int]] = []
@@ -46,7 +54,7 @@ def test_no_delta_is_sent_for_training_after_evaluation() -> None:
 @pytest.mark.slow
 def test_catch_up_deltas_at_most_double_the_downlink() -> None:
     """With 10% of 20 clients per round, the reference model must advance rarely."""
-    inner = FedAvg(fraction_train=0.1, fraction_evaluate=0.0)
+    inner = StartingTogether(fraction_train=0.1, fraction_evaluate=0.0)
     strategy = Compressed(
         inner, UPLINK, "ef(ahead=0)", downlink="*: uniform(bits=3, block=256)"
     )
@@ -76,7 +84,7 @@ def test_long_absent_client_receives_the_uncompressed_model() -> None:
     """The stored deltas never exceed the size of the model."""
     largest = 0
     strategy = Compressed(
-        FedAvg(fraction_train=0.25, fraction_evaluate=0.0),
+        StartingTogether(fraction_train=0.25, fraction_evaluate=0.0),
         UPLINK,
         "ef(ahead=0)",
         downlink="*: uniform(bits=8, block=32)",

@@ -126,7 +126,8 @@ def test_the_server_knows_each_personal_model_bit_for_bit():
         def fit(self, parameters, config):
             own = parameters_to_ndarrays(sent[self.index])
             link = downlink_of(strategy)
-            known = read_reference(link, sorted(link.clients)[self.index])
+            (client,) = (key for key in link.clients if key.endswith(f"-{self.index}"))
+            known = read_reference(link, client)
             errors.append(distance([parameters[int(n)] for n in known], known.values()))
             result = super().fit(parameters, config)
             lags.append(distance(parameters, own) / distance(parameters, result[0]))

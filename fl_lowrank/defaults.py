@@ -22,16 +22,19 @@ from .types import Compressor
 
 #: 1% of the model's bytes (100x), or more where the error target needs them.
 DEFAULT_UPLINK = "waterfill(ratio=0.01, nmse=exponential(0.003, 0.3, rounds=20))"
-#: A step of 1.6 times the clients' updates, or of twice the delta if that is smaller.
-DEFAULT_DOWNLINK = "waterfill(overall=2.0, updates=1.6)"
+#: The step follows the clients' updates, and is at most twice the delta. The smallest
+#: size matters where a few large entries, such as counters, dominate both.
+DEFAULT_DOWNLINK = (
+    "waterfill(ratio=0.01, overall=2.0, updates=exponential(0.5, 1.6, rounds=12))"
+)
 #: In runs that evaluate on clients, ``updates`` is multiplied by this factor.
 EVALUATION_FACTOR = 0.625
 #: The defaults for strategies with a server optimizer; the uplink saves at most 40x.
 MOMENTUM_UPLINK = "waterfill(ratio=0.025, nmse=0.02)"
-MOMENTUM_DOWNLINK = "waterfill(overall=2.0, updates=1.0)"
+MOMENTUM_DOWNLINK = "waterfill(ratio=0.02, overall=2.0, updates=1.0)"
 #: What replaces any default once the messages have shown control variates.
 VARIATES_UPLINK = "waterfill(nmse=0.001)"
-VARIATES_DOWNLINK = "waterfill(overall=0.5, updates=0.1)"
+VARIATES_DOWNLINK = "waterfill(ratio=0.01, overall=0.5, updates=0.1)"
 #: The default downlink of releases 0.6 to 0.8: 2% of the model's bytes, or more.
 DOWNLINK_50X = "waterfill(ratio=0.02, nmse=exponential(0.05, 0.9, rounds=20))"
 #: The largest error target while the server factors its model again, as by an SVD.
@@ -54,7 +57,8 @@ class Preset(NamedTuple):
 PRESETS = {
     "default": Preset(DEFAULT_UPLINK, DEFAULT_DOWNLINK),
     "compact": Preset(
-        "waterfill(ratio=0.005, nmse=0.33)", "waterfill(overall=2.5, updates=2.0)"
+        "waterfill(ratio=0.005, nmse=0.33)",
+        "waterfill(ratio=0.005, overall=2.5, updates=exponential(1.0, 3.0, rounds=15))",
     ),
 }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from dataclasses import dataclass, replace
 
 from ..compressors.quantization.sparse_dithering import MIN_ERROR
@@ -22,9 +23,9 @@ MIN_MODEL_BYTES = 1 << 14
 #: Vectors and other arrays below these sizes are exact when they are first sent. They
 #: may be constants, such as the means of an input scaler.
 _SMALL_VECTOR, _SMALL_ARRAY = 4096, 256
-#: Updates count as at most this fraction of the weights. Training that changes more
-#: also undoes much of the last error, which thereby enters the next model.
-_MAX_UPDATE = 0.1
+#: The largest step, relative to the weights. Training with larger updates also undoes
+#: much of the last error, which thereby enters the next model.
+_MAX_STEP = 0.15
 #: A model that moves by this many client updates in a round is another model.
 _JUMP_FACTOR = 5.0
 #: So is one at this squared distance, relative to its own squared norm.
@@ -100,8 +101,8 @@ def choose_precision(
     stepped = set[str]()
     if (asked := codec.shared_compressor) and asked.updates:
         step = asked.updates * (update_rms or move_rms / num_rounds) or math.inf
-        step = min(step, asked.updates * _MAX_UPDATE * math.sqrt(size / count) or step)
-        finite = step if step < math.inf else None
+        step = min(step, _MAX_STEP * math.sqrt(size / count) or step)
+        finite = min(step, sys.float_info.max)
         codec = codec.with_shared_compressor(replace(asked, updates=None, step=finite))
         stepped = set(filter(codec.is_common, target.lossy))
     else:

@@ -141,9 +141,14 @@ class RateControl(Generic[Written]):
         self._slack = 0.0  # the estimated miss at which a step is good enough
 
     @property
+    def size(self) -> int:
+        """The bytes of the encoded shards."""
+        return sum(result.size for result in self.results.values())
+
+    @property
     def step(self) -> float:
         """The mean step of the encoded shards, weighted by their sizes."""
-        total = sum(result.size for result in self.results.values())
+        total = self.size
         return sum(r.size / total * r.step for r in self.results.values())
 
     def encode_at(self, step: float) -> None:

@@ -62,7 +62,7 @@ class Waterfill(Compressor):
     Set exactly one of ``ratio``, ``bytes``, ``nmse``, ``step``, ``overall`` and
     ``relative``. Alternatively, combine ``nmse`` (and optionally ``most``) with
     ``ratio`` or ``bytes``, or combine ``overall`` with ``bytes``, ``step`` or
-    ``updates``.
+    ``updates``. The last two pairs also take a ``ratio``, as the smallest size.
 
     Guarantee: with ``nmse``, ``Contractive(1 - nmse)`` for every message; with
     ``most``, the error bound is ``max(nmse, 0.5)``. Otherwise there is no guarantee,
@@ -140,6 +140,7 @@ class Waterfill(Compressor):
         pairs = [{"ratio", "nmse"}, {"bytes", "nmse"}, {"bytes", "overall"}]
         pairs += [pair | {"most"} for pair in pairs[:2]]
         pairs += [{"overall", "step"}, {"overall", "updates"}]
+        pairs += [pair | {"ratio"} for pair in pairs[-2:]]
         is_alone = len(given) == 1 and not given.keys() & {"most", "updates"}
         if not is_alone and set(given) not in pairs:
             found = " and ".join(f"{k}={v}" for k, v in given.items()) or "none"
@@ -254,12 +255,14 @@ def encode_shards(used: Waterfill, control: RateControl[Any], state: State) -> S
     """Have a rate control encode its shards as a compressor asks; return the state."""
     steps = used.step, (used.overall or 0.0) * control.rms
     given = min(filter(None, steps), default=0.0)
-    if not (control.rms and (used.searches or used.bytes)):
-        control.encode_at(given)
-        return used.init(())
-    control.calibration[:] = [read_number(state, key) for key in _CALIBRATION]
     num_bytes = sum(shard.num_bytes for shard in control.shards)
     size = used.asked_bytes(num_bytes)
+    if not (control.rms and (used.searches or used.bytes)):
+        control.encode_at(given)
+        if control.rms and control.size < size / _BAND:
+            control.encode_to(Target(size / _BAND, size * _BAND), given, is_given=False)
+        return used.init(())
+    control.calibration[:] = [read_number(state, key) for key in _CALIBRATION]
     if not given:
         most = max(size, used.most) if used.most else 0.0
         target = Target(SIZE_ACCEPTED * size, size, used.nmse or 0.0, most)

@@ -98,3 +98,13 @@ def test_uneven_weights_keep_their_small_entries_in_every_message():
     network.send({"w": torch.zeros(100, 50)}, 0, "ab")
     for found in network.send(model, 12, "bc").values():
         assert (found["w"] / model["w"] - 1.0).abs().median() < 0.02
+
+
+def test_a_counter_in_a_flat_vector_does_not_stop_the_weights():
+    network = Network()
+    start = normal(5000)
+    network.get({"w": start}, 0, trains=False)
+    moved = start + UPDATE * normal(5000, seed=1)
+    moved[0] += 100.0
+    network.server.activity.record_update("a", 1, 100.0 / 5000**0.5)
+    assert (network.get({"w": moved}, 1)["w"] - moved)[1:].std() < 0.7 * UPDATE

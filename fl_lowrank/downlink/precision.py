@@ -105,14 +105,14 @@ def choose_precision(
         finite = min(step, sys.float_info.max)
         codec = codec.with_shared_compressor(replace(asked, updates=None, step=finite))
         stepped = set(filter(codec.is_common, target.lossy))
-    else:
-        # Such a codec is sized for a round of training, and would lag after a jump.
-        by_training = num_rounds * update_rms
-        least = (
-            START_NMSE if 0.0 < _JUMP_FACTOR * by_training < move_rms else _UNRELATED
-        )
-        if move_rms > by_training and distance > least * size:
-            new.update(moved)
+    by_training = num_rounds * update_rms
+    # Any other codec is sized for a round of training, and would lag after a jump.
+    lags = not stepped and 0.0 < _JUMP_FACTOR * by_training < move_rms
+    if (
+        move_rms > by_training
+        and distance > (START_NMSE if lags else _UNRELATED) * size
+    ):
+        new.update(moved)
     if is_first:
         new.update(moves)
     unchanged = stepped.difference(moved, new)

@@ -15,6 +15,7 @@ from tests.fl_lowrank.downlink.network import (
 )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("number", [0, 3])
 @pytest.mark.parametrize(
     ("spec", "nmse"),

@@ -100,6 +100,7 @@ def test_weights_of_very_different_scales_converge() -> None:
     assert max(errors[3:]) < 0.05
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("downlink", "excess"), [(DOWNLINK_50X, 0.005), (True, 0.02)])
 def test_alternating_least_squares_converges(downlink: object, excess: float) -> None:
     """Clients solve for the user factors, and then for the item factors.

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from ..flower.arrays import Model, copy_to_tensors, view_as_tensor
 from ..model.exact_arrays import split_lossy_and_exact
 from ..plan.values import compute_squared_norm
+from ..sampling import sample_entries
 from ..types import Tensors
 from ..wire.payloads import Layout, num_bytes
 from ..wire.protocol_versions import PLANS
@@ -23,6 +24,7 @@ from .reference_model import fingerprints
 #: A random projection of each array, which roughly preserves distances.
 Projections: TypeAlias = Mapping[str, NDArray[np.float64]]
 
+_ROUNDING = 32.0  # in units of the last place of an array's lower quartile
 _PROJECTION_SIZE = 61  # a prime, so that the columns of a matrix do not line up
 
 
@@ -94,12 +96,22 @@ class Target:
         The distance is 0 if it is as small as the rounding of a mean of equal values.
         """
         moves = {}
-        for name, new in self.projections.items():
-            if name in earlier:
-                move = compute_squared_norm([new - earlier[name]])
-                rounding = (8.0 * torch.finfo(self.lossy[name].dtype).eps) ** 2
-                moves[name] = move * (move > rounding * compute_squared_norm([new]))
+        for name in filter(earlier.__contains__, self.lossy):
+            move = compute_squared_norm([self.projections[name] - earlier[name]])
+            moves[name] = move if move > self._roundings[name] else 0.0
         return moves
+
+    @cached_property
+    def _roundings(self) -> dict[str, float]:
+        """That rounding, by small entries: a few huge ones must hide no training."""
+        roundings = {}
+        for name, t in self.lossy.items():
+            sizes = np.sort(abs(sample_entries(self.model.views[name])))
+            sizes = sizes[(sizes > 0.0) & (sizes < np.inf)]
+            quartile = float(sizes[len(sizes) // 4]) if len(sizes) else 0.0
+            error = _ROUNDING * torch.finfo(t.dtype).eps * quartile
+            roundings[name] = t.numel * error * error
+        return roundings
 
 
 def project_array(x: NDArray[Any]) -> NDArray[np.float64]:

@@ -109,3 +109,20 @@ def test_a_counter_in_a_flat_vector_does_not_stop_the_weights():
     moved[0] += 100.0
     network.server.activity.record_update("a", 1, 100.0 / 5000**0.5)
     assert (network.get({"w": moved}, 1)["w"] - moved)[1:].std() < 0.7 * UPDATE
+
+
+def test_a_huge_constant_entry_does_not_make_an_array_frozen():
+    network = Network()
+    for number in range(3):
+        model = train_model(number)
+        model["w"][0, 0] = -1e9
+        found = network.get(model, number, trains=number > 0)
+    assert (found["w"] - model["w"]).std() < UPDATE / 2
+
+
+@pytest.mark.parametrize("reported", [1e-45, 1e38])
+def test_any_reported_update_gives_a_usable_step(reported):
+    network = Network()
+    network.get(train_model(0), 0)
+    network.server.activity.record_update("a", 1, reported)
+    assert measure_nmse(network.get(train_model(9), 1)["w"], train_model(9)["w"]) < 5e-4

@@ -238,6 +238,7 @@ class ParsedReply(ReceivedReply):
             for part in self.encoded.parts
             if part.kind != ALL_ZERO.kind or len(part.body) > _EMPTY_BYTES
         )
+        count += sum(self.encoded.layout[n].numel for n in self.encoded.tied)
         norms = self.reply.norms
         return norms.encoded / math.sqrt(count) if norms and count else 0.0
 

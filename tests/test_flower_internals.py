@@ -52,6 +52,7 @@ LEGACY = (
     "strategies/legacy/",
     "fl_lowrank/legacy/",
     "tests/legacy/",
+    "tests/clients/test_first_copies.py",
     "tests/conversations/legacy.py",
     "tests/generated/",
     "tests/trained/federation.py",

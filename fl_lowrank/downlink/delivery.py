@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from ..model.codec import ModelCodec
-from ..model.lazy import NumpyViews, merge, provide_zeros, select
+from ..model.lazy import NumpyViews, TensorStore, merge, provide_zeros, select
 from ..plan.causes import Cause
 from ..plan.downlink import DownlinkPlanner, Plans, plan_initial_arrays, review_plans
 from ..plan.facts import Patterns
@@ -248,7 +248,8 @@ class Sender:
             changes_layout=history is None,
         )
         if parent is not None:
-            reference.link = Link(parent.fingerprint, self.store.keep_link(data))
+            source = TensorStore(target.lossy).add_bytes(data)
+            reference.link = Link(parent.fingerprint, source)
             reference.parent = parent.id
         if history is not None and self.store.has_room(target.num_bytes):
             reference.arrays = self.store.write(tensors)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 
 from ..compressors.quantization.sparse_dithering import MIN_ERROR
@@ -23,9 +24,9 @@ MIN_MODEL_BYTES = 1 << 14
 #: Vectors and other arrays below these sizes are exact when they are first sent. They
 #: may be constants, such as the means of an input scaler.
 _SMALL_VECTOR, _SMALL_ARRAY = 4096, 256
-#: The largest step, relative to the weights. Training with larger updates also undoes
-#: much of the last error, which thereby enters the next model.
-_MAX_STEP = 0.15
+#: For the step, a delta counts as at most this fraction of the weights. Training with
+#: larger updates undoes much of the last error, which thereby enters the next model.
+_MAX_DELTA = 0.075
 #: A model that moves by this many client updates in a round is another model.
 _JUMP_FACTOR = 5.0
 #: So is one at this squared distance, relative to its own squared norm.
@@ -93,25 +94,16 @@ def choose_precision(
     moved = [name for name, move in moves.items() if move]
     new = target.lossy.keys() - moves.keys()
     frozen = new | ({*history.frozen} & moves.keys()).difference(moved)
-    distance = sum(moves.values())
-    size = compute_squared_norm(target.projections[name] for name in moved)
-    count = sum(target.lossy[name].numel for name in moved) or 1
-    move_rms = math.sqrt(distance / count)
+    move_rms, model_rms = _measure_rms(target, moves, moved)
     step = math.inf
     stepped = set[str]()
-    if (asked := codec.shared_compressor) and asked.updates:
+    if (asked := codec.shared_compressor) and asked.updates and asked.overall:
         step = asked.updates * (update_rms or move_rms / num_rounds) or math.inf
-        step = min(step, _MAX_STEP * math.sqrt(size / count) or step)
+        step = min(step, asked.overall * _MAX_DELTA * model_rms or step)
         finite = min(step, sys.float_info.max)
         codec = codec.with_shared_compressor(replace(asked, updates=None, step=finite))
         stepped = set(filter(codec.is_common, target.lossy))
-    by_training = num_rounds * update_rms
-    # Any other codec is sized for a round of training, and would lag after a jump.
-    lags = not stepped and 0.0 < _JUMP_FACTOR * by_training < move_rms
-    if (
-        move_rms > by_training
-        and distance > (START_NMSE if lags else _UNRELATED) * size
-    ):
+    if _has_jumped(target, moves, num_rounds * update_rms, has_step=bool(stepped)):
         new.update(moved)
     if is_first:
         new.update(moves)
@@ -122,6 +114,29 @@ def choose_precision(
     limits |= {name: _limit_error(target, name, START_NMSE, step) for name in new}
     tolerances |= {name: limits[name] for name in new & stepped}
     return Precision(codec, step, limits, tolerances, new, frozen)
+
+
+def _measure_rms(
+    target: Target, moves: Mapping[str, float], names: Collection[str]
+) -> tuple[float, float]:
+    """Return the root mean squares of some arrays' change, and of their values."""
+    count = sum(target.lossy[name].numel for name in names) or 1
+    size = compute_squared_norm(target.projections[name] for name in names)
+    return math.sqrt(sum(moves[n] for n in names) / count), math.sqrt(size / count)
+
+
+def _has_jumped(
+    target: Target, moves: Mapping[str, float], by_training: float, *, has_step: bool
+) -> bool:
+    """Return whether the weights have moved further than training explains."""
+    moved = [name for name, move in moves.items() if move]
+    # Small arrays may be hyperparameters.
+    large = [name for name in moved if not is_small(target.lossy[name].shape)]
+    move_rms, model_rms = _measure_rms(target, moves, large or moved)
+    # A codec without a step is sized for a round of training, and would lag.
+    lags = not has_step and 0.0 < _JUMP_FACTOR * by_training < move_rms
+    least = math.sqrt(START_NMSE if lags else _UNRELATED) * model_rms
+    return move_rms > max(by_training, least)
 
 
 def _limit_error(

@@ -152,7 +152,7 @@ class ReferenceStore:
 
     @staticmethod
     def keep_link(data: bytes) -> bytes | Block:
-        """Return the bytes of a link, on disk if they are many."""
+        """Return the bytes of a checkpoint's link, on disk if they are many."""
         is_large = len(data) > _LARGE_LINK * shard_bytes()
         return (write_block(memoryview(data)) if is_large else None) or data
 

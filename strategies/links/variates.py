@@ -15,9 +15,11 @@ from ..replies import ParsedReply
 
 
 def sends_new_variates(model: Model) -> bool:
-    """Return whether zeros with the model's shapes follow its arrays."""
+    """Return whether zeros with the model's shapes follow its nonzero arrays."""
     names = find_companions({name: t.shape for name, t in model.layout.items()})
-    return bool(names) and not any(model.views[name].any() for name in names)
+    if not names or any(model.views[name].any() for name in names):
+        return False
+    return any(x.any() for x in model.views.values())
 
 
 def returns_variates(answer: ParsedReply) -> bool:

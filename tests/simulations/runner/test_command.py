@@ -154,6 +154,7 @@ def test_run_from_another_folder_writes_its_results(
         "plot.png",
         "rounds.jsonl",
         "run.ckpt",
+        "run.ckpt.references",
     }
     assert len(RunFolder(folder).read_rounds()) == 3
     assert not outcome.processes_left()

@@ -115,5 +115,9 @@ def test_a_run_contacts_no_other_host(home: Path, tmp_path: Path) -> None:
     assert environment[LOG_VARIABLE] == os.environ[LOG_VARIABLE]
     assert not Path(environment["HOME"]).exists()
     # Libraries such as matplotlib create their cache and settings folders.
-    assert set(os.listdir(home)) - {".cache", ".config"} == {"run.ckpt", "state"}
+    assert set(os.listdir(home)) - {".cache", ".config"} == {
+        "run.ckpt",
+        "run.ckpt.references",
+        "state",
+    }
     assert any(home.glob("state/*.memory"))

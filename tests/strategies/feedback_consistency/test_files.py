@@ -51,7 +51,7 @@ class FileStateClients(Clients):
         assert self.grid is not None
         if self.grid.events[-1].kind is EventKind.MEMORY_LOST:
             for path in self.files(context):
-                self.lose(path)
+                self.lose(path, trains=message.metadata.message_type == "train")
         reply = super().__call__(message, context)
         assert not context.state
         return reply
@@ -59,7 +59,7 @@ class FileStateClients(Clients):
     def files(self, context: Context) -> list[Path]:
         return list(self.home.path(context, bytes(16)).parent.glob("*.full"))
 
-    def lose(self, path: Path) -> None:
+    def lose(self, path: Path, *, trains: bool) -> None:
         what = self.rng.choice(LOSSES)
         self.fault_counts[what] += 1
         data = bytearray(path.read_bytes())
@@ -69,7 +69,9 @@ class FileStateClients(Clients):
         if what == "cut":
             del data[self.rng.randrange(len(data)) :]
         elif what == "flipped":
-            data[self.rng.randrange(len(data))] ^= 1 << self.rng.randrange(8)
+            # The oracle expects a loss at once; an evaluation reads only the header.
+            place = self.rng.randrange(len(data)) % (len(data) if trains else 64)
+            data[place] ^= 1 << self.rng.randrange(8)
         else:
             data.clear()
         path.write_bytes(data)

@@ -43,6 +43,7 @@ def pytest_collection() -> Iterator[None]:
         return (yield)
     finally:
         gc.freeze()
+        atexit.unregister(gc.freeze)  # which a worker has, like any subprocess
         atexit.register(gc.unfreeze)  # or libraries would report objects as leaked
         gc.set_threshold(20_000)
         gc.enable()

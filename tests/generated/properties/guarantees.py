@@ -206,5 +206,8 @@ def check_no_warning(record: Record) -> Iterator[str]:
     has_defaults = (app.uplink, app.feedback) == ("auto", "ef")
     has_cause = app.mishaps or app.resume_after or app.clips
     if is_ordinary and has_defaults and not has_cause:
-        require(not record.warnings, "an ordinary app gets a warning", record.warnings)
+        warnings = record.warnings
+        if app.initial_arrays == "body":  # the manual promises this one
+            warnings = [w for w in warnings if "different initial arrays" not in w]
+        require(not warnings, "an ordinary app gets a warning", warnings)
         yield "ordinary app"

@@ -165,7 +165,8 @@ def _encode_first(sender: Sender) -> Encoding:
     ):
         path = sender.store.find_path(ZEROS, shared.id) or []
         is_near = 0 < count_link_bytes(path) <= _MAX_REPLAY * count_link_bytes(path[:1])
-        if is_near and _can_begin(sender, ZEROS, shared):
+        is_public = all(reference.is_public for reference in path)
+        if is_near and is_public and _can_begin(sender, ZEROS, shared):
             return (
                 sender.encode_from(shared, is_first=True) or sender.encode_from_zeros()
             )

@@ -32,6 +32,7 @@ def decompose(
     numpy.linalg.LinAlgError
         If both fail.
     """
+    # PyTorch does not export this error for type checkers.
     with suppress(torch.linalg.LinAlgError):  # type: ignore[attr-defined]
         found = getattr(torch.linalg, method)(a, **options)
         factors = found if isinstance(found, tuple) else (found,)

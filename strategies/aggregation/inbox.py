@@ -336,7 +336,8 @@ class Inbox:
             if not run_state.is_private and (rms := answer.measure_update_rms()):
                 activity = run_state.downlink.activity
                 activity.record_update(answer.asked.client, round_, rms)
-        run_state.has_variates = run_state.has_variates or returns_variates(answer)
+        if not (run_state.has_variates or run_state.is_private):
+            run_state.has_variates = returns_variates(answer)
         if run_state.uplink is not None and run_state.uplink.has_shared_step:
             if not run_state.is_private:
                 run_state.rate_controller.record_reply(answer)

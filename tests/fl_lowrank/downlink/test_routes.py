@@ -140,3 +140,13 @@ def test_any_history_keeps_both_ends_equal_and_resumes_exactly(seed, tmp_path):
                 assert measure_nmse(found["w"], model["w"]) < 0.015
         assert steady.messages == resumed.messages
         resumed.restart(tmp_path / "run")
+
+
+def test_a_new_client_does_not_replay_an_unanswered_personal_model():
+    network = Network("topk(k=9)", 2)
+    network.send(train_model(0), 0, "ab")
+    network.get(train_model(1), 1, "a", lose="reply")
+    (personal,) = network.messages["a"].links
+    network.send(train_model(2), 2, "ba", lose="reply")
+    network.send(train_model(3), 3, "abc")
+    assert personal not in network.messages["c"].links

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import ChainMap
 from collections.abc import Sequence
 from contextlib import nullcontext
 
@@ -13,11 +14,12 @@ from ..numerics.partial_sums import add_all, merge_addends
 from ..rng import stream
 from ..runtime.default_device import cpu_by_default
 from ..runtime.mps import move_off_mps
-from ..types import Additive, Compressor, Payload, State, all_finite
+from ..types import Additive, Compressor, Kind, Payload, State, all_finite
 from ..wire import payloads as wire
 from ..wire.payloads import TensorLayout
+from . import plugins, registry
 from .common import addend, decode, decode_alone
-from .registry import DECODERS, KINDS
+from .registry import DECODERS
 
 __all__ = [
     "DECODERS",
@@ -30,6 +32,18 @@ __all__ = [
     "received",
     "unpack",
 ]
+
+
+class _Kinds(ChainMap[int, Kind]):
+    """A view of the registered kinds, in which an unknown code loads the plugins."""
+
+    def __missing__(self, code: int) -> Kind:
+        plugins.load()
+        return registry.KINDS[code]
+
+
+#: All payload kinds that can be decoded, by code.
+KINDS = _Kinds(registry.KINDS)
 
 
 def received(compressor: Compressor, x: Tensor, state: State | None = None) -> Tensor:

@@ -17,25 +17,12 @@ from ..types import Compressor, Kind
 _Class = TypeVar("_Class", bound=type[Compressor])
 _NAME = re.compile(r"[a-z][a-z0-9_]*")
 
-
-class Kinds(dict[int, Kind]):
-    """Payload kinds by code; an unknown code triggers loading the plugins."""
-
-    def __missing__(self, code: int) -> Kind:
-        from .plugins import load  # which imports this module
-
-        load()
-        if code in self:
-            return self[code]
-        raise KeyError(code)
-
-
 #: Compressor classes by their name in spec strings.
 COMPRESSORS: dict[str, type[Compressor]] = {}
 #: The class that decodes each payload kind.
 DECODERS: dict[Kind, type[Compressor]] = {}
-#: All payload kinds that can be decoded.
-KINDS = Kinds()
+#: The payload kinds by code. Readers use `decoders.KINDS`, which also finds plugins.
+KINDS: dict[int, Kind] = {}
 
 
 def register(cls: _Class) -> _Class:
@@ -88,7 +75,7 @@ def list_examples(name: str) -> tuple[str, ...]:
 def register_kind(kind: Kind, cls: type[Compressor]) -> None:
     """Register as decoder the class that defines a payload kind, not a subclass."""
     owner = next(base for base in cls.__mro__ if "kind" in vars(base))
-    other = KINDS.get(kind.code)  # does not load plugins
+    other = KINDS.get(kind.code)
     existing = owner if other is None else DECODERS[other]
     if _fullname(existing) != _fullname(owner):
         msg = (

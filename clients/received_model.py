@@ -15,7 +15,7 @@ import torch
 from flwr.app import Array, ArrayRecord, Context, Message
 from torch import Tensor
 
-from fl_lowrank.compat.own_model import OwnMessage, apply_own_message
+from fl_lowrank.compat.own_model import OWN_KEY, OwnMessage, apply_own_message
 from fl_lowrank.downlink.client import apply_broadcast
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.flower.arrays import (
@@ -29,7 +29,7 @@ from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.types import Tensors
 from fl_lowrank.wire.manifest import Manifest, Record
 from fl_lowrank.wire.payloads import layout_of, num_bytes
-from fl_lowrank.wire.requests import OWN_KEY, REQUEST_KEY, STYPE, Request
+from fl_lowrank.wire.requests import REQUEST_KEY, STYPE, Request
 
 from .first_copies import record_first_copies
 from .initial_arrays import InitialArrays

@@ -22,6 +22,8 @@ from ..wire.framing import open_sealed
 from ..wire.manifest import Manifest
 from ..wire.requests import VERSION, Request
 
+#: Key of the Array that carries a model other than the shared one.
+OWN_KEY = "fl-lowrank-own"
 #: Stored instead of a method's name in the state that holds a client's own model.
 OWN_MODEL = "own-model"
 _MAGIC = b"FO"

@@ -63,6 +63,13 @@ _INITIAL_MODEL = (
     "or load it themselves, write %s; the overall ratio would have been about %.0fx "
     "or more, unless clients join late"
 )
+_LARGE_VALUES = (
+    "%s: metrics and config values are not compressed, and make up %s of the %s on the "
+    "{}. The largest is %r, with %s. If it holds arrays, send them with the model's "
+    "arrays instead"
+)
+#: Fewer bytes of values per message are below Flower's own overhead.
+_MIN_VALUE_BYTES = 1000
 _MOD_LINE = "CompressionMod(initial_arrays=model)"
 _LEGACY_LINE = "CompressedClient(client, initial_arrays=model)"
 _LOW_RATIO = "%s: %s. These arrays cost most; ledger.arrays() lists all of them.\n%s"
@@ -159,6 +166,21 @@ class Advice:
         """Say why a run with control variates saves less."""
         self.warn_once(_VARIATES, level=INFO)
 
+    def _warn_of_large_values(self, ledger: Ledger) -> None:
+        """Name the largest metric or config value, if such values cost much."""
+        for direction, link in _LINKS.items():
+            values = ledger.count_values(direction)
+            sent, _ = ledger.count_traffic(direction)
+            if values.total() <= max(_WARNING_SHARE * sent, _MIN_BYTES):
+                continue
+            totals = ledger.totals.items()
+            count = sum(t.num_messages for (_, own, _), t in totals if own == direction)
+            if values.total() > _MIN_VALUE_BYTES * count:
+                ((key, size),) = values.most_common(1)
+                sizes = map(format_size, (values.total(), sent))
+                template = _LARGE_VALUES.format(link)
+                self.warn_once(template, *sizes, key, format_size(size))
+
     def warn_of_low_ratios(self, ledger: Ledger, round_: int) -> None:
         """Warn once of arrays that keep a ratio low, by a cost that was not chosen.
 
@@ -176,6 +198,7 @@ class Advice:
                 top = rows[:_NUM_ROWS]
                 shown[direction] = top + [r for r in unexpected[:1] if r not in top]
         self._log_table(WARNING, ledger, shown)
+        self._warn_of_large_values(ledger)
 
     def log_summary(self, ledger: Ledger) -> None:
         """Log the traffic of a run that has ended, and what could have been saved."""
@@ -183,8 +206,7 @@ class Advice:
         if self._summary == last:
             return
         low, rows = self._list_low_ratios(ledger), ledger.arrays()
-        total = ledger.bytes_of()
-        dense = total + sum(map(ledger.count_savings, _LINKS))
+        total, dense = map(sum, zip(*map(ledger.count_traffic, _LINKS), strict=True))
         initial = ("down", Reason.INITIAL)
         size = sum(r["bytes"] for r in rows if (r["direction"], r["reason"]) == initial)
         if total > size > max(total // 2, _MIN_BYTES):
@@ -193,6 +215,7 @@ class Advice:
             self.warn_once(_INITIAL_MODEL, *arguments, level=INFO)
             low.pop("down", None)  # its table would say the same
         self._log_table(INFO, ledger, {link: low[link][:_NUM_ROWS] for link in low})
+        self._warn_of_large_values(ledger)
         log(INFO, "Compressed: %s", self._summary)
 
     def _list_low_ratios(self, ledger: Ledger) -> dict[Direction, _Rows]:
@@ -200,7 +223,8 @@ class Advice:
         low = [
             link
             for link in _LINKS
-            if link not in self._explained and ledger.compute_ratio(link) < _MIN_RATIO
+            if link not in self._explained
+            and ledger.compute_array_ratio(link) < _MIN_RATIO
         ]
         every = [row for row in ledger.arrays() if row["bytes"]] if low else []
         found = {link: [r for r in every if r["direction"] == link] for link in low}

@@ -18,6 +18,7 @@ from fl_lowrank.plan.costs import ArrayCost
 from fl_lowrank.plan.rules import REASONS, Mode, Reason
 
 from .nodes.capabilities import ClientCapabilities
+from .value_sizes import measure_content
 
 Direction = Literal["up", "down"]
 Purpose = Literal["train", "evaluate"]
@@ -29,6 +30,9 @@ Kind: TypeAlias = tuple[int, Direction, Purpose]
 ArrayKind: TypeAlias = tuple[Direction, str, Mode, Reason, Cause | None]
 #: Clients choose the names of new arrays, so further ones count as overhead.
 _MAX_ARRAY_ROWS = 1 << 17
+#: They also choose the keys of their metrics; further ones count under an empty key.
+_MAX_KEYS = 1 << 10
+_MAX_KEY_LENGTH = 100
 _MOMENTS = tuple(
     direction + more for direction in _DIRECTIONS for more in ("", "_dense")
 )
@@ -101,7 +105,8 @@ class Ledger:
     and compression ratios of the run. `arrays` tells how each array was sent, and why.
 
     Sizes are the measured sizes of the arrays in the messages, including fl-lowrank's
-    headers. Flower's overhead is estimated separately.
+    headers. Metrics and config values count in `summary` and `compute_ratio`, and
+    `count_values` lists them. Flower's overhead is estimated separately.
 
     Attributes
     ----------
@@ -138,6 +143,9 @@ class Ledger:
     _arrays: dict[ArrayKind, tuple[int, int]] = field(default_factory=dict, init=False)
     _sent: Counter[Direction] = field(default_factory=Counter, init=False, repr=False)
     _dense: Counter[Direction] = field(default_factory=Counter, init=False, repr=False)
+    #: Bytes of metrics and config values by key, and of those without an `Entry`.
+    _values: Counter[tuple[Direction, str]] = field(default_factory=Counter, init=False)
+    _without_entry: Counter[Direction] = field(default_factory=Counter, init=False)
     #: Index in ``entries`` of the last reply, by client and purpose.
     _last: dict[tuple[str, Purpose], int] = field(
         default_factory=dict, init=False, repr=False, compare=False
@@ -196,6 +204,7 @@ class Ledger:
                 [(*kind[:-1], *sums) for kind, sums in self._arrays.items()]
             ),
             "causes": json.dumps([cause and cause.name for *_, cause in self._arrays]),
+            "values": json.dumps([list(self._values.items()), self._without_entry]),
         }
 
     @classmethod
@@ -229,6 +238,9 @@ class Ledger:
             cause = Cause.__members__.get(key)
             cost = ArrayCost(name, Mode(mode), reason, size, dense, cause)
             ledger.add_arrays(direction, [cost])
+        values, without_entry = json.loads(plain.get("values", "[[], {}]"))
+        ledger._values.update({tuple(kind): size for kind, size in values})
+        ledger._without_entry.update(without_entry)
         return ledger
 
     def note(
@@ -261,6 +273,20 @@ class Ledger:
                 ),
             )
         )
+        if content is not None:
+            self._add_values(direction, measure_content(content))
+
+    def note_values(self, direction: Direction, sizes: Counter[str]) -> None:
+        """Record a message without arrays that belongs to no round, such as a query."""
+        self._add_values(direction, sizes)
+        self._without_entry[direction] += sizes.total()
+
+    def _add_values(self, direction: Direction, sizes: Counter[str]) -> None:
+        for key, size in sizes.most_common():
+            kind = direction, key[:_MAX_KEY_LENGTH]
+            if kind not in self._values and len(self._values) >= _MAX_KEYS:
+                kind = direction, ""
+            self._values[kind] += size
 
     def correct(self, about: MessageContext, dense_bytes: int) -> None:
         """Set the uncompressed size of a client's last reply, once it is parsed."""
@@ -479,16 +505,31 @@ class Ledger:
         rows = self._arrays.items()
         return sum(size for (*_, own, _), (size, _) in rows if own is reason)
 
+    def count_values(self, direction: Direction) -> Counter[str]:
+        """Return the bytes of the app's metrics and config values, by key.
+
+        They are never compressed. Each key counts too, and a number takes 8 bytes.
+        """
+        rows = self._values.items()
+        return Counter({key: size for (own, key), size in rows if own == direction})
+
+    def count_traffic(self, direction: Direction) -> tuple[int, int]:
+        """Return the bytes of arrays, metrics and configs: sent, and uncompressed."""
+        values = self.count_values(direction).total()
+        return self._sent[direction] + values, self._dense[direction] + values
+
     def compute_ratio(self, direction: Direction) -> float:
         """Return the compression ratio of one direction; 1 without any traffic."""
+        sent, dense = self.count_traffic(direction)
+        return dense / sent if sent else 1.0
+
+    def compute_array_ratio(self, direction: Direction) -> float:
+        """Return `compute_ratio` without metrics and config values."""
         return self._dense[direction] / sent if (sent := self._sent[direction]) else 1.0
 
     def summary(self) -> str:
         """Return one line with the traffic and the compression ratios of the run."""
-        sent, dense = (
-            [sums[direction] for direction in _DIRECTIONS]
-            for sums in (self._sent, self._dense)
-        )
+        sent, dense = zip(*map(self.count_traffic, _DIRECTIONS), strict=True)
         text = (
             f"{direction} {format_size(size)} instead of {format_size(whole)} "
             f"({_format_ratio(size, whole)})"
@@ -498,6 +539,8 @@ class Ledger:
         )
         socket_up = sum(t.socket_up for t in self.totals.values())
         socket_down = sum(t.socket_down for t in self.totals.values())
+        socket_up += self._without_entry["up"]
+        socket_down += self._without_entry["down"]
         return (
             f"Clients {' and '.join(text)}; overall compression ratio "
             f"{_format_ratio(sum(sent), sum(dense))}. Estimated traffic including "

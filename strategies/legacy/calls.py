@@ -44,6 +44,7 @@ from fl_lowrank.wire.requests import REQUEST_KEY, STYPE
 from ..ledger import Purpose
 from ..matching import is_compressed
 from ..run import Run
+from ..value_sizes import measure_value
 from .inbox import Exchange, LegacyInbox
 from .pending import PendingParameters, release_parameters
 
@@ -324,14 +325,15 @@ class Calls:
     def _message(
         self, node: int, purpose: Purpose, model: ArrayRecord, config: Any
     ) -> Message:
-        """Return an instruction as a message; of its config only the rate matters."""
+        """Return an instruction as a message; the protocol reads only its rate."""
         key, rates = self.run.settings.scale_key, ConfigRecord()
         for name in (key, "learning_rate", "learning-rate") if key == "lr" else (key,):
             with suppress(KeyError, TypeError, ValueError):
                 rates.setdefault(key, float(config[name]))
         ids = str(next(self._ids)), 0, node, "", ""
         metadata = Metadata(0, *ids, time.time(), DEFAULT_TTL, purpose)
-        content = RecordDict({"arrays": model, "config": rates})
+        config = ConfigRecord({**replace_by_blanks(config), **rates})
+        content = RecordDict({"arrays": model, "config": config})
         return make_message(metadata=metadata, content=content)
 
 
@@ -340,6 +342,12 @@ def copy_parameters(parameters: Any) -> Parameters:
     if not isinstance(parameters, Parameters):
         return Parameters([], NUMPY)
     return Parameters(list(parameters.tensors), parameters.tensor_type)
+
+
+def replace_by_blanks(values: object) -> ConfigRecord:
+    """Return a config or metrics of any types as blanks that the ledger can count."""
+    items = values.items() if isinstance(values, Mapping) else ()
+    return ConfigRecord({str(key): bytes(measure_value(x)) for key, x in items})
 
 
 def is_rejected(pair: Any) -> bool:
@@ -363,6 +371,8 @@ def _to_reply(call: Call) -> Message:
         return _reply_to(call, error=error)
     examples = float(getattr(call.result, "num_examples", 0))
     content = RecordDict({"metrics": MetricRecord({"num-examples": examples})})
+    if values := replace_by_blanks(getattr(call.result, "metrics", None)):
+        content["values"] = values
     is_update = call.has_request and status.code == Code.OK
     if is_update and returned and returned.tensor_type == STYPE:
         content["arrays"] = wrap_bytes_in_record(b"".join(returned.tensors))

@@ -18,8 +18,11 @@ from weakref import ref
 from flwr.serverapp import Grid
 
 from fl_lowrank.flower.internals import ErrorCode, log
+from fl_lowrank.wire.requests import REQUEST_KEY
 
+from ..value_sizes import measure_records
 from . import workflows
+from .calls import replace_by_blanks
 from .transport import Transport, argument, node_id_of
 
 #: A run with at most this many rounds may be one pass of a loop.
@@ -84,6 +87,7 @@ def _watch_proxy(transport: Transport, proxy: Any) -> int:
         _hook(transport, proxy, task, partial(_on_call, node, task))
         for task in ("fit", "evaluate", "get_parameters")
     ]
+    _hook(transport, proxy, "get_properties", _on_properties)
     if isinstance(grid := getattr(proxy, "grid", None), Grid):
         rounds += [_hook(transport, grid, *pair) for pair in workflows.HANDLERS.items()]
     return max(rounds)
@@ -106,6 +110,20 @@ def _on_register(transport: Transport, method: Any, *args: Any, **kwargs: Any) -
     """Intercept the calls of a client that connects."""
     _watch_proxy(transport, argument(args, kwargs, 0, "client"))
     return method(*args, **kwargs)
+
+
+def _on_properties(transport: Transport, method: Any, *args: Any, **kwargs: Any) -> Any:
+    """Count a call of ``get_properties``, unless it is a registration."""
+    result = method(*args, **kwargs)
+    ins = argument(args, kwargs, 0, "ins")
+    config = replace_by_blanks(getattr(ins, "config", None))
+    if REQUEST_KEY not in config and not transport.is_replaced:
+        properties = replace_by_blanks(getattr(result, "properties", None))
+        with transport.calls.lock:
+            ledger = transport.calls.run.state.ledger
+            ledger.note_values("down", measure_records(config))
+            ledger.note_values("up", measure_records(properties))
+    return result
 
 
 def _on_call(

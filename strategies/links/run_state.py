@@ -49,6 +49,7 @@ from ..matching import NO_REQUEST, PendingRequest
 from ..nodes.client_names import resolve_client_names
 from ..nodes.registry import ClientRegistry
 from ..recovery import Recovery
+from ..value_sizes import measure_content
 from . import downlink
 from .model_cache import ClientModelCache
 from .rate_control import RateController
@@ -316,7 +317,7 @@ class RunState:
     def count_other_message(
         self, message: Message, direction: Direction, round_: int | None = None
     ) -> None:
-        """Count a message with arrays that no request accounts for, such as a query.
+        """Count a message that no request accounts for, such as a query.
 
         By default the message counts for the round of the last message.
         """
@@ -331,6 +332,8 @@ class RunState:
             reason = plan_message(MessageFacts(is_train_or_evaluate=False))
             assert reason is not None
             self.ledger.add_arrays(direction, list_uncompressed(model.sizes, reason))
+        elif message.has_content():
+            self.ledger.note_values(direction, measure_content(message.content))
 
     def _add_implied_patterns(self, messages: Iterable[Message]) -> None:
         """Extend ``exact`` for statistics and appended arrays, whenever they appear."""

@@ -8,6 +8,8 @@ import re
 
 import numpy as np
 import pytest
+from flwr.app import ConfigRecord, Message, RecordDict
+from flwr.common import GetPropertiesIns
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients import CompressionMod
@@ -16,7 +18,7 @@ from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.strategies.ledger import Ledger
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.legacy import federation as legacy
-from tests.strategies.federation import app_of, record_of, train
+from tests.strategies.federation import app_of, changing, record_of, train
 
 START = record_of(w=np.random.default_rng(0).normal(size=(300, 200)).astype("f"))
 NO_MODEL = legacy.ndarrays_to_parameters([])
@@ -74,6 +76,47 @@ def test_only_the_first_message_of_each_client_counts_as_the_initial_model():
     (row,) = (r for r in strategy.ledger.arrays() if r["reason"] == "initial")
     size = START[row["array"]].numpy().nbytes
     assert row["bytes_dense"] == len(strategy.ledger.clients) * size
+
+
+def test_legacy_metrics_configs_and_properties_count_as_at_the_transport(log):
+    class Meta(legacy.Quadratic):
+        def get_properties(self, config):
+            return {"labels": bytes(50_000)}
+
+        def fit(self, parameters, config):
+            return *super().fit(parameters, config)[:2], {"gradients": bytes(30_000)}
+
+    proxies = legacy.wrapped(Meta)
+    inner = legacy.fedavg(on_evaluate_config_fn=lambda _: {"teacher": "é" * 20_000})
+    legacy.train(strategy := Compressed(inner), proxies, 2)
+    proxies[0].get_properties(GetPropertiesIns({}), None, 2)
+    for direction in "up", "down":
+        sent, _ = strategy.ledger.count_traffic(direction)
+        expected = sum(getattr(proxy, f"bytes_{direction}") for proxy in proxies)
+        assert sent == pytest.approx(expected, rel=0.03)
+    assert strategy.ledger.round(1)["bytes_up_socket"] > 90_000
+    assert len(log("uplink. The largest is 'gradients'")) == 1
+    assert len(log("downlink. The largest is 'teacher'")) == 1
+
+
+def test_the_summary_counts_metrics_and_queries(log):
+    def add_gradients(reply):
+        reply.content["metrics"]["gradients"] = [0.5] * 30_000  # as large as the model
+
+    mods = [CompressionMod(), changing(add_gradients, 0, 1)]
+    app = app_of(lambda arrays, _: {"w": arrays["w"] + np.float32(0.01)}, mods)
+    app.query()(lambda message, _: Message(RecordDict(), reply_to=message))
+    grid = CompressedGrid(LoopbackGrid(app, 2))
+    train(FedAvg(fraction_evaluate=0.0), grid=grid, arrays=START)
+    content = RecordDict({"config": ConfigRecord({"keys": [b"ab", b"cde"]})})
+    grid.send_and_receive([Message(content, min(grid.get_node_ids()), "query")])
+    ledger = grid.ledger
+    assert ledger.count_values("down") == {"server-round": 80, "lr": 40, "keys": 9}
+    assert "instead of 1.92 MB (2.0x) and received" in ledger.summary()
+    assert ledger.round(1)["bytes_up_dense"] == 480_000
+    assert Ledger.resumed(ledger.plain()).summary() == ledger.summary()
+    (warning,) = log("metrics and config values")
+    assert "'gradients', with 960 kB" in warning
 
 
 def list_explanations(ledger, reason):

@@ -21,6 +21,7 @@ from fl_lowrank.errors import WireError
 from fl_lowrank.model.palette import Palette
 from fl_lowrank.types import Coding
 from fl_lowrank.wire import payloads
+from fl_lowrank.wire.framing import Reader
 from fl_lowrank.wire.payloads import TensorLayout
 from tests.instances import EXAMPLE_SHAPE, list_examples_beyond
 
@@ -213,16 +214,27 @@ def read(data: bytes, expect: TensorLayout) -> Tensor | None:
     return y
 
 
-def body_of(shape: tuple[int, ...], kind: int, *fields: bytes, dtype: int = 0) -> bytes:
-    """Build the body of a message; dtype 0 is float32."""
+def body_of(shape: tuple[int, ...], kind: int, *fields: bytes) -> bytes:
+    """Build the body of a float32 message."""
     dims = b"".join(map(write_varint, shape))
-    head = bytes([dtype]) + write_varint(len(shape)) + dims + write_varint(kind)
+    head = b"\0" + write_varint(len(shape)) + dims + write_varint(kind)
     return head + b"".join(fields)
+
+
+def read_shape(body: bytes) -> tuple[int, ...]:
+    """Return the shape that a body declares."""
+    reader = Reader(body, 2)
+    return tuple(reader.varint(payloads.MAX_ENTRIES, "a side") for _ in range(body[1]))
 
 
 def field(coding: Coding, data: bytes) -> bytes:
     """Build one field."""
     return bytes([coding]) + write_varint(len(data)) + data
+
+
+def nested(shape: tuple[int, ...], kind: int, *fields: bytes) -> bytes:
+    """Build a field that holds another body."""
+    return field(Coding.NESTED, body_of(shape, kind, *fields))
 
 
 def raw(*values: float, dtype: torch.dtype = torch.float32) -> bytes:
@@ -272,7 +284,7 @@ def spherical(
     numbers: tuple[int, ...] = (0, 3),
     plain: bytes = b"\0",
     rest: bytes | None = None,
-) -> tuple[bytes, tuple[int, ...]]:
+) -> bytes:
     """Build two blocks of two entries; the default arguments give a valid message."""
     fields = (
         integers(*settings),
@@ -281,7 +293,7 @@ def spherical(
         field(Coding.INDICES, plain),
         raw() if rest is None else rest,
     )
-    return body_of((4,), SPHERICAL, *fields), (4,)
+    return body_of((4,), SPHERICAL, *fields)
 
 
 EDEN, ROTATED = 12, 13
@@ -310,387 +322,227 @@ SKETCH = 21
 BLOCKS, SIGNS, BINADES = 8, 9, 10
 SPHERICAL = 16
 INDUCED = 22
-_SUM_OF_TWO = body_of(
-    (1,), INDUCED, *[field(Coding.NESTED, body_of((1,), DENSE, raw(1.0)))] * 2
-)
-FORGED: dict[str, tuple[bytes, tuple[int, ...]]] = {
-    "10^12 entries": (body_of((10**12,), SEEDED, integers(1), raw(1.0)), (8,)),
-    "10^6 times 10^6": (body_of((10**6, 10**6), SEEDED, integers(1), raw(1.0)), (8,)),
-    "a zero hides 2^90": (
-        body_of((0,) + (64,) * 15, SHRUNK, raw(1.0), field(Coding.NESTED, b"")),
-        (8,),
+_SUM_OF_TWO = body_of((1,), INDUCED, *[nested((1,), DENSE, raw(1.0))] * 2)
+_INVALID = {
+    "a nested zero hides 2^90": body_of(
+        (8,), DENSE, nested((0,) + (64,) * 15, DENSE, raw())
     ),
-    "a nested zero hides 2^90": (
-        body_of(
-            (8,),
-            DENSE,
-            field(Coding.NESTED, body_of((0,) + (64,) * 15, DENSE, raw())),
-        ),
-        (8,),
+    "17 dimensions": body_of((1,) * 17, DENSE, raw(1.0)),
+    "10^9 symbols": body_of(
+        (8,), POWERS, integers(0), equal_symbols(10**9, 0), no_bits()
     ),
-    "17 dimensions": (body_of((1,) * 17, DENSE, raw(1.0)), (1,) * 17),
-    "10^9 symbols": (
-        body_of((8,), POWERS, integers(0), equal_symbols(10**9, 0), no_bits()),
-        (8,),
-    ),
-    "2^63 bits": (
-        body_of(
-            (1,),
-            POWERS,
-            integers(0),
-            equal_symbols(1, 1),
-            field(Coding.BITS, write_varint(2**63)),
-        ),
+    "2^63 bits": body_of(
         (1,),
+        POWERS,
+        integers(0),
+        equal_symbols(1, 1),
+        field(Coding.BITS, write_varint(2**63)),
     ),
-    "a nested payload far larger": (
-        body_of(
-            (8,),
-            DENSE,
-            field(Coding.NESTED, body_of((10**9,), SEEDED, integers(1), raw(1.0))),
-        ),
-        (8,),
+    "a nested payload far larger": body_of(
+        (8,), DENSE, nested((10**9,), SEEDED, integers(1), raw(1.0))
     ),
-    "two nested payloads of which one fits": (
-        body_of(
-            (20, 20),
-            LOWRANK,
-            field(Coding.NESTED, body_of((460,), SEEDED, integers(1), raw(1.0))),
-            field(Coding.NESTED, body_of((20,), SEEDED, integers(1), raw(1.0))),
-        ),
+    "two nested payloads of which one fits": body_of(
         (20, 20),
+        LOWRANK,
+        nested((460,), SEEDED, integers(1), raw(1.0)),
+        nested((20,), SEEDED, integers(1), raw(1.0)),
     ),
-    "a length of 2^62": (body_of((8,), DENSE, b"\0" + write_varint(2**62)), (8,)),
-    "a million integers": (
-        body_of((8,), SEEDED, field(Coding.VARINTS, write_varint(2) * 10**6), raw(1.0)),
-        (8,),
+    "a length of 2^62": body_of((8,), DENSE, b"\0" + write_varint(2**62)),
+    "a million integers": body_of(
+        (8,), SEEDED, field(Coding.VARINTS, write_varint(2) * 10**6), raw(1.0)
     ),
-    "numbers for a larger tensor": (body_of((8,), DENSE, raw(*[1.0] * 200)), (8,)),
-    "too few numbers": (body_of((8,), DENSE, raw(*[1.0] * 7)), (8,)),
-    "NaN": (body_of((2,), DENSE, raw(1.0, float("nan"))), (2,)),
-    "infinity": (body_of((2,), DENSE, raw(1.0, float("-inf"))), (2,)),
-    "half: exponent out of range": (
-        body_of((1,), HALF, raw(1.0, dtype=torch.float16), integers(2**62)),
-        (1,),
+    "numbers for a larger tensor": body_of((8,), DENSE, raw(*[1.0] * 200)),
+    "too few numbers": body_of((8,), DENSE, raw(*[1.0] * 7)),
+    "NaN": body_of((2,), DENSE, raw(1.0, float("nan"))),
+    "infinity": body_of((2,), DENSE, raw(1.0, float("-inf"))),
+    "half: exponent out of range": body_of(
+        (1,), HALF, raw(1.0, dtype=torch.float16), integers(2**62)
     ),
-    "half: no exponent": (
-        body_of((1,), HALF, raw(1.0, dtype=torch.float16), integers()),
-        (1,),
+    "half: no exponent": body_of((1,), HALF, raw(1.0, dtype=torch.float16), integers()),
+    "half: float32 values": body_of((1,), HALF, raw(1.0), integers(0)),
+    "powers: the top is out of range": body_of(
+        (1,), POWERS, integers(10**6), equal_symbols(1, 0), no_bits()
     ),
-    "half: float32 values": (body_of((1,), HALF, raw(1.0), integers(0)), (1,)),
-    "powers: the top is out of range": (
-        body_of((1,), POWERS, integers(10**6), equal_symbols(1, 0), no_bits()),
-        (1,),
+    "powers: a negative exponent": body_of(
+        (1,), POWERS, integers(0), equal_symbols(1, -1), no_bits()
     ),
-    "powers: a negative exponent": (
-        body_of((1,), POWERS, integers(0), equal_symbols(1, -1), no_bits()),
-        (1,),
+    "powers: an exponent that would make a huge table": body_of(
+        (1,), POWERS, integers(0), equal_symbols(1, 2**62), field(Coding.BITS, b"\1\0")
     ),
-    "powers: an exponent that would make a huge table": (
-        body_of(
-            (1,),
-            POWERS,
-            integers(0),
-            equal_symbols(1, 2**62),
-            field(Coding.BITS, b"\1\0"),
-        ),
-        (1,),
+    "powers: a sign is missing": body_of(
+        (2,), POWERS, integers(0), equal_symbols(2, 1), no_bits()
     ),
-    "powers: a sign is missing": (
-        body_of((2,), POWERS, integers(0), equal_symbols(2, 1), no_bits()),
+    "sparse: fewer values than positions": body_of((3,), SPARSE, ALL, raw(1.0, 2.0)),
+    "sparse: a value without a position": body_of((3,), SPARSE, NONE, raw(1.0)),
+    "sparse: raw positions out of range": body_of(
+        (3,), SPARSE, raw(7, dtype=torch.int64), raw(1.0)
+    ),
+    "seeded: a negative seed": body_of((3,), SEEDED, integers(-1), raw(1.0)),
+    "seeded: two seeds": body_of((3,), SEEDED, integers(1, 2), raw(1.0)),
+    "seeded: a raw seed beyond 64 bits": body_of(
+        (3,), SEEDED, raw(1e300, dtype=torch.float64), raw(1.0)
+    ),
+    "seeded: more values than entries": body_of(
+        (3,), SEEDED, integers(1), raw(*[1.0] * 4)
+    ),
+    "seeded: no values": body_of((3,), SEEDED, integers(1), raw()),
+    "seeded: d/k times a value overflows": body_of(
+        (30,), SEEDED, integers(1), raw(3e38)
+    ),
+    "levels: two scales": body_of((1,), LEVELS, raw(1.0, 1.0), equal_symbols(1, 2)),
+    "levels: an integer scale": body_of(
+        (1,), LEVELS, raw(1, dtype=torch.int64), equal_symbols(1, 2)
+    ),
+    "levels: fewer levels than entries": body_of(
+        (9,), LEVELS, raw(1.0), equal_symbols(8, 2)
+    ),
+    "blocks: of no entries": body_of(
+        (2,), BLOCKS, integers(0, 0), raw(1.0), equal_symbols(2, 1)
+    ),
+    "blocks: of -3 entries": body_of(
+        (2,), BLOCKS, integers(-3, 0), raw(1.0), equal_symbols(2, 1)
+    ),
+    "blocks: longer than the tensor": body_of(
+        (2,), BLOCKS, integers(2**62, 0), raw(1.0), equal_symbols(2, 1)
+    ),
+    "blocks: no exponent": body_of(
+        (2,), BLOCKS, integers(2), raw(1.0), equal_symbols(2, 1)
+    ),
+    "blocks: an exponent out of range": body_of(
+        (2,), BLOCKS, integers(2, -(10**6)), raw(1.0), equal_symbols(2, 1)
+    ),
+    "blocks: a scale is missing": body_of(
+        (5,), BLOCKS, integers(2, 0), raw(1.0, 1.0), equal_symbols(5, 1)
+    ),
+    "blocks: a scale too many": body_of(
+        (4,), BLOCKS, integers(2, 0), raw(*[1.0] * 3), equal_symbols(4, 1)
+    ),
+    "blocks: integer scales": body_of(
+        (2,), BLOCKS, integers(2, 0), raw(1, dtype=torch.int64), equal_symbols(2, 1)
+    ),
+    "blocks: a negative scale": body_of(
+        (2,), BLOCKS, integers(2, 0), raw(-1.0), equal_symbols(2, 1)
+    ),
+    "blocks: fewer levels than entries": body_of(
+        (3,), BLOCKS, integers(3, 0), raw(1.0), equal_symbols(2, 1)
+    ),
+    "blocks: zero times infinity": body_of(
         (2,),
+        BLOCKS,
+        integers(2, 0),
+        raw(1e300, dtype=torch.float64),
+        equal_symbols(2, 0),
     ),
-    "sparse: fewer values than positions": (
-        body_of((3,), SPARSE, ALL, raw(1.0, 2.0)),
-        (3,),
+    "signs: more than entries": body_of(
+        (3,), SIGNS, integers(3, 0), raw(1.0), packed(4, b"\5")
     ),
-    "sparse: a value without a position": (body_of((3,), SPARSE, NONE, raw(1.0)), (3,)),
-    "sparse: raw positions out of range": (
-        body_of((3,), SPARSE, raw(7, dtype=torch.int64), raw(1.0)),
-        (3,),
+    "signs: none": body_of((3,), SIGNS, integers(3, 0), raw(1.0), no_bits()),
+    "signs: no scale": body_of((3,), SIGNS, integers(3, 0), raw(), packed(3, b"\5")),
+    "binades: a level that would make a huge table": body_of(
+        (2,), BINADES, integers(0), raw(1.0), equal_symbols(2, -(2**62))
     ),
-    "seeded: a negative seed": (body_of((3,), SEEDED, integers(-1), raw(1.0)), (3,)),
-    "seeded: two seeds": (body_of((3,), SEEDED, integers(1, 2), raw(1.0)), (3,)),
-    "seeded: a raw seed beyond 64 bits": (
-        body_of((3,), SEEDED, raw(1e300, dtype=torch.float64), raw(1.0)),
-        (3,),
+    "binades: fewer levels than entries": body_of(
+        (2,), BINADES, integers(0), raw(1.0), equal_symbols(1, 1)
     ),
-    "seeded: more values than entries": (
-        body_of((3,), SEEDED, integers(1), raw(*[1.0] * 4)),
-        (3,),
+    "binades: two scales": body_of(
+        (2,), BINADES, integers(0), raw(1.0, 1.0), equal_symbols(2, 1)
     ),
-    "seeded: no values": (body_of((3,), SEEDED, integers(1), raw()), (3,)),
-    "seeded: d/k times a value overflows": (
-        body_of((30,), SEEDED, integers(1), raw(3e38)),
-        (30,),
+    "binades: no exponent": body_of(
+        (2,), BINADES, integers(), raw(1.0), equal_symbols(2, 1)
     ),
-    "levels: two scales": (
-        body_of((1,), LEVELS, raw(1.0, 1.0), equal_symbols(1, 2)),
-        (1,),
+    "binades: an exponent out of range": body_of(
+        (2,), BINADES, integers(2**40), raw(1.0), equal_symbols(2, 1)
     ),
-    "levels: an integer scale": (
-        body_of((1,), LEVELS, raw(1, dtype=torch.int64), equal_symbols(1, 2)),
-        (1,),
+    "dithered: a negative seed": body_of(
+        (2,), DITHERED, integers(-1, 0, 0, 0), raw(1.0), equal_symbols(2, 2)
     ),
-    "levels: fewer levels than entries": (
-        body_of((9,), LEVELS, raw(1.0), equal_symbols(8, 2)),
-        (9,),
+    "dithered: half a head": body_of(
+        (2,), DITHERED, integers(1), raw(1.0), equal_symbols(2, 2)
     ),
-    "blocks: of no entries": (
-        body_of((2,), BLOCKS, integers(0, 0), raw(1.0), equal_symbols(2, 1)),
+    "dithered: another fold": body_of(
+        (2,), DITHERED, integers(1, 2, 0, 0), raw(1.0), equal_symbols(2, 2)
+    ),
+    "dithered: no scale": body_of(
+        (2,), DITHERED, integers(1, 0, 0, 0), raw(), equal_symbols(2, 2)
+    ),
+    "dithered: an integer scale": body_of(
         (2,),
+        DITHERED,
+        integers(1, 0, 0, 0),
+        raw(1, dtype=torch.int64),
+        equal_symbols(2, 2),
     ),
-    "blocks: of -3 entries": (
-        body_of((2,), BLOCKS, integers(-3, 0), raw(1.0), equal_symbols(2, 1)),
-        (2,),
+    "dithered: pairs of too few levels": body_of(
+        (9,), DITHERED, integers(1, 0, 0, 2), raw(1.0), equal_symbols(5, 2)
     ),
-    "blocks: longer than the tensor": (
-        body_of((2,), BLOCKS, integers(2**62, 0), raw(1.0), equal_symbols(2, 1)),
-        (2,),
+    "dithered: pairs of 2^60 levels": body_of(
+        (9,), DITHERED, integers(1, 0, 0, 2**60), raw(1.0), equal_symbols(5, 2)
     ),
-    "blocks: no exponent": (
-        body_of((2,), BLOCKS, integers(2), raw(1.0), equal_symbols(2, 1)),
-        (2,),
+    "dithered: pairs of -2 levels": body_of(
+        (9,), DITHERED, integers(1, 0, 0, -2), raw(1.0), equal_symbols(5, 2)
     ),
-    "blocks: an exponent out of range": (
-        body_of((2,), BLOCKS, integers(2, -(10**6)), raw(1.0), equal_symbols(2, 1)),
-        (2,),
+    "dithered: pairs from 2^60": body_of(
+        (4096,), DITHERED, integers(1, 0, 2**60, 2), raw(1.0), equal_symbols(2048, 2)
     ),
-    "blocks: a scale is missing": (
-        body_of((5,), BLOCKS, integers(2, 0), raw(1.0, 1.0), equal_symbols(5, 1)),
-        (5,),
+    "dithered: another pair": body_of(
+        (4096,), DITHERED, integers(1, 0, 0, 2), raw(1.0), equal_symbols(2048, 4)
     ),
-    "blocks: a scale too many": (
-        body_of((4,), BLOCKS, integers(2, 0), raw(*[1.0] * 3), equal_symbols(4, 1)),
-        (4,),
+    "dithered: a negative pair": body_of(
+        (4096,), DITHERED, integers(1, 0, 0, 2), raw(1.0), equal_symbols(2048, -1)
     ),
-    "blocks: integer scales": (
-        body_of(
-            (2,),
-            BLOCKS,
-            integers(2, 0),
-            raw(1, dtype=torch.int64),
-            equal_symbols(2, 1),
-        ),
-        (2,),
+    "dithered: a pair is missing": body_of(
+        (4097,), DITHERED, integers(1, 0, 0, 2), raw(1.0), equal_symbols(2048, 2)
     ),
-    "blocks: a negative scale": (
-        body_of((2,), BLOCKS, integers(2, 0), raw(-1.0), equal_symbols(2, 1)),
-        (2,),
+    "dithered: fewer levels than entries": body_of(
+        (9,), DITHERED, integers(1, 1, 0, 0), raw(1.0), equal_symbols(8, 2)
     ),
-    "blocks: fewer levels than entries": (
-        body_of((3,), BLOCKS, integers(3, 0), raw(1.0), equal_symbols(2, 1)),
-        (3,),
+    "low rank: the factors differ in rank": body_of(
+        (6, 6), LOWRANK, raw(*[1.0] * 12), raw(*[1.0] * 6)
     ),
-    "blocks: zero times infinity": (
-        body_of(
-            (2,),
-            BLOCKS,
-            integers(2, 0),
-            raw(1e300, dtype=torch.float64),
-            equal_symbols(2, 0),
-        ),
-        (2,),
+    "low rank: no whole rank": body_of(
+        (6, 6), LOWRANK, raw(*[1.0] * 7), raw(*[1.0] * 6)
     ),
-    "signs: more than entries": (
-        body_of((3,), SIGNS, integers(3, 0), raw(1.0), packed(4, b"\5")),
-        (3,),
+    "low rank: a rank that no sender needs": body_of(
+        (8, 8), LOWRANK, raw(*[1.0] * 64), raw(*[1.0] * 64)
     ),
-    "signs: none": (body_of((3,), SIGNS, integers(3, 0), raw(1.0), no_bits()), (3,)),
-    "signs: no scale": (
-        body_of((3,), SIGNS, integers(3, 0), raw(), packed(3, b"\5")),
-        (3,),
+    "low rank: an empty matrix": body_of((0, 4), LOWRANK, raw(), raw()),
+    "sketch: a negative seed": sketched((9,), (-1, 0), NONE, 3),
+    "sketch: no exponent": sketched((9,), (0,), NONE, 3),
+    "sketch: exponent out of range": sketched((9,), (0, 1 << 40), NONE, 3),
+    "sketch: four cells": sketched((9,), (0, 0), NONE, 4),
+    "sketch: no cells": sketched((9,), (0, 0), NONE, 0),
+    "sketch: more cells than entries": sketched((9,), (0, 0), NONE, 12),
+    "sketch: positions beside one cell an entry": sketched((9,), (0, 0), ALL, 9),
+    "sketch: a cell that no entry is in": sketched((9,), (0, 0), NONE, 3, cell=5),
+    "sketch: more entries than cells": sketched((90,), (0, 0), ALL, 3, 1),
+    "sketch: a stash without values": sketched((90,), (0, 0), NONE, 3, stash=ALL),
+    "eden: no levels": eden((8,), integers(1, 0), signs=8),
+    "eden: a huge table of levels": eden((8,), integers(1, 2**40), coarse=8, value=2),
+    "eden: a negative seed": eden((8,), integers(-1, 2), signs=8),
+    "eden: no seed": eden((8,), integers(2), signs=8),
+    "eden: more signs than entries": eden((8,), integers(1, 1), signs=9),
+    "eden: no signs at all": eden((8,), integers(1, 1)),
+    "eden: fewer symbols than entries": eden((8,), integers(1, 4), coarse=7),
+    "eden: signs besides": eden((8,), integers(1, 4), signs=8, coarse=8),
+    "eden: a symbol beyond the levels": eden((8,), integers(1, 4), coarse=8, value=4),
+    "eden: a negative symbol": eden((8,), integers(1, 4), coarse=8, value=-1),
+    "eden: a negative scale": eden((8,), integers(1, 2), raw(-1.0), signs=8),
+    "eden: two scales of one part": eden((8,), integers(1, 2), raw(1.0, 1.0), signs=8),
+    "eden: an integer scale": eden(
+        (8,), integers(1, 2), raw(1, dtype=torch.int64), signs=8
     ),
-    "binades: a level that would make a huge table": (
-        body_of((2,), BINADES, integers(0), raw(1.0), equal_symbols(2, -(2**62))),
-        (2,),
+    "rotated: another size inside": body_of(
+        (2,), ROTATED, integers(1), nested((1,), DENSE, raw(1.0))
     ),
-    "binades: fewer levels than entries": (
-        body_of((2,), BINADES, integers(0), raw(1.0), equal_symbols(1, 1)),
-        (2,),
+    "rotated: a negative seed": body_of(
+        (1,), ROTATED, integers(-1), nested((1,), DENSE, raw(1.0))
     ),
-    "binades: two scales": (
-        body_of((2,), BINADES, integers(0), raw(1.0, 1.0), equal_symbols(2, 1)),
-        (2,),
+    "shrunk: a factor of two": body_of(
+        (1,), SHRUNK, raw(2.0), nested((1,), DENSE, raw(1.0))
     ),
-    "binades: no exponent": (
-        body_of((2,), BINADES, integers(), raw(1.0), equal_symbols(2, 1)),
-        (2,),
-    ),
-    "binades: an exponent out of range": (
-        body_of((2,), BINADES, integers(2**40), raw(1.0), equal_symbols(2, 1)),
-        (2,),
-    ),
-    "dithered: a negative seed": (
-        body_of((2,), DITHERED, integers(-1, 0, 0, 0), raw(1.0), equal_symbols(2, 2)),
-        (2,),
-    ),
-    "dithered: half a head": (
-        body_of((2,), DITHERED, integers(1), raw(1.0), equal_symbols(2, 2)),
-        (2,),
-    ),
-    "dithered: another fold": (
-        body_of((2,), DITHERED, integers(1, 2, 0, 0), raw(1.0), equal_symbols(2, 2)),
-        (2,),
-    ),
-    "dithered: no scale": (
-        body_of((2,), DITHERED, integers(1, 0, 0, 0), raw(), equal_symbols(2, 2)),
-        (2,),
-    ),
-    "dithered: an integer scale": (
-        body_of(
-            (2,),
-            DITHERED,
-            integers(1, 0, 0, 0),
-            raw(1, dtype=torch.int64),
-            equal_symbols(2, 2),
-        ),
-        (2,),
-    ),
-    "dithered: pairs of too few levels": (
-        body_of((9,), DITHERED, integers(1, 0, 0, 2), raw(1.0), equal_symbols(5, 2)),
-        (9,),
-    ),
-    "dithered: pairs of 2^60 levels": (
-        body_of(
-            (9,), DITHERED, integers(1, 0, 0, 2**60), raw(1.0), equal_symbols(5, 2)
-        ),
-        (9,),
-    ),
-    "dithered: pairs of -2 levels": (
-        body_of((9,), DITHERED, integers(1, 0, 0, -2), raw(1.0), equal_symbols(5, 2)),
-        (9,),
-    ),
-    "dithered: pairs from 2^60": (
-        body_of(
-            (4096,),
-            DITHERED,
-            integers(1, 0, 2**60, 2),
-            raw(1.0),
-            equal_symbols(2048, 2),
-        ),
-        (4096,),
-    ),
-    "dithered: another pair": (
-        body_of(
-            (4096,), DITHERED, integers(1, 0, 0, 2), raw(1.0), equal_symbols(2048, 4)
-        ),
-        (4096,),
-    ),
-    "dithered: a negative pair": (
-        body_of(
-            (4096,), DITHERED, integers(1, 0, 0, 2), raw(1.0), equal_symbols(2048, -1)
-        ),
-        (4096,),
-    ),
-    "dithered: a pair is missing": (
-        body_of(
-            (4097,), DITHERED, integers(1, 0, 0, 2), raw(1.0), equal_symbols(2048, 2)
-        ),
-        (4097,),
-    ),
-    "dithered: fewer levels than entries": (
-        body_of((9,), DITHERED, integers(1, 1, 0, 0), raw(1.0), equal_symbols(8, 2)),
-        (9,),
-    ),
-    "low rank: the factors differ in rank": (
-        body_of((6, 6), LOWRANK, raw(*[1.0] * 12), raw(*[1.0] * 6)),
-        (6, 6),
-    ),
-    "low rank: no whole rank": (
-        body_of((6, 6), LOWRANK, raw(*[1.0] * 7), raw(*[1.0] * 6)),
-        (6, 6),
-    ),
-    "low rank: a rank that no sender needs": (
-        body_of((8, 8), LOWRANK, raw(*[1.0] * 64), raw(*[1.0] * 64)),
-        (8, 8),
-    ),
-    "low rank: an empty matrix": (body_of((0, 4), LOWRANK, raw(), raw()), (0, 4)),
-    "sketch: a negative seed": (sketched((9,), (-1, 0), NONE, 3), (9,)),
-    "sketch: no exponent": (sketched((9,), (0,), NONE, 3), (9,)),
-    "sketch: exponent out of range": (sketched((9,), (0, 1 << 40), NONE, 3), (9,)),
-    "sketch: four cells": (sketched((9,), (0, 0), NONE, 4), (9,)),
-    "sketch: no cells": (sketched((9,), (0, 0), NONE, 0), (9,)),
-    "sketch: more cells than entries": (sketched((9,), (0, 0), NONE, 12), (9,)),
-    "sketch: positions beside one cell an entry": (
-        sketched((9,), (0, 0), ALL, 9),
-        (9,),
-    ),
-    "sketch: a cell that no entry is in": (
-        sketched((9,), (0, 0), NONE, 3, cell=5),
-        (9,),
-    ),
-    "sketch: more entries than cells": (sketched((90,), (0, 0), ALL, 3, 1), (90,)),
-    "sketch: a stash without values": (
-        sketched((90,), (0, 0), NONE, 3, stash=ALL),
-        (90,),
-    ),
-    "eden: no levels": (eden((8,), integers(1, 0), signs=8), (8,)),
-    "eden: a huge table of levels": (
-        eden((8,), integers(1, 2**40), coarse=8, value=2),
-        (8,),
-    ),
-    "eden: a negative seed": (eden((8,), integers(-1, 2), signs=8), (8,)),
-    "eden: no seed": (eden((8,), integers(2), signs=8), (8,)),
-    "eden: more signs than entries": (eden((8,), integers(1, 1), signs=9), (8,)),
-    "eden: no signs at all": (eden((8,), integers(1, 1)), (8,)),
-    "eden: fewer symbols than entries": (eden((8,), integers(1, 4), coarse=7), (8,)),
-    "eden: signs besides": (eden((8,), integers(1, 4), signs=8, coarse=8), (8,)),
-    "eden: a symbol beyond the levels": (
-        eden((8,), integers(1, 4), coarse=8, value=4),
-        (8,),
-    ),
-    "eden: a negative symbol": (
-        eden((8,), integers(1, 4), coarse=8, value=-1),
-        (8,),
-    ),
-    "eden: a negative scale": (eden((8,), integers(1, 2), raw(-1.0), signs=8), (8,)),
-    "eden: two scales of one part": (
-        eden((8,), integers(1, 2), raw(1.0, 1.0), signs=8),
-        (8,),
-    ),
-    "eden: an integer scale": (
-        eden((8,), integers(1, 2), raw(1, dtype=torch.int64), signs=8),
-        (8,),
-    ),
-    "rotated: another size inside": (
-        body_of(
-            (2,),
-            ROTATED,
-            integers(1),
-            field(Coding.NESTED, body_of((1,), DENSE, raw(1.0))),
-        ),
-        (2,),
-    ),
-    "rotated: a negative seed": (
-        body_of(
-            (1,),
-            ROTATED,
-            integers(-1),
-            field(Coding.NESTED, body_of((1,), DENSE, raw(1.0))),
-        ),
-        (1,),
-    ),
-    "shrunk: a factor of two": (
-        body_of(
-            (1,), SHRUNK, raw(2.0), field(Coding.NESTED, body_of((1,), DENSE, raw(1.0)))
-        ),
-        (1,),
-    ),
-    "shrunk: no factor": (
-        body_of(
-            (1,), SHRUNK, raw(), field(Coding.NESTED, body_of((1,), DENSE, raw(1.0)))
-        ),
-        (1,),
-    ),
-    "shrunk: a nested factor": (
-        body_of(
-            (1,),
-            SHRUNK,
-            field(Coding.NESTED, body_of((1,), DENSE, raw(1.0))),
-            field(Coding.NESTED, body_of((1,), DENSE, raw(1.0))),
-        ),
-        (1,),
+    "shrunk: no factor": body_of((1,), SHRUNK, raw(), nested((1,), DENSE, raw(1.0))),
+    "shrunk: a nested factor": body_of(
+        (1,), SHRUNK, nested((1,), DENSE, raw(1.0)), nested((1,), DENSE, raw(1.0))
     ),
     "spherical: three settings": spherical((1, 2, 1)),
     "spherical: a negative seed": spherical((-1, 2, 1, 0)),
@@ -707,14 +559,14 @@ FORGED: dict[str, tuple[bytes, tuple[int, ...]]] = {
     "spherical: one number": spherical(numbers=(0, 1)),
     "spherical: numbers without blocks": spherical(scales=equal_symbols(2, 0)),
     "spherical: a direction beyond the counters": spherical(
-        numbers=(39, *[255] * 8, 0, 0, 0b11)
+        numbers=(39, *[255] * 8, 0, 0, 3)
     ),
     "spherical: all blocks plain and coded": spherical(plain=b"\1"),
     "spherical: plain blocks without entries": spherical(
         scales=equal_symbols(2, 0), numbers=(), plain=b"\2\1"
     ),
     "spherical: a plain block that is none": spherical(
-        scales=equal_symbols(2, 0), numbers=(), plain=b"\2\10", rest=raw(1.0, 2.0)
+        scales=equal_symbols(2, 0), numbers=(), plain=b"\2\x08", rest=raw(1.0, 2.0)
     ),
     "spherical: entries without plain blocks": spherical(rest=raw(1.0, 2.0)),
     "spherical: entries of another dtype": spherical(
@@ -723,109 +575,74 @@ FORGED: dict[str, tuple[bytes, tuple[int, ...]]] = {
         plain=b"\2\1",
         rest=raw(1.0, 2.0, dtype=torch.float64),
     ),
-    "shrunk: another size inside": (
-        body_of(
-            (2,), SHRUNK, raw(0.5), field(Coding.NESTED, body_of((1,), DENSE, raw(1.0)))
-        ),
-        (2,),
+    "shrunk: another size inside": body_of(
+        (2,), SHRUNK, raw(0.5), nested((1,), DENSE, raw(1.0))
+    ),
+    "induced: a part is too long": body_of(
+        (2,), INDUCED, *[nested((3,), DENSE, raw(1, 2, 3))] * 2
+    ),
+    "induced: a part is missing": body_of((1,), INDUCED, nested((1,), DENSE, raw(1.0))),
+    "induced: three times its size": body_of(
+        (90,),
+        INDUCED,
+        nested((200,), SEEDED, integers(1), raw(1.0)),
+        nested((90,), SEEDED, integers(1), raw(1.0)),
+    ),
+    "induced: raw parts": body_of((1,), INDUCED, raw(1.0), raw(1.0)),
+    "induced inside induced": body_of(
+        (1,), INDUCED, *[field(Coding.NESTED, _SUM_OF_TWO)] * 2
+    ),
+    "induced inside shrunk inside induced": body_of(
+        (1,),
+        INDUCED,
+        *[nested((1,), SHRUNK, raw(1.0), field(Coding.NESTED, _SUM_OF_TWO))] * 2,
     ),
 }
-FORGED |= {
-    "induced: a part is too long": (
-        body_of(
-            (2,),
-            INDUCED,
-            *[field(Coding.NESTED, body_of((3,), DENSE, raw(1, 2, 3)))] * 2,
-        ),
-        (2,),
+#: Invalid bodies, each with the shape that its receiver expects.
+FORGED = {
+    "10^12 entries": (body_of((10**12,), SEEDED, integers(1), raw(1.0)), (8,)),
+    "10^6 times 10^6": (body_of((10**6, 10**6), SEEDED, integers(1), raw(1.0)), (8,)),
+    "a zero hides 2^90": (
+        body_of((0,) + (64,) * 15, SHRUNK, raw(1.0), field(Coding.NESTED, b"")),
+        (8,),
     ),
-    "induced: a part is missing": (
-        body_of((1,), INDUCED, field(Coding.NESTED, body_of((1,), DENSE, raw(1.0)))),
-        (1,),
-    ),
-    "induced: three times its size": (
-        body_of(
-            (90,),
-            INDUCED,
-            field(Coding.NESTED, body_of((200,), SEEDED, integers(1), raw(1.0))),
-            field(Coding.NESTED, body_of((90,), SEEDED, integers(1), raw(1.0))),
-        ),
-        (90,),
-    ),
-    "induced: raw parts": (body_of((1,), INDUCED, raw(1.0), raw(1.0)), (1,)),
-    "induced inside induced": (
-        body_of((1,), INDUCED, *[field(Coding.NESTED, _SUM_OF_TWO)] * 2),
-        (1,),
-    ),
-    "induced inside shrunk inside induced": (
-        body_of(
-            (1,),
-            INDUCED,
-            *[
-                field(
-                    Coding.NESTED,
-                    body_of((1,), SHRUNK, raw(1.0), field(Coding.NESTED, _SUM_OF_TWO)),
-                )
-            ]
-            * 2,
-        ),
-        (1,),
-    ),
+    **{what: (body, read_shape(body)) for what, body in _INVALID.items()},
 }
 
-#: Valid messages that decode to values beyond the float32 maximum.
-TOO_LARGE: dict[str, tuple[bytes, tuple[int, ...]]] = {
-    "float64 too large for float32": (
-        body_of((1,), DENSE, raw(1e300, dtype=torch.float64)),
-        (1,),
+#: Valid bodies that decode to values beyond the float32 maximum.
+TOO_LARGE = {
+    "float64 too large for float32": body_of(
+        (1,), DENSE, raw(1e300, dtype=torch.float64)
     ),
-    "half: exponent overflows": (
-        body_of((1,), HALF, raw(1.0, dtype=torch.float16), integers(200)),
-        (1,),
+    "half: exponent overflows": body_of(
+        (1,), HALF, raw(1.0, dtype=torch.float16), integers(200)
     ),
-    "powers: the top overflows": (
-        body_of(
-            (1,),
-            POWERS,
-            integers(1000),
-            equal_symbols(1, 1),
-            field(Coding.BITS, b"\1\0"),
-        ),
-        (1,),
+    "powers: the top overflows": body_of(
+        (1,), POWERS, integers(1000), equal_symbols(1, 1), field(Coding.BITS, b"\1\0")
     ),
-    "levels: the scale overflows": (
-        body_of((1,), LEVELS, raw(3e38), equal_symbols(1, 2)),
-        (1,),
+    "levels: the scale overflows": body_of(
+        (1,), LEVELS, raw(3e38), equal_symbols(1, 2)
     ),
-    "sketch: the exponent overflows": (sketched((2,), (0, 1000), NONE, 2, 1), (2,)),
-    "blocks: the scale overflows": (
-        body_of((1,), BLOCKS, integers(1, 0), raw(3e38), equal_symbols(1, 2)),
-        (1,),
+    "sketch: the exponent overflows": sketched((2,), (0, 1000), NONE, 2, 1),
+    "blocks: the scale overflows": body_of(
+        (1,), BLOCKS, integers(1, 0), raw(3e38), equal_symbols(1, 2)
     ),
-    "blocks: the exponent overflows": (
-        body_of((1,), BLOCKS, integers(1, 1000), raw(1.0), equal_symbols(1, 2)),
-        (1,),
+    "blocks: the exponent overflows": body_of(
+        (1,), BLOCKS, integers(1, 1000), raw(1.0), equal_symbols(1, 2)
     ),
-    "signs: the exponent overflows": (
-        body_of((1,), SIGNS, integers(1, 128), raw(1.0), packed(1, b"\0")),
-        (1,),
+    "signs: the exponent overflows": body_of(
+        (1,), SIGNS, integers(1, 128), raw(1.0), packed(1, b"\0")
     ),
-    "binades: the exponent overflows": (
-        body_of((1,), BINADES, integers(1000), raw(1.0), equal_symbols(1, 60)),
-        (1,),
+    "binades: the exponent overflows": body_of(
+        (1,), BINADES, integers(1000), raw(1.0), equal_symbols(1, 60)
     ),
-    "induced: the sum overflows": (
-        body_of(
-            (1,), INDUCED, *[field(Coding.NESTED, body_of((1,), DENSE, raw(3e38)))] * 2
-        ),
-        (1,),
+    "induced: the sum overflows": body_of(
+        (1,), INDUCED, *[nested((1,), DENSE, raw(3e38))] * 2
     ),
-    "dithered: the scale overflows": (
-        body_of((2,), DITHERED, integers(1, 0, 0, 0), raw(3e38), equal_symbols(2, 2)),
-        (2,),
+    "dithered: the scale overflows": body_of(
+        (2,), DITHERED, integers(1, 0, 0, 0), raw(3e38), equal_symbols(2, 2)
     ),
-    "low rank: the product overflows": (
-        body_of((3, 3), LOWRANK, raw(*[1e30] * 3), raw(*[1e30] * 3)),
-        (3, 3),
+    "low rank: the product overflows": body_of(
+        (3, 3), LOWRANK, raw(*[1e30] * 3), raw(*[1e30] * 3)
     ),
 }

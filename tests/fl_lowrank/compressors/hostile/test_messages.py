@@ -44,6 +44,7 @@ from tests.forged_messages import (
     no_bits,
     raw,
     read,
+    read_shape,
     sketched,
     spherical,
     valid_messages,
@@ -123,7 +124,8 @@ def test_forged_messages_are_rejected() -> None:
 @pytest.mark.parametrize("what", TOO_LARGE)
 def test_decoded_values_saturate_at_the_dtype_maximum(what: str) -> None:
     """A valid sender may round up beyond the maximum, so the result is clipped."""
-    body, shape = TOO_LARGE[what]
+    body = TOO_LARGE[what]
+    shape = read_shape(body)
     y = read(seal(body), TensorLayout(shape, torch.float32))
     assert y is not None
     assert torch.equal(y, torch.full(shape, torch.finfo(torch.float32).max))
@@ -139,7 +141,7 @@ def test_unforged_variants_are_accepted() -> None:
         HALF: body_of((1,), HALF, raw(1.0, dtype=torch.float16), integers(10)),
         SKETCH: sketched((3,), (5, 0), NONE, 3, 1),
         LOWRANK: body_of((3, 3), LOWRANK, raw(*[1.0] * 3), raw(*[1e30] * 3)),
-        SPHERICAL: spherical()[0],
+        SPHERICAL: spherical(),
         EDEN: eden((3,), integers(1, 4), coarse=3, value=3),
         INDUCED: body_of(
             (3,),
@@ -148,7 +150,7 @@ def test_unforged_variants_are_accepted() -> None:
         ),
     }
     for kind, body in good.items():
-        shape = {HALF: (1,), LOWRANK: (3, 3), SPHERICAL: (4,)}.get(kind, (3,))
+        shape = read_shape(body)
         assert read(seal(body), TensorLayout(shape, torch.float32)) is not None, kind
         nested = body_of(shape, SHRUNK, raw(0.5), field(Coding.NESTED, body))
         assert read(seal(nested), TensorLayout(shape, torch.float32)) is not None
@@ -156,7 +158,8 @@ def test_unforged_variants_are_accepted() -> None:
 
 def test_accumulate_saturates_like_decode() -> None:
     """Products of finite factors may overflow; they must saturate in a sum too."""
-    body, shape = TOO_LARGE["low rank: the product overflows"]
+    body = TOO_LARGE["low rank: the product overflows"]
+    shape = read_shape(body)
     payload = fll.unpack(seal(body), TensorLayout(shape, torch.float32))
     total = torch.ones(shape, dtype=torch.float64)
     decoders.accumulate([payload], [1.0], total)

@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 import fl_lowrank as fll
-from fl_lowrank.types import Compressor, State
+from fl_lowrank.types import Compressor, Payload, State, Unbiased
 
 
 def send(
@@ -40,3 +40,15 @@ def moments(compressor: Compressor | str, x: Tensor, draws: int) -> tuple[float,
 def signs(count: int, key: int = 0) -> Tensor:
     """Return a vector of random signs."""
     return fll.rng.stream(21, key).normal(count).sign()
+
+
+def omega(compressor: Compressor, d: int) -> float:
+    """Return the declared relative variance."""
+    guarantee = compressor.guarantee((d,))
+    assert isinstance(guarantee, Unbiased)
+    return guarantee.omega
+
+
+def count_values(payload: Payload) -> int:
+    """Return the number of floating-point values in a payload."""
+    return sum(payload.tensor(name).numel() for name in payload.kind.inner)

@@ -8,7 +8,6 @@ import re
 import subprocess
 import sys
 import time
-import zlib
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -22,6 +21,7 @@ from fl_lowrank.compressors import COMPRESSORS
 from fl_lowrank.errors import SettingError, SpecError, WireError
 from fl_lowrank.parsing.rules import MAX_RULES
 from fl_lowrank.parsing.syntax import MAX_DEPTH
+from fl_lowrank.wire.framing import checksum
 from fl_lowrank.wire.requests import Request
 from tests.forged_messages import SENDERS
 from tests.instances import INSTANCES
@@ -182,7 +182,7 @@ def test_the_number_of_exact_patterns_is_bounded() -> None:
         replace(request, exact=("*a",) * 257).pack()
     body = data[:-4] + b"\0*a"
     with pytest.raises(WireError, match="number of strings"):
-        Request.unpack(body + _crc(body))
+        Request.unpack(body + checksum(body))
 
 
 def test_feedback_settings_are_range_checked() -> None:
@@ -203,10 +203,6 @@ def test_feedback_settings_are_range_checked() -> None:
 
 def test_every_compressor_is_among_the_instances() -> None:
     assert {c.name for c in INSTANCES} >= COMPRESSORS.keys()
-
-
-def _crc(body: bytes) -> bytes:
-    return zlib.crc32(body).to_bytes(4, "little")
 
 
 TOKENS = [

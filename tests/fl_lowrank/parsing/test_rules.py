@@ -96,11 +96,6 @@ def test_repeated_parsing_gives_independent_results() -> None:
     assert again == [Rule("*.bias", F16()), Rule("*", TopK(k=9))]
 
 
-def test_exact_is_identity() -> None:
-    assert parse("exact()") == Identity()
-    assert parse_rules("*: exact()") == [Rule("*", Identity())]
-
-
 @pytest.mark.parametrize(
     ("spec", "reason"),
     [

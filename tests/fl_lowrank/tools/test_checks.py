@@ -87,16 +87,6 @@ class GrowsState(TopK):
         return payload, state | {f"turn{len(state)}": torch.zeros(1)}
 
 
-class NeedsItsState(PowerSgd):
-    def encode(self, x: Tensor, state: State, rng: Rng) -> Encoded:
-        payload, after = super().encode(x, state, rng)
-        if state:
-            after = {k: state[k] * 0.5 + v * 0.5 for k, v in after.items()}
-            if any(v.shape != state[k].shape for k, v in after.items()):
-                raise AssertionError("shapes")
-        return payload, after
-
-
 class AddsOne(Identity):
     def encode(self, x: Tensor, state: State, rng: Rng) -> Encoded:
         return super().encode(x + 1, state, rng)

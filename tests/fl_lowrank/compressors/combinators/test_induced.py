@@ -8,35 +8,11 @@ import pytest
 import torch
 
 import fl_lowrank as fll
-from fl_lowrank import Exact, Induced, NoGuarantee, TopK, Unbiased
+from fl_lowrank import Induced, NoGuarantee, TopK
 from fl_lowrank.compressors import decoders
 from fl_lowrank.errors import SettingError
 from fl_lowrank.types import Coding, Field, Payload
 from tests.fl_lowrank.compressors.compressing import error, moments, send, signs
-
-
-@pytest.mark.parametrize(
-    ("text", "guarantee"),
-    [
-        ("induced(biased=topk(k=10), unbiased=randk(k=10))", Unbiased(1 + 9 * 0.9)),
-        ("induced(biased=topk(k=20), unbiased=randk(k=10))", Unbiased(1 + 9 * 0.8)),
-        (
-            "induced(biased=randk(k=50), unbiased=natural_stochastic())",
-            Unbiased(1 + 1 / 8),
-        ),
-        ("induced(biased=topk(k=100), unbiased=randk(k=1))", Exact()),
-        ("induced(biased=topk(k=1), unbiased=identity())", Unbiased(1.0)),
-        (
-            "shrunk(inner=induced(biased=topk(k=10), unbiased=randk(k=10)))",
-            fll.Contractive(1 / 9.1),
-        ),
-    ],
-)
-def test_induced_declares_its_guarantee(text: str, guarantee: fll.Guarantee) -> None:
-    found = fll.parse(text).guarantee((100,))
-    assert type(found) is type(guarantee)
-    for name, value in vars(guarantee).items():
-        assert getattr(found, name) == pytest.approx(value)
 
 
 def test_induced_has_no_guarantee_if_the_biased_part_has_none() -> None:

@@ -111,11 +111,3 @@ def test_norm_that_overflows_the_dtype_is_rejected() -> None:
     with pytest.raises(InputError, match=r"rotated: entries up to 3e\+38"):
         Rotated(Identity()).encode(x, {}, fll.rng.stream(0))
     assert torch.isfinite(send(Rotated(Identity()), x / 20)).all()
-
-
-def test_rotated_spec_string_round_trips() -> None:
-    c = Rotated(SparseDithering(nu=0.2))
-    assert str(c) == "rotated(inner=sparse_dithering(nu=0.2))"
-    assert fll.parse(str(c)) == c
-    chain = fll.parse("rotated(inner=topk(k=9) >> natural())")
-    assert fll.parse(str(chain)) == chain

@@ -49,6 +49,18 @@ from tests.fl_lowrank.compressors.compressing import error, moments, send, signs
         ("shrunk(inner=randk(k=10) >> natural_stochastic())", Contractive(1 / 11.25)),
         ("by_size(threshold=100, small=f16(), large=topk(k=10))", Contractive(0.1)),
         ("by_size(threshold=101, small=randk(k=10), large=f16())", Unbiased(10.0)),
+        ("induced(biased=topk(k=10), unbiased=randk(k=10))", Unbiased(1 + 9 * 0.9)),
+        ("induced(biased=topk(k=20), unbiased=randk(k=10))", Unbiased(1 + 9 * 0.8)),
+        (
+            "induced(biased=randk(k=50), unbiased=natural_stochastic())",
+            Unbiased(1 + 1 / 8),
+        ),
+        ("induced(biased=topk(k=100), unbiased=randk(k=1))", Exact()),
+        ("induced(biased=topk(k=1), unbiased=identity())", Unbiased(1.0)),
+        (
+            "shrunk(inner=induced(biased=topk(k=10), unbiased=randk(k=10)))",
+            Contractive(1 / 9.1),
+        ),
     ],
 )
 def test_compositions_declare_their_guarantees(

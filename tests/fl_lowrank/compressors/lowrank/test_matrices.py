@@ -171,29 +171,6 @@ def test_tensor_is_sent_dense_if_factors_are_not_smaller(
     assert torch.equal(send(compressor, x), x)
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("compressor", METHODS, ids=str)
-@pytest.mark.parametrize(
-    ("dtype", "magnitude", "slack"),
-    [
-        (torch.float16, 3e-6, 0.1),
-        (torch.float16, 60000.0, 1e-2),
-        (torch.bfloat16, 1e30, 5e-2),
-        (torch.float32, 1e-40, 1e-3),
-        (torch.float32, 1e30, 1e-5),
-        (torch.float64, 1e-300, 1e-9),
-        (torch.float64, 1e300, 1e-9),
-    ],
-)
-def test_factorizations_handle_extreme_magnitudes(
-    compressor: Compressor, dtype: torch.dtype, magnitude: float, slack: float
-) -> None:
-    x = harmonic(40, 24)
-    plain = error(x, send(compressor, x))
-    scaled = (x / x.abs().max() * magnitude).to(dtype)
-    assert error(scaled, send(compressor, scaled)) <= plain + slack
-
-
 def test_accumulated_factors_equal_the_sum_of_decoded_matrices() -> None:
     xs = [fll.rng.stream(38, i).normal(40, 24) for i in range(5)]
     payloads = [Svd(2).encode(x, {}, fll.rng.stream(0))[0] for x in xs]

@@ -29,7 +29,7 @@ from fl_lowrank.compressors.lowrank.ranks import Ranked
 from fl_lowrank.errors import SettingError, SpecError
 from fl_lowrank.rng import Rng
 from fl_lowrank.types import Compressor, Guarantee, Payload, Shape, State
-from tests.fl_lowrank.compressors.compressing import error, moments, send
+from tests.fl_lowrank.compressors.compressing import count_values, error, moments, send
 from tests.fl_lowrank.compressors.lowrank.test_matrices import harmonic, spectrum
 
 SHAPES: list[Shape] = [(64, 48), (30, 100), (100, 30), (16, 3, 5, 5), (960,)]
@@ -37,11 +37,6 @@ SHAPES: list[Shape] = [(64, 48), (30, 100), (100, 30), (16, 3, 5, 5), (960,)]
 
 def payload_of(compressor: Compressor, x: Tensor) -> Payload:
     return compressor.encode(x, compressor.init(tuple(x.shape)), fll.rng.stream(0))[0]
-
-
-def count_values(payload: Payload) -> int:
-    """Return the number of floating-point values in a payload."""
-    return sum(payload.tensor(name).numel() for name in payload.kind.inner)
 
 
 @pytest.mark.sampled

@@ -17,7 +17,8 @@ from fl_lowrank.compressors.lowrank.tucker import TUCKER
 from fl_lowrank.errors import SettingError
 from fl_lowrank.numerics.linalg import orthonormal
 from fl_lowrank.types import Coding, Field, Payload, Shape
-from tests.fl_lowrank.compressors.compressing import error, send
+from tests.fl_lowrank.compressors.compressing import count_values, error, send
+from tests.fl_lowrank.compressors.lowrank.test_matrices import METHODS, harmonic
 
 FORMATS: list[type[TensorFormat]] = [Tucker, TensorTrain]
 SHAPES: list[Shape] = [(16, 8, 3, 3), (40, 24), (24, 40), (960,), (7, 11, 13)]
@@ -33,10 +34,6 @@ def smooth(shape: Shape) -> Tensor:
     grids = torch.meshgrid(*(torch.linspace(0, 1, n) for n in dims), indexing="ij")
     x = 1.0 / (0.1 + torch.stack(grids).sum(0))
     return (x + 1e-3 * normal(dims)).reshape(shape).to(torch.float64)
-
-
-def count_values(payload: Payload) -> int:
-    return sum(payload.tensor(name).numel() for name in payload.kind.inner)
 
 
 def encoded(c: TensorFormat, x: Tensor) -> Payload:
@@ -182,7 +179,9 @@ def test_tensor_is_sent_dense_if_factors_are_not_smaller(
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("cls", FORMATS)
+@pytest.mark.parametrize(
+    "compressor", [*METHODS, Tucker(rank=2), TensorTrain(rank=2)], ids=str
+)
 @pytest.mark.parametrize(
     ("dtype", "magnitude", "slack"),
     [
@@ -195,13 +194,13 @@ def test_tensor_is_sent_dense_if_factors_are_not_smaller(
         (torch.float64, 1e300, 1e-9),
     ],
 )
-def test_decompositions_handle_extreme_magnitudes(
-    cls: type[TensorFormat], dtype: torch.dtype, magnitude: float, slack: float
+def test_factorizations_handle_extreme_magnitudes(
+    compressor: fll.Compressor, dtype: torch.dtype, magnitude: float, slack: float
 ) -> None:
-    x = smooth((16, 8, 3, 3))
-    plain = error(x, send(cls(rank=2), x))
+    x = harmonic(40, 24) if compressor in METHODS else smooth((16, 8, 3, 3))
+    plain = error(x, send(compressor, x))
     scaled = (x / x.abs().max() * magnitude).to(dtype)
-    assert error(scaled, send(cls(rank=2), scaled)) <= plain + slack
+    assert error(scaled, send(compressor, scaled)) <= plain + slack
 
 
 @pytest.mark.parametrize("cls", FORMATS)

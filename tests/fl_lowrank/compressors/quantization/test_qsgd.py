@@ -13,19 +13,10 @@ from fl_lowrank import (
     Qsgd,
     SparseDitheringUnbiased,
     TernGrad,
-    Unbiased,
     UniformStochastic,
 )
 from fl_lowrank.errors import InputError, SettingError
-from fl_lowrank.types import Compressor
-from tests.fl_lowrank.compressors.compressing import error, moments, send, signs
-
-
-def omega(compressor: Compressor, d: int) -> float:
-    """Return the declared relative variance."""
-    guarantee = compressor.guarantee((d,))
-    assert isinstance(guarantee, Unbiased)
-    return guarantee.omega
+from tests.fl_lowrank.compressors.compressing import error, moments, omega, send, signs
 
 
 def inputs(d: int) -> dict[str, Tensor]:

@@ -9,9 +9,9 @@ import torch
 from torch import Tensor
 
 import fl_lowrank as fll
-from fl_lowrank import Contractive, Unbiased, Uniform, UniformStochastic
+from fl_lowrank import Contractive, Uniform, UniformStochastic
 from fl_lowrank.errors import InputError, SettingError
-from tests.fl_lowrank.compressors.compressing import error, moments, send, signs
+from tests.fl_lowrank.compressors.compressing import error, moments, omega, send, signs
 
 
 def bound(compressor: Uniform, d: int) -> float:
@@ -19,12 +19,6 @@ def bound(compressor: Uniform, d: int) -> float:
     guarantee = compressor.guarantee((d,))
     assert isinstance(guarantee, Contractive)
     return 1.0 - guarantee.delta
-
-
-def omega(compressor: UniformStochastic, d: int) -> float:
-    guarantee = compressor.guarantee((d,))
-    assert isinstance(guarantee, Unbiased)
-    return guarantee.omega
 
 
 def exact_error(bits: int, m: int) -> float:

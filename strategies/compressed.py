@@ -18,7 +18,7 @@ from fl_lowrank.defaults import AUTO
 from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.errors import ProtocolError, SettingError
 from fl_lowrank.feedback_state.create import MemoryMode, parse_memory_mode
-from fl_lowrank.flower.arrays import Model, check_initial
+from fl_lowrank.flower.arrays import Model, check_initial, is_same
 from fl_lowrank.flower.compatibility import missing_error
 from fl_lowrank.flower.internals import is_deployed, log
 from fl_lowrank.parsing import values
@@ -33,7 +33,6 @@ from .grid import CompressedGrid
 from .inner import traits
 from .ledger import Ledger, Purpose
 from .links.client_selection import ClientSelectionGrid
-from .links.downlink import is_same
 from .loop import EvaluateFn, Patience, RunArguments, ShouldStop, run_rounds
 from .nodes.coalescing import with_coalescing
 from .nodes.nonblocking_grid import with_nonblocking_pull
@@ -682,7 +681,7 @@ class Compressed(Strategy):
             return list(method(round_, arrays, config, nodes))  # perhaps a generator
 
         number = round_ - trains  # the rounds that have produced this model
-        grid = ClientSelectionGrid(grid, run_state, round_, arrays, number)
+        grid = ClientSelectionGrid(grid, run_state, round_, number)
         if run_state.uplink is None:
             messages = configure(grid)
             run_state.attach_requests(messages, purpose, round_)
@@ -695,7 +694,7 @@ class Compressed(Strategy):
             configure, stream(settings.seed, purpose, round_)
         )
         asked = run_state.attach_requests(
-            messages, purpose, round_, arrays, seen.num_nodes, number
+            messages, purpose, round_, seen.num_nodes, number
         )
         if settings.memory == "sum" and any(
             pending.needs_individual_update for pending in asked

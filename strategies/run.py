@@ -262,17 +262,16 @@ class Run:
         messages: Sequence[Message],
         purpose: Purpose,
         round_: int,
-        model: ArrayRecord | None,
         num_nodes: int,
         **options: Any,
     ) -> None:
-        """Attach requests, and compress the models; ``model`` is the one of all.
+        """Attach requests, and compress the models.
 
         See `RunState.attach_requests` for the ``options``.
         """
         number = round_ - (purpose == "train")
         self.state.attach_requests(
-            messages, purpose, round_, model, num_nodes, number, **options
+            messages, purpose, round_, num_nodes, number, **options
         )
 
     @cpu_by_default()

@@ -5,15 +5,33 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from ..downlink.clients import ClientRecord
+from ..downlink.delta import split_delta
 from ..downlink.message import Link
 from ..downlink.precision import MIN_MODEL_BYTES
-from ..downlink.reference_model import ZERO_MODEL, fingerprint, is_readable, split_link
+from ..downlink.reference_model import ZERO_MODEL, fingerprint, split_link
+from ..downlink.routes import ClientRecord
 from ..downlink.server import Activity, Downlink
 from ..downlink.store import ZEROS, History, Reference
 from ..downlink.target import project_array
+from ..errors import WireError
+from ..model.lazy import TensorStore
+from ..model.shards import shard_bytes
+from ..wire.framing import open_sealed
 from ..wire.payloads import layout_of, num_bytes
 from ..wire.protocol_versions import CORRECTIONS, FIRST
+
+_LARGE_LINK = 0.01  # as a fraction of a shard
+
+
+def restore_link(before: int, data: bytes) -> Link | None:
+    """Return a link of a checkpoint; None if this release cannot read its format."""
+    try:
+        if delta := split_link(data)[1]:
+            open_sealed(split_delta(delta)[1])
+    except WireError:
+        return None
+    store = TensorStore({}, to_disk=len(data) > _LARGE_LINK * shard_bytes())
+    return Link(before, store.add_bytes(data))
 
 
 def restore_shared_reference(downlink: Downlink, plain: Mapping[str, Any]) -> None:
@@ -24,8 +42,8 @@ def restore_shared_reference(downlink: Downlink, plain: Mapping[str, Any]) -> No
     served = dict.fromkeys(map(str, range(count)))  # only their number matters
     downlink.activity = Activity(served=served, audience=count, has_trained=True)
     reads = plain.get("reads", FIRST)
-    links = [Link(before, data.tobytes()) for before, data in plain["links"]]
-    links *= all(map(is_readable, links))
+    stored = [restore_link(before, data.tobytes()) for before, data in plain["links"]]
+    links = [*filter(None, stored)] if all(stored) else []
     ends = [*(link.before for link in links), fingerprint(tensors, reads)]
     ids = {}
     last = Reference(ZERO_MODEL, reads)
@@ -33,7 +51,7 @@ def restore_shared_reference(downlink: Downlink, plain: Mapping[str, Any]) -> No
         if end != ZERO_MODEL:
             last = Reference(end, reads, "", plain["number"], last.id, is_public=True)
             if link is not None:
-                last.link = Link(link.before, downlink.store.keep_link(link.data))
+                last.link = link
                 last.changes_layout = split_link(link.data)[0] is not None
             ids[end] = downlink.store.add(last).id
     tracked = [name for name in tensors if name not in plain["untracked"]]

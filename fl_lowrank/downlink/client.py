@@ -73,7 +73,8 @@ def apply_broadcast(
     WireError
         If the message is corrupted.
     """
-    before, new = _stored_reference(client_state, request), sent.manifest.new
+    before = _stored_reference(client_state, request)
+    new = sent.manifest.new
     if new and sent.is_uncompressed and new != layout_of(whole):
         raise WireError("downlink: its manifest does not describe the model's arrays")
     if new and not sent.continues:
@@ -94,7 +95,8 @@ def apply_broadcast(
         advanced = _advance_reference(before, request, sent, whole, is_approximate)
         if advanced.keys() != lossy.keys():
             raise WireError("downlink: its links do not lead to the model's arrays")
-        same, bits = sent.manifest.unchanged, sent.manifest.bits
+        same = sent.manifest.unchanged
+        bits = sent.manifest.bits
         resized = sent.manifest.resized
         changed = {n: resized.get(n, t) for n, t in exact.items() if n not in same}
         model = merge(model, advanced, decode_exact(sent.exact, changed, bits))
@@ -107,7 +109,8 @@ def apply_broadcast(
         return before, reconstructed
     # Clients with the same reference share one file, regardless of when they joined.
     # The exact arrays differ between messages, so they are stored outside that file.
-    state, base = notes if is_new else before.state, sent.reference
+    base = sent.reference
+    state = notes if is_new else before.state
     state = state | {_EXACT + name: model[name] for name in exact}
     empty = {name: model[name].new_empty(0) for name in exact}
     tensors = merge(model, empty)
@@ -130,10 +133,8 @@ def _begin_reference(
     before: ClientState, sent: Broadcast, initial: Callable[[], Tensors]
 ) -> ClientState:
     """Return what the first link applies to: zeros, or the client's initial arrays."""
-    base, new = (
-        sent.links[0].before if sent.links else sent.reference,
-        sent.manifest.new,
-    )
+    base = sent.links[0].before if sent.links else sent.reference
+    new = sent.manifest.new
     own = {} if base == ZERO_MODEL else initial()
     if wanted := sent.manifest.renamed:  # older servers match arrays by name
         names = {f"{fingerprint_content(x):x}": name for name, x in own.items()}
@@ -153,24 +154,18 @@ def _read_position(client_state: ClientState) -> int:
 
 def _with_exact_arrays(client_state: ClientState) -> Tensors:
     """Return a stored reference together with its exact arrays."""
-    names = (
-        name for name in client_state.tensors if _EXACT + name in client_state.state
-    )
-    return merge(
-        client_state.tensors,
-        {name: client_state.state[_EXACT + name] for name in names},
-    )
+    state = client_state.state
+    exact = {n: state[_EXACT + n] for n in client_state.tensors if _EXACT + n in state}
+    return merge(client_state.tensors, exact)
 
 
 def _stored_reference(
     client_state: ClientState | None, request: Request
 ) -> ClientState:
     """Return this run's stored reference, or an empty one; reject a stale request."""
-    if client_state is None or (client_state.run_id, client_state.feedback) != (
-        request.run_id,
-        REFERENCE,
-    ):
-        return ClientState(request.run_id, REFERENCE)
+    identity = request.run_id, REFERENCE
+    if client_state is None or (client_state.run_id, client_state.feedback) != identity:
+        return ClientState(*identity)
     if request.request_id < client_state.seen:
         msg = (
             f"request {request.request_id} is older than request "

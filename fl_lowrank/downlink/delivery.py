@@ -4,17 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
+from ..compat.downlink_peers import encode_remainder
 from ..model.codec import ModelCodec
 from ..model.lazy import NumpyViews, TensorStore, merge, provide_zeros, select
 from ..plan.causes import Cause
-from ..plan.downlink import DownlinkPlanner, Plans, plan_initial_arrays, review_plans
+from ..plan.downlink import DownlinkPlanner, Plans, plan_initial_arrays
 from ..plan.facts import Patterns
 from ..plan.relations import find_predictors
 from ..plan.rules import Mode
 from ..rng import Rng
-from ..sampling import Arrays
 from ..types import Tensors, all_finite
 from ..wire.payloads import layout_of
 from ..wire.protocol_versions import CORRECTIONS
@@ -28,28 +27,6 @@ from .target import Target
 
 #: A model is encoded for at most this many references. Other clients start again.
 MAX_ENCODINGS = 16
-
-
-class Terms(NamedTuple):
-    """What holds for all recipients of a model.
-
-    Attributes
-    ----------
-    number : int
-        Number of rounds that produced the model.
-    update_rms : float
-        See `choose_precision`.
-    replays, joins : bool
-        Whether returning clients, and new ones, replay links to share a reference.
-    interval : float
-        The rounds after which a reference advances. Earlier deltas are not stored.
-    """
-
-    number: int
-    update_rms: float
-    replays: bool
-    joins: bool
-    interval: float
 
 
 @dataclass(frozen=True, eq=False)
@@ -72,6 +49,14 @@ class Delivery:
 
     Attributes
     ----------
+    number : int
+        Number of rounds that produced the model.
+    update_rms : float
+        See `choose_precision`.
+    replays, joins : bool
+        Whether returning clients, and new ones, replay links to share a reference.
+    interval : float
+        The rounds after which a reference advances. Earlier deltas are not stored.
     recipients : dict
         The keys of the clients that were sent the model.
     bases, created : list of int
@@ -80,7 +65,11 @@ class Delivery:
         Caches, which a checkpoint omits.
     """
 
-    terms: Terms
+    number: int
+    update_rms: float
+    replays: bool
+    joins: bool
+    interval: float
     recipients: dict[str, None] = field(default_factory=dict)
     bases: list[int] = field(default_factory=list)
     created: list[int] = field(default_factory=list)
@@ -152,7 +141,7 @@ class Sender:
             return Encoding(base)
         if self.cause or self.codec.is_lossless:
             return self.copy_target()
-        if is_same and base.number == self.delivery.terms.number:
+        if is_same and base.number == self.delivery.number:
             return Encoding(base)
         if not is_first and (known := self._find_result(base.id)):
             return known
@@ -170,7 +159,7 @@ class Sender:
     def _encode(self, base: Reference, *, is_first: bool) -> Encoding | None:
         """Give the reference the target's layout, and compress the difference."""
         target = self.target
-        terms = self.delivery.terms
+        delivery = self.delivery
         layout = layout_of(target.tensors)
         held = self.store.read(base)
         history = base.history
@@ -185,7 +174,7 @@ class Sender:
             taken = {name: known[old] for name, old in sources.items() if old in known}
             history = History(taken, (), {})
             base = self._add_reference(held, None, base, data)
-        age = max(terms.number - base.number, 1)
+        age = max(delivery.number - base.number, 1)
         delta = self._create_delta(held, history, age, is_first=is_first)
         data = delta.compress()
         new = delta.precision.new
@@ -194,42 +183,33 @@ class Sender:
             self.planner.remember(found, target.model.views)
         if len(data) >= target.num_bytes:
             return self.copy_target()
-        is_due = age >= terms.interval or not base.arrays or delta.has_limits
-        if (is_first or not is_due) and not delta.remainder:
+        remainder = encode_remainder(target, delta.result, delta.plans)
+        is_due = age >= delivery.interval or not base.arrays or delta.has_limits
+        if (is_first or not is_due) and not remainder:
             return Encoding(base, data, delta.plans, new)
-        history = History(
-            target.projections, sorted(delta.precision.frozen), delta.state
-        )
+        history = History(target.projections, delta.precision.frozen, delta.state)
         result = self._add_reference(delta.result, history, base, data)
-        if delta.remainder:
+        if remainder:
             result.digest = ""  # the reference alone is not the model
-        return Encoding(result, delta.remainder, delta.plans, new)
+        return Encoding(result, remainder, delta.plans, new)
 
     def _create_delta(
         self, held: Tensors, history: History, age: int, *, is_first: bool
     ) -> Delta:
         target = self.target
-        terms = self.delivery.terms
+        delivery = self.delivery
         views = target.model.views
-        num_rounds = min(age, terms.interval) if terms.replays else age
+        rounds = min(age, delivery.interval) if delivery.replays else age
         precision = choose_precision(
-            target, history, self.codec, terms.update_rms, num_rounds, is_first=is_first
+            target, history, self.codec, delivery.update_rms, rounds, is_first=is_first
         )
         plans = dict(self.delivery.plans)
         plans |= plan_initial_arrays(
             {n: views[n] for n in precision.new if plans[n].mode is Mode.COMPRESSED},
             takes_corrections=target.reads >= CORRECTIONS,
         )
-        reviews = self.planner.reads_values
-
-        def plan_again(plans: Plans, decoded: Arrays) -> Plans:
-            return (
-                review_plans(plans, decoded, views, self.patterns) if reviews else plans
-            )
-
-        return Delta(
-            held, target, precision, plans, plan_again, history.state, self.rng, reviews
-        )
+        patterns = self.patterns if self.planner.reads_values else None
+        return Delta(held, target, precision, plans, patterns, history.state, self.rng)
 
     def _add_reference(
         self,
@@ -244,7 +224,7 @@ class Sender:
             fingerprint(tensors, target.reads),
             target.reads,
             "" if history is None else target.digest,
-            self.delivery.terms.number,
+            self.delivery.number,
             changes_layout=history is None,
         )
         if parent is not None:

@@ -11,17 +11,9 @@ import torch
 from torch import Tensor
 
 from ..model.codec import Layout, ModelCodec
-from ..model.corrections import (
-    Corrections,
-)
+from ..model.corrections import Corrections
 from ..model.encoding import iter_update, read_sizes
-from ..model.lazy import (
-    NumpyViews,
-    merge,
-    provide,
-    provide_zeros,
-    spill,
-)
+from ..model.lazy import NumpyViews, merge, provide, provide_zeros, spill
 from ..numerics.entries import allocate, working_dtype
 from ..rng import Rng
 from ..runtime.default_device import cpu_by_default
@@ -33,7 +25,7 @@ from ..wire.protocol_versions import FIRST
 #: Begins a delta whose corrections precede its update.
 _CORRECTED = b"FC"
 #: Decoded deltas are cached for small models, where decoding takes as long as training.
-_MAX_CACHED_MODEL_BYTES, _NUM_CACHED_DELTAS = 1_000_000, 8
+_MAX_CACHED_MODEL_BYTES = 1_000_000
 
 
 class NotFiniteError(Exception):
@@ -124,7 +116,7 @@ def add_change(old: Tensor, change: Tensor) -> Tensor:
     return total.to(old.dtype)
 
 
-@lru_cache(maxsize=_NUM_CACHED_DELTAS)
+@lru_cache(maxsize=8)
 def _decode_cached(
     data: bytes, layout: tuple[tuple[str, TensorLayout], ...]
 ) -> Tensors:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -26,14 +26,14 @@ from ..model.lazy import (
     spill,
 )
 from ..model.review import Draft, encode_and_review
-from ..plan.downlink import Plans
+from ..plan.downlink import Plans, review_plans
+from ..plan.facts import Patterns
 from ..plan.rules import Mode, Reason
 from ..plan.values import compute_squared_norm, find_endangered, has_zeros
 from ..rng import Rng
-from ..sampling import Arrays
 from ..types import Compressor, State, Tensors, all_finite
 from ..wire.protocol_versions import CORRECTIONS
-from .delta import add_change, difference, encode_losslessly, join_delta
+from .delta import add_change, difference, join_delta
 from .precision import Precision
 from .target import Target
 
@@ -46,8 +46,8 @@ class Delta(Draft):
     ----------
     reference : Mapping
         The arrays that the receivers hold, in the target's layout.
-    plan_again : callable
-        Returns new plans, given the last ones and the decoded arrays.
+    patterns : Patterns, optional
+        For the review of the plans; None in runs that plan by names alone.
     state, rng
         See `ModelCodec.encode`. After `compress`, ``state`` is the new state.
     result : Mapping
@@ -58,17 +58,16 @@ class Delta(Draft):
     target: Target
     precision: Precision
     plans: Plans
-    plan_again: Callable[[Plans, Arrays], Plans]
+    patterns: Patterns | None
     state: State
     rng: Rng
-    limits_error: bool
     result: Tensors = field(init=False)
 
     def compress(self) -> bytes:
         """Return the encoded delta; raise `NotFiniteError` if there is none."""
         codec = self.precision.codec
         self.model = NumpyViews(self.target.tensors)
-        self.limits_error &= codec.shared_compressor is not None
+        self.limits_error = bool(self.patterns and codec.shared_compressor)
         self._takes_corrections = codec.reads >= CORRECTIONS
         self._change = difference(
             self.target.tensors, self.reference, self.target.lossy
@@ -95,20 +94,6 @@ class Delta(Draft):
     def has_limits(self) -> bool:
         """Whether an array has needed more than a usual delta."""
         return not self.precision.limits.keys() <= self._omitted
-
-    @cached_property
-    def remainder(self) -> bytes:
-        """A second delta with the last bits of lossless arrays, for older clients."""
-        layout = self.target.lossy
-        lossless = {n: t for n, t in layout.items() if not self.plans[n].is_lossy}
-        if self._takes_corrections:
-            return b""
-        left = difference(self.target.tensors, self.result, lossless)
-        return (
-            encode_losslessly(left, layout)
-            if any(x.any() for x in left.values())
-            else b""
-        )
 
     def _measure_change(self, name: str) -> float:
         return compute_squared_norm([self._change[name].numpy()])
@@ -187,7 +172,9 @@ class Delta(Draft):
         """See `Draft`."""
         del is_refined
         decoded = provide(self.target.lossy, lambda n: torch.as_tensor(self._decode(n)))
-        self.plans = self.plan_again(self.plans, NumpyViews(decoded))
+        if self.patterns:
+            sides = NumpyViews(decoded), self.target.model.views
+            self.plans = review_plans(self.plans, *sides, self.patterns)
 
     def correct(self) -> None:
         """See `Draft`."""

@@ -10,14 +10,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from logging import WARNING
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from torch import Tensor
 
 from ..errors import log
-from ..model.lazy import select
-from ..types import Tensors
-from ..wire.payloads import layout_of, num_bytes
 from ..wire.protocol_versions import FIRST
 from .precision import MIN_MODEL_BYTES, START_RATIO
 from .reference_model import fingerprint, fingerprints
@@ -82,13 +79,14 @@ class InitialModel:
         ``own`` holds the fingerprints of each client's own initial arrays. The others
         are sent exactly, and must cost less than a first message.
         """
+        self.digest = self.digest or target.digest
         if self.reference or target.digest != self.digest or not any(own):
             return False
         model = target.tensors
         if not self.arrays:
             self.arrays = fingerprints(model)
             self.contents = {name: fingerprint_content(x) for name, x in model.items()}
-        missing = min(_size(model, self._differing_names(has)) for has in own)
+        missing = min(target.count_bytes(self._differing_names(has)) for has in own)
         return missing <= START_RATIO * target.num_bytes
 
     def match(
@@ -101,7 +99,7 @@ class InitialModel:
         other = self._differing_names(own)
         if other and not self._has_logged:
             self._has_logged = True
-            size = _size(target.tensors, other) / 1e6
+            size = target.count_bytes(other) / 1e6
             counts = len(other), len(self.arrays)
             log(WARNING, _DIFFERS, client, *counts, min(other), size)
         known = tuple((name, f"{x:x}") for name, x in self.contents.items() if x in own)
@@ -113,11 +111,3 @@ class InitialModel:
             for name, x in self.arrays.items()
             if x not in own and self.contents.get(name) not in own
         )
-
-    def checkpoint_state(self) -> list[Any]:
-        """Return the state for a checkpoint."""
-        return [dict(self.arrays), self.reference, dict(self.contents), self.digest]
-
-
-def _size(tensors: Tensors, names: Collection[str]) -> int:
-    return num_bytes(layout_of(select(tensors, names)))

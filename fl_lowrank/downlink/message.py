@@ -117,17 +117,15 @@ class Broadcast:
             len(exact),
         )
         payloads = [*(link.data for link in self.links), self.rest, exact]
-        table = [
-            _LINK.pack(link.before, len(data))
-            for link, data in zip(self.links, payloads, strict=False)
-        ]
+        table = [_LINK.pack(link.before, len(link.source)) for link in self.links]
         sealed = seal(header, *table, magic=_MAGIC, version=VERSION)
         return b"".join([sealed, *payloads])
 
     @staticmethod
     def unpack(data: bytes) -> Broadcast:
         """Parse a broadcast; raise `WireError` if the data are invalid."""
-        num_links, end = 0, _HEADER_START + _HEADER.size
+        num_links = 0
+        end = _HEADER_START + _HEADER.size
         if len(data) >= end:
             num_links = _HEADER.unpack_from(data, _HEADER_START)[3]
         end += num_links * _LINK.size + CHECKSUM_SIZE

@@ -50,7 +50,7 @@ class Precision:
         step follows the updates; other codecs may be more precise than the limits.
     new : set of str
         The arrays of which the client holds nothing useful.
-    frozen : set of str
+    frozen : list of str
         See `History`.
     """
 
@@ -59,7 +59,7 @@ class Precision:
     limits: dict[str, float]
     tolerances: dict[str, float]
     new: set[str]
-    frozen: set[str]
+    frozen: list[str]
 
 
 def follows_updates(codec: ModelCodec) -> bool:
@@ -113,7 +113,7 @@ def choose_precision(
     limits = {name: tolerances[name] / 2.0 for name in unchanged & frozen}
     limits |= {name: _limit_error(target, name, START_NMSE, step) for name in new}
     tolerances |= {name: limits[name] for name in new & stepped}
-    return Precision(codec, step, limits, tolerances, new, frozen)
+    return Precision(codec, step, limits, tolerances, new, sorted(frozen))
 
 
 def _measure_rms(

@@ -27,11 +27,11 @@ from ..model.lazy import (
     sources_of,
 )
 from ..types import Tensors
-from ..wire.framing import checksum, open_sealed, prefix_with_length, split_by_length
+from ..wire.framing import checksum, prefix_with_length, split_by_length
 from ..wire.manifest import Manifest
 from ..wire.payloads import Layout, layout_of
 from ..wire.protocol_versions import CORRECTIONS, FIRST
-from .delta import apply_delta, encode_losslessly, split_delta, working_layout
+from .delta import apply_delta, encode_losslessly, working_layout
 from .message import Link
 
 #: Fingerprint that stands for an all-zero reference, which need not be sent.
@@ -58,11 +58,8 @@ def fingerprint(tensors: Tensors, reads: int = FIRST) -> int:
 
 def match_fingerprint(tensors: Tensors, expected: int) -> int:
     """Return a model's fingerprint; the expected one if any version gives it."""
-    return (
-        expected
-        if fingerprint(tensors, CORRECTIONS) == expected
-        else fingerprint(tensors)
-    )
+    is_newest = fingerprint(tensors, CORRECTIONS) == expected
+    return expected if is_newest else fingerprint(tensors)
 
 
 def fingerprints(tensors: Tensors) -> dict[str, int]:
@@ -78,23 +75,11 @@ def split_link(data: bytes) -> tuple[Manifest | None, bytes]:
     return Manifest.unpack(bytes(packed)), bytes(delta)
 
 
-def is_readable(link: Link) -> bool:
-    """Return whether this release can read a link that a checkpoint has stored."""
-    try:
-        if delta := split_link(link.data)[1]:
-            open_sealed(split_delta(delta)[1])
-    except WireError:
-        return False
-    return True
-
-
 def _collect_arrays(reference: Tensors, manifest: Manifest, others: Tensors) -> Tensors:
     """Return the arrays of a new layout: those taken over, and the ``others``."""
-    held, layout, sources = (
-        sources_of(reference),
-        layout_of(reference),
-        manifest.renamed,
-    )
+    held = sources_of(reference)
+    layout = layout_of(reference)
+    sources = manifest.renamed
     if any(layout.get(old) != manifest.new.get(n, ()) for n, old in sources.items()):
         raise WireError("downlink: a link takes over an array that the reference lacks")
     taken = from_sources({name: held[old] for name, old in sources.items()})
@@ -106,8 +91,8 @@ def _apply_link(reference: Tensors, data: bytes) -> Tensors:
     if manifest is None:
         return apply_delta(reference, delta, working_layout(layout_of(reference)))
     others = {n: t for n, t in manifest.new.items() if n not in manifest.renamed}
-    zeros, layout = provide_zeros(others), working_layout(others)
-    coded = apply_delta(zeros, delta, layout) if others else {}
+    zeros = provide_zeros(others)
+    coded = apply_delta(zeros, delta, working_layout(others)) if others else {}
     return _collect_arrays(reference, manifest, coded)
 
 
@@ -174,12 +159,8 @@ def apply_links(
     for link in links[start:]:
         tensors = _apply_link(tensors, link.data)
     tensors = merge(tensors, whole or {})
-    is_new = start < len(links) or whole is not None
-    if (
-        is_new
-        and not is_approximate
-        and (computed := match_fingerprint(tensors, end)) != end
-    ):
+    verifies = not is_approximate and (start < len(links) or whole is not None)
+    if verifies and (computed := match_fingerprint(tensors, end)) != end:
         msg = (
             f"expected fingerprint {end:016x} after applying the deltas, found "
             f"{computed:016x}; either this machine's arithmetic differs from the "

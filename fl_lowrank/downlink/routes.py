@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from ..plan.rules import Reason
 from ..wire.protocol_versions import CORRECTIONS, MANIFESTS, ZERO_MODEL
-from .clients import MAX_REFUSALS, ClientRecord
 from .delivery import Encoding, Sender
 from .initial import OwnArrays
 from .precision import MIN_MODEL_BYTES, START_RATIO, follows_updates
@@ -18,6 +18,49 @@ from .store import ZEROS, Reference, count_link_bytes
 _MAX_REPLAY = 1.5
 #: A client starts again with a model that has grown more, to store it elsewhere.
 _MAX_GROWTH = 4
+#: A client that rejects this many messages in a row only gets uncompressed models.
+MAX_REFUSALS = 3
+
+
+@dataclass
+class ClientRecord:
+    """What a client has confirmed, and what it has been sent since.
+
+    Replies need not identify the reference, because a client can only reply after it
+    has applied the message. Until then it may hold any reference from ``held`` to
+    ``sent``, so the next message repeats all links between them.
+
+    Attributes
+    ----------
+    held, sent : int
+        The IDs of the references of the last answered message, and of the last message.
+    form, sent_form : int
+        The layout that the client is sure to know, or 0; and that of the last message.
+    constant : Mapping
+        The fingerprints of the exact arrays that were the same in all messages since
+        the client was last told the layout. They need not be sent.
+    home_bytes : int
+        The size of its first model, by which the client has chosen where to store it.
+    refusals : int
+        Number of consecutive messages that the client could not apply.
+    is_lost : bool
+        Whether the client has lost its reference, or may have. It then gets the same
+        reference again, so that its restart does not change the run.
+    is_awaited, is_whole : bool
+        Whether the next reply answers the last message, and whether that message held
+        the uncompressed reference.
+    """
+
+    held: int = ZEROS
+    sent: int = ZEROS
+    form: int | None = 0
+    sent_form: int = 0
+    constant: Mapping[str, int] = field(default_factory=dict)
+    home_bytes: int = 0
+    refusals: int = 0
+    is_lost: bool = False
+    is_awaited: bool = False
+    is_whole: bool = False
 
 
 class Route(NamedTuple):
@@ -119,13 +162,13 @@ def _route_from_initial(
     if record.refusals:  # the client may not have the arrays that it has announced
         own = own._replace(missing=frozenset(target.lossy), known=())
     is_initial = initial.digest == target.digest
-    if not is_initial and initial.number == sender.delivery.terms.number:
+    if not is_initial and initial.number == sender.delivery.number:
         # A personal initial model: the client lacks the arrays that differ.
         common = initial.arrays.items()
         initial = sender.copy_target().reference
         equal = dict(common & initial.arrays.items())
         own = own._replace(missing=own.missing.union(target.lossy.keys() - equal))
-    missing_bytes = sum(target.model.sizes[name] for name in own.missing)
+    missing_bytes = target.count_bytes(own.missing)
     if missing_bytes > START_RATIO * target.num_bytes and not is_initial:
         return None
     encoding = _encode_after_replay(sender, initial, [])
@@ -159,17 +202,15 @@ def _encode_first(sender: Sender) -> Encoding:
     target = sender.target
     if target.num_bytes < MIN_MODEL_BYTES or target.reads < ZERO_MODEL:
         return sender.copy_target()
-    references = sender.store.references.values() if sender.delivery.terms.joins else ()
-    for shared in reversed(
-        [r for r in references if r.arrays and _may_replay(sender, r)]
-    ):
+    stored = (r for r in sender.store.references.values() if r.arrays)
+    others = [r for r in stored if sender.delivery.joins and _may_replay(sender, r)]
+    for shared in reversed(others):
         path = sender.store.find_path(ZEROS, shared.id) or []
         is_near = 0 < count_link_bytes(path) <= _MAX_REPLAY * count_link_bytes(path[:1])
         is_public = all(reference.is_public for reference in path)
         if is_near and is_public and _can_begin(sender, ZEROS, shared):
-            return (
-                sender.encode_from(shared, is_first=True) or sender.encode_from_zeros()
-            )
+            joined = sender.encode_from(shared, is_first=True)
+            return joined or sender.encode_from_zeros()
     return sender.encode_from_zeros()
 
 
@@ -179,7 +220,7 @@ def _encode_after_replay(
     """Encode the target for a reference, or for a later one that others share."""
     if _is_too_long(sender, unanswered):
         return None
-    if not sender.delivery.terms.replays and (own := sender.encode_from(last)):
+    if not sender.delivery.replays and (own := sender.encode_from(last)):
         return own
     path = _find_replay(sender, last)
     if _is_too_long(sender, [*unanswered, *path]):
@@ -201,7 +242,7 @@ def _may_replay(sender: Sender, reference: Reference) -> bool:
     return (
         reference.is_public
         and reference.reads <= sender.target.reads
-        and reference.number < sender.delivery.terms.number
+        and reference.number < sender.delivery.number
     )
 
 
@@ -225,7 +266,5 @@ def _find_replay(sender: Sender, last: Reference) -> list[Reference]:
         return sum(moves.values()) if moves else math.inf
 
     # Near an optimum, all models are about equally far from each other.
-    leads_away = len(path) > 1 and measure_distance(path[-1]) > 4 * measure_distance(
-        last
-    )
-    return [] if leads_away else path[1:]
+    is_near = path[1:] and measure_distance(path[-1]) <= 4 * measure_distance(last)
+    return path[1:] if is_near else []

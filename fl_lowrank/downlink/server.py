@@ -18,13 +18,11 @@ from ..plan.downlink import DownlinkPlanner
 from ..plan.facts import Patterns
 from ..rng import stream
 from ..wire.protocol_versions import CORRECTIONS
-from .clients import ClientRecord
-from .delivery import MAX_ENCODINGS, Delivery, Sender, Terms
+from .delivery import MAX_ENCODINGS, Delivery, Sender
 from .initial import InitialModel
-from .packing import ModelMessage, build_message
 from .precision import follows_updates
-from .routes import Route, find_route
-from .store import ReferenceStore
+from .routes import ClientRecord, Route, find_route
+from .store import ZEROS, ReferenceStore
 from .target import Target
 
 #: Clients that share a reference replay the links that they have missed. The reference
@@ -137,8 +135,8 @@ class Downlink:
         clients: Mapping[str, Collection[int]],
         num_nodes: int,
         fallback: Cause | None = None,
-    ) -> list[ModelMessage]:
-        """Encode a model; return one message for each client.
+    ) -> tuple[Sender, dict[str, Route]]:
+        """Encode a model; return the holder of its encodings, and each client's route.
 
         Parameters
         ----------
@@ -156,21 +154,17 @@ class Downlink:
         target = Target(model, self.exact, reads)
         cause = fallback or (None if self.activity.has_trained else Cause.NOT_TRAINED)
         sender = self._open_delivery(target, len(clients), num_nodes, cause)
-        self.initial.digest = self.initial.digest or target.digest
         if self.initial.is_held(target, clients.values()):
             self.initial.reference = sender.copy_target().reference.id
-        built = dict[Route, ModelMessage]()
-        messages = []
+        routes = {}
         for client, own in clients.items():
             record = self.clients.setdefault(client, ClientRecord())
-            route = find_route(sender, record, self.initial.match(client, own, target))
-            if route not in built:
-                built[route] = build_message(sender, route)
-            messages.append(built[route])
+            initial = self.initial.match(client, own, target)
+            routes[client] = find_route(sender, record, initial)
         self.activity.audience = sender.record_recipients(clients)
         plans = sender.delivery.plans
         self._lossy = {n: t for n, t in target.lossy.items() if plans[n].is_lossy}
-        return messages
+        return sender, routes
 
     def list_lossy_arrays(self) -> list[str]:
         """Return the arrays of the last model that clients received approximately."""
@@ -179,14 +173,22 @@ class Downlink:
 
     def record_reply(self, client: str) -> None:
         """Record that a client holds what it was last sent."""
-        if client in self.clients:
-            self.clients[client].record_reply()
+        if (record := self.clients.get(client)) and record.is_awaited:
+            record.held = record.sent
+            record.form = record.sent_form
+            record.is_awaited = record.is_lost = False
+            if not record.is_whole:
+                record.refusals = 0
 
     def record_rejection(self, client: str) -> bool:
         """Record a rejected message; return whether the whole model will help."""
-        helps = client in self.clients and self.clients[client].record_rejection()
-        if helps:
+        record = self.clients.get(client, ClientRecord())
+        if helps := record.is_awaited and not record.is_whole:
+            record.refusals += 1
             log(INFO, "Compressed: %s will be sent the whole model", client)
+        record.is_lost |= record.held != ZEROS
+        record.held = ZEROS
+        record.is_awaited = False
         return helps
 
     def withdraw_message(self, client: str) -> None:
@@ -205,8 +207,7 @@ class Downlink:
                 self.deliveries = {}
             if not self.deliveries or not self.store.has_room(target.num_bytes):
                 self._release_unused(target.num_bytes)
-            terms = self._choose_terms(target, codec, count, num_nodes)
-            self.deliveries[key] = Delivery(terms)
+            self.deliveries[key] = self._plan_delivery(target, codec, count, num_nodes)
         delivery = self.deliveries[key]
         patterns = Patterns(self.exact, rules=ModelCodec(self.codec.texts[-1]).patterns)
         delivery.plans = delivery.plans or self.planner.plan(
@@ -228,9 +229,9 @@ class Downlink:
         codec = ModelCodec(text, reads=target.reads, apart=prefixes)
         return codec.with_error_limit(self.max_nmse) if self.max_nmse < 1.0 else codec
 
-    def _choose_terms(
+    def _plan_delivery(
         self, target: Target, codec: ModelCodec, count: int, num_nodes: int
-    ) -> Terms:
+    ) -> Delivery:
         """Decide whether the recipients of a model share references, and how.
 
         A reference of its own saves a client the links that it has missed. That needs
@@ -253,7 +254,7 @@ class Downlink:
             update_rms *= not self.amplifies_updates
         elif activity.has_evaluated and not self.amplifies_updates:
             update_rms *= EVALUATION_FACTOR
-        return Terms(
+        return Delivery(
             activity.number,
             update_rms,
             replays=shares,

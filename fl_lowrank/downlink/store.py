@@ -14,8 +14,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from ..model.lazy import Source, TensorStore, bytes_of, from_sources, sources_of
-from ..model.shards import exceeds_shard, read_size_variable, shard_bytes
-from ..runtime.blocks import Block, write_block
+from ..model.shards import exceeds_shard, read_size_variable
 from ..types import State, Tensors
 from ..wire.payloads import layout_of, num_bytes
 from .message import MAX_LINKS, Link
@@ -27,7 +26,6 @@ MAX_BYTES_VARIABLE = "FL_LOWRANK_REFERENCE_BYTES"
 DEFAULT_MAX_BYTES = 2**32
 #: Arrays beyond this size in total, and those of a large model, go to a temporary file.
 _MAX_RAM_BYTES = 2**25
-_LARGE_LINK = 0.01  # as a fraction of a shard
 #: The ID that stands for the zeros of a new client.
 ZEROS = 0
 
@@ -109,11 +107,9 @@ class ReferenceStore:
     last_id: int = ZEROS
     ram_bytes: int = 0
     disk_bytes: int = 0
-    max_bytes: int = field(
-        default_factory=lambda: read_size_variable(
-            MAX_BYTES_VARIABLE, DEFAULT_MAX_BYTES
-        )
-    )
+
+    def __post_init__(self) -> None:
+        self.max_bytes = read_size_variable(MAX_BYTES_VARIABLE, DEFAULT_MAX_BYTES)
 
     def add(self, reference: Reference) -> Reference:
         """Give a new reference its ID."""
@@ -149,12 +145,6 @@ class ReferenceStore:
             self.arrays[key] = source
             self._count(source, 1)
         return keys
-
-    @staticmethod
-    def keep_link(data: bytes) -> bytes | Block:
-        """Return the bytes of a checkpoint's link, on disk if they are many."""
-        is_large = len(data) > _LARGE_LINK * shard_bytes()
-        return (write_block(memoryview(data)) if is_large else None) or data
 
     def _count(self, source: Source, sign: int) -> None:
         if isinstance(source, Tensor):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property, lru_cache
 from typing import Any, TypeAlias
 
@@ -47,7 +47,11 @@ class Target:
         self.model = model
         self.reads = reads
         self.lossy, self._exact = split_lossy_and_exact(model.layout, patterns)
-        self.num_bytes = num_bytes({name: model.layout[name] for name in self.lossy})
+        self.num_bytes = self.count_bytes(self.lossy)
+
+    def count_bytes(self, names: Iterable[str]) -> int:
+        """Return the uncompressed size of some arrays."""
+        return num_bytes({name: self.model.layout[name] for name in names})
 
     @cached_property
     def tensors(self) -> Tensors:

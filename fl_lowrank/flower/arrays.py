@@ -441,6 +441,11 @@ def single_array_record(message: Message, what: str) -> ArrayRecord:
     return records[0]
 
 
+def is_same(a: Mapping[str, Array], b: Mapping[str, Array]) -> bool:
+    """Return whether two records hold the same arrays in the same order."""
+    return a is b or (list(a) == list(b) and all(a[k].data == b[k].data for k in a))
+
+
 def check_same_model(
     before: Layout, after: Layout, names: Iterable[str] | None = None
 ) -> None:

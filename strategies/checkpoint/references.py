@@ -9,18 +9,17 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import astuple
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from fl_lowrank.compat.downlink import restore_shared_reference
-from fl_lowrank.downlink.clients import ClientRecord
-from fl_lowrank.downlink.delivery import Delivery, Terms
+from fl_lowrank.compat.downlink import restore_link, restore_shared_reference
+from fl_lowrank.downlink.delivery import Delivery
 from fl_lowrank.downlink.initial import InitialModel
-from fl_lowrank.downlink.message import Link
-from fl_lowrank.downlink.reference_model import is_readable
+from fl_lowrank.downlink.routes import ClientRecord
 from fl_lowrank.downlink.server import Activity, Downlink
 from fl_lowrank.downlink.store import NO_HISTORY, History, Reference
 from fl_lowrank.errors import WireError
@@ -61,11 +60,11 @@ class ReferenceFolder:
             "constants": list(constants),
             "activity": vars(downlink.activity),
             "deliveries": {
-                key: [d.terms, d.recipients, d.bases, d.created]
+                key: vars(d) | {"plans": {}, "encodings": {}}
                 for key, d in downlink.deliveries.items()
             },
             "shares": downlink.slopes,
-            "initial": downlink.initial.checkpoint_state(),
+            "initial": astuple(downlink.initial),
             **downlink.planner.state_dict(),
         }
 
@@ -138,8 +137,7 @@ class ReferenceFolder:
         for client, record in plain["clients"].items():
             constant = constants[record["constant"]]
             downlink.clients[client] = ClientRecord(**record | {"constant": constant})
-        for key, (terms, *others) in plain["deliveries"].items():
-            downlink.deliveries[key] = Delivery(Terms(*terms), *others)
+        downlink.deliveries = {k: Delivery(**d) for k, d in plain["deliveries"].items()}
         downlink.store.last_id = plain["last_id"]
         for stored in plain["references"]:
             with suppress(OSError, WireError):
@@ -153,8 +151,7 @@ class ReferenceFolder:
         )
         if stored["link"]:
             before, data = self._read(stored["link"])
-            link = Link(before, downlink.store.keep_link(data.tobytes()))
-            reference.link = link if is_readable(link) else None
+            reference.link = restore_link(before, data.tobytes())
         if stored["arrays"]:
             names = self._read(stored["arrays"]).items()
             reference.history = History(*self._read(stored["history"]))

@@ -211,11 +211,11 @@ class Calls:
                 counts_as="train" if sent.tensors and not is_announced else None,
             )
             if not compresses:
-                send(None, 0, bypass=self._explain_plain_call(ins))
+                send(0, bypass=self._explain_plain_call(ins))
                 return call, ins
             # The transport enforces shorter timeouts, whatever the client's clock says.
             run.set_timeout(max(timeout or 0.0, DEFAULT_TIMEOUT))
-            send(None, self._num_nodes)
+            send(self._num_nodes)
             content = call.message.content
             request = content.config_records["config"].get(REQUEST_KEY)
             if not isinstance(request, bytes):  # the client is busy with another call

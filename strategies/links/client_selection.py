@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from copy import copy
 from typing import Any
 
-from flwr.app import ArrayRecord, Message
+from flwr.app import Message
 from flwr.serverapp import Grid
 
 from fl_lowrank.downlink.server import Downlink
@@ -35,24 +35,16 @@ class ClientSelectionGrid(ForwardingGrid):
         Server state of the run.
     round_ : int
         Number of the round.
-    arrays : ArrayRecord
-        The current global model.
     number : int
-        Version of that model: the number of rounds that produced it.
+        Number of rounds that have produced the global model.
     """
 
     def __init__(
-        self,
-        grid: Grid,
-        run_state: RunState,
-        round_: int,
-        arrays: ArrayRecord,
-        number: int,
+        self, grid: Grid, run_state: RunState, round_: int, number: int
     ) -> None:
         super().__init__(grid)
         self._run_state = run_state
         self._round = round_
-        self._arrays = arrays
         self._number = number
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
@@ -79,13 +71,7 @@ class ClientSelectionGrid(ForwardingGrid):
         ours = [m for m in asked if purpose_of(m)]
         num_nodes = len(list(self.get_node_ids()))
         run_state.attach_requests(
-            ours,
-            "evaluate",
-            self._round,
-            self._arrays,
-            num_nodes,
-            self._number,
-            reads_replies=True,
+            ours, "evaluate", self._round, num_nodes, self._number, reads_replies=True
         )
         replies = super().send_and_receive(asked, timeout=timeout)
         ids = {m.metadata.message_id for m in ours}

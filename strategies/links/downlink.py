@@ -2,26 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
 
-from flwr.app import Array, ArrayRecord, Message, RecordDict
+from flwr.app import ArrayRecord, Message, RecordDict
 
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.defaults import AUTO, resolve_downlink_setting
-from fl_lowrank.downlink.packing import ModelMessage
 from fl_lowrank.downlink.precision import MIN_MODEL_BYTES
 from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.errors import SettingError
-from fl_lowrank.flower.arrays import (
-    Model,
-    layout_of_views,
-    snapshot,
-    tensors_to_record,
-    views_of,
-    wrap_bytes_in_record,
-)
-from fl_lowrank.flower.coalescing import unique_array_data
+from fl_lowrank.flower.arrays import Model, layout_of_views, views_of
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.parsing.patterns import check_names
@@ -35,10 +26,8 @@ from fl_lowrank.wire import protocol_versions
 from fl_lowrank.wire.payloads import Layout, num_bytes
 
 from ..matching import PendingRequest
+from .packing import ModelMessage, build_messages
 from .uplink import Uplink
-
-#: Upper bound on the headers that a broadcast adds to an uncompressed model.
-_HEADER_BYTES = 1024
 
 
 def is_auto(setting: object) -> bool:
@@ -155,68 +144,43 @@ def compress_messages(
         See `Downlink.begin` and `Downlink.send`.
     """
     costs = dict[str, Sequence[ArrayCost]]()
-    groups = dict[tuple[int, int], dict[str, PendingRequest]]()
+    groups = dict[tuple[Model, int], dict[str, Collection[int]]]()
     for client, request in asked.items():
-        if why := _find_obstacle(downlink, request):
-            costs[client] = list_uncompressed(request.sent.sizes, why)
-        elif not num_bytes(
-            split_lossy_and_exact(request.sent.layout, downlink.exact)[0]
-        ):
-            costs[client] = _list_exact_costs(downlink, request.sent)
+        model: Model = request.sent
+        version = min(request.reads.protocol_version, protocol_versions.NEWEST)
+        facts = MessageFacts(is_small=num_bytes(model.layout) < downlink.min_bytes)
+        if version < protocol_versions.SEVERAL_RECORDS and len(model.records) != 1:
+            costs[client] = list_uncompressed(model.sizes, Cause.OLD_CLIENT)
+        elif reason := plan_message(facts):
+            costs[client] = list_uncompressed(model.sizes, reason)
+        elif not num_bytes(split_lossy_and_exact(model.layout, downlink.exact)[0]):
+            costs[client] = _list_exact_costs(downlink, model)
         else:
-            version = min(request.reads.protocol_version, protocol_versions.NEWEST)
-            groups.setdefault((id(request.sent), version), {})[client] = request
+            groups.setdefault((model, version), {})[client] = request.reads.initial
     if asked:
         trains = any(request.purpose == "train" for request in asked.values())
         downlink.begin(max(number, 0), asked, trains=trains)
-    encoded = dict[str, _Encoded]()
-    for (_, version), group in groups.items():
-        model = next(iter(group.values())).sent
-        own_arrays = {client: a.reads.initial for client, a in group.items()}
-        sent = downlink.send(model, version, own_arrays, num_nodes, fallback)
-        distinct = {id(content): content for content in sent}
-        packed = {i: _pack(content, model) for i, content in distinct.items()}
-        encoded.update(zip(group, (packed[id(x)] for x in sent), strict=True))
-    models = {id(request.sent): request.sent for request in asked.values()}
-    limits = {i: _measure_size(m.arrays) + _HEADER_BYTES for i, m in models.items()}
-    excess = {
-        client: _measure_size(record) - limits[id(asked[client].sent)]
-        for client, (record, _) in encoded.items()
-    }
-    savings += sum(max(-size, 0) for size in excess.values())
-    for client, (record, own) in encoded.items():
-        plain = asked[client].sent
-        if excess[client] > max(savings, 0):
+    encoded = dict[str, ModelMessage]()
+    for (model, version), own_arrays in groups.items():
+        sender, routes = downlink.send(model, version, own_arrays, num_nodes, fallback)
+        encoded |= build_messages(sender, routes)
+    # The smallest messages come first, since their savings may pay for the others.
+    for client, sent in sorted(encoded.items(), key=lambda pair: pair[1].excess):
+        if sent.excess > max(savings, 0):
             downlink.withdraw_message(client)
-            costs[client] = [*map(_as_uncompressed, own)]
-            continue
-        savings -= max(excess[client], 0)
-        first, *others = (r.key for r in plain.records)
-        contents = {
-            k: r for k, r in messages[client].content.items() if k not in others
-        }
-        messages[client].content = RecordDict(contents | {first: record})
-        costs[client] = own
+            costs[client] = [*map(_as_uncompressed, sent.costs)]
+        else:
+            savings -= sent.excess
+            replace_model(messages[client], sent.record)
+            costs[client] = sent.costs
     return costs
 
 
-class _Encoded(NamedTuple):
-    """What replaces a client's model, and the costs of its arrays."""
-
-    record: ArrayRecord
-    costs: Sequence[ArrayCost]
-
-
-def _find_obstacle(
-    downlink: Downlink, request: PendingRequest
-) -> Reason | Cause | None:
-    """Return why a client's model stays uncompressed, or None."""
-    model = request.sent
-    is_old = request.reads.protocol_version < protocol_versions.SEVERAL_RECORDS
-    if is_old and len(model.records) != 1:
-        return Cause.OLD_CLIENT
-    is_small = num_bytes(model.layout) < downlink.min_bytes
-    return plan_message(MessageFacts(is_small=is_small))
+def replace_model(message: Message, record: ArrayRecord) -> None:
+    """Give a message a new content, with one record in the place of all its arrays."""
+    first, *others = message.content.array_records
+    kept = {key: r for key, r in message.content.items() if key not in others}
+    message.content = RecordDict(kept | {first: record})
 
 
 def _list_exact_costs(downlink: Downlink, model: Model) -> list[ArrayCost]:
@@ -233,28 +197,3 @@ def _as_uncompressed(cost: ArrayCost) -> ArrayCost:
     if cost.mode in (Mode.COMPRESSED, Mode.RELATIVE):
         cost = cost.with_reason(Cause.WHOLE_MODEL)
     return cost._replace(mode=Mode.EXACT, size_bytes=cost.dense_bytes)
-
-
-def _pack(content: ModelMessage, model: Model) -> _Encoded:
-    whole = content.uncompressed_arrays
-    like = ArrayRecord({n: array for n, array in model.arrays.items() if n in whole})
-    plain = tensors_to_record(whole, like)
-    record = ArrayRecord({**plain, **wrap_bytes_in_record(content.data)})
-    return _Encoded(record, content.costs)
-
-
-def _measure_size(arrays: Mapping[str, Array]) -> int:
-    return sum(map(len, unique_array_data(arrays)))
-
-
-def is_same(a: Mapping[str, Array], b: Mapping[str, Array]) -> bool:
-    """Whether two records hold the same arrays in the same order."""
-    return a is b or (list(a) == list(b) and all(a[k].data == b[k].data for k in a))
-
-
-def shared_array_record(messages: Sequence[Message]) -> ArrayRecord | None:
-    """Return a copy of the ArrayRecord if all messages have just this one."""
-    records = [list(message.content.array_records.values()) for message in messages]
-    first, *_ = records[0]
-    is_one = all(len(own) == 1 and is_same(own[0], first) for own in records)
-    return snapshot(first) if is_one else None

@@ -245,7 +245,6 @@ class RunState:
         messages: Sequence[Message],
         purpose: Purpose,
         round_: int,
-        arrays: ArrayRecord | None = None,
         num_nodes: int = 0,
         number: int = 0,
         *,
@@ -267,8 +266,6 @@ class RunState:
             ``"train"`` or ``"evaluate"``.
         round_ : int
             The round number.
-        arrays : ArrayRecord, optional
-            The global model, if it is known.
         num_nodes : int
             The number of nodes, sampled or not; the downlink plans for absent ones.
         number : int
@@ -293,7 +290,7 @@ class RunState:
             single = {a.client: message for message, a in pairs if not a.bypass}
             by_client = {a.client: a for a in asked if not a.bypass}
             self._tighten_links(asked[0].sent)
-            costs = self._send_models(single, by_client, arrays, num_nodes, number)
+            costs = self._send_models(single, by_client, num_nodes, number)
             asked = self._attach_to_selected(
                 messages, asked, single, reads_replies=reads_replies
             )
@@ -413,12 +410,11 @@ class RunState:
         self,
         messages: Mapping[str, Message],
         asked: Mapping[str, PendingRequest],
-        arrays: ArrayRecord | None,
         num_nodes: int,
         number: int,
     ) -> Mapping[str, Sequence[ArrayCost]]:
         """Compress the models in the messages, and return the costs of their arrays."""
-        link, cached = self.downlink, set[str]()
+        link = self.downlink
         if isinstance(link, Downlink):
             costs = downlink.compress_messages(
                 link,
@@ -433,8 +429,7 @@ class RunState:
             for own in costs.values() if codec.size_limit else ():
                 self.advice.warn_of_exceeded_limit("down", codec, own)
             return costs
-        if link is not None and arrays is not None:
-            cached = link.send(messages, arrays, num_nodes)
+        cached = set() if link is None else link.send(messages, asked, num_nodes)
         return {
             client: [
                 cost._replace(size_bytes=0) if client in cached else cost

@@ -9,12 +9,13 @@ from fl_lowrank.defaults import DEFAULT_DOWNLINK
 from fl_lowrank.downlink.client import apply_broadcast
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.downlink.server import Downlink
-from fl_lowrank.flower.arrays import Model, record_of_views
+from fl_lowrank.flower.arrays import Model, record_of_views, record_to_tensors
 from fl_lowrank.flower.serialization import pack, unpack
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.strategies.checkpoint.references import ReferenceFolder
+from fl_lowrank.strategies.links.packing import build_messages
 from fl_lowrank.wire.protocol_versions import NEWEST
-from fl_lowrank.wire.requests import TRAIN, Request
+from fl_lowrank.wire.requests import REQUEST_KEY, TRAIN, Request
 
 #: The root mean square of the updates that clients report.
 UPDATE = 0.01
@@ -54,13 +55,14 @@ class Network:
         server = self.server
         server.begin(number, clients, trains=trains)
         own = dict.fromkeys(clients, ())
-        messages = server.send(to_model(model), reads, own, self.num_nodes)
+        sender, routes = server.send(to_model(model), reads, own, self.num_nodes)
         found = {}
-        for client, sent in zip(clients, messages, strict=True):
-            self.messages[client] = Broadcast.unpack(sent.data)
+        for client, sent in build_messages(sender, routes).items():
+            whole = dict(sent.record)
+            self.messages[client] = Broadcast.unpack(whole.pop(REQUEST_KEY).data)
             self.costs[client] = {cost.name: cost for cost in sent.costs}
             if lose != "request":
-                found[client] = self._apply(client, sent.uncompressed_arrays)
+                found[client] = self._apply(client, record_to_tensors(whole))
             if not lose:
                 server.record_reply(client)
                 server.activity.record_update(client, number, UPDATE)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
-from flwr.app import ArrayRecord, Message
+from flwr.app import Array, ArrayRecord, Message, RecordDict
 from flwr.serverapp.strategy import FedAvg, Result
 
 from fl_lowrank.strategies import Compressed
@@ -25,6 +25,7 @@ def run(
     fraction_evaluate: float = 1.0,
     num_nodes: int = NUM_NODES,
     forgets_after: int = 0,
+    kind: type[FedAvg] = FedAvg,
 ) -> tuple[Result, Counter[tuple[str, bool]]]:
     """Train 4 rounds; count messages by type and by whether they hold the model."""
     grid = LoopbackGrid(quadratic_app(), num_nodes)
@@ -39,7 +40,7 @@ def run(
             grid.forget(grid.node_ids[1])
 
     grid.on_request = record_message
-    inner = FedAvg(
+    inner = kind(
         fraction_train=fraction_train,
         fraction_evaluate=fraction_evaluate,
         min_train_nodes=1,
@@ -80,3 +81,19 @@ def test_client_that_lost_the_cached_model_receives_it_again() -> None:
     assert replies == [4, 4, 3, 4]
     assert seen["train", False] == 12
     assert seen["evaluate", True] == 16
+
+
+class Personalizing(FedAvg):
+    def _construct_messages(self, record, node_ids, message_type):
+        for index, node in enumerate(sorted(node_ids)):
+            own = ArrayRecord({**record["arrays"]})
+            own["w"] = Array(own["w"].numpy() + index)
+            yield Message(RecordDict({**record, "arrays": own}), node, message_type)
+
+
+def test_personal_models_are_cached_too(request: pytest.FixtureRequest) -> None:
+    plain, _ = run(kind=Personalizing)
+    request.getfixturevalue("deployed")
+    kept, seen = run(kind=Personalizing)
+    assert kept.arrays == plain.arrays
+    assert seen["train", False] == 12

@@ -2,47 +2,56 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
+from typing import NamedTuple
 
-from ..model.codec import read_sizes
-from ..model.exact_arrays import encode_exact
-from ..model.lazy import merge, select
-from ..plan.causes import Cause
-from ..plan.costs import ArrayCost, divide_group_sizes
-from ..plan.rules import Mode, Reason
-from ..types import Tensors
-from ..wire.manifest import Manifest
-from .delivery import Sender, select_infinite
-from .delta import list_sizes
-from .message import Broadcast
-from .reference_model import split_link
-from .routes import Route
-from .store import ZEROS
+from flwr.app import ArrayRecord
+
+from fl_lowrank.downlink.delivery import Sender, select_infinite
+from fl_lowrank.downlink.delta import list_sizes
+from fl_lowrank.downlink.message import Broadcast
+from fl_lowrank.downlink.reference_model import split_link
+from fl_lowrank.downlink.routes import Route
+from fl_lowrank.downlink.store import ZEROS
+from fl_lowrank.flower.arrays import tensors_to_record, wrap_bytes_in_record
+from fl_lowrank.flower.coalescing import unique_array_data
+from fl_lowrank.model.codec import read_sizes
+from fl_lowrank.model.exact_arrays import encode_exact
+from fl_lowrank.model.lazy import merge, select
+from fl_lowrank.plan.causes import Cause
+from fl_lowrank.plan.costs import ArrayCost, divide_group_sizes
+from fl_lowrank.plan.rules import Mode, Reason
+from fl_lowrank.types import Tensors
+from fl_lowrank.wire.manifest import Manifest
+
+#: Upper bound on the headers that a broadcast adds to an uncompressed model.
+_HEADER_BYTES = 1024
 
 
-@dataclass(frozen=True)
-class ModelMessage:
+class ModelMessage(NamedTuple):
     """A model, encoded for all clients with the same route.
 
     Attributes
     ----------
-    data : bytes
-        A packed `Broadcast`.
-    uncompressed_arrays : Mapping
-        Arrays that accompany ``data``: the complete model, those that differ from the
-        client's own initial arrays, or those with infinite entries.
-    costs : sequence of ArrayCost
-        The bytes of each array.
+    record : ArrayRecord
+        A packed `Broadcast`, and any uncompressed arrays: the complete model, those
+        that differ from the client's initial arrays, or those with infinite entries.
+    costs, excess
+        The bytes of each array, and those by which the record exceeds the plain model.
     """
 
-    data: bytes
-    uncompressed_arrays: Tensors
-    costs: Sequence[ArrayCost]
+    record: ArrayRecord
+    costs: list[ArrayCost]
+    excess: int
 
 
-def build_message(sender: Sender, route: Route) -> ModelMessage:
-    """Build the message of a route."""
+def build_messages(sender: Sender, routes: dict[str, Route]) -> dict[str, ModelMessage]:
+    """Return each client's message, which is built once for each route."""
+    built = {route: _build_message(sender, route) for route in set(routes.values())}
+    return {client: built[route] for client, route in routes.items()}
+
+
+def _build_message(sender: Sender, route: Route) -> ModelMessage:
     target = sender.target
     model = target.model
     reference = route.encoding.reference
@@ -76,7 +85,11 @@ def build_message(sender: Sender, route: Route) -> ModelMessage:
         whole = select_infinite(tensors) if route.start == ZEROS else {}
         if route.own:
             whole = select(tensors, filter(route.own.missing.__contains__, tensors))
-    return ModelMessage(sent.pack(), whole, _list_costs(sender, route, sent, whole))
+    like = ArrayRecord({n: array for n, array in model.arrays.items() if n in whole})
+    arrays = {**tensors_to_record(whole, like), **wrap_bytes_in_record(sent.pack())}
+    size, plain = (sum(map(len, unique_array_data(a))) for a in (arrays, model.arrays))
+    costs = _list_costs(sender, route, sent, whole)
+    return ModelMessage(ArrayRecord(arrays), costs, size - plain - _HEADER_BYTES)
 
 
 def _list_costs(

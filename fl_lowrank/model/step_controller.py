@@ -42,8 +42,7 @@ _MAX_CHANGE_WITHOUT_SIZE, _HIGH_ERROR_RATIO = 2.0, 3.0
 _MIN_STEP, _MAX_STEP = 1e-15, 1e6
 _REPAYMENT_RATE = 0.25  # fraction of the byte surplus or deficit corrected per round
 #: Limits on the budget balance, in messages of the requested size: the surplus, which
-#: small models may never use, and the deficit, which early rounds incur to keep errors
-#: low.
+#: small models may never use, and the deficit.
 _MAX_SURPLUS, _MAX_DEFICIT = 2.0, 50.0
 _MIN_SIZE = 0.5  # minimum target relative to the requested size, for any deficit
 #: Fraction of the requested size to aim for, so that a run ends within its budget.
@@ -119,7 +118,9 @@ class StepController:
             if any(sizes):
                 size = mean(sizes)
                 balance = self.balance + _SIZE_TARGET - size
-                self.balance = min(max(balance, -_MAX_DEFICIT), _MAX_SURPLUS)
+                # Repaying what an error target has cost would starve the later rounds.
+                deficit = 0.0 if error_ratio else _MAX_DEFICIT
+                self.balance = min(max(balance, -deficit), _MAX_SURPLUS)
                 wanted = max(_SIZE_TARGET + _REPAYMENT_RATE * self.balance, _MIN_SIZE)
                 factors.append((size / wanted) ** (1.0 / _SIZE_POWER))
                 if error_ratio < _HIGH_ERROR_RATIO:

@@ -6,7 +6,7 @@ import random
 from dataclasses import dataclass
 from itertools import product
 
-from tests.trained.methods import Personal, Scaffold, Shared, Submodels
+from tests.trained.methods import Deltas, Personal, Scaffold, Shared, Submodels
 
 #: In so many last rounds, clients score each model that they receive.
 SCORED_ROUNDS = 3
@@ -48,6 +48,8 @@ class Form:
 
 FORMS = {
     "everyone": Form(),
+    "weights": Form(num_rounds=20),
+    "deltas": Form(Deltas, num_rounds=20),
     "monitored": Form(num_evaluations=12),
     "sampled": Form(num_clients=6, num_sampled=2),
     "late": Form(num_late=1),
@@ -87,6 +89,7 @@ _APPS = [
     *_cross(_ALL, "evaluation", "pretrained"),
     *_cross(_SENSITIVE, "everyone, sampled, late, personal", "pretrained"),
     *_cross("classifier, batchnorm, embedding", "sampled, personal", "pretrained"),
+    *_cross("fedsgd", "weights, deltas", "untrained", "message, legacy"),
     *_cross("skewed", "monitored, momentum, submodels", "untrained"),
     *_cross("autoencoder", "monitored, momentum, submodels", "pretrained"),
     *_cross("skewed", "scaffold, scaffold sampled, submodels", "untrained", "legacy"),

@@ -35,6 +35,16 @@ class Shared:
         return self.tasks[client].train(received, round_)
 
 
+class Deltas(Shared):
+    """Clients return their change, and the server adds the mean to its model."""
+
+    def train(self, received: Model, client: int, round_: int) -> Model:
+        return _combine(np.subtract, super().train(received, client, round_), received)
+
+    def aggregate(self, model: Model, replies: dict[int, Model]) -> Model:
+        return _combine(np.add, model, _average(replies.values()))
+
+
 class Personal(Shared):
     """The server keeps a model for each client, and pulls it towards the mean."""
 

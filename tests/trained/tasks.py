@@ -93,6 +93,13 @@ def create_skewed() -> Task:
     return replace(task, optimizer=torch.optim.SGD, rate=0.1, num_steps=10)
 
 
+def create_fedsgd() -> Task:
+    """Create a wide classifier whose clients take one large gradient step."""
+    task = create_skewed()
+    module = nn.Sequential(nn.Flatten(), _stack_layers(64, 200, 200, 10))
+    return replace(task, module=module, rate=0.4, num_steps=1, batch_size=300)
+
+
 def create_batchnorm() -> Task:
     blocks = (
         nn.Sequential(nn.Conv2d(a, b, 3, 2, 1), nn.BatchNorm2d(b), nn.ReLU())
@@ -172,6 +179,7 @@ def create_autoencoder() -> Task:
 TASKS = {
     "classifier": create_classifier,
     "skewed": create_skewed,
+    "fedsgd": create_fedsgd,
     "batchnorm": create_batchnorm,
     "recurrent": create_recurrent,
     "backbone": create_backbone,

@@ -24,6 +24,8 @@ SLOW = [
     "backbone late untrained message default",
     "batchnorm sampled untrained legacy default",
     "classifier everyone untrained message compact",
+    "fedsgd deltas untrained legacy default",
+    "fedsgd weights untrained message default",
     "raw everyone untrained message default",
     "recurrent sampled untrained message default",
     "scaler personal untrained legacy default",

@@ -56,7 +56,16 @@ def test_error_target_is_met() -> None:
     assert [error for _, error in found[4:]] == pytest.approx([0.02] * 16, rel=0.05)
     assert simulate("waterfill(nmse=0.02)", 20)[4:] == found[4:]
     found = simulate("waterfill(ratio=0.1, nmse=0.9)", 100)
-    assert found == simulate("waterfill(ratio=0.1)", 100)
+    assert found[-1] == pytest.approx(simulate("waterfill(ratio=0.1)", 100)[-1], 0.01)
+
+
+def test_later_rounds_do_not_repay_what_an_error_target_has_cost() -> None:
+    controller = StepController()
+    codec = ModelCodec("waterfill(ratio=0.1, nmse=0.1)")
+    for size, nmse in [(3.0, 0.1)] * 5 + [(1.0, 0.01)]:
+        controller.record_reply(make_request(1.0), Manifest(nmse=nmse), size)
+        options = controller.next_request_options(codec)
+    assert options == pytest.approx({"relative_step": 1.0, "size_factor": 0.99}, 0.01)
 
 
 @pytest.mark.parametrize(("room", "size"), [(3.0, 3.0), (0.2, 0.99)])

@@ -161,6 +161,7 @@ class UpdateDraft(Draft):
     def __post_init__(self) -> None:
         self.plans, self.model = self.trained.plans, self.trained.arrays.before
         self.limits_error = self.trained.planner.settings.has_error_target
+        self.default_nmse = self.request.default_nmse
         self._feedback = feedbacks.named(self.request.feedback)
 
     def encode(self, codec: ModelCodec) -> None:

@@ -47,6 +47,8 @@ class Draft(ABC):
         The encoded update, and its packed corrections.
     signal : float
         The squared norm of the encoder's input, in the model's units.
+    default_nmse : float
+        See `Request`.
     """
 
     plans: Mapping[str, ArrayPlan]
@@ -55,6 +57,7 @@ class Draft(ABC):
     data: bytes = b""
     corrections: bytes = b""
     signal: float = 0.0
+    default_nmse: float = 0.0
 
     def select_names(self, mode: Mode) -> list[str]:
         """Return the arrays that are planned with a mode."""
@@ -125,5 +128,5 @@ def _find_finer(draft: Draft) -> Waterfill | None:
     if not 0.0 < MAX_MODEL_NMSE * size < error:
         return None
     signal = compute_squared_norm(map(draft.read_input, names))
-    nmse = compute_finer_nmse(error / size, signal / size)
+    nmse = compute_finer_nmse(error / size, signal / size, draft.default_nmse)
     return Waterfill(nmse=max(nmse, MIN_ERROR))

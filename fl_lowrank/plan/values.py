@@ -57,15 +57,22 @@ def is_negligible(signal: float, model: Iterable[NDArray[Any]]) -> bool:
     return any(2.0 * signal < MAX_MODEL_NMSE * size for size in sizes)
 
 
-def compute_finer_nmse(error: float, signal: float) -> float:
+def compute_finer_nmse(error: float, signal: float, default_nmse: float) -> float:
     """Return the error target for a message that has exceeded `MAX_MODEL_NMSE`.
 
     ``error`` and ``signal`` are the squared norms of the message's error and input,
     relative to the model's. A far larger error means that most of the model is new in
     every round, so later messages do not correct the error. The new target is therefore
     below the limit by the same factor as the error was above it.
+
+    A coarse preset would thus end up with more bytes than the default, so the result is
+    at least what a first attempt at ``default_nmse`` would have led to.
     """
-    return min(MAX_MODEL_NMSE**2 / error / signal, 0.9)
+    nmse = MAX_MODEL_NMSE**2 / error / signal
+    if default_nmse:
+        refined = (MAX_MODEL_NMSE / signal) ** 2 / default_nmse
+        nmse = max(nmse, min(default_nmse, refined))
+    return min(nmse, 0.9)
 
 
 def is_opaque(x: NDArray[Any]) -> bool:

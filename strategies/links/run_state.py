@@ -546,6 +546,7 @@ class RunState:
             plugins=plugins.needs(codec),
             exact=uplink.exact,
             compresses_statistics=uplink.names_statistics,
+            default_nmse=uplink.get_default_nmse(round_) if trains else 0.0,
             **step_options,
         )
         requests = dict[str, Request]()

@@ -10,15 +10,18 @@ from functools import cached_property, lru_cache
 from flwr.app import ArrayRecord
 
 from fl_lowrank.compressors.combinators.then import walk_compressors
+from fl_lowrank.defaults import DEFAULT_UPLINK, PRESETS
 from fl_lowrank.feedback import ByName, Feedback
 from fl_lowrank.flower.arrays import layout_of_views, views_of
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.exact_arrays import is_exact, split_lossy_and_exact
 from fl_lowrank.model.feedback_setup import configure_feedback
 from fl_lowrank.parsing.patterns import check_names
-from fl_lowrank.parsing.scheduled import Scheduled
+from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
 from fl_lowrank.plan.facts import IMPLIED_PATTERNS, Patterns
 from fl_lowrank.types import Additive
+
+_DEFAULT = parse_scheduled(DEFAULT_UPLINK)
 
 
 @dataclass(frozen=True)
@@ -81,6 +84,13 @@ class Uplink:
     def patterns(self) -> Patterns:
         """The settings that select arrays by name."""
         return Patterns(self.exact, self.personal, self.codecs[0].patterns)
+
+    def get_default_nmse(self, round_: int) -> float:
+        """Return `Request.default_nmse` for a round."""
+        if str(self.codec) != PRESETS["compact"].uplink:
+            return 0.0
+        default = ModelCodec(_DEFAULT.at(round_)).shared_compressor
+        return (default.nmse if default else None) or 0.0
 
     def add_implied_patterns(self, names: Iterable[str]) -> Uplink:
         """List those of the `IMPLIED_PATTERNS` in ``exact`` that the arrays need."""

@@ -32,6 +32,23 @@ def test_the_compact_preset_sends_less_in_both_directions(front_end, tmp_path) -
         assert 0 < compact.round(3)[key] < 0.8 * default.round(3)[key]
 
 
+@pytest.mark.sampled
+@pytest.mark.parametrize("size", [1.0, 0.3, 4.0])
+def test_large_updates_do_not_make_the_compact_preset_costlier(size: float) -> None:
+    def count_bytes(preset: str) -> int:
+        rng = np.random.default_rng(0)
+
+        def step(arrays, partition):
+            return {"w": arrays["w"] + size * rng.standard_normal(20_000, "f")}
+
+        strategy = Compressed(FedAvg(fraction_evaluate=0.0), preset=preset)
+        model = record_of(w=rng.standard_normal(20_000, "f"))
+        train(strategy, app_of(step), arrays=model, num_rounds=2)
+        return sum(row["bytes_up"] for row in strategy.ledger.rounds())
+
+    assert count_bytes("compact") <= 1.02 * count_bytes("default")
+
+
 def test_simulations_take_a_preset() -> None:
     strategy = build_strategy(Settings(preset="compact"))
     assert (str(strategy.uplink.codec), str(strategy.downlink)) == PRESETS["compact"]

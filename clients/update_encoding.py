@@ -221,9 +221,9 @@ class UpdateDraft(Draft):
         error = self.to_send[name] - torch.from_numpy(self._read_update(name))
         return (error / self.trained.factor).numpy()
 
-    def _sample_residual(self, name: str) -> Entries | None:
+    def _sample_error(self, name: str) -> Entries:
         if name not in self._residuals:
-            return None
+            return sample_entries(self.compute_error(name))
         residual = self._residuals[name].to(torch.float32)
         return sample_entries(residual.numpy()) / self.trained.factor
 
@@ -234,7 +234,7 @@ class UpdateDraft(Draft):
         may_leave = planner.settings.allows_exact and not planner.settings.keeps_updates
         planner.review(
             self._decode,
-            self._sample_residual,
+            self._sample_error,
             exceeds_error_limit=is_refined,
             exceeds_plain_size=may_leave and 0 < plain_size < len(self.data),
         )

@@ -47,6 +47,13 @@ def test_each_client_has_the_loss_of_plain_flower(name: str) -> None:
     assert score.total > 2 or APPS[name].form == "evaluation"
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("feedback", ["plain", "ef21"])
+def test_uneven_weights_are_found_without_a_residual(feedback: str) -> None:
+    score = score_app(APPS["raw everyone untrained message default"], feedback=feedback)
+    assert score.is_good, str(score)
+
+
 def test_the_sample_has_every_word_and_the_expected_failures_exist() -> None:
     assert set(" ".join(QUICK + SLOW).split()) == set(" ".join(APPS).split())
     assert set(EXPECTED_FAILURES) <= APPS.keys()

@@ -13,7 +13,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fl_lowrank.downlink.precision import START_NMSE, is_small
+from fl_lowrank.downlink.precision import START_NMSE
+from fl_lowrank.plan.small_arrays import is_small
 from fl_lowrank.plan.values import compute_squared_norm, is_equal
 from fl_lowrank.sampling import Arrays, sample_entries
 from fl_lowrank.wire.framing import crc32

@@ -176,6 +176,7 @@ def _read_settings(request: Request) -> UplinkSettings:
             request.compresses_statistics,
         ),
         has_error_target=shared is not None and shared.nmse is not None,
+        target_bytes=shared.asked_bytes if shared else lambda _: 0.0,
         keeps_updates=has_share,
         is_summed=has_share
         and not (request.needs_individual_update or request.zero_step),

@@ -28,7 +28,7 @@ from fl_lowrank.model.lazy import NumpyViews, spill
 from fl_lowrank.model.parts import SplitUpdate
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost, divide_group_sizes
-from fl_lowrank.plan.rules import Mode, Reason
+from fl_lowrank.plan.rules import CHEAP_REASONS, Mode, Reason
 from fl_lowrank.plan.values import compute_squared_norm, is_opaque
 from fl_lowrank.sampling import Arrays
 from fl_lowrank.types import Tensors
@@ -204,13 +204,13 @@ class ParsedReply(ReceivedReply):
         return parts.records, layouts, parts.manifest.complex, self.opaque
 
     def measure_other_changes(self) -> float:
-        """Return the norm by which ranges, corrections and few values move arrays."""
+        """Return how far ranges, corrections and exact weights move the model."""
         views = self.asked.sent.views
         square = self.measure_corrections() ** 2
         # The mean subtracts the updates that corrections claim to replace.
         square += compute_squared_norm(c.updates for c in self.corrections.values())
         for name in self.exact.keys() & views.keys():
-            if self.parts.plans[name].reason is Reason.FEW_VALUES:
+            if self.parts.plans[name].reason in CHEAP_REASONS:
                 x, old = self.exact[name].numpy(), views[name]
                 if x.shape == old.shape:
                     square += compute_squared_norm([np.nan_to_num(x - old, posinf=0.0)])

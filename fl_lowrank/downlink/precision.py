@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 from ..compressors.quantization.sparse_dithering import MIN_ERROR
 from ..model.codec import ModelCodec
+from ..plan.small_arrays import is_small
 from ..plan.values import compute_squared_norm
 from .store import History
 from .target import Target
@@ -21,9 +22,6 @@ START_RATIO = 0.2
 FROZEN_NMSE = 0.00001
 #: Smaller models are sent uncompressed, because their metadata would cost as much.
 MIN_MODEL_BYTES = 1 << 14
-#: Vectors and other arrays below these sizes are exact when they are first sent. They
-#: may be constants, such as the means of an input scaler.
-_SMALL_VECTOR, _SMALL_ARRAY = 4096, 256
 #: For the step, a delta counts as at most this fraction of the weights. Training with
 #: larger updates undoes much of the last error, which thereby enters the next model.
 _MAX_DELTA = 0.075
@@ -148,9 +146,3 @@ def _limit_error(
         return 0.0
     by_step = target.lossy[name].numel * step * step / 12.0
     return min(nmse * size, max(by_step, MIN_ERROR * size))
-
-
-def is_small(shape: tuple[int, ...]) -> bool:
-    """Return whether an array is exact in its first message."""
-    size = math.prod(shape)
-    return size < (_SMALL_VECTOR if size in shape else _SMALL_ARRAY)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from ..compressors import Budget, Natural, Then, TopK
@@ -17,13 +17,17 @@ _ONE_ENTRY = Then(TopK(k=1), Natural())
 
 
 def encode_within_budget(
-    budget: Budget, groups: Sequence[Group], writer: UpdateWriter
+    budget: Budget,
+    groups: Sequence[Group],
+    writer: UpdateWriter,
+    planned: Collection[str],
 ) -> Encoded:
     """Encode all groups in one message of at most ``budget.bytes`` bytes.
 
     If several groups share the budget, for example one per dtype, each sends at least
     one entry. The remaining bytes are divided in proportion to their numbers of
-    entries.
+    entries. The ``planned`` tensors, which must be more precise, come on top of the
+    budget if they need more than half of it.
 
     Raises
     ------
@@ -49,7 +53,14 @@ def encode_within_budget(
     parts = {group.names: part for group, (part, *_), _ in least.groups}
     sizes = [len(seal(parts[groups[i].names].body)) for i in shared]
     numels = [groups[i].layout.numel for i in shared]
-    free_bytes = budget.bytes - len(least[0])
+    precise = sum(
+        len(part.body)
+        for group, own, _ in least.groups
+        if group.names[0] in planned
+        for part in own
+    )
+    limit = budget.bytes + (precise if 2 * precise > budget.bytes else 0)
+    free_bytes = limit - len(least[0])
     if free_bytes < 0:
         msg = (
             f"budget: {budget.bytes} bytes are too few for a message of these tensors; "
@@ -61,7 +72,7 @@ def encode_within_budget(
         message = encode_with(
             [replace(budget, bytes=a + b) for a, b in zip(sizes, more, strict=True)]
         )
-        excess = len(message[0]) - budget.bytes
+        excess = len(message[0]) - limit
         if excess <= 0:
             return message
         free_bytes -= excess

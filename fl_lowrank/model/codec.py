@@ -216,8 +216,9 @@ class ModelCodec:
         def limit(c: Compressor) -> Compressor:
             if not isinstance(c, Waterfill):
                 return c
-            if c.updates:
-                return Waterfill(nmse=nmse)
+            if c.updates and c.overall:
+                is_finer = min(c.updates, c.overall) ** 2 / 12.0 < nmse
+                return c if is_finer else Waterfill(nmse=nmse)
             return c if c.nmse is None else replace(c, nmse=min(c.nmse, nmse))
 
         return self.with_compressors(limit)
@@ -345,8 +346,8 @@ class ModelCodec:
         rng : Rng
             Random stream; each group of tensors uses a separate child stream.
         lossless : collection of str
-            Names of tensors to send losslessly, overriding the rules. With a `Budget`,
-            only as many as fit in half of the budget, smallest first.
+            Names of tensors to send losslessly, overriding the rules. A `Budget` covers
+            them and the ``relative`` ones only if they fit in half of it.
         relative : collection of str
             Names of tensors to send with a bounded relative error per entry
             (`Natural`), overriding the rules.
@@ -368,7 +369,6 @@ class ModelCodec:
         survey = survey_update(
             update, with_norms=has_step, with_ties=self.reads >= TIED
         )
-        special: dict[str, Compressor] = dict.fromkeys(survey.zeros, ALL_ZERO)
         rules = self.patterns
         tied = {  # identical tensors are sent once if they share a rule
             name: first
@@ -377,13 +377,10 @@ class ModelCodec:
         }
         lossless = {tied.get(name, name) for name in lossless}
         layout = {n: t for n, t in layout_of(update).items() if n not in tied}
-        special = dict.fromkeys(layout.keys() & relative, Natural()) | special
-        special = {n: c for n, c in self._overrides.items() if n in layout} | special
-        if lossless:
-            exact = dict.fromkeys(
-                self._lossless_within_budget(lossless, layout), Identity()
-            )
-            special = exact | special
+        planned: dict[str, Compressor] = dict.fromkeys(relative, Natural())
+        planned |= self._overrides
+        planned |= dict.fromkeys(lossless, Identity())
+        special = planned | dict.fromkeys(survey.zeros, ALL_ZERO)
         groups = self._groups_by_rule(layout)
         if special:
             groups = regroup_special_tensors(groups, special, layout)
@@ -396,22 +393,8 @@ class ModelCodec:
         writer = UpdateWriter(update, state, rng, self.reads, tied, survey.norms)
         for group in groups:
             if isinstance(group.compressor, Budget):
-                return encode_within_budget(group.compressor, groups, writer)
+                return encode_within_budget(group.compressor, groups, writer, planned)
         return writer.write(groups)
-
-    def _lossless_within_budget(
-        self, names: Collection[str], layout: Layout
-    ) -> list[str]:
-        """Select the lossless tensors that fit in half the budget, smallest first."""
-        free_bytes, chosen = (self.size_limit or math.inf) / 2, []
-        # Iterate in model order: ``names`` may be a set, whose order varies by process.
-        in_order = (name for name in layout if name in names)
-        for name in sorted(in_order, key=lambda n: layout[n].numel):
-            free_bytes -= num_bytes({name: layout[name]})
-            if free_bytes < 0:
-                break
-            chosen.append(name)
-        return chosen
 
     #: Decodes an update from its bytes, without needing the sender's settings.
     decode = staticmethod(read_update)

@@ -30,6 +30,7 @@ from .codec import ModelCodec
 _REFINED = Reason.DEFAULT, Reason.DELTA
 #: Corrections change with the encoding, so they get this multiple of their last size.
 _RESERVE_FACTOR = 1.25
+_PAYLOAD_HEADER_BYTES = 12
 
 
 class Draft(ABC):
@@ -90,9 +91,14 @@ def encode_and_review(draft: Draft, codec: ModelCodec) -> None:
     Each pass refines the step, which happens once, or leaves fewer arrays compressed.
     """
     is_refined = False
+    codec = _reserve_for_small_arrays(draft, codec)
     while True:
         draft.encode(codec)
-        if draft.limits_error and not is_refined and (finer := _find_finer(draft)):
+        if (
+            draft.limits_error
+            and not is_refined
+            and (finer := _find_finer(draft, codec))
+        ):
             codec, is_refined = codec.with_shared_compressor(finer), True
             continue
         modes = [plan.mode for plan in draft.plans.values()]
@@ -104,10 +110,25 @@ def encode_and_review(draft: Draft, codec: ModelCodec) -> None:
         _fit_corrections(draft, codec)
 
 
+def _reserve_for_small_arrays(draft: Draft, codec: ModelCodec) -> ModelCodec:
+    """Make room within a hard size limit for small arrays beside the update."""
+    if (limit := codec.size_limit) is None:
+        return codec
+    size = sum(
+        draft.model[name].nbytes + _PAYLOAD_HEADER_BYTES
+        for name, plan in draft.plans.items()
+        if plan.reason is Reason.SMALL and plan.base is None
+    )
+    return codec.with_size_limit(limit - size) if 2 * size < limit else codec
+
+
 def _fit_corrections(draft: Draft, codec: ModelCodec) -> None:
     """Make room for the corrections within a hard size limit, up to half of it."""
-    limit, reserved = codec.size_limit, 0
-    while limit is not None and len(draft.data) + len(draft.corrections) > limit:
+    if (limit := codec.size_limit) is None:
+        return
+    allowed = max(limit, len(draft.data))  # lossless arrays may come on top
+    reserved = 0
+    while len(draft.data) + len(draft.corrections) > allowed:
         reserved = int(_RESERVE_FACTOR * max(len(draft.corrections), reserved)) + 8
         if 2 * reserved > limit:
             return
@@ -115,12 +136,14 @@ def _fit_corrections(draft: Draft, codec: ModelCodec) -> None:
         draft.correct()
 
 
-def _find_finer(draft: Draft) -> Waterfill | None:
+def _find_finer(draft: Draft, codec: ModelCodec) -> Waterfill | None:
     """Return a compressor that keeps the error small relative to the model.
 
-    Returns None if the error is small enough already, or if the model is zero.
+    Returns None if the error is small enough already, or if the model is zero. Only the
+    arrays of the shared compressor count, since no other is replaced.
     """
     names = [n for n, p in draft.plans.items() if p.reason in _REFINED]
+    names = [name for name in names if codec.is_common(name)]
     if is_negligible(draft.signal, map(draft.model.__getitem__, names)):
         return None
     size = compute_squared_norm(map(draft.model.__getitem__, names))

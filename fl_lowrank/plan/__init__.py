@@ -1,15 +1,16 @@
 """Decides how each array is sent, and why.
 
-===========  ==================================================================
-module       purpose
-===========  ==================================================================
-`rules`      the ordered table of all rules; start here
-`facts`      what the rules may know about an array or a message
-`values`     tests of the values of one array
-`relations`  tests that compare small samples of several arrays
-`findings`   what earlier rounds have shown about an array, and when that expires
-`uplink`     gathers the facts about a client's reply
-`downlink`   gathers the facts about a global model
-`costs`      the bytes of each array in a message, for the ledger
-===========  ==================================================================
+==============  ===============================================================
+module          purpose
+==============  ===============================================================
+`rules`         the ordered table of all rules; start here
+`facts`         what the rules may know about an array or a message
+`values`        tests of the values of one array
+`small_arrays`  which arrays cost little if they are exact
+`relations`     tests that compare small samples of several arrays
+`findings`      what earlier rounds have shown about an array, and when that expires
+`uplink`        gathers the facts about a client's reply
+`downlink`      gathers the facts about a global model
+`costs`         the bytes of each array in a message, for the ledger
+==============  ===============================================================
 """

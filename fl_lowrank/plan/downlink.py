@@ -15,6 +15,7 @@ from .facts import DownlinkFacts, NameFacts, Patterns
 from .findings import Finding, identify_arrays, is_same_array, select_valid
 from .relations import find_companions
 from .rules import REASONS, ArrayPlan, Mode, Reason, plan_array, plan_by_name
+from .small_arrays import is_tiny
 
 Plans: TypeAlias = Mapping[str, ArrayPlan]
 
@@ -129,6 +130,10 @@ class DownlinkPlanner:
             if report.age < report.lifetime
             and is_same_array(identities.get(name), report.identity)
         }
+        # Clients know what is small beside the trained arrays, but report only these.
+        small = (model[n].size for n in reported if reported[n] is Reason.SMALL)
+        max_small = max(small, default=0)
+        compresses_short = is_tiny(model)
         plans = {
             name: plan_array(
                 replace(
@@ -136,6 +141,8 @@ class DownlinkPlanner:
                     previous=previous[name].reason if name in previous else None,
                     reported=reported.get(name),
                     is_companion=name in companions,
+                    is_smallest=0 < model[name].size <= max_small,
+                    compresses_short=compresses_short,
                     is_untrained=is_untrained,
                     takes_corrections=takes_corrections,
                 )

@@ -5,14 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from numpy.typing import NDArray
 
 from ..sampling import Entries
-
-if TYPE_CHECKING:
-    from .rules import Reason
 
 #: BatchNorm running statistics, by their names in PyTorch.
 BUFFERS = ("*running_mean", "*running_var", "*num_batches_tracked")
@@ -82,8 +79,12 @@ class ArrayFacts(NameFacts):
         The array that the receiver should get.
     is_named : bool
         Whether a rule of the spec string names the array.
-    previous : Reason, optional
-        The reason of the array's last plan.
+    previous : str, optional
+        The `Reason` of the array's last plan.
+    is_smallest : bool
+        See `select_smallest`.
+    compresses_short : bool
+        Whether the user has chosen the compressor of a model that `is_tiny`.
     is_companion : bool
         See `relations.find_companions`.
     takes_corrections : bool
@@ -96,7 +97,9 @@ class ArrayFacts(NameFacts):
 
     values: NDArray[Any]
     is_named: bool
-    previous: Reason | None = None
+    previous: str | None = None
+    is_smallest: bool = False
+    compresses_short: bool = False
     is_companion: bool = False
     takes_corrections: bool = True
     decode: Callable[[], NDArray[Any]] | None = None
@@ -155,15 +158,15 @@ class DownlinkFacts(ArrayFacts):
 
     Attributes
     ----------
-    reported : Reason, optional
-        The reason for which clients have returned the array losslessly.
+    reported : str, optional
+        The `Reason` for which clients have returned the array losslessly.
     is_untrained : bool
         Whether this is the first model of the run.
     is_initial : bool
         Whether the array itself is compressed, for clients without a reference.
     """
 
-    reported: Reason | None = None
+    reported: str | None = None
     is_untrained: bool = False
     is_initial: bool = False
 

@@ -207,7 +207,7 @@ class Reason(StrEnum):
         is_expected=True,
     )
 
-    # Arrays whose values tolerate no approximation.
+    # Arrays that are exact by a guarantee, or because that costs little.
 
     FEW_VALUES = Rule(
         "few-values",
@@ -228,6 +228,20 @@ class Reason(StrEnum):
         is_shared=True,
         is_expected=True,
     )
+    SMALL = Rule(
+        "small",
+        Mode.EXACT,
+        "is short and has at most 16 distinct values, or is among the smallest trained "
+        "arrays, which add at most 5% to an uplink with a size and an error target",
+        _OVERRIDE,
+        up=lambda a: not a.is_unchanged and values.is_cheap(a),
+        down=values.is_cheap,
+        is_shared=True,
+        is_expected=True,
+    )
+
+    # Guesses at arrays whose values tolerate no approximation.
+
     MASKED = Rule(
         "masked",
         Mode.LOSSLESS,
@@ -487,6 +501,8 @@ class Reason(StrEnum):
     )
 
 
+#: The reasons for which ordinary weights may be exact.
+CHEAP_REASONS = Reason.FEW_VALUES, Reason.SMALL
 #: All reasons by their codes. Any other code comes from a later release.
 REASONS: Mapping[str, Reason] = {
     **{reason.rule.code: reason for reason in Reason},
@@ -553,7 +569,7 @@ def plan_array(facts: ArrayFacts, earlier: Reason | None = None) -> ArrayPlan:
     if mode is not Mode.EXACT:
         return ArrayPlan(mode, reason, base)
     # Clients expect exact arrays of the global model only where the name says so.
-    is_corrected = reason is Reason.FEW_VALUES and facts.takes_corrections
+    is_corrected = reason in CHEAP_REASONS and facts.takes_corrections
     if by_name[0].rule.mode is Mode.EXACT:
         return ArrayPlan(mode, reason)
     if is_corrected:  # the reference follows the array, by corrections alone

@@ -15,6 +15,7 @@ from . import relations, values
 from .facts import NameFacts, Patterns, UplinkFacts
 from .findings import Finding, Findings, find_recomputed, identify_arrays
 from .rules import ArrayPlan, Mode, Reason, plan_array, plan_by_name
+from .small_arrays import is_tiny, select_smallest
 
 
 @dataclass(frozen=True)
@@ -55,6 +56,8 @@ class UplinkSettings:
         The settings that select arrays by name.
     has_error_target : bool
         See `UplinkFacts`.
+    target_bytes : callable
+        Returns the size target for arrays of so many bytes; 0 if there is none.
     allows_exact : bool
         Whether the server accepts exact arrays other than those that it expects.
     keeps_updates : bool
@@ -76,6 +79,7 @@ class UplinkSettings:
 
     patterns: Patterns
     has_error_target: bool = False
+    target_bytes: Callable[[int], float] = lambda _: 0.0
     allows_exact: bool = True
     keeps_updates: bool = False
     is_summed: bool = False
@@ -151,6 +155,19 @@ class UplinkPlanner:
         recomputed = find_recomputed(old, others, last)
         # A finding about values says nothing about a delta, and the reverse.
         previous = {n: f.reason for n, f in last.items() if f.is_delta == (n in deltas)}
+        changed = {
+            name: x
+            for name, x in arrays.after.items()
+            if name in new
+            and (
+                x.any()
+                if name in deltas
+                else not values.is_equal(x, arrays.before[name])
+            )
+        }
+        size = settings.target_bytes(sum(x.nbytes for x in changed.values()))
+        smallest = select_smallest(changed, size * settings.has_error_target)
+        compresses_short = is_tiny(arrays.received) and not settings.has_error_target
         self._facts = {
             name: UplinkFacts(
                 name,
@@ -169,12 +186,9 @@ class UplinkPlanner:
                 is_masked=name in arrays.masked,
                 is_moment=name in moments,
                 is_square=name in squares,
-                is_unchanged=name in new
-                and (
-                    not x.any()
-                    if name in deltas
-                    else values.is_equal(x, arrays.before[name])
-                ),
+                is_unchanged=name in new and name not in changed,
+                is_smallest=name in smallest,
+                compresses_short=compresses_short,
                 is_visible=settings.shows_replies,
                 is_summed=settings.is_summed,
                 is_recomputed=name in recomputed,

@@ -100,6 +100,16 @@ def has_few_values(x: NDArray[Any]) -> bool:
     return levels is not None and bool(np.isfinite(levels).all())
 
 
+def is_cheap(a: ArrayFacts) -> bool:
+    """Return whether an array is among the smallest, or short and has few values."""
+    x = a.values
+    is_short = x.size < 2 * _MAX_LEVELS and not a.compresses_short
+    if not (a.takes_corrections and (a.is_smallest or is_short)):
+        return False
+    is_selected = a.is_smallest or find_levels(x, _MAX_LEVELS) is not None
+    return is_selected and bool(np.isfinite(x).all())
+
+
 def is_equal(a: NDArray[Any], b: NDArray[Any]) -> bool:
     """Return whether arrays of one shape are equal, trying the first entries first."""
     first = slice(_QUICK_TEST_SIZE)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from fl_lowrank.flower.arrays import Model
 from fl_lowrank.plan.relations import find_companions
-from fl_lowrank.plan.rules import Reason
 
 from ..replies import ParsedReply
 
@@ -24,6 +23,6 @@ def sends_new_variates(model: Model) -> bool:
 
 def returns_variates(answer: ParsedReply) -> bool:
     """Return whether deltas with the shapes of a reply's weights follow these."""
-    deltas = {n for n, p in answer.parts.plans.items() if p.reason is Reason.DELTA}
     shapes = {name: t.shape for name, t in answer.parts.layout.items()}
-    return bool(deltas) and deltas == find_companions(shapes)
+    companions = find_companions(shapes) & answer.parts.lossy.keys()
+    return bool(companions) and companions == set(answer.deltas)

@@ -52,6 +52,7 @@ APPS_BY_RULE: dict[str, SearchStrategy[App]] = {
     "masked": _draw_with(other="masked", who="odd"),
     "copy": _draw_with(other="copied", who="first"),
     "few-values": _draw_with(behavior="binary"),
+    "small": _draw_with(_LOSSY, shape=(10,)),
     "recomputed": _draw_with(_LOSSY, other="recomputed", who="others"),
     "squares": _draw_with(behavior="squares"),
     "symmetric": _draw_with(behavior="symmetric"),

@@ -47,6 +47,7 @@ from ..run import Run
 from ..value_sizes import measure_value
 from .inbox import Exchange, LegacyInbox
 from .pending import PendingParameters, release_parameters
+from .shapes import Form, describe_form, find_odd_forms
 
 #: Starts the status of a result that the server has rejected.
 _REJECTED = "fl-lowrank rejected the result: "
@@ -101,8 +102,6 @@ class Calls:
     ----------
     run : Run
         The server state.
-    needs_equal_shapes : bool
-        Whether the strategy can aggregate only results with the same shapes.
 
     Attributes
     ----------
@@ -112,13 +111,14 @@ class Calls:
         Guards the state of the run; never held while a client works.
     """
 
-    def __init__(self, run: Run, *, needs_equal_shapes: bool) -> None:
+    def __init__(self, run: Run) -> None:
         self.run, self.round, self.lock = run, max(run.progress.round, 1), RLock()
         uplink = run.settings.uplink
         is_lossy = uplink is not None and not uplink.is_lossless
         rules = () if uplink is None else uplink.patterns.rules
         self.namer = ModelNamer(keeps_dtypes=is_lossy, rules=rules)
-        self._needs_equal_shapes = needs_equal_shapes
+        #: By cid: the key of each client of this round, and the form of its model.
+        self._trained: dict[str, tuple[str, Form]] = {}
         self._num_model_arrays = 0  # in the initial model; 0 while that is unknown
         self._last_read = Parameters([], ""), ArrayRecord()
         #: The instructions that have yet to be sent.
@@ -166,6 +166,7 @@ class Calls:
             self._give_up(call for call in self._open if call.reply is not None)
             self._announced = {(node, purpose) for node in models}
             self._num_nodes = num_nodes
+            self._trained = {}
             self._has_result = False
             if not self.run.has_begun and (
                 model := next(filter(None, map(self.read_model, models.values())), None)
@@ -202,6 +203,8 @@ class Calls:
             model = self.read_model(sent) if compresses else _as_bytes(sent)
             call = Call(self._message(node, purpose, model, ins.config), cid, sent)
             self._open.append(call)
+            if call.trains:
+                self._trained[cid] = registry.client_key(node), describe_form(sent)
             # The evaluation's bytes are those that the strategy has configured.
             send = partial(
                 run.compress,
@@ -270,6 +273,30 @@ class Calls:
         with self.lock:
             self._settle([call for call in self._open if call.result is not None])
 
+    def find_odd_results(self, results: Any) -> list[tuple[Any, str, str]]:
+        """Return the results whose shapes differ from most, with client and reason."""
+        known = [
+            (pair[-1], *self._trained[str(pair[0].cid)])
+            for pair in (results if isinstance(results, list) else ())
+            if type(pair) is tuple
+            and str(getattr(pair[0], "cid", None)) in self._trained
+            and hasattr(pair[-1], "parameters")
+        ]
+        exchanges = [
+            (sent, describe_form(copy_parameters(result.parameters)))
+            for result, _, sent in known
+        ]
+        return [(*known[i][:2], reason) for i, reason in find_odd_forms(exchanges)]
+
+    def reject_odd_results(self, results: Any) -> None:
+        """Turn the results whose shapes differ from most into failures."""
+        with self.lock:
+            for result, client, reason in self.find_odd_results(results):
+                log(WARNING, "Compressed: rejected the reply of %s: %s", client, reason)
+                self.run.state.ledger.add_dropped(self.round)
+                result.status = Status(Code.FIT_NOT_IMPLEMENTED, _REJECTED + reason)
+                result.num_examples = 0
+
     def _settle_if_last(self, call: Call) -> None:
         """Settle an evaluation at once, and training when no other call is due."""
         if not call.trains:
@@ -301,7 +328,7 @@ class Calls:
             for id_, call in by_id.items()
             if _has_succeeded(call)
         }
-        inbox = LegacyInbox(self.run.state, exchanges, self._needs_equal_shapes)
+        inbox = LegacyInbox(self.run.state, exchanges)
         restored = self.run.decompress(replies, by_id.keys(), self.round, inbox)
         return {by_id[m.metadata.reply_to_message_id]: m for m in restored}
 
@@ -338,8 +365,12 @@ class Calls:
 
 
 def copy_parameters(parameters: Any) -> Parameters:
-    """Return parameters that share only their bytes; empty for any other object."""
-    if not isinstance(parameters, Parameters):
+    """Return parameters that share only their bytes; empty for any other object.
+
+    Flower reads only the two attributes, and Hydra's ``instantiate`` replaces
+    ``Parameters`` by a config object that has them.
+    """
+    if not (hasattr(parameters, "tensors") and hasattr(parameters, "tensor_type")):
         return Parameters([], NUMPY)
     return Parameters(list(parameters.tensors), parameters.tensor_type)
 

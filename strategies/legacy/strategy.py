@@ -23,7 +23,8 @@ from ..run import Run
 from ..settings import Settings
 from .calls import Calls, copy_parameters, is_rejected
 from .hooks import watch
-from .inbox import is_flower_mean, uses_flower_aggregation
+from .inbox import is_flower_mean
+from .shapes import intercept_flower_aggregation
 from .transport import Transport, argument, node_id_of
 
 #: Members of `Compressed` that yield to an inner strategy's attribute of the same name.
@@ -84,7 +85,7 @@ class LegacyStrategy(Strategy):
         # FedAvgM keeps the current model in an attribute that earlier releases omitted.
         for layer, model in models:
             if (
-                isinstance(model, Parameters)
+                copy_parameters(model).tensors
                 and vars(layer).get("initial_parameters") is model
             ):
                 vars(layer)["initial_parameters"] = resumed
@@ -101,7 +102,7 @@ class LegacyStrategy(Strategy):
     def aggregate_fit(self, *args: Any, **kwargs: Any) -> Any:
         """Let the inner strategy aggregate the usable results; write the checkpoint."""
         transport = self._end_round("train", args, kwargs)
-        aggregated = self.inner.aggregate_fit(*args, **kwargs)
+        aggregated = self._call_aggregate_fit(transport.calls, args, kwargs)
         calls, run = transport.calls, transport.calls.run
         model = aggregated[0] if isinstance(aggregated, tuple) else aggregated
         if isinstance(model, Parameters):
@@ -113,6 +114,25 @@ class LegacyStrategy(Strategy):
                 run.save_checkpoint()
         transport.is_idle = True
         return aggregated
+
+    def _call_aggregate_fit(
+        self, calls: Calls, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Any:
+        """Call the inner ``aggregate_fit``; only code of the app gets odd shapes."""
+
+        def check(args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+            calls.reject_odd_results(argument(args, kwargs, 1, "results"))
+            _move_rejected_results(args, kwargs)
+
+        results = argument(args, kwargs, 1, "results")
+        linear = self._arguments["linear"]
+        if linear is not False and calls.run.state.uplink is not None:
+            if linear:
+                check(args, kwargs)
+            elif calls.find_odd_results(results):
+                with intercept_flower_aggregation(self.inner, check):
+                    return self.inner.aggregate_fit(*args, **kwargs)
+        return self.inner.aggregate_fit(*args, **kwargs)
 
     def aggregate_evaluate(self, *args: Any, **kwargs: Any) -> Any:
         """Let the inner strategy aggregate the clients' evaluations."""
@@ -152,12 +172,10 @@ class LegacyStrategy(Strategy):
             run.state.advice.is_legacy = True
             run.log_summary_after(run)  # if the last round is not recognized
             linear = self._arguments["linear"]
-            averages = uses_flower_aggregation(self.inner) if linear is None else linear
             run.state.is_averaged = (
                 is_flower_mean(self.inner) if linear is None else linear
             )
-            calls = Calls(run, needs_equal_shapes=averages)
-            self._transport = transport = Transport(calls)
+            self._transport = transport = Transport(Calls(run))
             self._resumed_round, self._is_running = run.progress.round, True
             self._last_round, self._last_model = 0, None
         if (error := transport.error) is not None:
@@ -237,12 +255,7 @@ class LegacyStrategy(Strategy):
         if is_first:
             self._set_initial_model(transport.calls, None)
         transport.calls.end_round(purpose)
-        results = argument(args, kwargs, 1, "results")
-        failures = argument(args, kwargs, 2, "failures")
-        if isinstance(results, list):
-            if isinstance(failures, list):
-                failures += filter(is_rejected, results)
-            results[:] = [pair for pair in results if not is_rejected(pair)]
+        _move_rejected_results(args, kwargs)
         return transport
 
     # The wrapper stands in for the inner strategy wherever an app looks at it.
@@ -282,6 +295,16 @@ class LegacyStrategy(Strategy):
         """Pickle the settings without the run, as Ray does with a closure."""
         state = vars(self) | dict.fromkeys(_OF_A_RUN) | {"_is_running": False}
         return _new_wrapper, self._origin, state
+
+
+def _move_rejected_results(args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    """Move rejected results to the failures, in the arguments of an aggregation."""
+    results = argument(args, kwargs, 1, "results")
+    failures = argument(args, kwargs, 2, "failures")
+    if isinstance(results, list):
+        if isinstance(failures, list):
+            failures += filter(is_rejected, results)
+        results[:] = [pair for pair in results if not is_rejected(pair)]
 
 
 def _log_summary_if_last(

@@ -8,7 +8,13 @@ from typing import Any
 
 import numpy as np
 from flwr.client import Client, NumPyClient
-from flwr.common import NDArrays, ndarrays_to_parameters, parameters_to_ndarrays, serde
+from flwr.common import (
+    GetPropertiesIns,
+    NDArrays,
+    ndarrays_to_parameters,
+    parameters_to_ndarrays,
+    serde,
+)
 from flwr.server import History, Server, SimpleClientManager
 from flwr.server.client_proxy import ClientProxy
 from flwr.server.strategy import FedAvg
@@ -80,8 +86,9 @@ class Counting(FedAvg):
         self.counts = []
 
     def aggregate_fit(self, server_round, results, failures):
+        aggregated = super().aggregate_fit(server_round, results, failures)
         self.counts.append((len(results), len(failures)))
-        return super().aggregate_fit(server_round, results, failures)
+        return aggregated
 
 
 class LocalProxy(ClientProxy):
@@ -129,6 +136,10 @@ class LocalProxy(ClientProxy):
 
     def reconnect(self, ins, timeout, group_id):
         raise NotImplementedError
+
+
+def ask_properties(proxy: ClientProxy) -> None:
+    proxy.get_properties(GetPropertiesIns({}), None, 0)
 
 
 def proxies_of(clients: Sequence[Any]) -> list[LocalProxy]:

@@ -129,9 +129,9 @@ BAD_RESULTS = DAMAGE | {
 }
 
 
-def assert_discarded(proxies, server_class=Server):
+def assert_discarded(proxies):
     strategy = Compressed(Counting(fraction_evaluate=0.0), LOSSLESS)
-    model, _ = train(strategy, proxies, 1, server_class)
+    model, _ = train(strategy, proxies, 1)
     assert distance(model, train(fedavg(num_clients=2), plain()[1:], 1)[0]) < 1e-5
     return strategy
 
@@ -158,17 +158,40 @@ class WrongShape(Quadratic):
         return [model[0], model[1][: 63 + bool(self.index)], model[2]], *others
 
 
-class CustomMean(Server):
+def test_a_wrong_shape_of_a_wrapped_client_is_discarded():
+    method = FedAvg.aggregate_fit
+    assert assert_discarded(wrapped(WrongShape)).ledger.dropped == {1: 1}
+    assert FedAvg.aggregate_fit is method
+
+
+def pad(results):
+    for _, res in results:
+        first, vector, last = parameters_to_ndarrays(res.parameters)
+        res.parameters = ndarrays_to_parameters([first, np.resize(vector, 64), last])
+    return results
+
+
+class PaddingServer(Server):
     def fit_round(self, server_round, timeout):
         about = server_round, self.parameters, self._client_manager
         pairs = self.strategy.configure_fit(*about)
-        results = [(p, p.fit(ins, timeout, server_round)) for p, ins in pairs]
+        results = pad([(p, p.fit(ins, timeout, server_round)) for p, ins in pairs])
         return ndarrays_to_parameters(aggregate_inplace(results)), {}, (results, [])
 
 
-@pytest.mark.parametrize("server_class", [Server, CustomMean])
-def test_a_wrong_shape_of_a_wrapped_client_is_discarded(server_class):
-    assert_discarded(wrapped(WrongShape), server_class)
+class PaddingStrategy(FedAvg):
+    def aggregate_fit(self, server_round, results, failures):
+        return super().aggregate_fit(server_round, pad(results), failures)
+
+
+@pytest.mark.parametrize(
+    ("cls", "server"), [(FedAvg, PaddingServer), (PaddingStrategy, Server)]
+)
+def test_code_of_the_app_receives_results_of_any_shape(cls, server):
+    strategy = Compressed(cls(**options()), LOSSLESS)
+    model, _ = train(strategy, wrapped(WrongShape), 2, server)
+    expected, _ = train(cls(**options()), plain(WrongShape), 2, server)
+    assert distance(model, expected) < 1e-5
 
 
 ZEROS = ndarrays_to_parameters([np.zeros_like(x) for x in initial_model()]).tensors

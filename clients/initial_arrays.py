@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import lru_cache
+from io import BytesIO
+from threading import RLock
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -15,7 +18,10 @@ from fl_lowrank.downlink.initial import fingerprint_content
 from fl_lowrank.downlink.reference_model import fingerprint
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.arrays import provide_tensors, views_of
+from fl_lowrank.flower.internals import is_deployed
+from fl_lowrank.model.lazy import Source, TensorStore, from_sources, merge
 from fl_lowrank.runtime.default_device import device_of_app
+from fl_lowrank.runtime.simulated_state import call_before_removal
 from fl_lowrank.types import Tensors
 from fl_lowrank.wire.requests import CONTENTS_KEY, INITIAL_KEY
 
@@ -23,12 +29,16 @@ from fl_lowrank.wire.requests import CONTENTS_KEY, INITIAL_KEY
 AnyModel: TypeAlias = ArrayRecord | Mapping[str, Any] | Sequence[Any] | nn.Module
 #: A model, or a function that returns one; it may take the Context.
 InitialSetting: TypeAlias = AnyModel | Callable[..., AnyModel]
+#: Clients in threads would disturb each other's seeded initialization.
+_loading = RLock()
 
 
 class InitialArrays:
     """Loads a client's initial model when the server asks for it.
 
-    A model that is given directly is copied, because training may change it.
+    A model that is given directly is copied, because training may change it. That is
+    not enough for simulated clients that share a module and train it in place, so a
+    process also keeps the first initial model of each run, in a temporary file.
 
     Raises
     ------
@@ -44,21 +54,56 @@ class InitialArrays:
         """Return the arrays by the client's own names."""
         record = self.source
         if not isinstance(record, ArrayRecord):
-            with device_of_app():
+            with _loading, device_of_app():
                 record = _to_record(record(*[context] * _takes_context(record)))
         return provide_tensors(views_of(record))
 
-    def describe(self, context: Context) -> dict[str, bytes]:
+    def keep(self, context: Context, run_id: bytes) -> None:
+        """Keep the arrays before the first client of this process trains."""
+        if _needs_copy(run_id):
+            _keep_copy(run_id, self.load(context))
+
+    def find(self, context: Context, run_id: bytes, wanted: Collection[str]) -> Tensors:
+        """Return arrays that include those with the ``wanted`` fingerprints."""
+        kept = _get_kept_arrays(run_id)
+        found = from_sources({key: kept[key] for key in wanted if key in kept})
+        if wanted and found.keys() >= set(wanted):
+            return found
+        return merge(found, self.load(context))
+
+    def describe(self, context: Context, run_id: bytes) -> dict[str, bytes]:
         """Return the arrays' fingerprints for a registration.
 
         Servers before release 0.8 read only those that include the arrays' names.
         """
         named, contents = bytearray(), bytearray()
-        for name, x in self.load(context).items():
+        arrays = self.load(context)
+        if _needs_copy(run_id):
+            _keep_copy(run_id, arrays)
+        for name, x in arrays.items():
             named += fingerprint({name: x}).to_bytes(8, "little")
             contents += fingerprint_content(x).to_bytes(8, "little")
         found = {INITIAL_KEY: bytes(named), CONTENTS_KEY: bytes(contents)}
         return found if named else {}  # Flower's mods cannot count empty values
+
+
+@lru_cache(maxsize=2)  # a worker process is not told when a run ends
+def _get_kept_arrays(run_id: bytes) -> dict[str, Source]:
+    """Return the initial arrays that this process keeps for a run, by fingerprint."""
+    kept = dict[str, Source]()
+    call_before_removal(run_id, kept.clear)
+    return kept
+
+
+def _needs_copy(run_id: bytes) -> bool:
+    """Return whether a copy is missing; a SuperNode's process serves one message."""
+    return not (is_deployed() or _get_kept_arrays(run_id))
+
+
+def _keep_copy(run_id: bytes, arrays: Tensors) -> None:
+    store = TensorStore({}, to_disk=True)
+    copies = {f"{fingerprint_content(x):x}": store.add(x) for x in arrays.values()}
+    _get_kept_arrays(run_id).update(copies)
 
 
 def _takes_context(function: Callable[..., Any]) -> bool:
@@ -75,7 +120,9 @@ def _to_record(model: object) -> ArrayRecord:
     """Convert a model of any form; the arrays of a list are named by their indices."""
     if isinstance(model, nn.Module):
         model = model.state_dict()
-    if isinstance(model, list | tuple):
+    if hasattr(model, "tensor_type") and hasattr(model, "tensors"):  # legacy Parameters
+        model = [np.load(BytesIO(data)) for data in model.tensors]
+    if isinstance(model, Sequence) and not isinstance(model, str | bytes):
         model = dict(enumerate(model))
     if not isinstance(model, Mapping):
         msg = (

@@ -63,12 +63,16 @@ def restore_model(
     choose_home = partial(choose, where, context, request.run_id)
     # Build a new record, because several messages may share the old one.
     whole = ArrayRecord({n: a for n, a in record.items() if n not in packed})
-    load = dict if initial is None else partial(initial.load, context)
     arrays, manifest = dict[str, Array](), Manifest()
     first_copies = b""
     if REQUEST_KEY in packed:
         sent = Broadcast.unpack(packed[REQUEST_KEY])
         home, manifest = choose_home(sent.model_bytes), sent.manifest
+        load: Callable[[], Tensors] = dict
+        if initial is not None:
+            initial.keep(context, request.run_id)
+            wanted = manifest.renamed.values()
+            load = partial(initial.find, context, request.run_id, wanted)
         with home.open(context, request.run_id, "reference") as slot:
             arrays, first_copies = _restore_shared_model(
                 slot, request, sent, whole, load

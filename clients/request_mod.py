@@ -173,9 +173,11 @@ class RequestMod(ABC):
     ) -> Message:
         """Serve a train or evaluate request, and return the reply."""
 
-    def _describe_initial_arrays(self, context: Context) -> dict[str, bytes]:
+    def _describe_initial_arrays(
+        self, context: Context, run_id: bytes
+    ) -> dict[str, bytes]:
         """Return the fingerprints of the client's initial arrays; see `INITIAL_KEY`."""
-        del context
+        del context, run_id
         return {}
 
     def _register(
@@ -207,7 +209,7 @@ class RequestMod(ABC):
         if not comes_first:
             registration.update(servers.WITHOUT_COALESCING)
         if request.asks_initial_arrays:
-            registration.update(self._describe_initial_arrays(context))
+            registration.update(self._describe_initial_arrays(context, request.run_id))
         return Message(RecordDict({REQUEST_KEY: registration}), reply_to=message)
 
 

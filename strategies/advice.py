@@ -41,6 +41,10 @@ _CLIPPED = (
     'feedback="plain" and uplink="*: topk(fraction=0.3)". If updates are not clipped, '
     "max_norm=None turns the scaling off"
 )
+_CLIPPING_DEFAULTS = (
+    "%s: the strategy relies on client-side clipping, so this run uses "
+    'feedback="plain" and uplink="%s", which cannot lengthen an update'
+)
 _EXCEEDED_LIMIT = (
     "%s: a message on the {} takes %s bytes, although budget() allows %s: %s. The "
     "limit applies to one compressed update or delta. This is logged once"
@@ -157,6 +161,10 @@ class Advice:
     def warn_of_clipping(self, bound: float, *, has_share: bool) -> None:
         """Warn that clients clip their updates, and say what becomes of the bound."""
         self.warn_once(_CLIPPED, bound, _NOT_IN_SUMS if has_share else "")
+
+    def explain_clipping_defaults(self, uplink: str) -> None:
+        """Say why a run with client-side clipping has other default settings."""
+        self.warn_once(_CLIPPING_DEFAULTS, uplink, level=INFO)
 
     def explain_refactoring(self) -> None:
         """Say why a run whose server factors its model again saves less."""

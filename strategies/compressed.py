@@ -39,7 +39,7 @@ from .nodes.nonblocking_grid import with_nonblocking_pull
 from .nodes.sampling import OrderedGrid
 from .nodes.waiting import needs_liveness_polling
 from .run import Run
-from .settings import ArraySelection, Settings
+from .settings import DEFAULT_FEEDBACK, ArraySelection, Settings
 
 if TYPE_CHECKING:
     from flwr.server.strategy import Strategy as LegacyStrategy
@@ -58,6 +58,7 @@ _CLASH = (
 _SET_DURING_RUN = (
     "Compressed: %s was set after the run had started, so it applies from the next run"
 )
+_SAMPLING = "clients are sampled with seed=%s, which random.seed() does not change"
 _START_IN_LOOP = (
     "Compressed: start() was called with the result of the previous start(), but each "
     "call begins a new run, and the first rounds of a run send the most bytes. To call "
@@ -129,7 +130,8 @@ class Compressed(Strategy):
         client sends its compression error in later rounds; ``"plain"`` discards it.
         ``"ef21"``, ``"ef21sgdm"``, ``"diana"``, ``"efdiana"`` and ``"dasha"`` keep an
         aggregated feedback state on the server (see ``memory``). With full
-        participation, ``"ef"`` is usually more accurate than ``"ef21"``.
+        participation, ``"ef"`` is usually more accurate than ``"ef21"``. With Flower's
+        client-side clipping, the default is ``"plain"``, and that of ``uplink`` top-k.
     downlink : bool, str or Compressor, optional
         The compressor of the global model's deltas, in the same forms as ``uplink``.
         ``True`` and ``"auto"`` select a quantization step that follows the clients'
@@ -247,7 +249,7 @@ class Compressed(Strategy):
         self,
         inner: Strategy | LegacyStrategy,
         uplink: str | Compressor | None = AUTO,
-        feedback: str | None = "ef",
+        feedback: str | None = DEFAULT_FEEDBACK,
         *,
         downlink: str | Compressor | bool | None = AUTO,
         preset: str = "default",
@@ -472,7 +474,9 @@ class Compressed(Strategy):
             should_stop,
         )
         if run.progress.round < num_rounds:
-            log(INFO, "Compressed: starting with round %s", run.progress.round + 1)
+            note = "" if uplink is None else "; " + _SAMPLING % settings.seed
+            text = "Compressed: starting with round %s%s"
+            log(INFO, text, run.progress.round + 1, note)
         self.summary()
         if evict:
             run_state.evict(evict)
@@ -525,6 +529,8 @@ class Compressed(Strategy):
         given = dict(zip(given, every[len(args) :], strict=True))
         if grid is not None and isinstance(self.inner, FedBuff):
             given["progress"] = grid.lead()  # checkpoints need its versions
+            if self._run_settings.uplink is not None:
+                log(INFO, "Compressed: " + _SAMPLING, self._run_settings.seed)
         with self._running():
             result = self.inner.start(*every[: len(args)], **given)
         if grid is not None and isinstance(result, Result):

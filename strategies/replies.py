@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from copy import copy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Self
 
@@ -20,6 +20,7 @@ from fl_lowrank.feedback_state.server import StagedUpdate
 from fl_lowrank.feedback_state.update_statistics import read_num_examples
 from fl_lowrank.flower.arrays import ReplyLayout, SentModel
 from fl_lowrank.flower.lazy_record import build_unread_arrays
+from fl_lowrank.flower.slices import cut_model
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.corrections import Corrections
 from fl_lowrank.model.encoding import ALL_ZERO, split_update
@@ -155,6 +156,10 @@ class ParsedReply(ReceivedReply):
         weight = request.weight_of(number) if reply.has_requested_weight else number
         if not weight or not (number or optional):
             raise WireError(_NO_EXAMPLES)
+        if request.takes_slices and reply.manifest.resized:
+            sliced = cut_model(asked.sent, reply.manifest.resized)
+            sliced.identities = asked.sent.identities  # reports concern whole arrays
+            asked = replace(asked, sent=sliced)
         parts, exact, sizes = _read_exact_arrays(asked.sent, message, reply)
         encoded = split_update(reply.lossy, parts.lossy)
         corrections = Corrections(reply.corrections, parts.lossy, asked.sent.views)
@@ -173,6 +178,11 @@ class ParsedReply(ReceivedReply):
     def staged_update(self) -> StagedUpdate:
         """The record of this update, which is committed if the reply is accepted."""
         return StagedUpdate(self.asked.client, self.reply.update_id, self.weight)
+
+    @property
+    def has_own_layout(self) -> bool:
+        """Whether the reply has other records, arrays or shapes than its request."""
+        return bool(self.reply.manifest.records or self.reply.manifest.resized)
 
     @property
     def lossy_names(self) -> list[str]:

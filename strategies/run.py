@@ -145,6 +145,8 @@ class Run:
             run_state.uplink, feedback = run_state.uplink.configure_for_model(
                 feedback, initial
             )
+            if settings.has_clipping_defaults:
+                run_state.advice.explain_clipping_defaults(str(run_state.uplink.codec))
         progress = TrainingProgress(initial, first=describe_layout(initial))
         if settings.resume is not None:
             if state["feedback"] == str(run_state.feedback):  # saved before fitting

@@ -34,6 +34,15 @@ if TYPE_CHECKING:
 
 #: Selects arrays: by name patterns, or by indices if the arrays have no names.
 ArraySelection: TypeAlias = str | int | Iterable[str | int]
+#: The default uplink under client-side clipping; it cannot lengthen an update.
+_CLIPPED_UPLINK = "*: topk(fraction=0.3)"
+
+
+class _Default(str):
+    """A default argument, which differs by its type from the same explicit value."""
+
+
+DEFAULT_FEEDBACK: str = _Default("ef")
 
 
 @dataclass
@@ -53,6 +62,8 @@ class Settings:
         Whether the downlink is ``"auto"``, which sends tiny models uncompressed.
     has_server_optimizer, is_private : bool
         Whether the strategy amplifies updates, and provides differential privacy.
+    has_clipping_defaults : bool
+        Whether a default has been replaced, because clients clip their updates.
     """
 
     who: str
@@ -74,6 +85,7 @@ class Settings:
     registration: bool
     has_server_optimizer: bool
     is_private: bool
+    has_clipping_defaults: bool
 
     @classmethod
     def parse(
@@ -111,6 +123,14 @@ class Settings:
         SpecError, SettingError
             If a setting is invalid.
         """
+        has_clipping_defaults = False
+        if traits.is_or_wraps(strategy, traits.CLIPPED_BY_CLIENTS):
+            if downlinks.is_auto(uplink):
+                uplink = _CLIPPED_UPLINK
+                has_clipping_defaults = True
+            if isinstance(feedback, _Default) and uplink is not None:
+                feedback = "plain"
+                has_clipping_defaults = True
         if not isinstance(feedback, Feedback):
             feedback = feedbacks.named(feedback)
         if isinstance(downlink, Scheduled):
@@ -154,6 +174,7 @@ class Settings:
             registration=values.parse_bool(who, "registration", registration),
             has_server_optimizer=traits.has_server_optimizer(strategy),
             is_private=traits.is_or_wraps(strategy, traits.PRIVATE),
+            has_clipping_defaults=has_clipping_defaults,
         )
 
     def check_strategy(self, strategy: Strategy) -> None:

@@ -15,7 +15,7 @@ from itertools import chain
 from math import prod, sqrt
 from tokenize import TokenError
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 import torch
@@ -109,6 +109,15 @@ class Model:
         """Replace an array by one of the same shape and dtype, freeing the old one."""
         self.arrays[name] = copy_array(array)
         self.views[name] = _read_array(name, array)
+
+    def with_arrays(self, arrays: Mapping[str, Array]) -> Self:
+        """Return a copy in which some arrays are replaced by ones of any shape."""
+        other = copy(self)
+        other.arrays = {**self.arrays, **arrays}
+        for name in vars(self):
+            if isinstance(getattr(type(self), name, None), cached_property):
+                delattr(other, name)
+        return other
 
     @cached_property
     def has_opaque_arrays(self) -> bool:

@@ -143,9 +143,8 @@ class Reason(StrEnum):
         Mode.EXACT,
         "is returned with another shape or dtype: a replaced layer, or the masks of "
         "secure aggregation in a wider dtype",
-        "return the shape and dtype that it was received with",
+        "return the shape and dtype that it was received with, or a leading slice",
         up=lambda a: a.is_reshaped,
-        is_shared=True,
     )
     NEW = Rule(
         "new",

@@ -106,7 +106,8 @@ class Manifest:
     renamed : Mapping
         Flat names, by the prefixed names in ``records``, where the two differ.
     resized : Mapping
-        In a global model: the layouts of opaque arrays, which may have changed.
+        In a global model: the layouts of opaque arrays, which may have changed. In a
+        reply: the slices of the request's arrays that it updates; see `flower.slices`.
     """
 
     records: tuple[Record, ...] = ()

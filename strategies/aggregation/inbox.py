@@ -65,7 +65,7 @@ class Inbox:
     """Processes the replies that arrived together.
 
     `accept_replies` is the sequence that every training reply passes. This class serves
-    a custom loop, which can use any reply. `Round` and `LegacyInbox` override three
+    a custom loop, which can use any reply. `Round` and `LegacyInbox` override some
     steps, to say what their strategies need: `parse_reply`, `find_inconsistent` and
     `create_sum`.
 
@@ -187,7 +187,7 @@ class Inbox:
             except CompressionError as error:
                 self.reject(asked, message, error)
                 continue
-            if isinstance(answer, ParsedReply) and answer.reply.manifest.records:
+            if isinstance(answer, ParsedReply) and answer.has_own_layout:
                 self.run_state.ledger.correct(asked, num_bytes(answer.parts.layout))
         answers = self._reject_all(answers, self.find_inconsistent(answers))
         diverged = find_diverged([answer.degenerate for answer in answers])

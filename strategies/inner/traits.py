@@ -90,7 +90,7 @@ def returns_mean(strategy: Strategy) -> bool:
 
 def has_custom_aggregation(strategy: Strategy) -> bool:
     """Return whether the strategy's aggregation is custom code, not Flower's."""
-    return not type(strategy).aggregate_train.__module__.startswith("flwr.")
+    return not getattr(strategy.aggregate_train, "__module__", "").startswith("flwr.")
 
 
 def has_server_optimizer(strategy: object) -> bool:

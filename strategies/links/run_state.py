@@ -64,6 +64,11 @@ if TYPE_CHECKING:
 _LOSSLESS = "identity()"
 _NEWEST_REQUEST = replace(REQUEST_TEMPLATE, protocol_version=protocol_versions.NEWEST)
 _NO_MODEL = SentModel({})
+_NUM_ROUND_SEEDS = 1 << 32
+#: A reshaped array has no base, so it carries the downlink's error into the next model.
+#: This error target applies if such arrays make up a share of the uncompressed uplink.
+_RESHAPED_NMSE = 0.01
+_RESHAPED_SHARE = 0.1
 _REMOVED = "%s: removed %s from the feedback state"
 
 
@@ -342,7 +347,7 @@ class RunState:
             self.downlink.exact = self.uplink.exact
 
     def _tighten_links(self, model: Model) -> None:
-        """Raise the precision for control variates, and for a refactored model."""
+        """Raise the precision for control variates, refactoring and reshaping."""
         self.refactoring.observe(model.views)
         self.has_variates = self.has_variates or sends_new_variates(model)
         if self.has_variates and self.uplink and is_default(str(self.uplink.codec)):
@@ -351,8 +356,15 @@ class RunState:
         if isinstance(self.downlink, Downlink):
             if self.has_variates and is_default(str(self.downlink.codec)):
                 self.downlink.codec = parse_scheduled(VARIATES_DOWNLINK)
-            is_found = self.refactoring.is_found
-            self.downlink.max_nmse = REFACTORED_NMSE if is_found else 1.0
+            self.downlink.max_nmse = self._limit_downlink_error()
+
+    def _limit_downlink_error(self) -> float:
+        """Return the largest error target, which is low if errors stay in the model."""
+        if self.refactoring.is_found:
+            return REFACTORED_NMSE
+        _, dense = self.ledger.count_traffic("up")
+        reshaped = self.ledger.count_bytes(Reason.RESHAPED)
+        return _RESHAPED_NMSE if reshaped > _RESHAPED_SHARE * dense else 1.0
 
     def _attach_to_selected(
         self,
@@ -379,6 +391,9 @@ class RunState:
             personal=uplink.personal,
             needs_individual_update=individually,
             is_averaged=self.is_averaged,
+            takes_slices=trains
+            and individually
+            and not (self.is_averaged or self.feedback_state.feedback.has_share),
         )
         if self.moment_average is not None and trains:
             due = replace(common, deadline=time.time() + self.timeout)
@@ -565,6 +580,9 @@ class RunState:
             if trains and not feedback_state.feedback.has_share:
                 rate = read_learning_rate(message, self.scale_key)
                 request = replace(request, learning_rate=rate or self.last_nonzero_lr)
+            if trains and client.startswith("node-"):  # node IDs are random
+                seed = 1 + stream(self.seed, "", round_, 0).key % _NUM_ROUND_SEEDS
+                request = replace(request, round_seed=seed)
             requests[client] = replace(
                 request,
                 seed=stream(self.seed, client, round_, request.request_id[1]).key,

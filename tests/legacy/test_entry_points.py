@@ -106,7 +106,7 @@ def test_server_apps_train_the_same_model(app, workflow, top_k_model):
 def test_client_side_clipping_needs_the_mod_first(is_first, caplog):
     mods = [CompressionMod(), fixedclipping_mod][:: 1 if is_first else -1]
     inner = DifferentialPrivacyClientSideFixedClipping(fedavg(), 0.0, 1.0, NUM_CLIENTS)
-    strategy = Compressed(inner, "*: topk(fraction=0.1)", "plain")
+    strategy = Compressed(inner, "*: topk(fraction=0.1)")
     model = run_server_app(strategy, ClientApp(programs.plain_client_fn, mods), 1)
     norm = distance(model, initial_model()) * np.sqrt(sum(x.size for x in model))
     assert 0.1 < norm <= 1.0

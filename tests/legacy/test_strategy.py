@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import inspect
 import pickle
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -346,7 +347,10 @@ def test_without_registration_no_properties_are_requested(monkeypatch):
         (lambda: Compressed(strategies.FedXgbBagging()), "XGBoost"),
         (
             lambda: Compressed(
-                strategies.DifferentialPrivacyClientSideFixedClipping(fedavg(), 1, 1, 3)
+                strategies.DifferentialPrivacyClientSideFixedClipping(
+                    fedavg(), 1, 1, 3
+                ),
+                feedback="ef",
             ),
             'feedback="plain"',
         ),
@@ -358,3 +362,37 @@ def test_without_registration_no_properties_are_requested(monkeypatch):
 def test_invalid_usage_is_reported(make, text):
     with pytest.raises(SettingError, match=text):
         make()
+
+
+def test_initial_parameters_need_only_their_attributes():
+    """Hydra's ``instantiate`` replaces a dataclass by such an object."""
+    initial = SimpleNamespace(**vars(fedavg().initial_parameters))
+    clients = [CompressedClient(Quadratic(i), initial_arrays=initial) for i in range(3)]
+    strategy = Compressed(fedavg(initial_parameters=initial))
+    train(strategy, proxies_of(clients), 1)
+    first = strategy.ledger.round(1)
+    assert 0 < first["bytes_down"] < 2000
+    assert first["bytes_up"] < first["bytes_up_dense"] / 4
+
+
+def test_clients_without_names_draw_the_same_numbers_in_each_run():
+    class Recording(FedAvg):
+        def aggregate_fit(self, server_round, results, failures):
+            self.supports = {
+                (
+                    parameters_to_ndarrays(r.parameters)[0] != initial_model()[0]
+                ).tobytes()
+                for _, r in results
+            }
+            return None, {}
+
+    def run(seed):
+        inner = Recording(**options())
+        proxies = proxies_of([CompressedClient(Quadratic(i)) for i in range(3)])
+        train(Compressed(inner, "randk(fraction=0.1)", "plain", seed=seed), proxies, 1)
+        return inner.supports
+
+    first = run(0)
+    assert len(first) == 3
+    assert run(0) == first
+    assert run(1).isdisjoint(first)

@@ -22,6 +22,7 @@ from fl_lowrank.wire.requests import EVALUATE, REQUEST_KEY, TRAIN, Request
 from tests.strategies.federation import (
     LR,
     NUM_NODES,
+    changing,
     initial_arrays,
     quadratic_app,
     train,
@@ -214,3 +215,19 @@ def test_a_custom_weighting_key_is_supported(key: str) -> None:
     result = train(strategy, app)
     assert [r["num_replies"] - r["dropped"] for r in strategy.ledger.rounds()] == [4, 4]
     assert result.train_metrics_clientapp[2]["loss"] == pytest.approx(3.0)
+
+
+def test_a_custom_aggregation_receives_records_of_any_name() -> None:
+    def rename(reply: Message) -> None:
+        reply.content["head"] = reply.content.pop("arrays")
+
+    def aggregate(server_round: int, replies: list[Message]) -> tuple[None, None]:
+        keys.extend(key for reply in replies for key in reply.content.array_records)
+        return None, None
+
+    keys: list[str] = []
+    inner = FedAvg(fraction_evaluate=0.0)
+    inner.aggregate_train = aggregate
+    app = quadratic_app([CompressionMod(), changing(rename, 0)])
+    train(Compressed(inner), app, num_rounds=1)
+    assert keys == ["head", "arrays", "arrays", "arrays"]

@@ -151,6 +151,9 @@ REQUEST_FIELDS = SHARED_FIELDS | {
     "compresses_statistics": st.booleans(),
     "asks_initial_arrays": st.booleans(),
     "is_averaged": st.booleans(),
+    "takes_slices": st.booleans(),
+    "round_seed": NUMBERS,
+    "default_nmse": NUMBERS,
 }
 
 

@@ -9,7 +9,6 @@ import re
 import numpy as np
 import pytest
 from flwr.app import ConfigRecord, Message, RecordDict
-from flwr.common import GetPropertiesIns
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients import CompressionMod
@@ -89,7 +88,7 @@ def test_legacy_metrics_configs_and_properties_count_as_at_the_transport(log):
     proxies = legacy.wrapped(Meta)
     inner = legacy.fedavg(on_evaluate_config_fn=lambda _: {"teacher": "é" * 20_000})
     legacy.train(strategy := Compressed(inner), proxies, 2)
-    proxies[0].get_properties(GetPropertiesIns({}), None, 2)
+    legacy.ask_properties(proxies[0])
     for direction in "up", "down":
         sent, _ = strategy.ledger.count_traffic(direction)
         expected = sum(getattr(proxy, f"bytes_{direction}") for proxy in proxies)

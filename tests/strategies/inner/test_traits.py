@@ -244,9 +244,25 @@ def test_clients_clip_before_they_compress(name: str, uplink: str) -> None:
     assert 0.1 < norm <= 1.0 + 1e-6
 
 
+@pytest.mark.parametrize("name", CLIENT_SIDE)
+def test_the_defaults_keep_the_clipping_norm(
+    name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    make, clipping_mod = CLIENT_SIDE[name]
+    strategy = Compressed(make())
+    strategy.seed = 3  # parses all arguments again
+    app = quadratic_app([CompressionMod(), clipping_mod])
+    result = train(strategy, app, num_rounds=1)
+    assert 0.1 < np.linalg.norm(result.arrays["w"].numpy()) <= 1.0
+    assert str(strategy.feedback) == "plain"
+    assert 'uses feedback="plain" and uplink="*: topk(fraction=0.3)"' in caplog.text
+    assert "sampled with seed=3" in caplog.text
+
+
 @pytest.mark.parametrize(
     ("uplink", "feedback", "culprit"),
     [
+        ("auto", "ef", 'feedback="ef"'),
         ("identity()", "ef", 'feedback="ef"'),
         ("*: topk(fraction=0.1)", "ef21", 'feedback="ef21"'),
         ("*: randk(fraction=0.1)", "plain", r"randk\(fraction=0.1\)"),

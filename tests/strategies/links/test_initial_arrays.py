@@ -10,10 +10,11 @@ import pytest
 import torch
 from flwr.app import ArrayRecord, Context, Message
 
-from fl_lowrank.clients import CompressionMod
+from fl_lowrank.clients import CompressedClient, CompressionMod
 from fl_lowrank.errors import SettingError
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
+from tests.legacy import federation as legacy
 from tests.strategies.federation import (
     app_of,
     logged,
@@ -168,8 +169,33 @@ def test_late_joiner_receives_only_deltas(tmp_path: Path) -> None:
     assert max(size for _, size, _ in federation.sent) < 35_000
 
 
-def test_a_client_that_lost_its_initial_arrays_receives_them() -> None:
+def test_legacy_clients_may_share_a_model_that_they_train_in_place() -> None:
+    shared = legacy.initial_model()
+
+    class InPlace(legacy.Quadratic):
+        def fit(self, parameters, config):
+            shared[:], *others = super().fit(parameters, config)
+            return shared, *others
+
+    def connect(i: int) -> legacy.LocalProxy:
+        return legacy.LocalProxy(
+            str(i), lambda: CompressedClient(InPlace(i), name=i, initial_arrays=shared)
+        )
+
+    strategy = Compressed(legacy.Counting())
+    legacy.train(strategy, [connect(i) for i in range(3)], 1)
+    assert strategy.counts == [(3, 0)]
+    assert strategy.ledger.round(1)["bytes_down"] < 2000
+
+
+@pytest.mark.parametrize(("is_deployed", "num_rounds"), [(False, 3), (True, 2)])
+def test_changed_initial_arrays_are_kept_by_the_process_or_received(
+    is_deployed: bool, num_rounds: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """After registration, the function returns a different model than it announced."""
+    monkeypatch.setattr(
+        "fl_lowrank.clients.initial_arrays.is_deployed", lambda: is_deployed
+    )
     calls: list[int] = []
 
     def initial(context: Context) -> ArrayRecord:
@@ -180,7 +206,7 @@ def test_a_client_that_lost_its_initial_arrays_receives_them() -> None:
 
     federation = Federation(initial)
     federation.train(rounds=3)
-    assert len(federation.given) == 2 * NUM_NODES
+    assert len(federation.given) == num_rounds * NUM_NODES
     assert all(arrays_equal(x, pretrained()) for _, x in federation.given[:NUM_NODES])
     assert not any(uncompressed for _, _, uncompressed in federation.sent)
 

@@ -328,7 +328,10 @@ def loses_small_entries(a: ArrayFacts) -> bool:
     size = _sample_weights(a)
     there = np.isfinite(size) & (size > TINY)
     relative = np.minimum(abs(error[there]) / size[there], 1.0)
-    return bool(np.mean(relative**2) > _MAX_RELATIVE_ERROR)
+    # The wider the scales are spread, the longer small entries wait. Quantiles ignore a
+    # few huge entries, such as the counters in a flat vector.
+    median, large = np.quantile(size[there], (0.5, 0.9))
+    return bool(np.mean(relative**2) > min(_MAX_RELATIVE_ERROR, median / large))
 
 
 def all_entries_satisfy(x: NDArray[Any], test: Callable[[NDArray[Any]], Any]) -> bool:

@@ -107,8 +107,6 @@ APPS = {str(app): app for app in _APPS}
 
 #: The apps that compression is known to harm with seed 0. Their tests must fail.
 EXPECTED_FAILURES = [
-    # A late client does not find the weights uneven, so its uplink delays small ones.
-    "raw sampled untrained message default",
     # The preset's uplink alone takes nearly all of the tolerance.
     "scaler sampled untrained message compact",
 ]

@@ -27,6 +27,7 @@ SLOW = [
     "fedsgd deltas untrained legacy default",
     "fedsgd weights untrained message default",
     "raw everyone untrained message default",
+    "raw sampled untrained message default",
     "recurrent sampled untrained message default",
     "scaler personal untrained legacy default",
     "skewed scaffold sampled untrained legacy default",

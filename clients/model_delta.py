@@ -24,13 +24,14 @@ from fl_lowrank.numerics.entries import working_dtype
 from fl_lowrank.plan import relations
 from fl_lowrank.plan.facts import NameFacts, Patterns, matches
 from fl_lowrank.plan.findings import Findings
+from fl_lowrank.plan.guarantees import find_endangered, find_untouched
 from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason, plan_by_name
 from fl_lowrank.plan.uplink import TrainedArrays, UplinkPlanner, UplinkSettings
-from fl_lowrank.plan.values import find_endangered, has_zeros, violates_non_negativity
+from fl_lowrank.plan.values import has_zeros, violates_non_negativity
 from fl_lowrank.sampling import Arrays
 from fl_lowrank.types import Tensors, all_finite
 from fl_lowrank.wire.payloads import TensorLayout
-from fl_lowrank.wire.protocol_versions import CORRECTIONS
+from fl_lowrank.wire.protocol_versions import CORRECTIONS, KEPT
 from fl_lowrank.wire.requests import Request, UpdateNorms
 
 from .first_copies import replace_first_copies
@@ -87,6 +88,31 @@ class TrainingResult:
         if self.planner.is_delta(name):
             zeros &= self.arrays.before[name] == 0.0
         return zeros if zeros.any() else None
+
+    def find_unchanged(self, name: str) -> NDArray[np.bool_] | None:
+        """Return the entries that must get no update; None if there are none.
+
+        A strategy that sees each reply may tell from them what a client has trained.
+        """
+        arrays = self.arrays
+        settings = self.planner.settings
+        after = arrays.after[name]
+        if not settings.takes_kept or self.plans[name].mode is Mode.OMITTED:
+            return None
+        if self.planner.is_delta(name):
+            same = np.asarray(after == 0.0)
+        elif settings.shows_replies and name in arrays.matched:
+            is_rounded = name in arrays.rounded or after.dtype == np.float16
+            same = find_untouched(arrays.before[name], after, is_rounded=is_rounded)
+            same = np.asarray(same & (after != 0.0))  # zeros have their own mask
+        else:
+            return None
+        return same if same.any() else None
+
+    def list_settled(self, name: str) -> list[NDArray[np.bool_]]:
+        """Return masks of the entries that the encoder need not send."""
+        masks = self.find_zeros(name), self.find_unchanged(name)
+        return [mask for mask in masks if mask is not None]
 
     @property
     def lossy(self) -> Layout:
@@ -176,12 +202,14 @@ def _read_settings(request: Request) -> UplinkSettings:
             request.compresses_statistics,
         ),
         has_error_target=shared is not None and shared.nmse is not None,
+        is_lossless=codec.is_lossless,
         target_bytes=shared.asked_bytes if shared else lambda _: 0.0,
         keeps_updates=has_share,
         is_summed=has_share
         and not (request.needs_individual_update or request.zero_step),
         shows_replies=request.needs_individual_update and not request.is_averaged,
         takes_corrections=request.protocol_version >= CORRECTIONS,
+        takes_kept=request.protocol_version >= KEPT,
         # A strategy that does not weight the replies itself gets the mean model.
         allows_deltas=request.needs_individual_update
         and not (has_share or request.zero_step),
@@ -235,9 +263,12 @@ def _match_arrays(
     before |= {name: sent[name] for name in matched}
     after |= replace_first_copies(first_copies, sent, after, matched)
     compressed, _ = split_lossy_and_exact(received.layout, request.exact)
-    after |= undo_rounding(sent, after, [n for n in matched if n in compressed])
+    rounded = undo_rounding(sent, after, [n for n in matched if n in compressed])
+    after |= rounded
     auxiliary = {r.prefix + name for r in received.records[1:] for name in r.names}
-    arrays = TrainedArrays(sent, before, after, set(matched), auxiliary, copies, masked)
+    arrays = TrainedArrays(
+        sent, before, after, set(matched), auxiliary, copies, masked, set(rounded)
+    )
     if has_request_layout(arrays, renamed, model):  # the server assumes its own order
         arrays = replace(arrays, after={name: after[name] for name in sent})
     return arrays, renamed

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch import Tensor
 
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.feedback import Feedback, Tensors
@@ -33,8 +34,12 @@ from fl_lowrank.model.lazy import (
     spill,
 )
 from fl_lowrank.model.review import Draft
+from fl_lowrank.plan.guarantees import (
+    find_endangered,
+    find_endangered_in_delta,
+    find_positive_runs,
+)
 from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
-from fl_lowrank.plan.values import find_endangered, find_positive_runs
 from fl_lowrank.rng import Rng
 from fl_lowrank.sampling import Entries, sample_entries
 from fl_lowrank.wire.requests import Reply, Request
@@ -55,14 +60,14 @@ def add_residual(
     request: Request,
     update: Tensors,
     plans: Mapping[str, ArrayPlan] = {},
-    find_zeros: Callable[[str], NDArray[np.bool_] | None] = lambda _: None,
+    list_settled: Callable[[str], Iterable[NDArray[np.bool_]]] = lambda _: (),
 ) -> tuple[ClientState, Tensors, Tensors]:
     """Add the stored residuals to an update.
 
     Returns the state while the update is in flight, the tensors to compress, and the
     part of the update that the server already has in its aggregated feedback state.
     Residuals of arrays that the update omits stay in the state. An array that is new or
-    has changed its shape starts from zero. Entries that a mask will set to zero need
+    has changed its shape starts from zero. Entries that stay zero or unchanged need
     neither an update nor a residual.
     """
     feedback = feedbacks.named(request.feedback)
@@ -82,9 +87,9 @@ def add_residual(
         keys = feedback.keys([name])
         fits = all(shapes.get(key) == value.shape for key in keys)
         own = {k: stored[k] for k in keys} if fits else feedback.init({name: value})
-        if not feedback.has_share and (zeros := find_zeros(name)) is not None:
-            own = {key: zero_entries(x, zeros) for key, x in own.items()}
-            value = zero_entries(value, zeros)
+        for settled in () if feedback.has_share else list_settled(name):
+            own = {key: zero_entries(x, settled) for key, x in own.items()}
+            value = zero_entries(value, settled)
         state, sent = feedback.prepare(own, {name: value})
         sources[name] = store.add(sent[name])
         for key, x in state.items():
@@ -240,18 +245,20 @@ class UpdateDraft(Draft):
         )
 
     def correct(self) -> None:
-        """See `Draft`. A corrected entry arrives exactly, so it has no residual."""
-        layout, packed = layout_of(self.to_send), dict[str, bytes]()
-        store, residuals = TensorStore(layout), dict[str, Source]()
+        """See `Draft`."""
+        layout = layout_of(self.to_send)
+        store = TensorStore(layout)
+        packed = dict[str, bytes]()
+        residuals = dict[str, Source]()
+        known = set(self.request.known_masks.split())
         for name, t in layout.items():
-            if (correction := self._find_correction(name)).is_empty:
-                continue
-            is_known = name in self.trained.arrays.matched
-            packed[name] = correction.pack(
-                self.model[name] if is_known else None, t.dtype
-            )
-            if name in self._residuals:
-                residual = zero_entries(self._residuals[name], correction.affected)
+            unchanged = self.trained.find_unchanged(name)
+            correction = self._find_correction(name, unchanged)
+            if not correction.is_empty:
+                base = self.model[name] if name in self.trained.arrays.matched else None
+                packed[name] = correction.pack(base, t.dtype, known)
+            if name in self._residuals and (name in packed or unchanged is not None):
+                residual = self._correct_residual(name, correction, unchanged)
                 residuals[name] = store.add(residual)
         self.corrections = pack_corrections(packed, layout)
         self.reply = replace(self.reply, corrections=self.corrections)
@@ -259,30 +266,79 @@ class UpdateDraft(Draft):
             tensors = merge(self.pending.tensors, from_sources(residuals))
             self.pending = replace(self.pending, tensors=tensors)
 
-    def _find_correction(self, name: str) -> Correction:
-        trained, settings = self.trained, self.trained.planner.settings
+    def _correct_residual(
+        self, name: str, correction: Correction, unchanged: NDArray[np.bool_] | None
+    ) -> Tensor:
+        """Let the residual of unchanged entries wait, and drop that of exact ones."""
+        residual = self._residuals[name]
+        if unchanged is not None:
+            old = (self.start.before or {}).get(name)
+            if old is None or old.shape != residual.shape:
+                old = torch.zeros_like(residual)
+            elif (zeros := self.trained.find_zeros(name)) is not None:
+                old = zero_entries(old, zeros)
+            residual = old.to(residual.dtype).where(
+                torch.as_tensor(unchanged), residual
+            )
+        return zero_entries(residual, correction.affected)
+
+    def _find_correction(
+        self, name: str, unchanged: NDArray[np.bool_] | None
+    ) -> Correction:
+        trained = self.trained
+        settings = trained.planner.settings
         after = trained.arrays.after[name]
         if not settings.takes_corrections or self.plans[name].mode is Mode.OMITTED:
             return Correction(after.size)
-        zeros, is_delta = trained.find_zeros(name), trained.planner.is_delta(name)
-        # An aggregated feedback state is not exactly zero where the update is.
-        mask = zeros.reshape(-1) if zeros is not None and self.known else None
-        is_free = not (is_delta or settings.patterns.is_named(name))
-        has_runs = is_free and find_positive_runs(after) is not None
-        if settings.is_summed or not (has_runs or zeros is not None):
-            return Correction(after.size, mask)
-        change, base = self._read_change(name), trained.read_base(name)
-        decoded = np.asarray(base + change)
-        if zeros is not None and not is_delta and np.asarray(base)[zeros].any():
-            mask = zeros.reshape(-1)  # the server's sum may not cancel as exactly
-        elif (
-            mask is None
-            and zeros is not None
-            and (not is_delta or decoded[zeros].any())
-        ):
-            mask = find_mask(zeros, decoded)
+        zeros = trained.find_zeros(name)
+        if settings.is_summed:
+            return Correction(after.size, None if zeros is None else zeros.reshape(-1))
+        is_delta = trained.planner.is_delta(name)
+        has_runs = (
+            not settings.patterns.is_named(name)
+            and (settings.takes_kept or not is_delta)
+            and find_positive_runs(self.model[name] >= 0.0 if is_delta else after)
+            is not None
+        )
+        if not has_runs and zeros is None and unchanged is None:
+            return Correction(after.size)
+        change = self._read_change(name)
+        kept = None
+        if unchanged is not None:
+            kept = _select_kept(unchanged, change, zeros)
+            change = np.where(unchanged, 0.0, change)
+        decoded = np.asarray(trained.read_base(name) + change)
+        mask = None if zeros is None else self._find_mask(name, zeros, decoded)
         if not has_runs:
-            return Correction(after.size, mask)
-        places = find_endangered(after, decoded, base)
+            return Correction(after.size, mask, kept=kept)
+        find = find_endangered_in_delta if is_delta else find_endangered
+        places = find(after, decoded, self.model[name])
         values, updates = (x.reshape(-1)[places] for x in (after, change))
-        return Correction(after.size, mask, places, values, updates)
+        return Correction(after.size, mask, places, values, updates, kept)
+
+    def _find_mask(
+        self, name: str, zeros: NDArray[np.bool_], decoded: NDArray[Any]
+    ) -> NDArray[np.bool_] | None:
+        """Return the flat mask of an array's zeros, unless they arrive without it."""
+        if self.trained.planner.is_delta(name):
+            return zeros.reshape(-1) if decoded[zeros].any() else None
+        # An update may not cancel the server's array, or its feedback state, exactly.
+        if self.known or np.asarray(self.trained.read_base(name))[zeros].any():
+            return zeros.reshape(-1)
+        return find_mask(zeros, decoded)
+
+
+def _select_kept(
+    unchanged: NDArray[np.bool_], change: NDArray[Any], zeros: NDArray[np.bool_] | None
+) -> NDArray[np.bool_] | None:
+    """Return a cheap flat mask that covers the unchanged entries which would change.
+
+    The mask of all unchanged entries may repeat in the next reply, and the server knows
+    the pruned ``zeros`` among them.
+    """
+    kept = unchanged & (change != 0.0)
+    if not kept.any():
+        return None
+    pruned = np.False_ if zeros is None else zeros & unchanged
+    is_dense = 4 * (kept & ~pruned).sum() > (unchanged & ~pruned).sum()
+    return np.ravel(unchanged if is_dense else kept | pruned)

@@ -26,17 +26,16 @@ from fl_lowrank.model.exact_arrays import encode_exact, is_exact
 from fl_lowrank.model.ranges import UNBOUNDED, detect_clamp_range
 from fl_lowrank.model.review import encode_and_review
 from fl_lowrank.numerics.entries import allocate
+from fl_lowrank.plan.downlink import plan_received_array
 from fl_lowrank.plan.findings import (
     Findings,
     pack_findings,
     select_valid,
     unpack_findings,
 )
+from fl_lowrank.plan.guarantees import MAX_STEP_AHEAD, find_positive_runs
 from fl_lowrank.plan.values import (
-    MAX_STEP_AHEAD,
     all_entries_satisfy,
-    find_positive_runs,
-    has_few_values,
     has_zeros,
 )
 from fl_lowrank.wire.manifest import Manifest
@@ -143,7 +142,7 @@ def apply_step_ahead(group: ArrayGroup, received: Model, message: Message) -> bo
                 or name not in names  # in another record, as control variates are
                 or received.layout[name].shape != t.shape
                 or (name in last and last[name].is_delta)
-                or has_few_values(received.views[name])
+                or not plan_received_array(name, received.views).is_lossy
             ):
                 continue
             for part in feedback.begin({name: client_state.tensors[name]}).values():
@@ -229,7 +228,7 @@ def compress_update(
             request = replace(request, feedback=feedbacks.Plain.name)
             client_state = replace(client_state, state={})
         client_state, to_send, known = add_residual(
-            client_state, request, update, trained.plans, trained.find_zeros
+            client_state, request, update, trained.plans, trained.list_settled
         )
         if weighing is not None and not request.zero_step:
             state = weighing.refresh_weights(

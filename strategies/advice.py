@@ -12,7 +12,7 @@ from fl_lowrank.feedback import EF, named
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.plan.costs import ArrayCost
-from fl_lowrank.plan.rules import REASONS, Reason
+from fl_lowrank.plan.rules import REASONS, USUAL_REASONS, Reason
 
 from .error_floor import WINDOW, ErrorFloorDetector
 from .ledger import Direction, Ledger, format_size
@@ -33,6 +33,8 @@ _ERROR_FLOOR = (
 )
 #: An update with a smaller NMSE is practically lossless, and causes no error floor.
 _NEGLIGIBLE_NMSE = 1e-4
+#: A model that jitters by more than so many updates is changed by the server itself.
+_MAX_JITTER = 2.0
 _HARMFUL_RULE = "%s: on %s, %s %s; %s"
 _CLIPPED = (
     "%s: several clients' updates have the same norm, %.4g, so they seem to be "
@@ -47,10 +49,10 @@ _CLIPPING_DEFAULTS = (
 )
 _EXCEEDED_LIMIT = (
     "%s: a message on the {} takes %s bytes, although budget() allows %s: %s. The "
-    "limit applies to one compressed update or delta. This is logged once"
+    "limit applies to one compressed update or delta. Each cause is logged once"
 )
-_WITHIN_LIMIT = Reason.DEFAULT, Reason.NAMED, Reason.DELTA
-_LARGE_MASKS = "the masks of its pruned arrays need more than half of the limit"
+_WITHIN_LIMIT = *USUAL_REASONS, Reason.NAMED
+_LARGE_MASKS = "keeping its zeros and variances takes more than half of the limit"
 _CATCHING_UP = "its client has missed rounds, or " + _LARGE_MASKS
 _NOT_IN_SUMS = ", except where the server keeps only the sum of a feedback state"
 _REFACTORED = (
@@ -109,10 +111,12 @@ class Advice:
     _examined_round: int = 1
     _summary: str = ""  # the last one that was logged
 
-    def warn_once(self, text: str, *arguments: object, level: int = WARNING) -> None:
-        """Log a warning, unless the same template has been logged before."""
-        if text not in self._logged:
-            self._logged.add(text)
+    def warn_once(
+        self, text: str, *arguments: object, level: int = WARNING, kind: str = ""
+    ) -> None:
+        """Log a warning, unless the same template and kind have been logged before."""
+        if text + kind not in self._logged:
+            self._logged.add(text + kind)
             log(level, text, self.who, *arguments)
 
     def warn_of_small_budget(self, codec: ModelCodec, error: float) -> None:
@@ -130,7 +134,10 @@ class Advice:
         ):
             return
         jitter = self._floor.observe(asked.round, asked.client, asked.sent.views)
-        if not jitter:
+        norms = answer.reply.norms
+        if not jitter or (
+            norms and jitter * asked.sent.norm > _MAX_JITTER * norms.encoded
+        ):
             return
         reports_nmse = ModelCodec(asked.request.codec).shared_compressor is not None
         if nmse > _NEGLIGIBLE_NMSE if reports_nmse else answer.lossy_names:
@@ -151,12 +158,13 @@ class Advice:
         if limit is not None and size > limit:
             outside = [cost for cost in costs if cost.reason not in _WITHIN_LIMIT]
             cause = _CATCHING_UP if direction == "down" else _LARGE_MASKS
-            if outside:
+            kind = cause
+            if 2 * sum(cost.size_bytes for cost in outside) >= size - limit:
                 cost = max(outside, key=attrgetter("size_bytes"))
-                message = (cost.cause or cost.reason.rule).message
-                cause = f"{cost.name[:_MAX_NAME]!r} {message}"
+                kind = (cost.cause or cost.reason.rule).message
+                cause = f"{cost.name[:_MAX_NAME]!r} {kind}"
             template = _EXCEEDED_LIMIT.format(_LINKS[direction])
-            self.warn_once(template, size, limit, cause)
+            self.warn_once(template, size, limit, cause, kind=kind)
 
     def warn_of_clipping(self, bound: float, *, has_share: bool) -> None:
         """Warn that clients clip their updates, and say what becomes of the bound."""

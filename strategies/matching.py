@@ -5,8 +5,8 @@ The module `replies` parses the contents of a compressed reply.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterable
-from dataclasses import dataclass
+from collections.abc import Collection, Hashable, Iterable, Mapping
+from dataclasses import dataclass, field
 from logging import WARNING
 from typing import TypeAlias
 
@@ -54,12 +54,18 @@ class PendingRequest(MessageContext):
         Whether the strategy needs this client's individual update, not only the mean.
     bypass : Reason or Cause, optional
         Why the update is not compressed, if it is not.
+    known_masks : Mapping
+        The masks that the reply may refer to; see `KnownMasks`.
+    tightened : Reason, optional
+        Why the request asks for more precision than the settings do, if it does.
     """
 
     sent: SentModel
     request: Request = NO_REQUEST
     needs_individual_update: bool = False
     bypass: Reason | Cause | None = None
+    known_masks: Mapping[str, bytes] = field(default_factory=dict)
+    tightened: Reason | None = None
 
 
 #: A request with its reply.

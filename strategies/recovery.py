@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from functools import partial
 from logging import WARNING
-from typing import SupportsBytes, TypeAlias
+from typing import Any, SupportsBytes, TypeAlias
 
 import torch
 from flwr.app import Array, ArrayRecord, Message
@@ -22,6 +22,7 @@ from fl_lowrank.feedback import Feedback
 from fl_lowrank.flower.arrays import Model
 from fl_lowrank.flower.internals import ErrorCode, log
 from fl_lowrank.model.lazy import TensorStore
+from fl_lowrank.model.shards import exceeds_shard
 from fl_lowrank.plan.causes import Cause
 
 from .advice import format_array_names
@@ -41,6 +42,10 @@ _EXACT_MODEL = (
 _UNCOMPRESSED = (
     "The run continues from the last model that clients could train, without "
     "compression %s. "
+)
+_RESUMED = (
+    "%s: all clients failed on a compressed model before the checkpoint, so %s stays "
+    "off. To turn it on again, add an array to exact=[...], or start a new run"
 )
 _NAME_ARRAYS = (
     "If an array must be lossless, such as a covariance matrix, list it in exact=[...]."
@@ -95,6 +100,42 @@ class Recovery:
     _permanent: Fallback = Fallback.NONE
     _has_worked: bool = False
     _has_given_up: bool = False
+    _is_large: bool = False
+
+    def state_dict(self, exact: Sequence[str]) -> dict[str, Any]:
+        """Return the state for a checkpoint of a run with these ``exact`` patterns.
+
+        A large last good model would double each checkpoint, so it is stored only after
+        clients have failed.
+        """
+        read = self.last_good_model if self.fallback or not self._is_large else None
+        has_failed = self.cause is Cause.CLIENTS_FAILED
+        return {
+            "exact": list(exact),
+            "fallback": int(self.fallback) if has_failed else 0,
+            "permanent": int(self._permanent),
+            "worked": self._has_worked,
+            "given_up": self._has_given_up,
+            "lossy": list(self.lossy),
+            "model": read() if read else None,
+        }
+
+    def load_state_dict(
+        self, who: str, plain: Mapping[str, Any], exact: Sequence[str]
+    ) -> None:
+        """Restore the state; a new ``exact`` pattern gives compression another try."""
+        self.lossy = plain["lossy"]
+        if plain["model"] is not None:
+            self.last_good_model = _store_model(plain["model"])
+        if not set(exact) <= set(plain["exact"]):
+            return
+        self._set_fallback(max(self.fallback, Fallback(plain["fallback"])))
+        self._permanent = Fallback(plain["permanent"])
+        self._has_worked = plain["worked"]
+        self._has_given_up = plain["given_up"]
+        if self._permanent:
+            what = "compression" if self.uncompressed else "downlink compression"
+            log(WARNING, _RESUMED, who, what)
 
     @property
     def fallback(self) -> Fallback:
@@ -116,6 +157,7 @@ class Recovery:
         self.last_good_model, self.lossy = None, lossy
         if sent is not None and lossy:
             self.last_good_model = _store_model(sent)
+            self._is_large = exceeds_shard(Model({"": sent}).layout)
         self._set_fallback(self._permanent)
 
     def record_failure(

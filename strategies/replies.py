@@ -28,7 +28,7 @@ from fl_lowrank.model.exact_arrays import iter_exact, split_exact
 from fl_lowrank.model.lazy import NumpyViews, spill
 from fl_lowrank.model.parts import SplitUpdate
 from fl_lowrank.plan.causes import Cause
-from fl_lowrank.plan.costs import ArrayCost, divide_group_sizes
+from fl_lowrank.plan.costs import ArrayCost, divide_group_sizes, explain_precision
 from fl_lowrank.plan.rules import CHEAP_REASONS, Mode, Reason
 from fl_lowrank.plan.values import compute_squared_norm, is_opaque
 from fl_lowrank.sampling import Arrays
@@ -162,11 +162,15 @@ class ParsedReply(ReceivedReply):
             asked = replace(asked, sent=sliced)
         parts, exact, sizes = _read_exact_arrays(asked.sent, message, reply)
         encoded = split_update(reply.lossy, parts.lossy)
-        corrections = Corrections(reply.corrections, parts.lossy, asked.sent.views)
+        corrections = Corrections(
+            reply.corrections, parts.lossy, asked.sent.views, asked.known_masks
+        )
         for name, correction in corrections.items():
-            check_correction(name, correction)
+            check_correction(name, correction, is_delta=parts.plans[name].base is None)
         sizes += encoded.sizes + corrections.sizes
-        costs = _list_costs(parts, sizes, asked.bypass)
+        costs = explain_precision(
+            _list_costs(parts, sizes, asked.bypass), asked.tightened
+        )
         replaced = asked.sent.find_replaced_arrays(parts)
         degenerate = find_degenerate_arrays(replaced, NumpyViews(exact))
         if optional:

@@ -17,6 +17,9 @@ _RUN: dict[str, Any] = {
     "step": None,
     "downlink": None,
     "moments": None,
+    "step_numel": 0,
+    "recovery": None,
+    "masks": {},
     "variates": False,
     "refactoring": {"is_found": False, "last": {}},
 }

@@ -28,8 +28,9 @@ from ..model.lazy import (
 from ..model.review import Draft, encode_and_review
 from ..plan.downlink import Plans, review_plans
 from ..plan.facts import Patterns
+from ..plan.guarantees import find_distorted
 from ..plan.rules import Mode, Reason
-from ..plan.values import compute_squared_norm, find_endangered, has_zeros
+from ..plan.values import compute_squared_norm, has_zeros
 from ..rng import Rng
 from ..types import Compressor, State, Tensors, all_finite
 from ..wire.protocol_versions import CORRECTIONS
@@ -170,11 +171,12 @@ class Delta(Draft):
 
     def review(self, *, is_refined: bool) -> None:
         """See `Draft`."""
-        del is_refined
         decoded = provide(self.target.lossy, lambda n: torch.as_tensor(self._decode(n)))
         if self.patterns:
             sides = NumpyViews(decoded), self.target.model.views
-            self.plans = review_plans(self.plans, *sides, self.patterns)
+            self.plans = review_plans(
+                self.plans, *sides, self.patterns, is_refined=is_refined
+            )
 
     def correct(self) -> None:
         """See `Draft`."""
@@ -200,7 +202,7 @@ class Delta(Draft):
         else:
             is_named = self.plans[name].reason is Reason.NAMED
             places = (
-                np.empty(0, np.int64) if is_named else find_endangered(true, decoded)
+                np.empty(0, np.int64) if is_named else find_distorted(true, decoded)
             )
             if has_zeros(true) or has_zeros(decoded):
                 zeros = find_mask(true == 0.0, decoded)

@@ -68,6 +68,7 @@ SMALL = 1024
 #: total, are sent as float16. They add few bytes, and errors in them would hurt
 #: accuracy.
 SMALL_FRACTION = 0.01
+_STRICT_NMSE = 0.001
 
 __all__ = [
     "SMALL",
@@ -350,7 +351,7 @@ class ModelCodec:
             them and the ``relative`` ones only if they fit in half of it.
         relative : collection of str
             Names of tensors to send with a bounded relative error per entry
-            (`Natural`), overriding the rules.
+            (`Natural` or `F16`), overriding the rules.
 
         Returns
         -------
@@ -377,7 +378,9 @@ class ModelCodec:
         }
         lossless = {tied.get(name, name) for name in lossless}
         layout = {n: t for n, t in layout_of(update).items() if n not in tied}
-        planned: dict[str, Compressor] = dict.fromkeys(relative, Natural())
+        planned: dict[str, Compressor] = dict.fromkeys(
+            relative, self._choose_relative()
+        )
         planned |= self._overrides
         planned |= dict.fromkeys(lossless, Identity())
         special = planned | dict.fromkeys(survey.zeros, ALL_ZERO)
@@ -395,6 +398,11 @@ class ModelCodec:
             if isinstance(group.compressor, Budget):
                 return encode_within_budget(group.compressor, groups, writer, planned)
         return writer.write(groups)
+
+    def _choose_relative(self) -> Compressor:
+        """Return the compressor of relative precision; a strict target raises it."""
+        nmse = self.shared_compressor.nmse if self.shared_compressor else None
+        return F16() if nmse and nmse <= _STRICT_NMSE else Natural()
 
     #: Decodes an update from its bytes, without needing the sender's settings.
     decode = staticmethod(read_update)

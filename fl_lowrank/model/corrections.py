@@ -9,15 +9,18 @@ The corrections of a message are one sealed frame. For each corrected array, it 
     varint     the length of the following
     byte       flags, which say what follows
     mask       an index set: the zeros, or where they differ from those of the base
+    kept       likewise, in a reply: entries whose update counts as zero
     entries    an index set, and a lossless payload with the values at these indices
     updates    a lossless payload with the updates that these values replace
+
+In a reply, a digest may stand for the index set of a mask; see `known_masks`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -34,10 +37,22 @@ from ..rng import Rng
 from ..sampling import Arrays
 from ..wire.framing import Buffer, Reader, open_sealed, prefix_with_length, seal
 from ..wire.payloads import Layout, TensorLayout, pack_body, unpack_body
+from .known_masks import compute_digest
 from .palette import Palette
 from .parts import naming_tensor
 
-_HAS_MASK, _IS_RELATIVE, _HAS_ENTRIES, _HAS_UPDATES = 1, 2, 4, 8
+_HAS_ENTRIES = 4
+_HAS_UPDATES = 8
+
+
+class _MaskFlags(NamedTuple):
+    is_present: int
+    is_relative: int
+    is_known: int
+
+
+_ZEROS = _MaskFlags(1, 2, 16)
+_KEPT = _MaskFlags(32, 64, 128)
 
 
 def _create_empty() -> NDArray[Any]:
@@ -59,6 +74,8 @@ class Correction:
     updates : ndarray
         In a reply, the decoded update at these indices, in the model's units. With it,
         the server corrects a sum of updates without decoding each of them.
+    kept : ndarray, optional
+        In a reply, entries that the client has not changed, and that get no update.
     """
 
     size: int
@@ -66,11 +83,12 @@ class Correction:
     places: NDArray[np.int64] = field(default_factory=_create_empty)
     values: NDArray[Any] = field(default_factory=_create_empty)
     updates: NDArray[Any] = field(default_factory=_create_empty)
+    kept: NDArray[np.bool_] | None = None
 
     @property
     def is_empty(self) -> bool:
         """Whether the correction changes nothing."""
-        return self.zeros is None and not len(self.places)
+        return self.zeros is None and self.kept is None and not len(self.places)
 
     @property
     def affected(self) -> NDArray[np.bool_]:
@@ -90,45 +108,70 @@ class Correction:
         flat[self.places] = self.values.clip(limits.min, limits.max)
         return flat.reshape(decoded.shape)
 
-    def pack(self, base: NDArray[Any] | None, dtype: torch.dtype) -> bytes:
-        """Serialize, for a receiver whose own array has the zeros of ``base``."""
-        flags, parts = 0, list[bytes]()
-        if self.zeros is not None:
-            flags, mask = _HAS_MASK, self.zeros
-            if base is not None:
-                changed = mask ^ (base.reshape(-1) == 0.0)
-                if _count_minority(changed) < _count_minority(mask):
-                    flags, mask = _HAS_MASK | _IS_RELATIVE, changed
-            parts.append(_pack_indices(np.flatnonzero(mask), self.size))
+    def pack(
+        self,
+        base: NDArray[Any] | None,
+        dtype: torch.dtype,
+        known: Collection[str] | None = None,
+    ) -> bytes:
+        """Serialize, for a receiver whose own array has the zeros of ``base``.
+
+        ``known`` are the digests of the receiver's masks, if it keeps any.
+        """
+        flags = 0
+        parts = list[bytes]()
+        # A mask that does not depend on the base is more likely to be known next time.
+        gain = 1 if known is None else 2
+        for mask, own in ((self.zeros, _ZEROS), (self.kept, _KEPT)):
+            if mask is None:
+                continue
+            flags |= own.is_present
+            changed = mask if base is None else mask ^ (base.reshape(-1) == 0.0)
+            if gain * _count_minority(changed) < _count_minority(mask):
+                flags |= own.is_relative
+                mask = changed
+            data = _encode_places(np.flatnonzero(mask), self.size)
+            if known and (digest := compute_digest(data)) in known:
+                flags |= own.is_known
+                data = bytes.fromhex(digest)
+            parts.append(prefix_with_length(data))
         if len(self.places):
             flags |= _HAS_ENTRIES
-            parts += _pack_indices(self.places, self.size), _pack(self.values, dtype)
+            parts.append(prefix_with_length(_encode_places(self.places, self.size)))
+            parts.append(_pack(self.values, dtype))
         if len(self.updates):
             flags |= _HAS_UPDATES
             parts.append(_pack(self.updates, dtype))
         return b"".join((bytes([flags]), *parts))
 
     @staticmethod
-    def unpack(data: bytes, base: NDArray[Any] | None, of: TensorLayout) -> Correction:
+    def unpack(
+        data: bytes,
+        base: NDArray[Any] | None,
+        of: TensorLayout,
+        known: Mapping[str, bytes] = {},
+    ) -> Correction:
         """Invert `pack`; raise `WireError` if the bytes do not fit the array."""
-        reader, size, zeros = Reader(data), of.numel, None
-        (flags,) = reader.take(1)
-        lacks_base = flags & _IS_RELATIVE and (base is None or base.size != size)
-        if flags >= 2 * _HAS_UPDATES or lacks_base:
-            raise WireError(f"correction: invalid flags ({flags})")
-        if flags & _HAS_MASK:
-            zeros = np.zeros(size, np.bool_)
-            zeros[_unpack_indices(reader, size)] = True
-            if base is not None and flags & _IS_RELATIVE:
-                zeros ^= base.reshape(-1) == 0.0
+        reader = Reader(data)
+        size = of.numel
+        flags, encoded = _read_masks(reader, known)
+        masks = {own: np.zeros(size, np.bool_) for own in encoded}
+        for own, mask in masks.items():
+            mask[decode_indices(encoded[own], size).numpy()] = True
+            if flags & own.is_relative:
+                if base is None or base.size != size:
+                    raise WireError(f"correction: invalid flags ({flags})")
+                mask ^= base.reshape(-1) == 0.0
         places = values = updates = _create_empty()
         if flags & _HAS_ENTRIES:
-            places = _unpack_indices(reader, size)
+            places = decode_indices(reader.take_framed(), size).numpy()
             values = _unpack(reader, len(places), of.dtype)
         if flags & _HAS_UPDATES:
             updates = _unpack(reader, len(places), of.dtype)
         reader.finish()
-        return Correction(size, zeros, places, values, updates)
+        return Correction(
+            size, masks.get(_ZEROS), places, values, updates, masks.get(_KEPT)
+        )
 
 
 class Corrections(Mapping[str, Correction]):
@@ -142,6 +185,8 @@ class Corrections(Mapping[str, Correction]):
         Layout of the update.
     bases : Mapping
         The receiver's own arrays.
+    known : Mapping
+        The encoded masks that the sender may refer to, by digest.
 
     Raises
     ------
@@ -149,7 +194,14 @@ class Corrections(Mapping[str, Correction]):
         If the bytes are corrupted; on access, if a correction does not fit its array.
     """
 
-    def __init__(self, data: Buffer, layout: Layout, bases: Arrays) -> None:
+    def __init__(
+        self,
+        data: Buffer,
+        layout: Layout,
+        bases: Arrays,
+        known: Mapping[str, bytes] = {},
+    ) -> None:
+        self._known = known
         self._layout, self._bases, names = layout, bases, list(layout)
         self._packed = dict[str, bytes]()
         reader = open_sealed(data) if data else Reader(b"")
@@ -162,7 +214,9 @@ class Corrections(Mapping[str, Correction]):
     def __getitem__(self, name: str) -> Correction:
         with naming_tensor(name):
             base = self._bases.get(name)
-            return Correction.unpack(self._packed[name], base, self._layout[name])
+            return Correction.unpack(
+                self._packed[name], base, self._layout[name], self._known
+            )
 
     def __contains__(self, name: object) -> bool:
         return name in self._packed
@@ -176,7 +230,16 @@ class Corrections(Mapping[str, Correction]):
     @property
     def masked(self) -> list[str]:
         """The arrays that have a mask."""
-        return [n for n, data in self._packed.items() if data and data[0] & _HAS_MASK]
+        return [
+            n
+            for n, data in self._packed.items()
+            if data and data[0] & _ZEROS.is_present
+        ]
+
+    def iter_encoded_masks(self) -> Iterator[bytes]:
+        """Yield the masks as `KnownMasks` keeps them."""
+        for data in self._packed.values():
+            yield from _read_masks(Reader(data), self._known)[1].values()
 
     @property
     def sizes(self) -> list[tuple[tuple[str, ...], int]]:
@@ -209,13 +272,27 @@ def _count_minority(mask: NDArray[np.bool_]) -> int:
     return min(count, mask.size - count)
 
 
-def _pack_indices(places: NDArray[np.int64], size: int) -> bytes:
-    indices = torch.from_numpy(places)
-    return prefix_with_length(encode_indices(indices, size, LITTLE_PATIENCE))
+def _encode_places(places: NDArray[np.int64], size: int) -> bytes:
+    return encode_indices(torch.from_numpy(places), size, LITTLE_PATIENCE)
 
 
-def _unpack_indices(reader: Reader, size: int) -> NDArray[np.int64]:
-    return decode_indices(reader.take_framed(), size).numpy()
+def _read_masks(
+    reader: Reader, known: Mapping[str, bytes]
+) -> tuple[int, dict[_MaskFlags, bytes]]:
+    """Read the flags of a correction, and its encoded masks."""
+    (flags,) = reader.take(1)
+    masks = dict[_MaskFlags, bytes]()
+    for own in (_ZEROS, _KEPT):
+        if flags & own.is_present:
+            masks[own] = reader.take_framed()
+        elif flags & sum(own):
+            raise WireError(f"correction: invalid flags ({flags})")
+        if flags & own.is_known:
+            if (digest := masks[own].hex()) not in known:
+                msg = f"correction: expected a known mask, found digest {digest:.20}"
+                raise WireError(msg)
+            masks[own] = known[digest]
+    return flags, masks
 
 
 def _pack(values: NDArray[Any], dtype: torch.dtype) -> bytes:

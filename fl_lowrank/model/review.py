@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from ..compressors.allocation.waterfill import Waterfill
 from ..compressors.quantization.sparse_dithering import MIN_ERROR
 from ..errors import InputError
-from ..plan.rules import ArrayPlan, Mode, Reason
+from ..plan.rules import USUAL_REASONS, ArrayPlan, Mode, Reason
 from ..plan.values import (
     MAX_MODEL_NMSE,
     compute_finer_nmse,
@@ -26,8 +26,6 @@ from ..plan.values import (
 from ..sampling import Arrays
 from .codec import ModelCodec
 
-#: The arrays whose error counts toward `MAX_MODEL_NMSE`; no spec rule names them.
-_REFINED = Reason.DEFAULT, Reason.DELTA
 #: Corrections change with the encoding, so they get this multiple of their last size.
 _RESERVE_FACTOR = 1.25
 _PAYLOAD_HEADER_BYTES = 12
@@ -142,7 +140,7 @@ def _find_finer(draft: Draft, codec: ModelCodec) -> Waterfill | None:
     Returns None if the error is small enough already, or if the model is zero. Only the
     arrays of the shared compressor count, since no other is replaced.
     """
-    names = [n for n, p in draft.plans.items() if p.reason in _REFINED]
+    names = [n for n, p in draft.plans.items() if p.reason in USUAL_REASONS]
     names = [name for name in names if codec.is_common(name)]
     if is_negligible(draft.signal, map(draft.model.__getitem__, names)):
         return None

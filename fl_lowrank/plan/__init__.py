@@ -7,6 +7,7 @@ module          purpose
 `facts`         what the rules may know about an array or a message
 `values`        tests of the values of one array
 `small_arrays`  which arrays cost little if they are exact
+`guarantees`    the entries of a compressed array that must be corrected
 `relations`     tests that compare small samples of several arrays
 `findings`      what earlier rounds have shown about an array, and when that expires
 `uplink`        gathers the facts about a client's reply

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from .causes import Cause
-from .rules import Mode, Reason
+from .rules import USUAL_REASONS, Mode, Reason
 
 
 class ArrayCost(NamedTuple):
@@ -40,6 +40,15 @@ def divide_group_sizes(
         for name in names:
             sizes[name] += size * dense[name] // total
     return sizes
+
+
+def explain_precision(
+    costs: Iterable[ArrayCost], why: Reason | None
+) -> list[ArrayCost]:
+    """Give the usual arrays the reason for which the server has tightened a link."""
+    return [
+        c.with_reason(why) if why and c.reason in USUAL_REASONS else c for c in costs
+    ]
 
 
 def list_uncompressed(sizes: Mapping[str, int], why: Reason | Cause) -> list[ArrayCost]:

@@ -204,11 +204,19 @@ def plan_initial_arrays(
     }
 
 
+def plan_received_array(name: str, model: Arrays) -> ArrayPlan:
+    """Return the plan that an array's values call for, as a client can tell it."""
+    facts = _describe(name, model, Patterns())
+    return plan_array(replace(facts, compresses_short=is_tiny(model)))
+
+
 def review_plans(
     plans: Mapping[str, ArrayPlan],
     decoded: Arrays,
     model: Arrays,
     patterns: Patterns,
+    *,
+    is_refined: bool = False,
 ) -> dict[str, ArrayPlan]:
     """Plan the compressed arrays again, given how clients would decode them."""
     companions, reviewed = _find_companions(model), dict(plans)
@@ -218,6 +226,7 @@ def review_plans(
                 _describe(name, model, patterns, decoded),
                 is_companion=name in companions,
                 is_initial=plan.reason is Reason.INITIAL,
+                exceeds_error_limit=is_refined and plan.reason is not Reason.INITIAL,
             )
             reviewed[name] = plan_array(facts, plan.reason)
     return reviewed

@@ -89,6 +89,8 @@ class ArrayFacts(NameFacts):
         See `relations.find_companions`.
     takes_corrections : bool
         Whether the receiver's release can read `Corrections`.
+    exceeds_error_limit : bool
+        Whether the message's error was above `values.MAX_MODEL_NMSE`.
     decode : callable, optional
         Returns the array as the receiver would decode it; None before encoding.
     sample_error : callable
@@ -102,6 +104,7 @@ class ArrayFacts(NameFacts):
     compresses_short: bool = False
     is_companion: bool = False
     takes_corrections: bool = True
+    exceeds_error_limit: bool = False
     decode: Callable[[], NDArray[Any]] | None = None
     sample_error: Callable[[], Entries | None] = lambda: None
 
@@ -129,9 +132,10 @@ class UplinkFacts(ArrayFacts):
         Whether the values do not depend on the received ones; see `findings`.
     has_error_target : bool
         Whether the compressor has an error target, so that the message may grow.
-    exceeds_error_limit, exceeds_plain_size : bool
-        Whether the encoded update's error is above `values.MAX_MODEL_NMSE`, and
-        whether the encoded update is larger than its uncompressed arrays.
+    takes_kept : bool
+        Whether the server has the protocol version `KEPT`.
+    exceeds_plain_size : bool
+        Whether the encoded update is larger than its uncompressed arrays.
     """
 
     received: NDArray[Any]
@@ -148,7 +152,7 @@ class UplinkFacts(ArrayFacts):
     is_summed: bool = False
     is_recomputed: bool = False
     has_error_target: bool = False
-    exceeds_error_limit: bool = False
+    takes_kept: bool = True
     exceeds_plain_size: bool = False
 
 

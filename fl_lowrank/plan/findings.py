@@ -115,6 +115,17 @@ def unpack_findings(data: bytes) -> dict[str, Finding]:
     return findings
 
 
+def find_added(received: Samples, last: Findings) -> set[str]:
+    """Find the arrays that the server has not replaced by their last delta."""
+    earlier = {n: f.entries[0] for n, f in last.items() if f.is_delta and n in received}
+    return {
+        name
+        for name, old in earlier.items()
+        if len(old) == len(received[name].entries)
+        and 2.0 * old.dot(received[name].entries) > old.dot(old)
+    }
+
+
 def find_recomputed(received: Samples, returned: Samples, last: Findings) -> set[str]:
     """Find the arrays that training recomputes: centroids, a personalized layer.
 

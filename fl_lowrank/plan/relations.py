@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from ..sampling import Arrays, Entries, sample_entries
 
 _NEARER = 4.0  # required ratio of squared distances, to decide what an array is near to
+_SOMEWHAT_NEARER = 1.2  # above the sampling error of that ratio
 _MIN_ENTRIES = 8  # smaller arrays are not matched with others
 #: Beyond this many arrays of one shape, comparing all pairs would take too long.
 _MAX_SAME_SHAPE = 1000
@@ -203,20 +204,33 @@ def _measure_distances(received: Sample, returned: Sample) -> tuple[float, float
     return _square(change[kept]), _square(returned.entries)
 
 
-def find_deltas(received: Samples, returned: Samples) -> set[str]:
+def find_deltas(
+    received: Samples,
+    returned: Samples,
+    added: Collection[str] = (),
+    *,
+    is_averaged: bool = False,
+) -> set[str]:
     """Find the returned arrays that hold deltas instead of new values.
 
     A delta is much nearer to zero than to the received array. Where that is unclear, as
-    for biases that start at zero, an array follows the majority of the reply's entries.
+    for biases that start at zero, an array is one if most of the reply's entries are in
+    arrays that are somewhat nearer to zero, or whose last delta the server has
+    ``added``. A reply that ``is_averaged`` by Flower needs clear evidence.
     """
-    deltas, unclear = set[str](), set[str]()
+    deltas = set[str]()
+    unclear = set[str]()
+    size = 0
+    margin = _NEARER if is_averaged else _SOMEWHAT_NEARER
     for name, new in returned.items():
         to_own, to_zero = _measure_distances(received[name], new)
+        size += new.size * (
+            (1.0 / _NEARER if name in added else margin) * to_zero < to_own
+        )
         if _NEARER * to_zero < to_own:
             deltas.add(name)
         elif to_zero < _NEARER * to_own or not to_zero:
             unclear.add(name)
-    size = sum(returned[name].size for name in deltas)
     is_majority = 2 * size > sum(sample.size for sample in returned.values())
     return deltas | unclear if is_majority else deltas
 

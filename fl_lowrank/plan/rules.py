@@ -63,7 +63,7 @@ class Rule:
     reads_result : bool
         Whether a predicate reads the encoded result, and so is evaluated again.
     is_shared : bool
-        Whether the downlink must be lossless too if clients report this reason.
+        Whether the downlink adopts this reason if clients report it.
     is_expected : bool
         Whether the cost follows from a setting or is normal, and needs no warning.
     """
@@ -212,7 +212,7 @@ class Reason(StrEnum):
         "few-values",
         Mode.EXACT,
         "has at most 16 distinct values, like a mask, signs or a hyperparameter; "
-        "it takes at most 4 bits per entry",
+        "a large one takes at most 4 bits per entry",
         _OVERRIDE,
         up=lambda a: (
             a.values.size > 1
@@ -357,6 +357,15 @@ class Reason(StrEnum):
 
     # Arrays that are compressed.
 
+    DECAYED = Rule(
+        "decayed",
+        Mode.COMPRESSED,
+        "has many small entries only because weight decay shrinks unused weights, and "
+        "so is not uneven",
+        up=lambda a: a.has_error_target and a.takes_kept and _has_decayed(a),
+        is_shared=True,
+        is_expected=True,
+    )
     UNEVEN = Rule(
         "uneven",
         Mode.RELATIVE,
@@ -379,6 +388,7 @@ class Reason(StrEnum):
         "1.5% of the model's squared norm",
         "an uplink= without nmse has no such limit",
         up=lambda a: a.exceeds_error_limit,
+        down=lambda a: a.exceeds_error_limit,
         is_expected=True,
         reads_result=True,
     )
@@ -405,6 +415,25 @@ class Reason(StrEnum):
         "accuracy",
         "a smaller ratio or a larger nmse in uplink= or downlink= sends fewer bytes",
         name=lambda _: True,
+        is_expected=True,
+    )
+
+    # Why the server has made both links more precise; these replace `USUAL_REASONS`.
+
+    VARIATES = Rule(
+        "variates",
+        Mode.COMPRESSED,
+        "belongs to a model with control variates, as in SCAFFOLD, whose errors would "
+        "bias training",
+        "a spec string of your own in uplink= and downlink= stays as it is",
+        is_expected=True,
+    )
+    REFACTORED = Rule(
+        "refactored",
+        Mode.COMPRESSED,
+        "belongs to a model that the server factors again, as by an SVD, so that later "
+        "rounds cannot correct an error",
+        "a spec string without nmse and updates stays as it is",
         is_expected=True,
     )
 
@@ -500,6 +529,8 @@ class Reason(StrEnum):
     )
 
 
+#: The reasons of arrays that the last rule of a spec string compresses as usual.
+USUAL_REASONS = Reason.DEFAULT, Reason.DELTA, Reason.DECAYED
 #: The reasons for which ordinary weights may be exact.
 CHEAP_REASONS = Reason.FEW_VALUES, Reason.SMALL
 #: All reasons by their codes. Any other code comes from a later release.
@@ -580,6 +611,12 @@ def _was_uneven_from_zero(a: UplinkFacts) -> bool:
     """Return whether the last update found small entries, and they are still there."""
     was_found = a.previous is Reason.FROM_ZERO and not a.is_auxiliary
     return was_found and values.has_small_weights(a)
+
+
+def _has_decayed(a: UplinkFacts) -> bool:
+    return values.has_dead_weights(
+        a, was_uneven=a.previous is Reason.UNEVEN, was_dead=a.previous is Reason.DECAYED
+    )
 
 
 def _applies(reason: Reason, facts: ArrayFacts) -> object:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from itertools import accumulate
 
 from ..sampling import Arrays
 
@@ -27,7 +28,7 @@ def is_small(shape: tuple[int, ...]) -> bool:
 
 def is_tiny(model: Arrays) -> bool:
     """Return whether a chosen compressor must be meant for a model's short arrays."""
-    return sum(x.size for x in model.values()) < _TINY_MODEL
+    return all(n < _TINY_MODEL for n in accumulate(x.size for x in model.values()))
 
 
 def select_smallest(arrays: Arrays, message_bytes: float) -> set[str]:

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from ..sampling import Arrays, Entries
 from . import relations, values
 from .facts import NameFacts, Patterns, UplinkFacts
-from .findings import Finding, Findings, find_recomputed, identify_arrays
+from .findings import Finding, Findings, find_added, find_recomputed, identify_arrays
 from .rules import ArrayPlan, Mode, Reason, plan_array, plan_by_name
 from .small_arrays import is_tiny, select_smallest
 
@@ -35,6 +35,8 @@ class TrainedArrays:
         The arrays that were received in records other than the model's.
     copies, masked : collection of str
         See `UplinkFacts`.
+    rounded : collection of str
+        The arrays that the client has trained in a narrower dtype.
     """
 
     received: Arrays
@@ -44,6 +46,7 @@ class TrainedArrays:
     auxiliary: Collection[str] = ()
     copies: Collection[str] = ()
     masked: Collection[str] = ()
+    rounded: Collection[str] = ()
 
 
 @dataclass(frozen=True)
@@ -56,6 +59,8 @@ class UplinkSettings:
         The settings that select arrays by name.
     has_error_target : bool
         See `UplinkFacts`.
+    is_lossless : bool
+        Whether the spec string compresses nothing.
     target_bytes : callable
         Returns the size target for arrays of so many bytes; 0 if there is none.
     allows_exact : bool
@@ -69,8 +74,8 @@ class UplinkSettings:
         The arrays for which that state has a vector of this client.
     shows_replies : bool
         Whether the strategy sees each reply, and not only their mean.
-    takes_corrections : bool
-        See `ArrayFacts`.
+    takes_corrections, takes_kept : bool
+        See `ArrayFacts` and `UplinkFacts`.
     allows_deltas : bool
         Whether the strategy may add replies to its model, instead of averaging them.
     allows_renaming : bool
@@ -79,6 +84,7 @@ class UplinkSettings:
 
     patterns: Patterns
     has_error_target: bool = False
+    is_lossless: bool = False
     target_bytes: Callable[[int], float] = lambda _: 0.0
     allows_exact: bool = True
     keeps_updates: bool = False
@@ -86,6 +92,7 @@ class UplinkSettings:
     shared: Collection[str] = ()
     shows_replies: bool = False
     takes_corrections: bool = True
+    takes_kept: bool = True
     allows_deltas: bool = False
     allows_renaming: bool = True
 
@@ -126,7 +133,11 @@ class UplinkPlanner:
             relations.sample_floats({name: side[name] for name in names})
             for side in (arrays.before, arrays.after)
         ]
-        deltas = relations.find_deltas(old, new) if settings.allows_deltas else set()
+        deltas = set[str]()
+        if settings.allows_deltas:
+            deltas = relations.find_deltas(
+                old, new, find_added(old, last), is_averaged=not settings.shows_replies
+            )
         deltas.difference_update(arrays.copies, arrays.masked)
         others = {name: sample for name, sample in new.items() if name not in deltas}
         known = [n for n, finding in last.items() if finding.reason is Reason.MOMENTS]
@@ -167,7 +178,9 @@ class UplinkPlanner:
         }
         size = settings.target_bytes(sum(x.nbytes for x in changed.values()))
         smallest = select_smallest(changed, size * settings.has_error_target)
-        compresses_short = is_tiny(arrays.received) and not settings.has_error_target
+        compresses_short = is_tiny(arrays.received) and not (
+            settings.has_error_target or settings.is_lossless
+        )
         self._facts = {
             name: UplinkFacts(
                 name,
@@ -193,6 +206,7 @@ class UplinkPlanner:
                 is_summed=settings.is_summed,
                 is_recomputed=name in recomputed,
                 takes_corrections=settings.takes_corrections,
+                takes_kept=settings.takes_kept,
                 has_error_target=settings.has_error_target,
             )
             for name, x in arrays.after.items()

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from ..sampling import Entries, find_levels, sample_entries
 from .facts import ArrayFacts, UplinkFacts
+from .guarantees import find_endangered
 
 #: Largest squared error of a message, relative to the model's squared norm; ordinary
 #: networks stay below 0.01. A message that would exceed it is encoded with more bytes.
@@ -28,13 +29,9 @@ _SMALL = 0.25
 _MAX_RELATIVE_ERROR = 0.25
 #: An array with at most so many distinct values is sent without loss.
 _MAX_LEVELS = 16
-#: So many positive entries in a row may be the variances of a normalization layer.
-_MIN_RUN = 6
-#: The largest relative errors of such entries on the downlink, and by the step-ahead.
-_MAX_DOWNLINK_ERROR, MAX_STEP_AHEAD = 0.25, 0.1
-#: At least this fraction of such an entry reaches the server.
-_MIN_FRACTION = 0.2
-_MAX_VARIANCE = 1e18  # the server rejects larger values
+#: Dead weights fall below this fraction of their array's root mean square.
+_DEAD = 1e-3
+_MIN_DEAD = 16  # fewer sampled entries prove nothing
 #: Stands for an entry that is not zero, but would be decoded as zero.
 TINY = 2.0**-40
 _QUICK_TEST_SIZE = 4096  # entries tested first; they rule out most arrays
@@ -116,45 +113,6 @@ def is_equal(a: NDArray[Any], b: NDArray[Any]) -> bool:
     return np.array_equal(a.flat[first], b.flat[first]) and np.array_equal(a, b)
 
 
-def find_positive_runs(x: NDArray[Any]) -> NDArray[np.bool_] | None:
-    """Return which entries may be variances that are packed with other values.
-
-    In a vector, they are part of a run of positive entries, or all entries are
-    positive. In a matrix, they fill a row or a column. Returns None if there are none.
-    """
-    shape = [length for length in x.shape if length != 1]
-    if not x.size:
-        return None
-    if len(shape) < 2:
-        found = _find_runs(x.reshape(-1) > 0.0, min(_MIN_RUN, x.size))
-    else:
-        matrix = x.reshape(shape[0], -1)
-        rows, columns = (_find_positive_rows(m) for m in (matrix, matrix.T))
-        if not (rows.any() or columns.any()):
-            return None
-        found = rows[:, None] | columns
-    return found.reshape(x.shape) if found.any() else None
-
-
-def _find_runs(flags: NDArray[np.bool_], length: int) -> NDArray[np.bool_]:
-    """Return which flags are part of at least ``length`` set flags in a row."""
-    count = len(flags) - length + 1
-    starts, found = flags[:count].copy(), np.zeros_like(flags)
-    for offset in range(1, length):
-        starts &= flags[offset : offset + count]
-    for offset in range(length):
-        found[offset : offset + count] |= starts
-    return found
-
-
-def _find_positive_rows(matrix: NDArray[Any]) -> NDArray[np.bool_]:
-    """Return which rows are positive and long enough; their starts rule out most."""
-    rows = np.asarray((matrix[:, : 4 * _MIN_RUN] > 0.0).all(1))
-    rows &= matrix.shape[1] >= _MIN_RUN
-    rows[rows] = (matrix[rows] > 0.0).all(1)
-    return rows
-
-
 def has_zeros(x: NDArray[Any]) -> bool:
     """Return whether an entry is zero, four times as fast as ``x.all()`` would."""
     return bool((x == 0.0).any())
@@ -221,32 +179,6 @@ def distorts_positive_runs(a: UplinkFacts) -> bool:
     return len(find_endangered(a.values, a.decode(), a.received)) > 0
 
 
-def find_endangered(
-    values: NDArray[Any], decoded: NDArray[Any], received: NDArray[Any] | None = None
-) -> NDArray[np.int64]:
-    """Return the flat indices in positive runs at which ``decoded`` is too far off.
-
-    A client passes the array that it has ``received``. The server adds the update to
-    its own array instead, which may be smaller by what the downlink and the step-ahead
-    allow. Only entries that could come near zero count then.
-    """
-    runs = find_positive_runs(
-        values if received is None else np.minimum(values, received)
-    )
-    if runs is None:
-        return np.empty(0, np.int64)
-    places = np.flatnonzero(runs)
-    places = places[values.reshape(-1)[places] < _MAX_VARIANCE]
-    wanted, found = (
-        x.reshape(-1)[places].astype(np.float64) for x in (values, decoded)
-    )
-    if received is None:
-        return places[abs(found - wanted) > _MAX_DOWNLINK_ERROR * wanted]
-    slack = 1.0 - 1.0 / (1.0 + _MAX_DOWNLINK_ERROR) / (1.0 + MAX_STEP_AHEAD)
-    least = found - slack * received.reshape(-1)[places]
-    return places[least < _MIN_FRACTION * wanted]
-
-
 def may_look_clamped(a: ArrayFacts) -> bool:
     """Return whether an array has one sign, or has lost its other sign in decoding.
 
@@ -276,11 +208,14 @@ def is_nonzero_symmetric(x: NDArray[Any]) -> bool:
 def is_orthogonal(x: NDArray[Any]) -> bool:
     """Return whether a dense matrix has orthogonal rows or columns, as an SVD leaves.
 
-    The first vectors decide. Random ones pass with a probability of 5e-7 or less.
+    The longest vectors decide, since training may have left the others as they were.
+    Random ones pass with a probability of 5e-7 or less.
     """
     if x.ndim != 2 or min(x.shape) < 3:
         return False
-    vectors = (x if len(x) <= x.shape[1] else x.T)[:4].astype(np.float64)
+    rows = x if len(x) <= x.shape[1] else x.T
+    lengths = np.einsum("ij,ij->i", rows, rows, dtype=np.float64)
+    vectors = rows[np.argsort(lengths)[-4:]].astype(np.float64)
     if not (vectors.all() and np.isfinite(vectors).all()):
         return False
     vectors /= np.linalg.norm(vectors, axis=1, keepdims=True)
@@ -311,6 +246,29 @@ def has_small_weights(a: ArrayFacts) -> bool:
     size.sort()  # far faster than np.median
     median = (size[count // 2] + size[(count - 1) // 2]) / 2.0
     return bool(median < _SMALL * np.sqrt(size.dot(size) / count))
+
+
+def has_dead_weights(a: UplinkFacts, *, was_uneven: bool, was_dead: bool) -> bool:
+    """Return whether weight decay, and no gradient, moves an array's smaller half.
+
+    With SGD or AdamW, such weights all shrink by one factor. With Adam, they collapse
+    and change their signs at random. Training also shrinks a harmful compression error,
+    so a collapse counts only if it has gone on under relative precision.
+    """
+    if not (was_dead or has_small_weights(a)):
+        return False
+    old = sample_entries(a.received)
+    new = sample_entries(a.values) + a.is_delta * old
+    is_small = (abs(new) <= np.median(abs(new))) & (old != 0.0)
+    if np.count_nonzero(is_small) < _MIN_DEAD:
+        return False
+    factors = new[is_small] / old[is_small]
+    usual = np.median(factors)
+    if usual and np.median(abs(factors - usual)) < _ROUNDING * abs(1.0 - usual):
+        return True
+    is_deep = np.quantile(abs(new), 0.25) < _DEAD * np.sqrt(np.mean(new**2))
+    is_new = was_uneven and is_deep and np.mean(factors < 0.0) > 0.25
+    return bool((was_dead or is_new) and np.median(abs(factors)) < 0.5)
 
 
 def _sample_weights(a: ArrayFacts) -> Entries:

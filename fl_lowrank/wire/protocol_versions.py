@@ -23,8 +23,11 @@ PLANS = 7
 #: Release 0.8: `Corrections` of single entries; palettes; unchanged arrays as a plan;
 #: fingerprints from checksums.
 CORRECTIONS = 8
+#: Release 0.9, for replies: masks of unchanged entries; digests of known masks;
+#: corrections of deltas; the reason ``decayed``.
+KEPT = 9
 #: The protocol version of this release.
-NEWEST = 8
+NEWEST = 9
 
 
 def cap_protocol_version(reads: int, *, packed: bool) -> int:

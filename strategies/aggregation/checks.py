@@ -48,14 +48,14 @@ def _are_within(x: NDArray[Any], limit: float) -> NDArray[np.bool_]:
         return np.asarray(np.abs(x.reshape(-1).astype(np.float64)) <= limit)
 
 
-def check_correction(name: str, correction: Correction) -> None:
-    """Raise `WireError` unless a reply's correction sets plausible positive values."""
+def check_correction(name: str, correction: Correction, *, is_delta: bool) -> None:
+    """Raise `WireError` unless a reply's correction sets plausible variances."""
     values, updates = correction.values, correction.updates
-    is_positive = (values > 0.0) & (values <= _MAX_PLAUSIBLE)
+    is_valid = ((values > 0.0) | is_delta) & (abs(values) <= _MAX_PLAUSIBLE)
     is_plausible = (
         len(updates) == len(values) and (abs(updates) <= _MAX_PLAUSIBLE).all()
     )
-    if not (is_plausible and is_positive.all()):
+    if not (is_plausible and is_valid.all()):
         msg = (
             f"array {name!r}: expected corrections between 0 and 1e18, each with the "
             "update that it replaces"

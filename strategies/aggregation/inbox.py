@@ -326,6 +326,8 @@ class Inbox:
         if reply.error_dropped:
             log(WARNING, _DROPPED, run_state.advice.who, answer.asked.client)
         run_state.ledger.add_arrays("up", answer.costs)
+        masks = answer.corrections.iter_encoded_masks()
+        run_state.known_masks.record_reply(answer.asked.client, masks)
         run_state.advice.warn_of_harmful_rules(answer)
         run_state.advice.warn_of_error_floor(answer)
         spec = answer.asked.request.codec

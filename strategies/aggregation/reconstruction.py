@@ -19,7 +19,7 @@ from fl_lowrank.feedback_state.server import SLICE
 from fl_lowrank.flower.arrays import ReplyLayout, SentModel, build_array, copy_array
 from fl_lowrank.flower.lazy_record import create_lazy_record
 from fl_lowrank.flower.opaque import unwrap_opaque
-from fl_lowrank.model.corrections import Correction
+from fl_lowrank.model.corrections import Correction, zero_entries
 from fl_lowrank.model.ranges import Range
 from fl_lowrank.plan.values import is_opaque
 from fl_lowrank.runtime.default_device import cpu_by_default
@@ -98,14 +98,18 @@ class Reconstruction:
 
     def compute_values(self, name: str) -> Iterator[Tensor]:
         """Yield a compressed array in flat slices."""
-        values = self._add_update(name)
+        update = self.read_update(name)
         if name not in self.corrections:
-            return values
+            return self._add_update(name, update)
+        correction = self.corrections[name]
+        if correction.kept is not None:
+            update = [zero_entries(torch.cat([*update]), correction.kept)]
+        values = self._add_update(name, update)
         dtype = self.parts.layout[name].dtype
         rounded = torch.cat([part.to(dtype) for part in values]).numpy()
-        return iter([torch.from_numpy(self.corrections[name].apply(rounded))])
+        return iter([torch.from_numpy(correction.apply(rounded))])
 
-    def _add_update(self, name: str) -> Iterator[Tensor]:
+    def _add_update(self, name: str, update: Iterable[Tensor]) -> Iterator[Tensor]:
         """Yield the base plus the update in slices, in float64.
 
         The client's values were finite where the base is, so compression error must not
@@ -117,7 +121,7 @@ class Reconstruction:
             if self.parts.plans[name].base is not None
             else None
         )
-        for part in _add_slices(base, self.read_update(name), self.factor):
+        for part in _add_slices(base, update, self.factor):
             if name in self.ranges:
                 part.clamp_(*self.ranges[name])
             if len(part) and not all(abs(end) <= largest for end in part.aminmax()):

@@ -6,13 +6,13 @@ from dataclasses import dataclass, field
 
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.step_controller import StepController, sizes_relative_to_target
-from fl_lowrank.plan.rules import Reason
+from fl_lowrank.plan.rules import Mode, Reason
 
 from ..matching import reply_bytes
 from ..replies import ParsedReply
 
 #: The step is reset if the number of compressed values grows by more than this factor.
-_RESET_FACTOR = 10
+_RESET_FACTOR = 4
 
 
 @dataclass
@@ -25,10 +25,13 @@ class RateController:
     ----------
     step : StepController
         The step after the most recent replies.
+    max_numel : int
+        The most values that a reply has compressed since the step was last set.
     """
 
     step: StepController = field(default_factory=StepController)
-    _max_numel: int = 0  # largest number of values that a client has compressed
+    max_numel: int = 0
+    _last_numel: int = 0  # the same before that
     _reset_round: int = 0  # round of the last reset, whose replies used the old step
     _options: tuple[int, dict[str, float]] = 0, {}
 
@@ -40,6 +43,8 @@ class RateController:
         """
         last_round, options = self._options
         if round_ != last_round or not any(options.values()):
+            self._last_numel = self.max_numel or self._last_numel
+            self.max_numel = 0
             self._options = round_, self.step.next_request_options(codec)
         return self._options[1]
 
@@ -47,21 +52,24 @@ class RateController:
         """Record the size and the compression error of an update.
 
         The step is reset if it was found for a few values while all others were sent
-        losslessly, because it would be far too fine for the others.
+        more precisely, because it would be far too fine for the others.
         """
         asked, reply, layout = answer.asked, answer.reply, answer.parts.lossy
-        numel = sum(t.numel for t in layout.values())
-        if 0 < _RESET_FACTOR * self._max_numel < numel:
+        plans = answer.parts.plans
+        numel = sum(
+            t.numel for n, t in layout.items() if plans[n].mode is Mode.COMPRESSED
+        )
+        known = max(self.max_numel, self._last_numel)
+        if 0 < _RESET_FACTOR * known < numel:
             self.step, self._reset_round = StepController(), asked.round
             self._options = 0, {}
-        self._max_numel = max(numel, self._max_numel)
+        self.max_numel = max(numel, self.max_numel)
         is_informative = (
-            asked.round != self._reset_round
-            and _RESET_FACTOR * numel >= self._max_numel
+            asked.round != self._reset_round and _RESET_FACTOR * numel >= known
         )
         if not is_informative or asked.request.zero_step:
             return
-        if any(p.reason is Reason.LARGE_UPDATE for p in answer.parts.plans.values()):
+        if any(p.reason is Reason.LARGE_UPDATE for p in plans.values()):
             # The client has refined the shared step. If all clients have, nothing would
             # correct that step, so they search again.
             self.step.value = self.step.size = 0.0

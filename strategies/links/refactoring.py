@@ -11,8 +11,12 @@ from dataclasses import dataclass, field
 from typing import Any, Self
 
 from fl_lowrank.plan.relations import Sample, Samples
-from fl_lowrank.plan.values import is_orthogonal
+from fl_lowrank.plan.values import compute_squared_norm, is_orthogonal
 from fl_lowrank.sampling import Arrays
+
+#: A matrix that starts orthogonal stays nearly so while it changes little. Training
+#: cannot change it by this fraction of its squared norm, and leave it orthogonal.
+_MIN_CHANGE = 0.003
 
 
 @dataclass
@@ -40,7 +44,8 @@ class RefactoringDetector:
                 and old.shape == new.shape
                 and (old.entries != new.entries).any()
             ):
-                changed[is_orthogonal(model[name])] += new.size
+                is_suspect = self.is_found or _has_moved_far(old, new)
+                changed[is_suspect and is_orthogonal(model[name])] += new.size
         if any(changed.values()):
             self.is_found = changed[True] > changed[False]
         self._last = samples
@@ -55,3 +60,8 @@ class RefactoringDetector:
         """Restore the detector from a checkpoint."""
         last = {n: Sample(tuple(shape), x) for n, (shape, x) in plain["last"].items()}
         return cls(plain["is_found"], last)
+
+
+def _has_moved_far(old: Sample, new: Sample) -> bool:
+    change = compute_squared_norm([new.entries - old.entries])
+    return change > _MIN_CHANGE * compute_squared_norm([new.entries])

@@ -27,10 +27,11 @@ from fl_lowrank.feedback_state.update_statistics import NormLimit
 from fl_lowrank.flower.arrays import Model, SentModel, record_of_views
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.codec import ModelCodec
+from fl_lowrank.model.known_masks import KnownMasks
 from fl_lowrank.model.step_controller import StepController
-from fl_lowrank.parsing.scheduled import parse_scheduled
+from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
 from fl_lowrank.plan.causes import Cause
-from fl_lowrank.plan.costs import ArrayCost, list_uncompressed
+from fl_lowrank.plan.costs import ArrayCost, explain_precision, list_uncompressed
 from fl_lowrank.plan.facts import MessageFacts, Patterns
 from fl_lowrank.plan.rules import Reason, plan_message
 from fl_lowrank.rng import stream
@@ -134,6 +135,8 @@ class RunState:
         it.
     refactoring : RefactoringDetector
         Tells whether the server factors its model again in every round.
+    known_masks : KnownMasks
+        The masks that clients need not send again.
     has_variates : bool
         Whether the messages have shown control variates.
     is_private : bool
@@ -171,6 +174,7 @@ class RunState:
     app_evaluates: bool = False
     clipping: ClippingBound = field(default_factory=ClippingBound)
     is_averaged: bool = False
+    known_masks: KnownMasks = field(default_factory=KnownMasks)
     has_variates: bool = False
     is_private: bool = False
     refactoring: RefactoringDetector = field(default_factory=RefactoringDetector)
@@ -199,13 +203,19 @@ class RunState:
             "averages": self.averages_statistics,
             "variates": self.has_variates,
             "refactoring": self.refactoring.state_dict(),
+            "recovery": self.recovery.state_dict(self._list_exact()),
+            "masks": self.known_masks.by_client,
             "moments": None
             if self.moment_average is None
             else self.moment_average.state_dict(),
             "step": self.rate_controller.step.state_dict(),
+            "step_numel": self.rate_controller.max_numel,
             "nodes": self.registry.state_json(),
             "clipping": self.clipping.bounds,
         }
+
+    def _list_exact(self) -> list[str]:
+        return [*self.uplink.exact] if self.uplink else []
 
     def _average_moments(self) -> None:
         if self.moment_average is not None and not self.in_flight:
@@ -240,8 +250,14 @@ class RunState:
         self.averages_statistics = plain["averages"]
         self.clipping.bounds = list(plain["clipping"])
         self.rate_controller.step = StepController.from_state_dict(plain["step"])
+        self.rate_controller.max_numel = plain["step_numel"]
         self.has_variates = plain["variates"]
         self.refactoring = RefactoringDetector.from_state_dict(plain["refactoring"])
+        self.known_masks = KnownMasks(dict(plain["masks"]))
+        if plain["recovery"] is not None:
+            self.recovery.load_state_dict(
+                self.advice.who, plain["recovery"], self._list_exact()
+            )
         if self.moment_average is not None and plain["moments"] is not None:
             self.moment_average.load_state_dict(plain["moments"])
 
@@ -366,6 +382,15 @@ class RunState:
         reshaped = self.ledger.count_bytes(Reason.RESHAPED)
         return _RESHAPED_NMSE if reshaped > _RESHAPED_SHARE * dense else 1.0
 
+    def _explain_tightening(self, codec: Scheduled, variates: str) -> Reason | None:
+        """Return why a link is more precise than its settings, if it is."""
+        if self.refactoring.is_found:
+            last = ModelCodec(codec.texts[-1])
+            if last.with_error_limit(REFACTORED_NMSE).rules != last.rules:
+                return Reason.REFACTORED
+        is_replaced = self.has_variates and str(codec) == str(parse_scheduled(variates))
+        return Reason.VARIATES if is_replaced else None
+
     def _attach_to_selected(
         self,
         messages: Sequence[Message],
@@ -410,6 +435,7 @@ class RunState:
             _attach_request(single[client], request)
         fallback = self.recovery.cause if self.recovery.uncompressed else None
         lossless = plan_message(MessageFacts(is_off=uplink.is_lossless)) or fallback
+        tightened = self._explain_tightening(uplink.codec, VARIATES_UPLINK)
         return [
             replace(
                 pending,
@@ -417,6 +443,8 @@ class RunState:
                 request=requests.get(pending.client, NO_REQUEST),
                 needs_individual_update=individually,
                 bypass=pending.bypass or lossless,
+                known_masks=self.known_masks.by_client.get(pending.client, {}),
+                tightened=tightened,
             )
             for pending in asked
         ]
@@ -443,7 +471,8 @@ class RunState:
             codec = ModelCodec(link.codec.at(number + 1))
             for own in costs.values() if codec.size_limit else ():
                 self.advice.warn_of_exceeded_limit("down", codec, own)
-            return costs
+            why = self._explain_tightening(link.codec, VARIATES_DOWNLINK)
+            return {c: explain_precision(own, why) for c, own in costs.items()}
         cached = set() if link is None else link.send(messages, asked, num_nodes)
         return {
             client: [
@@ -575,7 +604,8 @@ class RunState:
                 weight = feedback_state.client_weight(
                     client, individually=common.needs_individual_update
                 )
-                request = replace(request, weight=weight)
+                masks = " ".join(self.known_masks.by_client.get(client, ()))
+                request = replace(request, weight=weight, known_masks=masks)
             # An aggregated feedback state needs the same scale for all clients.
             if trains and not feedback_state.feedback.has_share:
                 rate = read_learning_rate(message, self.scale_key)

@@ -64,6 +64,10 @@ BEHAVIORS: dict[str, Callable[[Step], np.ndarray]] = {
     "trained": lambda s: s.y,
     "frozen": lambda s: s.x,
     "pruned": lambda s: np.where(np.abs(s.common) < 0.6, 0.0, s.y),
+    "sparse": lambda s: np.where(s.noise > 0.0, s.y, s.x),
+    "sparse delta": lambda s: np.where(s.noise > 0.0, s.y - s.x, 0.0),
+    "decayed": lambda s: np.where(_spread(s.x) < 1.0, 0.5 * s.x, s.y),
+    "columns": lambda s: _pack(s.y.T, 0.5 * np.abs(s.x.T) + 1e-5).T,
     "recomputed": lambda s: s.target + 0.002 * s.noise,
     "clamped": lambda s: s.y.clip(-0.0625, 0.0625),
     "non-negative": lambda s: s.y.clip(0.0),
@@ -93,6 +97,8 @@ _STARTS: dict[str, Callable[[np.ndarray], np.ndarray]] = {
     "symmetric": _symmetrize,
     "probabilities": _normalize,
     "uneven": lambda x: x * _spread(x),
+    "decayed": lambda x: x * _spread(x),
+    "columns": lambda x: _pack(x.T, x.T**2).T,
     "moments": np.zeros_like,
 }
 EDITS: dict[str, Callable[[np.ndarray], np.ndarray]] = {

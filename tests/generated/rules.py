@@ -60,6 +60,7 @@ APPS_BY_RULE: dict[str, SearchStrategy[App]] = {
     "probabilities": _draw_with(_DOWNLINK, shape=(4, 9), behavior="probabilities"),
     "one-sign": _draw_with(_LOSSY, shape=(200,), behavior="variances"),
     "from-zero": _draw_with(_LOSSY, behavior="uneven", start="zeros"),
+    "decayed": _draw_with(_LOSSY, shape=(72, 64), behavior="decayed"),
     "uneven": _draw_with(_LOSSY, shape=(72, 64), behavior="uneven"),
     "large-update": _draw_with(
         {"uplink": "waterfill(ratio=0.03, nmse=0.3)"}, shape=(72, 64), behavior="noisy"
@@ -88,6 +89,9 @@ APPS_BY_CHECK: dict[str, SearchStrategy[App]] = {
     "with a residual": _draw_with(
         {"strategy": "custom", "feedback": "ef"}, other="frozen", who="odd", when="even"
     ),
+    "unchanged entries": _draw_with({"strategy": "custom"}, behavior="sparse"),
+    "variances down": _draw_with(_DOWNLINK, shape=(5, 80), behavior="columns"),
+    "variances of the mean": _draw_with(shape=(200,), behavior="packed", start="zeros"),
     "zeros of the mean": _draw_with(behavior="pruned"),
     "zeros up": _draw_with(other="pruned", who="first"),
     "zeros down": _draw_with(_DOWNLINK | {"edit": "prune"}),

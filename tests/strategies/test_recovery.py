@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -146,6 +147,27 @@ def test_array_that_must_be_lossless_is_named(
         True
     )
     assert lost <= 3
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("stop", [1, 2, 3, 4])
+def test_a_resumed_run_falls_back_like_a_whole_one(stop: int, tmp_path: Path) -> None:
+    def run(*ends: int) -> np.ndarray:
+        grid = LoopbackGrid(app_of(rotate), 2)
+        path = tmp_path / f"{len(ends)}.ckpt"
+        for end in ends:
+            result = train(
+                Compressed(
+                    FedAvg(fraction_evaluate=0.0), "*: topk(k=30)", checkpoint=path
+                ),
+                grid=grid,
+                arrays=record_of(q=np.eye(20, dtype=np.float32)),
+                num_rounds=end,
+                resume=path if path.exists() else None,
+            )
+        return result.arrays["q"].numpy()
+
+    assert np.array_equal(run(stop, 6), run(6))
 
 
 def test_a_custom_loop_gets_advice_on_which_array_to_make_exact() -> None:

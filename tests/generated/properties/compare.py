@@ -93,7 +93,7 @@ def find_clamped(call: Call, index: int) -> np.ndarray:
 def find_corrected(call: Call, index: int) -> np.ndarray:
     """Return the entries that a guarantee may have set: zeros and variances."""
     decoded, trained = (to_real(model[index]) for model in (call.decoded, call.trained))
-    is_exact = np.abs(decoded - trained) <= 2.0**-23 * trained
+    is_exact = np.abs(decoded - trained) <= 2.0**-23 * np.abs(trained)
     return is_exact | (np.abs(decoded) <= 2.0**-24)
 
 

@@ -145,11 +145,10 @@ def _check_residual(app: App, turn: Turn, index: int) -> None:
     call, spec, rate = turn.call, app.arrays[index], turn.call.unit
     decoded, trained = to_real(call.decoded[index]), to_real(call.trained[index])
     sent, received = (to_real(m[index]) for m in (call.sent, call.received))
-    waits = not app.gets_mean and (is_identical(trained, received) or not trained.any())
-    decay = 0.5 if "decay" in app.feedback else 1.0
-    if waits and np.array_equal(read_state(turn.last, index), read_state(call, index)):
-        decay = 1.0
-    before = rate * decay * read_state(turn.last, index)
+    stored = read_state(turn.last, index)
+    waits = ((trained == received) | (trained == 0.0)) & (not app.gets_mean)
+    waits &= stored == read_state(call, index)
+    before = rate * np.where(waits | ("decay" not in app.feedback), 1.0, 0.5) * stored
     after = rate * read_state(call, index)
     tolerance = compute_rounding(spec, decoded, trained, sent, received, before, after)
     bases = [(sent, received)] + [(0.0, 0.0)] * may_be_delta(app, call)
@@ -196,6 +195,10 @@ def _check_shared_vector(
             return
         message, exempt = read_message(app, last, index), find_clamped(last.call, index)
         exempt = exempt | find_corrected(last.call, index)
+        if not app.gets_mean:  # an unchanged entry shows no message
+            exempt |= to_real(last.call.trained[index]) == to_real(
+                last.call.received[index]
+            )
         error = error - shared - message
         factor = last.weight / last.call.unit
         models = last.call.decoded, last.call.sent

@@ -1,4 +1,7 @@
-"""The guarantees of docs/guarantees.md, in both directions and with the step-ahead."""
+"""The guarantees of docs/guarantees.md, in both directions and with the step-ahead.
+
+The conditions come from the words of that page, and none from the library.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,6 @@ from tests.generated.properties.compare import (
     compute_rounding,
     is_equal,
     is_identical,
-    may_be_delta,
     require,
     require_close,
 )
@@ -55,20 +57,36 @@ def _shows_replies(app: App) -> bool:
     return not (app.has_share and app.gets_mean)
 
 
+def _find_unchanged(app: App, call: Call, index: int) -> np.ndarray:
+    """Return the entries that statement 1 covers."""
+    same = np.asarray(call.trained[index] == call.received[index])
+    if same.ndim < 2 or not same.size:
+        return same
+    matrix = same.reshape(len(same), -1)
+    lines = matrix.all(0) | matrix.all(1)[:, None]
+    rest = matrix[~lines]
+    if 10 * rest.sum() >= rest.size and app.arrays[index].dtype != "float16":
+        return same
+    return lines.reshape(same.shape)
+
+
 def check_unchanged(record: Record) -> Iterator[str]:
     app = record.app
     for call, index, where in () if app.gets_mean else _list_returned(record):
-        if is_identical(
-            call.trained[index], call.received.get(index, np.array([None]))
-        ):
-            decoded, sent = call.decoded[index], call.sent[index]
-            is_kept = is_equal(app, index, decoded, sent)
-            require(is_kept, "an unchanged array has changed", where)
-            yield (
-                "with a residual"
-                if np.any(call.state.get("", {}).get(index))
-                else "array"
-            )
+        trained = call.trained[index]
+        if index not in call.sent or call.sent[index].shape != trained.shape:
+            continue
+        same = _find_unchanged(app, call, index)
+        # Part of an array may arrive as the client's copy, if all of it is exact.
+        origins = [call.sent[index]] + [trained] * (not same.all())
+        decoded = call.decoded[index][same]
+        is_kept = any(is_equal(app, index, decoded, x[same]) for x in origins)
+        require(is_kept, "unchanged entries have changed", where)
+        if same.all():
+            has_residual = np.any(call.state.get("", {}).get(index))
+            yield "with a residual" if has_residual else "array"
+        elif same.any():
+            yield "unchanged entries"
 
 
 def _find_zeros(app: App, call: Call, index: int) -> np.ndarray:
@@ -88,8 +106,6 @@ def check_zeros(record: Record) -> Iterator[str]:
         yield from ["zeros down"] * bool(sent.any())
     for call, index, where in _list_returned(record) if _shows_replies(app) else ():
         zeros = _find_zeros(app, call, index)
-        if may_be_delta(app, call) and index in call.received:
-            zeros &= to_real(call.received[index]).reshape(zeros.shape) == 0.0
         require(not to_real(call.decoded[index])[zeros].any(), "lost zeros", where)
         yield from ["zeros up"] * bool(zeros.any())
     for calls, index, mean, where in _list_means(record):
@@ -98,13 +114,15 @@ def check_zeros(record: Record) -> Iterator[str]:
         yield from ["zeros of the mean"] * bool(zeros.any())
 
 
-def _find_variances(*arrays: np.ndarray) -> np.ndarray:
-    """Return the entries in a run of six positive ones, or a positive row, in all."""
-    is_positive = np.all([to_real(x) > 0.0 for x in arrays], 0)
+def _find_variances(on_server: np.ndarray, *arrays: np.ndarray) -> np.ndarray:
+    """Return the entries that statement 3 covers in all ``arrays``."""
+    signs = [to_real(on_server) >= 0.0, *(to_real(x) > 0.0 for x in arrays)]
+    is_positive = np.all(signs, 0)
     squeezed = is_positive.squeeze()
     if squeezed.ndim > 1 and squeezed.size:
         rows = squeezed.reshape(len(squeezed), -1)
-        found = rows & rows.all(1, keepdims=True) & (rows.shape[1] >= 6)
+        found = rows.all(1, keepdims=True) & (rows.shape[1] >= 5)
+        found = found | (rows.all(0) & (len(rows) >= 5))
     else:
         runs = [(flag, len([*run])) for flag, run in groupby(squeezed.flat)]
         found = np.array([flag and n >= 6 for flag, n in runs for _ in range(n)], bool)
@@ -126,10 +144,10 @@ def check_variances(record: Record) -> Iterator[str]:
 
     for call, index, where in _list_sent(record):
         if is_free(index):
-            found, sources = to_real(call.received[index]), [call.sent[index]]
+            found, sources = to_real(call.received[index]), [call.sent[index]] * 2
             yield from check(found, sources, where, "variances down")
     for call, index, where in _list_returned(record) if _shows_replies(app) else ():
-        if index in call.received and is_free(index) and not may_be_delta(app, call):
+        if index in call.received and is_free(index):
             sources = [call.sent[index], call.trained[index]]
             yield from check(
                 to_real(call.decoded[index]), sources, where, "variances up"
@@ -162,16 +180,22 @@ def check_spec_rules(record: Record) -> Iterator[str]:
         yield "size limit"
 
 
-def _has_few_values(x: np.ndarray) -> bool:
+def _has_few_values(x: np.ndarray, call: Call, *, is_default: bool) -> bool:
+    is_tiny = (
+        sum(to_real(y).size for y in call.sent.values() if y.dtype.kind != "U") < 1000
+    )
+    is_exception = is_tiny and to_real(x).size < 32 and not is_default
     levels = np.unique(to_real(x))
-    return 0 < len(levels) <= min(16, x.size // 2) and bool(np.isfinite(levels).all())
+    return 0 < len(levels) <= 16 and np.isfinite(levels).all() and not is_exception
 
 
 def check_few_values(record: Record) -> Iterator[str]:
     app = record.app
     for call, index, where in _list_sent(record):
         sent = call.sent[index]
-        if app.arrays[index].role == "weight" and _has_few_values(sent):
+        if app.arrays[index].role == "weight" and _has_few_values(
+            sent, call, is_default=app.downlink in (None, "auto")
+        ):
             is_exact = is_equal(app, index, call.received[index], sent)
             require(is_exact, "few values are not exact", where)
             yield "few values down"
@@ -181,7 +205,7 @@ def check_few_values(record: Record) -> Iterator[str]:
         if (
             app.arrays[index].role == "weight"
             and is_changed
-            and _has_few_values(trained)
+            and _has_few_values(trained, call, is_default=app.uplink == "auto")
         ):
             is_exact = is_equal(app, index, call.decoded[index], trained)
             require(is_exact, "few values are not exact", where)

@@ -73,9 +73,11 @@ def _check_received(
     low, high = find_bounds(base)
     low = max(low, 0.0) if (base >= 0.0).all() else low
     is_kept = (expected <= low + tolerance) | (expected >= high - tolerance)
-    # It also skips zeros and few values.
+    # It also skips zeros, few values, probabilities and symmetric matrices.
     is_kept |= base == 0.0
     is_kept |= len(np.unique(base)) <= 16
+    is_kept |= any(np.allclose(base.sum(axis), 1.0, atol=1e-4) for axis in (0, -1))
+    is_kept |= base.ndim == 2 and is_identical(base, base.T)
     # Deltas get no step-ahead; the client goes by its previous reply.
     if turn and any(c and may_be_delta(app, c) for c in (turn.previous, turn.last)):
         is_kept |= find_close(found, base, tolerance).all()

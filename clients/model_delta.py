@@ -202,7 +202,6 @@ def _read_settings(request: Request) -> UplinkSettings:
             request.compresses_statistics,
         ),
         has_error_target=shared is not None and shared.nmse is not None,
-        is_lossless=codec.is_lossless,
         target_bytes=shared.asked_bytes if shared else lambda _: 0.0,
         keeps_updates=has_share,
         is_summed=has_share

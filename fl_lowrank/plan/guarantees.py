@@ -83,7 +83,7 @@ def find_distorted(values: NDArray[Any], decoded: NDArray[Any]) -> NDArray[np.in
     """Return the flat indices of variances that the downlink decodes too far off."""
     places = _list_variances(values, values)
     wanted, found = _take(places, values, decoded)
-    return places[abs(found - wanted) > _MAX_DOWNLINK_ERROR * wanted]
+    return places.compress(abs(found - wanted) > _MAX_DOWNLINK_ERROR * wanted)
 
 
 def find_endangered(
@@ -101,7 +101,7 @@ def find_endangered(
     is_unknown = (old > 0.0) & (old != wanted)
     if (earlier := find_positive_runs(received)) is not None:
         is_unknown &= ~earlier.reshape(-1)[places]
-    return places[is_unknown | (found - _SLACK * old < _MIN_FRACTION * wanted)]
+    return places.compress(is_unknown | (found - _SLACK * old < _MIN_FRACTION * wanted))
 
 
 def find_endangered_in_delta(

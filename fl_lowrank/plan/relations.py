@@ -209,24 +209,23 @@ def find_deltas(
     returned: Samples,
     added: Collection[str] = (),
     *,
-    is_averaged: bool = False,
+    are_likely: bool = False,
 ) -> set[str]:
     """Find the returned arrays that hold deltas instead of new values.
 
     A delta is much nearer to zero than to the received array. Where that is unclear, as
     for biases that start at zero, an array is one if most of the reply's entries are in
-    arrays that are somewhat nearer to zero, or whose last delta the server has
-    ``added``. A reply that ``is_averaged`` by Flower needs clear evidence.
+    deltas. Weaker evidence counts towards that if deltas ``are_likely``, and for arrays
+    whose last delta the server has ``added``.
     """
     deltas = set[str]()
     unclear = set[str]()
     size = 0
-    margin = _NEARER if is_averaged else _SOMEWHAT_NEARER
+    margin = _SOMEWHAT_NEARER if are_likely else _NEARER
     for name, new in returned.items():
         to_own, to_zero = _measure_distances(received[name], new)
-        size += new.size * (
-            (1.0 / _NEARER if name in added else margin) * to_zero < to_own
-        )
+        factor = 1.0 / _NEARER if name in added else margin
+        size += new.size * (factor * to_zero < to_own)
         if _NEARER * to_zero < to_own:
             deltas.add(name)
         elif to_zero < _NEARER * to_own or not to_zero:

@@ -59,8 +59,6 @@ class UplinkSettings:
         The settings that select arrays by name.
     has_error_target : bool
         See `UplinkFacts`.
-    is_lossless : bool
-        Whether the spec string compresses nothing.
     target_bytes : callable
         Returns the size target for arrays of so many bytes; 0 if there is none.
     allows_exact : bool
@@ -84,7 +82,6 @@ class UplinkSettings:
 
     patterns: Patterns
     has_error_target: bool = False
-    is_lossless: bool = False
     target_bytes: Callable[[int], float] = lambda _: 0.0
     allows_exact: bool = True
     keeps_updates: bool = False
@@ -136,7 +133,7 @@ class UplinkPlanner:
         deltas = set[str]()
         if settings.allows_deltas:
             deltas = relations.find_deltas(
-                old, new, find_added(old, last), is_averaged=not settings.shows_replies
+                old, new, find_added(old, last), are_likely=settings.shows_replies
             )
         deltas.difference_update(arrays.copies, arrays.masked)
         others = {name: sample for name, sample in new.items() if name not in deltas}
@@ -178,9 +175,7 @@ class UplinkPlanner:
         }
         size = settings.target_bytes(sum(x.nbytes for x in changed.values()))
         smallest = select_smallest(changed, size * settings.has_error_target)
-        compresses_short = is_tiny(arrays.received) and not (
-            settings.has_error_target or settings.is_lossless
-        )
+        compresses_short = is_tiny(arrays.received) and not settings.has_error_target
         self._facts = {
             name: UplinkFacts(
                 name,

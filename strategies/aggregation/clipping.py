@@ -16,6 +16,8 @@ from fl_lowrank.wire.requests import UpdateNorms
 
 _NUM_EQUAL = 3  # two norms agree by chance in long runs
 _TOLERANCE = 1e-4  # relative; apps compute their norms in float32
+#: Three similar clients meet that tolerance by chance, so just three need this one.
+_STRICT_TOLERANCE = 1e-5
 #: Updates differ if another of their norms varies this much more than the equal one.
 #: Repeated updates and updates of signs have equal norms without clipping.
 _DIFFERENT, _MIN_DIFFERENCE = 10.0, 1e-5
@@ -65,6 +67,8 @@ def _find_bound(updates: Sequence[UpdateNorms], i: int) -> float:
     if len(equal) < _NUM_EQUAL:
         return 0.0
     spread = _measure_spread([norms[i] for norms in equal], top)
+    if len(equal) == _NUM_EQUAL and spread > 2.0 * _STRICT_TOLERANCE:
+        return 0.0
     if i:  # equal counters may outweigh the encoded arrays, and hide their differences
         difference = _measure_spread([norms.encoded for norms in equal], top)
     else:

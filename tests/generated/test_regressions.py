@@ -88,6 +88,15 @@ REGRESSIONS = {
         downlink="topk(fraction=0.3)",
         seed=810,
     ),
+    "three norms agree to four digits by chance, and look clipped": App(
+        arrays=(ArraySpec((72, 64)),),
+        downlink="waterfill(bytes=2500)",
+        feedback="ef(ahead=0)",
+        num_clients=4,
+        num_rounds=2,
+        rates="decaying",
+        seed=5,
+    ),
 }
 
 

@@ -151,6 +151,7 @@ REQUEST_FIELDS = SHARED_FIELDS | {
     "compresses_statistics": st.booleans(),
     "asks_initial_arrays": st.booleans(),
     "is_averaged": st.booleans(),
+    "known_masks": st.text("0af =x", max_size=30),
     "takes_slices": st.booleans(),
     "round_seed": NUMBERS,
     "default_nmse": NUMBERS,

@@ -14,6 +14,7 @@ from fl_lowrank.model.corrections import (
     pack_corrections,
     zero_entries,
 )
+from fl_lowrank.model.known_masks import compute_digest
 from fl_lowrank.wire.framing import prefix_with_length, seal
 from fl_lowrank.wire.payloads import TensorLayout
 
@@ -26,12 +27,12 @@ MASK = Correction(SIZE, ZEROS)
 ENTRIES = Correction(
     SIZE, None, np.array([0, SIZE - 1]), np.array([0.5, 2.0]), np.array([-1.0, 0.25])
 )
-BOTH = Correction(SIZE, ZEROS, ENTRIES.places, ENTRIES.values)
+BOTH = Correction(SIZE, ZEROS, ENTRIES.places, ENTRIES.values, kept=~ZEROS)
 HEADER_BYTES = 16
 
 
 def assert_equal(found: Correction, expected: Correction) -> None:
-    for name in ("size", "zeros", "places", "values", "updates"):
+    for name in ("size", "zeros", "places", "values", "updates", "kept"):
         np.testing.assert_array_equal(getattr(found, name), getattr(expected, name))
 
 
@@ -99,6 +100,17 @@ def test_a_message_holds_the_corrections_of_some_arrays() -> None:
     assert_equal(found["c"], MASK)
     with pytest.raises(WireError, match="'c'"):
         Corrections(data, LAYOUT, {})["c"]
+
+
+def test_a_digest_stands_only_for_a_mask_that_the_receiver_knows() -> None:
+    first = pack_corrections({"a": MASK.pack(None, torch.float32)}, LAYOUT)
+    masks = Corrections(first, LAYOUT, {}).iter_encoded_masks()
+    known = {compute_digest(mask): mask for mask in masks}
+    data = MASK.pack(None, torch.float32, known)
+    assert len(data) <= HEADER_BYTES
+    assert_equal(Correction.unpack(data, None, MATRIX, known), MASK)
+    with pytest.raises(WireError, match="expected a known mask"):
+        Correction.unpack(data, None, MATRIX)
 
 
 def test_no_corrections_take_no_bytes() -> None:

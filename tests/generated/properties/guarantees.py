@@ -205,7 +205,9 @@ def check_few_values(record: Record) -> Iterator[str]:
         if (
             app.arrays[index].role == "weight"
             and is_changed
-            and _has_few_values(trained, call, is_default=app.uplink == "auto")
+            and _has_few_values(
+                trained, call, is_default=app.uplink == "auto" and app.num_rounds > 1
+            )
         ):
             is_exact = is_equal(app, index, call.decoded[index], trained)
             require(is_exact, "few values are not exact", where)

@@ -1,7 +1,8 @@
-"""Benchmark compressors on a tensor or a model: ``python -m fl_lowrank``.
+"""Try compressors on an app, a tensor or a model: ``python -m fl_lowrank``.
 
 ::
 
+    python -m fl_lowrank compare ./my-app            an app with and without compression
     python -m fl_lowrank --shape 1024,1024           all compressors on that shape
     python -m fl_lowrank update.npy                  rate and distortion on a tensor
     python -m fl_lowrank model.pt --key fc.weight    ... on one tensor of a file
@@ -16,6 +17,7 @@ import math
 import os
 import sys
 from collections.abc import Iterator, Sequence
+from importlib import import_module
 
 import torch
 from torch import Tensor
@@ -71,6 +73,8 @@ def _parser() -> argparse.ArgumentParser:
             "model update, without training. With no arguments, list all compressors "
             "with their error guarantees and their sizes on a random Gaussian tensor."
         ),
+        epilog="To see what compression does to a Flower app, run "
+        "'fl-lowrank compare ./my-app'; it has its own --help.",
     )
     add = parser.add_argument
     add("file", nargs="?", help="a PyTorch, NumPy (.npy, .npz) or safetensors file; "
@@ -207,6 +211,9 @@ def _wants_model_report(
 def main(arguments: Sequence[str] | None = None) -> int:
     """Print the table that the arguments select, and return the exit code."""
     escape_unencodable_output()
+    arguments = sys.argv[1:] if arguments is None else arguments
+    if arguments and arguments[0] == "compare":  # a higher layer, which needs Flower
+        return int(import_module("fl_lowrank.compare.command").main(arguments[1:]))
     parser = _parser()
     options = parser.parse_args(command.normalize_flags(arguments))
     show = _show_file if options.file else _show_shape

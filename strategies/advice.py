@@ -256,11 +256,11 @@ class Advice:
                 f"{ledger.compute_ratio(direction):.1f}x"
                 for direction in shown
             )
-            table = _format_table([row for rows in shown.values() for row in rows])
+            table = format_array_table([row for rows in shown.values() for row in rows])
             log(level, _LOW_RATIO, self.who, ", and ".join(ratios), table)
 
 
-def _format_table(rows: Sequence[Mapping[str, Any]]) -> str:
+def format_array_table(rows: Sequence[Mapping[str, Any]]) -> str:
     """Format rows of `Ledger.arrays`, followed by what each of their reasons means."""
     cells = [("link", "array", "sent", "instead of", "mode", "reason")]
     causes = dict[tuple[str, str, str], list[str]]()  # with the names of their arrays

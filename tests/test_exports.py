@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[1]
-LIBRARIES = ("fl_lowrank", "clients", "strategies")
+LIBRARIES = ("fl_lowrank", "clients", "strategies", "compare")
 FILES = [p for name in LIBRARIES for p in sorted((ROOT / name).rglob("*.py"))]
 #: The exports of `compressors` are computed, and checked by its own tests.
 COMPUTED = ROOT / "fl_lowrank" / "compressors" / "__init__.py"

@@ -37,7 +37,7 @@ from tests.strategies.federation import logged, quadratic_app, train
 ROOT = Path(__file__).parents[1]
 INTERNALS = "fl_lowrank/flower/internals.py"
 FOLDERS = (
-    *("fl_lowrank", "clients", "strategies", "simulations"),
+    *("fl_lowrank", "clients", "strategies", "compare", "simulations"),
     *("benchmarks", "examples", "tests"),
 )
 #: The modules that Flower documents as public.
@@ -51,6 +51,8 @@ PUBLIC = {
 LEGACY = (
     "strategies/legacy/",
     "fl_lowrank/legacy/",
+    "compare/legacy.py",
+    "tests/compare/",
     "tests/legacy/",
     "tests/clients/test_first_copies.py",
     "tests/conversations/legacy.py",

@@ -25,6 +25,7 @@ PACKAGES: dict[str, set[str]] = {
     },
     "clients": {"fl_lowrank", "filelock", "flwr", "torch", "numpy"},
     "strategies": {"fl_lowrank", "flwr", "torch", "numpy"},
+    "compare": {"fl_lowrank", "flwr", "torch", "numpy", "cloudpickle", "matplotlib"},
     "simulations": {
         *("fl_lowrank", "simulations", "flwr"),
         *("flwr_datasets", "datasets", "torch", "torchvision", "numpy", "sklearn"),
@@ -32,7 +33,12 @@ PACKAGES: dict[str, set[str]] = {
     },
 }
 
-SIBLINGS = (["fl_lowrank", "clients"], ["fl_lowrank", "strategies"])
+#: The packages that are imported as parts of `fl_lowrank`, and who may import each.
+SIBLINGS = {
+    "fl_lowrank.clients": {"compare", "simulations"},
+    "fl_lowrank.strategies": {"compare", "simulations"},
+    "fl_lowrank.compare": {"simulations"},
+}
 
 #: Folders that may import more than their package.
 FOLDERS = {
@@ -91,7 +97,7 @@ def package_faults(package: str, where: str, source: str) -> list[str]:
     faults = []
     for level, name, line in imports(source):
         top = name.partition(".")[0]
-        if name.split(".")[:2] in SIBLINGS and package != "simulations":
+        if package not in SIBLINGS.get(".".join(name.split(".")[:2]), PACKAGES):
             faults.append(f"{where}:{line}: {package} may not import {name}")
         elif level > depth:
             faults.append(f"{where}:{line}: {'.' * level}{name} leaves {package}")
@@ -190,6 +196,8 @@ def test_every_tier_exists() -> None:
             "fl_lowrank/codecs/a.py:2: fl_lowrank may not import flwr",
         ),
         ("fl_lowrank/a.py", "from fl_lowrank.b import c", "not import fl_lowrank"),
+        ("strategies/a.py", "import fl_lowrank.compare", "strategies may not import"),
+        ("compare/a.py", "import simulations", "compare may not import simulations"),
         ("simulations/a.py", "import tests", "simulations may not import tests"),
     ],
 )

@@ -93,7 +93,7 @@ def test_only_the_system_module_checks_the_operating_system() -> None:
     words = ("sys.platform", "os.name", "fcntl", "geteuid", "madvise", "SIGHUP")
     found = {
         path.relative_to(ROOT).as_posix()
-        for package in ("fl_lowrank", "clients", "strategies")
+        for package in ("fl_lowrank", "clients", "strategies", "compare")
         for path in sources(package)
         if any(word in path.read_text("utf-8") for word in words)
     }
@@ -145,7 +145,9 @@ def test_posix_names_are_found(source: str, expected: set[str]) -> None:
 
 def test_every_file_imports_on_windows() -> None:
     """One error during collection stops pytest before it runs any test."""
-    folders = "tests benchmarks examples simulations fl_lowrank clients strategies"
+    folders = (
+        "tests benchmarks examples simulations fl_lowrank clients strategies compare"
+    )
     found = {
         path.relative_to(ROOT).as_posix(): names
         for folder in folders.split()

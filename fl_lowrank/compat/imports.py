@@ -39,7 +39,7 @@ WITH_OLD_NAMES = {
     name: f"compat.{name}" for name in ("allocate", "consensus", "envelope")
 }
 #: Packages that are inside `fl_lowrank` in a wheel, and next to it in a clone.
-_SIBLINGS = ("clients", "strategies")
+_SIBLINGS = ("clients", "compare", "strategies")
 
 
 class _Alias(Loader):

@@ -112,7 +112,7 @@ def files_omitted_from_bundle(app: Path) -> list[str]:
 def _source_files() -> dict[str, Path]:
     """Return this package's files, keyed by their paths in the installed package."""
     roots = {"": PACKAGE}
-    for name in ("clients", "strategies"):
+    for name in ("clients", "compare", "strategies"):
         spec = importlib.util.find_spec(f"fl_lowrank.{name}")
         assert spec is not None
         assert spec.origin is not None

@@ -9,7 +9,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ..report.drawing import Curve, Panel, draw_panels
+from fl_lowrank.compare.drawing import Curve, Panel, draw_panels
+
 from ..results import RunFolder
 from .measured import Figures, Measured
 from .study import Claim, Finding, Judge, Settings, Study, or_shorter

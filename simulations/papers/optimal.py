@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 
 import fl_lowrank as fll
+from fl_lowrank.compare.drawing import Panel, draw_panels
 from fl_lowrank.research import bounds
 from fl_lowrank.wire.payloads import data_size
 
-from ..report.drawing import Panel, draw_panels
 from .convex.descent import DescentMethod
 from .convex.tasks import Task, breast_cancer, diabetes
 from .convex.tuning import compare, curve, rounds_to

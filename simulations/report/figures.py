@@ -9,7 +9,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .drawing import Curve, Panel, draw_panels
+from fl_lowrank.compare.drawing import Curve, Panel, draw_panels
+
 from .summary import NUM_LAST, Summary
 
 #: Curves with at least this many evaluations are smoothed by a running mean.

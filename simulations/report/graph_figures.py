@@ -12,10 +12,10 @@ import numpy as np
 import torch
 from matplotlib.ticker import MaxNLocator
 
+from fl_lowrank.compare.drawing import Curve, Panel, draw_panels, new_figure
 from fl_lowrank.research.mixing.weights import Mixing
 from fl_lowrank.research.topology import Topology
 
-from .drawing import Curve, Panel, draw_panels, new_figure
 from .summary import Summary
 
 #: Larger graphs get a circular layout, because the time of the Kamada-Kawai layout is

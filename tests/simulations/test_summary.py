@@ -8,8 +8,8 @@ import pytest
 from matplotlib.image import imread
 from rich.console import Console
 
+from fl_lowrank.compare.drawing import Curve, Panel, draw_panels
 from simulations.errors import SimulationError
-from simulations.report.drawing import Curve, Panel, draw_panels
 from simulations.report.figures import running_mean
 from simulations.report.main import main, write_report
 from simulations.report.summary import NUM_LAST, read_summaries

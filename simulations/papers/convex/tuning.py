@@ -6,7 +6,8 @@ import math
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from ...report.drawing import Curve
+from fl_lowrank.compare.drawing import Curve
+
 from ..measured import Figures, Measured, NotMeasured, Sample
 from .descent import DescentMethod, Trace, descend
 from .quadratics import Problem

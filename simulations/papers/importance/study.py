@@ -7,7 +7,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ...report.drawing import Panel, draw_panels
+from fl_lowrank.compare.drawing import Panel, draw_panels
+
 from ..convex.descent import DescentMethod
 from ..convex.quadratics import Problem
 from ..convex.tasks import libsvm

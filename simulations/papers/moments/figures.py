@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from ...report.drawing import Curve, Panel, draw_panels
+from fl_lowrank.compare.drawing import Curve, Panel, draw_panels
+
 from .measuring import FamilyRow
 from .methods import METHODS
 

@@ -26,7 +26,7 @@ def app(tmp_path: Path) -> Path:
 def test_copy_has_all_sources_with_license_and_version(app: Path) -> None:
     copy = vendor.vendor(app)
     sources = list((ROOT / "fl_lowrank").rglob("*.py"))
-    for name in ("clients", "strategies"):
+    for name in ("clients", "compare", "strategies"):
         assert (copy / name / "__init__.py").is_file()
         sources += (ROOT / name).rglob("*.py")
     assert len(list(copy.rglob("*.py"))) == len(sources)
@@ -71,13 +71,15 @@ def test_requirements_match_the_package_dependencies() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     declared = {r.name: r for r in map(Requirement, project["dependencies"])}
     needed = {r.name: r for r in map(Requirement, vendor.REQUIREMENTS)}
-    # Flower depends on numpy, and constriction and zlib-ng are optional.
+    # Flower depends on numpy, and constriction and zlib-ng are optional. Only
+    # `fl-lowrank compare` needs cloudpickle.
     assert declared.keys() == {
         "flwr",
         "torch",
         "numpy",
         "constriction",
         "zlib-ng",
+        "cloudpickle",
         *needed,
     }
     assert needed["filelock"] == declared["filelock"]

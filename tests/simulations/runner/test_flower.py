@@ -48,7 +48,7 @@ def test_a_path_with_invalid_unicode_is_rejected() -> None:
 
 
 def test_the_copied_app_has_the_packages_and_nothing_else(tmp_path: Path) -> None:
-    packages = ("clients", "fl_lowrank", "simulations", "strategies")
+    packages = ("clients", "compare", "fl_lowrank", "simulations", "strategies")
     sources = (path for name in packages for path in (REPOSITORY / name).rglob("*.py"))
     copies = (path for path in copy_app(tmp_path).rglob("*") if path.is_file())
     assert {path.relative_to(tmp_path) for path in copies} == {

@@ -1,0 +1,32 @@
+"""Shows what compression does to an unchanged Flower app: ``fl-lowrank compare``.
+
+Scripts and notebooks call `compare_app`, which returns a `Comparison`.
+"""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+from fl_lowrank.runtime.lazy_names import import_on_use
+
+if __name__ == "compare":  # the folder's name in a clone means the same package
+    sys.modules[__name__] = import_module("fl_lowrank.compare")
+
+if TYPE_CHECKING:
+    from .comparison import Comparison
+    from .record import AppError, RunRecord
+    from .runs import compare_app
+else:
+    __getattr__ = import_on_use(
+        __name__,
+        {
+            "AppError": ".record:AppError",
+            "Comparison": ".comparison:Comparison",
+            "RunRecord": ".record:RunRecord",
+            "compare_app": ".runs:compare_app",
+        },
+    )
+
+__all__ = ["AppError", "Comparison", "RunRecord", "compare_app"]

@@ -1,0 +1,114 @@
+"""The command line of ``fl-lowrank compare``."""
+
+from __future__ import annotations
+
+import argparse
+import re
+import signal
+import sys
+import tomllib
+from collections import ChainMap
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from fl_lowrank.errors import CompressionError
+from fl_lowrank.parsing.command import normalize_flags, parse_float, parse_int
+
+from .app import flatten
+from .runs import compare_app
+
+_ASSIGNMENT = re.compile(r"""(?:'[^']*'|"[^"]*"|\S)+""")
+
+
+def parse_config(text: str) -> dict[str, Any]:
+    """Parse ``key=value`` pairs or a TOML file, as ``flwr run`` does."""
+    try:
+        if text.endswith(".toml"):
+            return flatten(tomllib.loads(Path(text).expanduser().read_text("utf-8")))
+        return flatten(tomllib.loads("\n".join(_ASSIGNMENT.findall(text))))
+    except (OSError, ValueError) as error:
+        raise argparse.ArgumentTypeError(
+            "expected a TOML file, or pairs with quoted strings such as "
+            f"\"rounds=5 model='cnn'\", found {text!r}: {error}"
+        ) from None
+
+
+def _parse_tolerance(text: str) -> tuple[str, float]:
+    name, _, limit = text.rpartition("=")
+    if not name or "%" in limit or not parse_float(limit) >= 0:
+        raise argparse.ArgumentTypeError(
+            "expected a metric and a limit of at least 0 in its own unit, such as "
+            f"accuracy=0.01, found {text!r}"
+        )
+    return name.strip(), parse_float(limit)
+
+
+def _create_parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="fl-lowrank compare",
+        description="Run an unchanged Flower app with and without compression, and "
+        "show what it saves and what it loses.",
+        epilog="Options marked with * can be repeated. Exit codes: 1 if a tolerance is "
+        "exceeded or a setting fails, 2 if the app or an option is invalid, 130 after "
+        "Ctrl-C.",
+    )
+    add = parser.add_argument
+
+    def add_list(*flags: str, help: str, **options: Any) -> None:
+        add(*flags, action="append", default=[], help=f"* {help}", **options)
+
+    # fmt: off
+    add("app", nargs="?", default=".",
+        help="the folder of the app's pyproject.toml (default: .)")
+    add_list("-c", "--run-config", type=parse_config, metavar="CONFIG",
+        help="as for flwr run: 'key1=1 key2=2', or a TOML file")
+    add("--clients", "--num-supernodes", dest="num_clients", type=parse_int,
+        metavar="N", help="number of clients (default: from pyproject.toml, or 10)")
+    add("--federation-config", type=parse_config, default={}, metavar="CONFIG",
+        help="as for flwr run; only num-supernodes has an effect")
+    add("--seeds", type=parse_int, default=1, metavar="N",
+        help="runs with each setting; a standard error needs 2 or more (default: 1)")
+    add("--presets", nargs="*", default=["default", "compact"], metavar="NAME",
+        help="the presets to try, perhaps none (default: default compact)")
+    add_list("--uplink", dest="uplinks", metavar="SPEC",
+        help="also try this compressor of updates, e.g. 'topk(fraction=0.01)'")
+    add_list("--downlink", dest="downlinks", metavar="SPEC",
+        help="also try this compressor of the global model, or 'none'")
+    add_list("--bandwidth", dest="bandwidths", metavar="UP[:DOWN]",
+        help="estimate the time saved on this link, e.g. 5Mbit or 5Mbit:20Mbit")
+    add_list("--tolerance", dest="tolerances", type=_parse_tolerance,
+        metavar="METRIC=LIMIT",
+        help="fail if the metric gets worse by more, e.g. accuracy=0.01")
+    add_list("--share", metavar="PATH",
+        help="use this path of the app's folder in place, instead of a copy per run")
+    add("--json", action="store_true", help="print JSON instead of the table")
+    add("--out", metavar="FOLDER", help="write the table, JSON, plots and logs there")
+    # fmt: on
+    return parser
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Print the comparison, and return the exit code."""
+    options = vars(_create_parser().parse_args(normalize_flags(arguments)))
+    prints_json = options.pop("json")
+    federation = options.pop("federation_config")
+    if options["num_clients"] is None:
+        counts = (x for key, x in federation.items() if key.endswith("supernodes"))
+        options["num_clients"] = next(counts, None)
+    options["run_config"] = dict(ChainMap(*reversed(options["run_config"])))
+    options["tolerances"] = dict(options["tolerances"])
+    # A canceled CI job must also end the running app, and remove its copy.
+    handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        comparison = compare_app(**options)
+    except (CompressionError, OSError) as error:
+        print(f"fl-lowrank compare: {error}", file=sys.stderr)
+        return 2
+    except KeyboardInterrupt:
+        return 130
+    finally:
+        signal.signal(signal.SIGTERM, handler)
+    print(file=sys.stderr)
+    print(comparison.to_json() if prints_json else comparison)
+    return 130 if comparison.is_interrupted else int(bool(comparison.list_violations()))

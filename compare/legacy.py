@@ -1,0 +1,129 @@
+"""The part of `Pairing` that concerns Flower's legacy API."""
+
+from __future__ import annotations
+
+import concurrent.futures
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from flwr.app import Context
+from flwr.server import (
+    History,
+    LegacyContext,
+    Server,
+    ServerAppComponents,
+    ServerConfig,
+    SimpleClientManager,
+)
+from flwr.serverapp import ServerApp
+
+from fl_lowrank.strategies.inner.traits import is_legacy
+
+from .grid import TOO_FEW_CLIENTS
+from .record import AppError
+
+if TYPE_CHECKING:
+    from .pairing import Pairing
+
+_HISTORY_SOURCES = {
+    "add_loss_centralized": "server",
+    "add_metrics_centralized": "server",
+    "add_loss_distributed": "evaluate",
+    "add_metrics_distributed": "evaluate",
+    "add_metrics_distributed_fit": "train",
+}
+#: An app that waits for clients for fewer seconds than this can do without them.
+_LONG_WAIT = 3600
+
+
+def create_server_app(build_strategy: Callable[[], Any], num_rounds: int) -> ServerApp:
+    """Return a ServerApp that runs a legacy strategy."""
+
+    def server_fn(context: Context) -> ServerAppComponents:
+        if not is_legacy(strategy := build_strategy()):
+            raise AppError(
+                "expected a function that returns a strategy of flwr.server.strategy, "
+                f"found a {type(strategy).__name__}; otherwise pass a ServerApp"
+            )
+        return ServerAppComponents(strategy=strategy, config=ServerConfig(num_rounds))
+
+    return ServerApp(server_fn=server_fn)
+
+
+def pair_legacy_api(pairing: Pairing) -> None:
+    """Wrap the strategy of every server and workflow, and call clients in order."""
+    wrappers: dict[int, Any] = {}
+    record = pairing.record
+
+    def get_strategy(owner: object) -> Any:
+        if "strategy" not in vars(owner):
+            raise AttributeError("strategy")
+        if not is_legacy(strategy := vars(owner)["strategy"]):
+            return strategy
+        if id(strategy) not in wrappers:
+            wrapper = pairing.wrap_strategy(strategy)
+            wrappers[id(strategy)] = wrappers[id(wrapper)] = wrapper
+            for handler in (configure_fit, evaluate):
+                if hasattr(type(wrapper), handler.__name__):
+                    pairing.intercept(type(wrapper), handler.__name__, handler)
+        return wrappers[id(strategy)]
+
+    def set_strategy(owner: object, strategy: object) -> None:
+        vars(owner)["strategy"] = strategy
+
+    def configure_fit(method: Any, /, *args: Any, **kwargs: Any) -> Any:
+        pairing.recorder.end_round()
+        return method(*args, **kwargs)
+
+    def evaluate(method: Any, /, *args: Any, **kwargs: Any) -> Any:
+        with pairing.recorder.charge("app"):
+            result = method(*args, **kwargs)
+        match result:  # a custom server may keep no History
+            case (loss, dict(metrics)):
+                record.report("server", record.num_rounds, {"loss": loss} | metrics)
+        return result
+
+    def add_to_history(source: str, method: Any, *args: Any, **kwargs: Any) -> None:
+        method(*args, **kwargs)
+        value = kwargs.get("metrics", kwargs.get("loss", args[-1]))
+        metrics = value if isinstance(value, dict) else {"loss": value}
+        record.report(source, record.num_rounds, metrics)
+
+    # Properties also cover subclasses that set these attributes themselves.
+    for owner in (Server, LegacyContext):
+        pairing.replace(owner, "strategy", property(get_strategy, set_strategy))
+    pairing.replace(Server, "max_workers", property(lambda _: 1, lambda *_: None))
+    for name, source in _HISTORY_SOURCES.items():
+        pairing.intercept(History, name, partial(add_to_history, source))
+    pairing.intercept(SimpleClientManager, "wait_for", _check_num_clients)
+    pairing.intercept(concurrent.futures, "wait", _sort_results)
+
+
+def _check_num_clients(
+    wait: Any, manager: Any, num_clients: int, timeout: float | None = None
+) -> bool:
+    """Replace the wait for more clients, since none will connect."""
+    count: int = manager.num_available()
+    if count < num_clients and (timeout is None or timeout >= _LONG_WAIT):
+        raise AppError(TOO_FEW_CLIENTS.format(num_clients, count))
+    return count >= num_clients
+
+
+def _sort_results(wait: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Order finished calls by client, since the order changes the rounding of a sum.
+
+    Flower collects them in a set, and so do the servers that have copied its code.
+    """
+
+    def find_client(future: concurrent.futures.Future[Any]) -> str:
+        match future.cancelled() or future.exception() or future.result():
+            case tuple((proxy, *_)):
+                return str(getattr(proxy, "cid", ""))
+        return ""
+
+    futures = wait(*args, **kwargs)
+    if not any(map(find_client, futures.done)):
+        return futures
+    ordered = dict.fromkeys(sorted(futures.done, key=find_client))
+    return futures._replace(done=ordered.keys())

@@ -1,0 +1,207 @@
+"""Runs an app in this process, so that two runs differ only in their compression.
+
+An unchanged app creates and starts its strategy itself. While a `Pairing` is active,
+it therefore replaces a few attributes of Flower's classes and of our own.
+"""
+
+from __future__ import annotations
+
+import inspect
+import random
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, nullcontext, suppress
+from functools import partial, wraps
+from pathlib import Path
+from typing import Any, Self
+from unittest.mock import patch
+
+import numpy as np
+from flwr.app import Context, Message
+from flwr.clientapp import ClientApp
+from flwr.serverapp import Grid, ServerApp
+from flwr.serverapp.strategy import Result, Strategy
+
+from fl_lowrank.clients import CompressionMod
+from fl_lowrank.parsing.values import parse_path
+from fl_lowrank.strategies import Compressed, CompressedGrid, Ledger
+from fl_lowrank.strategies.decentralised.base import Decentralised
+from fl_lowrank.strategies.run import Run
+from fl_lowrank.strategies.settings import Settings
+
+from .grid import PairedGrid, Recorder, seed_temporarily
+from .record import AppError
+
+#: The settings that select compressors, with their defaults.
+DEFAULTS = {"uplink": "auto", "downlink": "auto", "preset": "default"}
+#: With these settings, a wrapper leaves all messages as in plain Flower.
+_PLAIN = {"uplink": None, "downlink": None, "moments": None, "feedback": "ef"}
+_LEDGER_KEYS = frozenset(Ledger().round(0))
+
+
+class Pairing(ExitStack):
+    """A context in which every strategy runs with the given compression and seed.
+
+    Runs with the same seed have the same initial model, sample the same clients, and
+    give each client the same random state in each round::
+
+        with Pairing({"preset": "compact"}, seed=1) as pairing:
+            FedAvg().start(pairing.connect(client_app, 10), arrays)
+
+    Parameters
+    ----------
+    settings : mapping or None
+        Arguments of `Compressed`, which take precedence over the app's own. None
+        selects plain Flower.
+    seed : int
+        The seed of the global random generators.
+    folder : Path, optional
+        Where the app's checkpoints and feedback state are written instead.
+    """
+
+    def __init__(
+        self, settings: Mapping[str, Any] | None, seed: int, folder: Path | None = None
+    ) -> None:
+        super().__init__()
+        self.settings = settings
+        self.seed = seed
+        self.recorder = Recorder()
+        self.record = self.recorder.record
+        self._folder = folder
+        self._mod = CompressionMod()
+        self._ledgers: list[Ledger] = []
+        self._is_started = False
+        self._num_starts = 0
+        self._has_strategy = False
+        self._has_compressed_grid = False
+
+    def __enter__(self) -> Self:
+        self.enter_context(seed_temporarily(self.seed))
+        # NumPy draws the seed of ``default_rng()`` from this function.
+        self.replace(np.random.bit_generator, "randbits", random.getrandbits)
+        for module in ("nodes.sampling", "grid"):  # sample as plain Flower does
+            name = f"fl_lowrank.strategies.{module}.seed_global_random"
+            self.enter_context(patch(name, nullcontext))
+        # Unlike a replaced ``start``, this also covers subclasses that override it.
+        self.intercept(Strategy, "__getattribute__", self._get_attribute)
+        self.intercept(Settings, "parse", self._parse_settings)
+        self.intercept(Run, "__init__", self._create_run)
+        self.intercept(CompressionMod, "__call__", self._call_mod)
+        self.replace(Decentralised, "start", _refuse_decentralised)
+        with suppress(ImportError):  # Flower may have dropped the legacy API
+            from .legacy import pair_legacy_api
+
+            pair_legacy_api(self)
+        self.callback(self._complete_record)
+        return self
+
+    def connect(
+        self, app: ClientApp, num_clients: int, *, adds_mod: bool = True, **options: Any
+    ) -> PairedGrid:
+        """Return a grid of clients; ``options`` go to `LoopbackGrid`."""
+        mod = self._mod if adds_mod and self.settings is not None else None
+        return PairedGrid(app, num_clients, mod, self.recorder, self.seed, **options)
+
+    def wrap_loop(self, app: ServerApp) -> ServerApp:
+        """Return a ServerApp that runs another one over a `CompressedGrid`."""
+        outer = ServerApp()
+
+        @outer.main()
+        def main(grid: Grid, context: Context) -> None:
+            app(CompressedGrid(grid), context)
+
+        return outer
+
+    def wrap_strategy(self, strategy: Any) -> Any:
+        """Return a strategy of either API with the settings of this run."""
+        self._has_strategy = True
+        if isinstance(strategy, Compressed):
+            strategy._update_settings()  # it may be older than this context
+        elif self.settings is not None and not self._has_compressed_grid:
+            return Compressed(strategy, **self.settings)
+        return strategy
+
+    def replace(self, owner: object, name: str, value: object) -> None:
+        """Set an attribute until the context ends."""
+        self.enter_context(patch.object(owner, name, value, create=True))
+
+    def intercept(self, owner: object, name: str, handler: Callable[..., Any]) -> None:
+        """Replace a function by ``handler(function, ...)`` until the context ends."""
+        function = getattr(owner, name)
+
+        @wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return handler(function, *args, **kwargs)
+
+        self.replace(owner, name, call)
+
+    def _get_attribute(self, get: Any, strategy: Strategy, name: str) -> Any:
+        value = get(strategy, name)
+        if name == "start" and inspect.ismethod(value) and not self._is_started:
+            return partial(self._start, strategy)
+        return value
+
+    def _start(self, strategy: Strategy, /, *args: Any, **kwargs: Any) -> Any:
+        """Run a strategy of the Message API, and record its metrics."""
+        if isinstance(strategy, Compressed):
+            kwargs.pop("resume", None)
+            kwargs.pop("evict", None)
+        if evaluate := kwargs.get("evaluate_fn"):
+            kwargs["evaluate_fn"] = self.recorder.charge("app")(evaluate)
+        self._num_starts += 1
+        rounds_before = self.record.num_rounds
+        self.recorder.end_round()
+        with patch.object(self, "_is_started", True), self.recorder.charge("server"):
+            result = self.wrap_strategy(strategy).start(*args, **kwargs)
+        if isinstance(result, Result):
+            added = _LEDGER_KEYS if self._ledgers else ()
+            for source, rounds in (
+                ("server", result.evaluate_metrics_serverapp),
+                ("evaluate", result.evaluate_metrics_clientapp),
+                ("train", result.train_metrics_clientapp),
+            ):
+                for round_, metrics in rounds.items():
+                    own = {k: v for k, v in (metrics or {}).items() if k not in added}
+                    self.record.report(source, rounds_before + round_, own)
+        return result
+
+    def _parse_settings(self, parse: Any, /, *args: Any, **given: Any) -> Any:
+        """Override the settings of a wrapper, and keep it from the app's files."""
+        if self.settings is None:
+            self.record.own_settings = {name: str(given[name]) for name in DEFAULTS}
+        given |= _PLAIN if self.settings is None else self.settings
+        for name in ("checkpoint", "memory_dir"):
+            if parse_path(given[name]):
+                given[name] = self._folder and self._folder / name
+        return parse(*args, **given | {"resume": None})
+
+    def _create_run(self, create: Any, run: Any, *args: Any, **kwargs: Any) -> None:
+        create(run, *args, **kwargs)
+        self._ledgers.append(run.state.ledger)
+        if run.settings.who != "Compressed" and not self._is_started:
+            self._has_compressed_grid = True
+
+    def _call_mod(
+        self, call: Any, mod: Any, message: Message, context: Context, call_next: Any
+    ) -> Any:
+        """Time a mod. Keep one of the app from its files and random numbers."""
+        if mod is not self._mod:
+            self.record.has_mod = True
+            mod.memory = "auto"
+            # Its ``initial_arrays`` may build a model, but only with compression.
+            call_next = seed_temporarily(random.random())(call_next)
+        with self.recorder.charge("mod"):
+            return call(mod, message, context, self.recorder.charge("app")(call_next))
+
+    def _complete_record(self) -> None:
+        self.recorder.switch_account("app")
+        self.record.has_own_loop = self._num_starts > 1 or not self._has_strategy
+        for ledger in self._ledgers:
+            self.record.arrays += ledger.arrays()
+            self.record.num_rejected += sum(ledger.dropped.values())
+
+
+def _refuse_decentralised(strategy: object, *args: Any, **kwargs: Any) -> None:
+    raise AppError(
+        f"expected an app with a global model, found {type(strategy).__name__}, which "
+        'plain Flower lacks; compare it with a run whose compressor is "identity()"'
+    )

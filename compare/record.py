@@ -1,0 +1,139 @@
+"""What is observed in one run of an app."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from numbers import Real
+from typing import Any
+
+from fl_lowrank.errors import CompressionError
+
+#: The name of the runs without compression.
+PLAIN = "plain Flower"
+#: Where a metric is computed; the first word of its name.
+SOURCES = ("server", "evaluate", "train")
+
+
+class AppError(CompressionError):
+    """An app cannot be loaded, or fails with plain Flower."""
+
+
+@dataclass
+class Call:
+    """A message and its reply.
+
+    ``seconds`` is the CPU time of the client's compression, and ``weight`` its number
+    of examples. ``kind`` is the message type, or ``"registration"``.
+    """
+
+    round: int
+    client: int
+    kind: str
+    bytes_down: int = 0
+    bytes_up: int = 0
+    seconds: float = 0.0
+    weight: float = 1.0
+    metrics: dict[str, float] = field(default_factory=dict)
+    failure: str = ""
+
+
+@dataclass
+class RunRecord:
+    """The observations of one run.
+
+    Attributes
+    ----------
+    calls : list
+        Each message with its round, client, bytes, and the metrics of its reply.
+    reported : dict
+        The metrics that the server has computed or aggregated, by name and round.
+    seconds : dict
+        CPU time of the app's training and evaluation (``"app"``), of the clients'
+        compression (``"mod"``), and of the rest (``"server"``).
+    checksum : int
+        Covers the arrays of all messages, to tell whether two runs are identical.
+    arrays, num_rejected, warnings
+        The rows of ``Ledger.arrays``, and the rejected updates and warnings of the log.
+    has_mod, own_settings
+        Whether the app's clients compress already, and the compressors that its server
+        selects, if it does.
+    has_own_loop : bool
+        Whether the app needs ``CompressedGrid``, since no single strategy runs it.
+    error : str
+        Why the run has ended early, if it has.
+    """
+
+    calls: list[Call] = field(default_factory=list, repr=False)
+    reported: dict[str, dict[int, float]] = field(default_factory=dict, repr=False)
+    seconds: dict[str, float] = field(default_factory=dict)
+    checksum: int = 0
+    arrays: list[dict[str, Any]] = field(default_factory=list, repr=False)
+    num_rejected: int = 0
+    warnings: list[str] = field(default_factory=list)
+    has_mod: bool = False
+    own_settings: dict[str, str] = field(default_factory=dict)
+    has_own_loop: bool = False
+    error: str = ""
+
+    @property
+    def num_rounds(self) -> int:
+        """The number of training rounds."""
+        return self.calls[-1].round if self.calls else 0
+
+    @property
+    def failures(self) -> list[str]:
+        """The reason of each reply that reports an error."""
+        return [call.failure for call in self.calls if call.failure]
+
+    def report(self, source: str, round_: int, metrics: Mapping[str, Any]) -> None:
+        """Record metrics of the server."""
+        for name, value in select_numbers(source, metrics).items():
+            self.reported.setdefault(name, {})[round_] = value
+
+    def compute_curves(self) -> dict[str, dict[int, float]]:
+        """Return each metric by round.
+
+        A metric that the server does not aggregate is averaged over the clients.
+        """
+        groups = defaultdict[tuple[str, int], dict[int, Call]](dict)
+        for call in self.calls:
+            for name in call.metrics:
+                groups[name, call.round][call.client] = call
+        curves = defaultdict[str, dict[int, float]](dict)
+        for (name, round_), calls in groups.items():
+            if weight := sum(call.weight for call in calls.values()):
+                total = sum(call.weight * call.metrics[name] for call in calls.values())
+                curves[name][round_] = total / weight
+        return {**curves, **self.reported}
+
+    def count_bytes(self, after_round: int = -1) -> int:
+        """Return the bytes of both directions, in the rounds after the given one."""
+        calls = (call for call in self.calls if call.round > after_round)
+        return sum(call.bytes_up + call.bytes_down for call in calls)
+
+    def sum_slowest(self, cost: str) -> float:
+        """Sum a field of `Call` as if the clients of each round worked in parallel."""
+        largest = defaultdict[tuple[int, str], float](float)
+        for call in self.calls:
+            step = call.round, call.kind
+            largest[step] = max(largest[step], getattr(call, cost))
+        return sum(largest.values())
+
+    def list_participants(self) -> set[tuple[int, int, str]]:
+        """Return the round, client and type of each message of the app."""
+        calls = (call for call in self.calls if call.kind != "registration")
+        return {(call.round, call.client, call.kind) for call in calls}
+
+
+def select_numbers(source: str, metrics: Mapping[str, Any]) -> dict[str, float]:
+    """Return the scalar metrics, with their source in front of their names."""
+    numbers = {}
+    for name, value in metrics.items():
+        if getattr(value, "shape", None) == () and hasattr(value, "item"):
+            value = value.item()
+        is_flag = isinstance(value, bool)
+        if isinstance(value, Real) and not is_flag:
+            numbers[f"{source} {name}"] = float(value)
+    return numbers

@@ -10,13 +10,12 @@ missed. Every change of a default is judged by this benchmark: tune on the seeds
 from __future__ import annotations
 
 import argparse
-import math
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from logging import WARNING, LogRecord, getLogger
-from statistics import fmean, stdev
+from statistics import fmean
 
 import numpy as np
 import torch
@@ -24,6 +23,8 @@ from flwr.serverapp.strategy import FedAdagrad, FedAdam, FedAvgM, FedYogi
 from rich.console import Console
 from rich.table import Table
 from torch import Tensor, nn
+
+from fl_lowrank.compare.effect import compute_standard_error
 
 from . import legacy_scaffold, methods, own_models, segmentation
 from .federation import Federation, Outcome, Settings, Task, build_mlp, sgd
@@ -164,11 +165,6 @@ def run_strategy(federation: Federation, settings: Settings) -> Outcome:
 
     strategy = task.strategy(fraction_evaluate=float(task.evaluates_on_clients))
     return run_on_grid(federation, strategy, initial, train, score, settings)
-
-
-def compute_standard_error(values: Sequence[float]) -> float:
-    """Return the standard error of the mean of two or more values."""
-    return stdev(values) / math.sqrt(len(values))
 
 
 def summarize(

@@ -93,11 +93,7 @@ class Task:
 
 
 class Federation:
-    """The clients of a task. Their data, sampling and batches depend on the seed alone.
-
-    `Compressed` samples other clients than plain Flower does, which changes the
-    accuracy of a short run by more than compression.
-    """
+    """The clients of a task, whose data, sampling and batches follow from the seed."""
 
     def __init__(self, task: Task, seed: int) -> None:
         self.task, self.seed = task, seed

@@ -24,7 +24,7 @@ from flwr.server.strategy import FedAvg
 from torch import nn
 
 from fl_lowrank.clients import CompressedClient
-from fl_lowrank.strategies import Compressed
+from fl_lowrank.compare.pairing import Pairing
 
 from .federation import Federation, Outcome, Settings
 from .legacy import Proxy
@@ -95,7 +95,6 @@ class _Scaffold(FedAvg):
     def aggregate_fit(self, server_round: int, results: Any, failures: Any) -> Any:
         assert not failures, failures
         federation, count = self.federation, len(self.weights)
-        results.sort(key=lambda pair: pair[0].cid)
         lists = [parameters_to_ndarrays(result.parameters) for _, result in results]
         means = [np.mean(arrays, 0) for arrays in zip(*lists, strict=True)]
         share = len(results) / federation.task.num_clients
@@ -116,11 +115,11 @@ def run(federation: Federation, settings: Settings, *, is_appended: bool) -> Out
         wrapped = client.to_client() if settings is None else CompressedClient(client)
         proxies.append(Proxy(index, lambda name, ins, c=wrapped: getattr(c, name)(ins)))
         manager.register(proxies[-1])
-    inner, begin = _Scaffold(federation, is_appended=is_appended), time.process_time()
-    strategy: Any = inner if settings is None else Compressed(inner, **settings)
+    strategy = _Scaffold(federation, is_appended=is_appended)
     server = Server(client_manager=manager, strategy=strategy)
-    server.set_max_workers(1)
-    server.fit(federation.task.num_rounds, None)
+    with Pairing(settings, federation.seed):
+        begin = time.process_time()
+        server.fit(federation.task.num_rounds, None)
+        seconds = time.process_time() - begin
     sizes = sum((proxy.sizes for proxy in proxies), Counter())
-    seconds = time.process_time() - begin
-    return Outcome(fmean(inner.scores), sizes["up"], sizes["down"], seconds)
+    return Outcome(fmean(strategy.scores), sizes["up"], sizes["down"], seconds)

@@ -14,9 +14,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 from torch import Tensor, nn
 
-from fl_lowrank.clients import CompressionMod
-from fl_lowrank.strategies import Compressed
-from fl_lowrank.tools.testing import LoopbackGrid
+from fl_lowrank.compare.pairing import Pairing
 
 from .federation import Federation, Outcome, Settings
 
@@ -35,7 +33,7 @@ def run_on_grid(
 ) -> Outcome:
     """Run a strategy whose clients call ``train(client, round, received)``."""
     task, scores = federation.task, list[float]()
-    app = ClientApp(mods=[] if settings is None else [CompressionMod()])
+    app = ClientApp()
 
     @app.train()
     def reply(message: Message, context: Context) -> Message:
@@ -66,11 +64,13 @@ def run_on_grid(
         return [ordered[client] for client in federation.sample_clients(round_)]
 
     vars(strategy)["configure_train"] = configure_train
-    grid, begin = LoopbackGrid(app, task.num_clients), time.process_time()
-    outer = strategy if settings is None else Compressed(strategy, **settings)
     on_server = None if task.evaluates_on_clients else evaluate
-    outer.start(grid, ArrayRecord(initial), task.num_rounds, evaluate_fn=on_server)
-    seconds = time.process_time() - begin
+    arrays = ArrayRecord(initial)
+    with Pairing(settings, federation.seed) as pairing:
+        grid = pairing.connect(app, task.num_clients)
+        begin = time.process_time()
+        strategy.start(grid, arrays, task.num_rounds, evaluate_fn=on_server)
+        seconds = time.process_time() - begin
     return Outcome(fmean(scores), grid.bytes_up, grid.bytes_down, seconds)
 
 

@@ -36,9 +36,10 @@ _WEIGHTS = ("num_examples", "num-examples")
 
 
 @contextmanager
-def seed_temporarily(*keys: object) -> Iterator[None]:
+def seed_temporarily(seed: int, *keys: object) -> Iterator[None]:
     """Seed the global generators; restore those of Python, NumPy and PyTorch's CPU."""
-    seed = random.Random(repr(keys)).getrandbits(31)
+    if keys:
+        seed = random.Random(repr((seed, *keys))).getrandbits(31)
     numpy_random: Any = np.random  # apps use its legacy generator
     states = random.getstate(), numpy_random.get_state(), torch.get_rng_state()
     random.seed(seed)
@@ -92,6 +93,14 @@ class Recorder:
     def end_round(self) -> None:
         """Let the next training message begin a round, whichever number it has."""
         self._round_label = None
+
+    def add_checksum(self, message: Message) -> None:
+        """Add a message's arrays to the checksum, in which their order is ignored."""
+        if message.has_error():
+            return
+        with self.charge("app"):
+            for arrays in message.content.array_records.values():
+                self.record.checksum += sum(zlib.crc32(x.data) for x in arrays.values())
 
     def add_call(self, message: Message, client: int, exchange: int) -> Call:
         """Record a request. The first one ends the app's preparations."""
@@ -169,10 +178,6 @@ class PairedGrid(LoopbackGrid):
             self._charged = record.seconds["mod"]
             if call.kind != "registration":
                 _read_reply(message, call)
-        if message.has_content():
-            with self._recorder.charge("app"):
-                for arrays in message.content.array_records.values():
-                    record.checksum += sum(zlib.crc32(x.data) for x in arrays.values())
         return data
 
 

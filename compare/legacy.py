@@ -5,6 +5,7 @@ from __future__ import annotations
 import concurrent.futures
 from collections.abc import Callable
 from functools import partial
+from inspect import getattr_static, isfunction
 from typing import TYPE_CHECKING, Any
 
 from flwr.app import Context
@@ -65,7 +66,7 @@ def pair_legacy_api(pairing: Pairing) -> None:
             wrapper = pairing.wrap_strategy(strategy)
             wrappers[id(strategy)] = wrappers[id(wrapper)] = wrapper
             for handler in (configure_fit, evaluate):
-                if hasattr(type(wrapper), handler.__name__):
+                if isfunction(getattr_static(type(wrapper), handler.__name__, None)):
                     pairing.intercept(type(wrapper), handler.__name__, handler)
         return wrappers[id(strategy)]
 

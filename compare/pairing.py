@@ -188,7 +188,7 @@ class Pairing(ExitStack):
             self.record.has_mod = True
             mod.memory = "auto"
             # Its ``initial_arrays`` may build a model, but only with compression.
-            call_next = seed_temporarily(random.random())(call_next)
+            call_next = seed_temporarily(random.getrandbits(31))(call_next)
         with self.recorder.charge("mod"):
             return call(mod, message, context, self.recorder.charge("app")(call_next))
 

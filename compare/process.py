@@ -114,7 +114,6 @@ def serve_job() -> None:
     """Run the job that the parent process has written."""
     folder = Path(os.environ[RUN_VARIABLE])
     job, sys.path[:] = pickle.loads((folder / "job").read_bytes())
-    gc.freeze()  # Flower collects garbage with every message
     (folder / "record").write_bytes(pickle.dumps(run_here(job, folder)))
     (folder / "done").touch()
 
@@ -143,12 +142,14 @@ def run_here(job: Job, folder: Path) -> RunRecord:
                 logger.addFilter(read_log)
                 pairing.callback(logger.removeFilter, read_log)
             server, client = app.load()
+            gc.freeze()  # collections over all modules would distort the CPU times
             grid = pairing.connect(
                 client,
                 app.num_clients,
                 adds_mod=job.adds_mod,
                 run_config=app.run_config,
             )
+            grid.on_request = grid.on_reply = pairing.recorder.add_checksum
             with seed_temporarily(job.seed, "server"):  # also what the app has imported
                 grid.run_app(pairing.wrap_loop(server) if job.wraps_loop else server)
     except (Exception, SystemExit) as error:

@@ -27,6 +27,8 @@ _MAX_METRICS = 10
 _MAX_WARNINGS = 3
 #: A lower compression ratio is explained by the costliest arrays.
 _GOOD_RATIO = 10.0
+#: A lower one is not worth a change to the app.
+_USEFUL_RATIO = 1.2
 _NUM_ARRAYS = 4
 #: Flower's own overhead exceeds messages of up to this size.
 _TINY_BYTES = 2000
@@ -120,6 +122,9 @@ def list_notes(comparison: Comparison) -> Iterator[str]:
         pairs = comparison.list_pairs(name)
         if any(a.list_participants() != b.list_participants() for a, b in pairs):
             yield f"{name}: the app chose other clients or rounds, which adds noise."
+    lossless = effects.get("identity()")
+    if lossless and any(gap.mean for gap in lossless.differences.values()):
+        yield "identity() is lossless, but the server's sums can round differently."
     failures: dict[str, str] = {}
     warnings: dict[str, str] = {}
     for name in reversed(effects):  # the first column with a message names it
@@ -172,10 +177,10 @@ def _list_next_steps(
         for line in format_array_table(rows).expandtabs(2).splitlines():
             lines += textwrap.wrap(line, _WIDTH, subsequent_indent="    ")
         yield "\n".join(lines)
-    if useful := [name for name in names if effects[name].ratio > 1.0]:
+    if useful := [name for name in names if effects[name].ratio > _USEFUL_RATIO]:
         yield "\n".join(_list_lines(plain, {n: comparison.settings[n] for n in useful}))
     else:
-        yield "None of these settings saves traffic in this app."
+        yield "None of these settings saves much traffic in this app."
 
 
 def _list_lines(

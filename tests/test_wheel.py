@@ -19,6 +19,7 @@ from textwrap import dedent
 import pytest
 
 from simulations.runner.superlink import CONNECTION, LocalSuperLink
+from tests.compare.folders import read_files, write_app
 from tests.other_flower import ROOT, python_with, site_packages
 
 pytestmark = pytest.mark.slow
@@ -185,6 +186,22 @@ def test_public_names_are_importable_without_the_repository(
     assert Path(where).is_relative_to(strangers_python.parents[1])
     assert "fl_lowrank.clients.compression.CompressionMod" in names
     assert alone == "alone"
+
+
+def test_console_script_compares_an_app(strangers_python: Path, tmp_path: Path) -> None:
+    """Real processes also show that the app's globals and files do not leak."""
+    write_app(tmp_path)
+    before = read_files(tmp_path)
+    options = "--presets default --tolerance loss=0.1 --clients 3 --json -c files=true"
+    output = subprocess.check_output(
+        [strangers_python.with_name("fl-lowrank"), "compare", *options.split()],
+        cwd=tmp_path,
+        env={"PATH": str(strangers_python.parent), "OMP_NUM_THREADS": "1"},
+    )
+    result = json.loads(output)
+    assert result["is_repeatable"]
+    assert result["effects"]["default"]["ratio"] > 3
+    assert read_files(tmp_path) == before
 
 
 @pytest.mark.timeout(600)

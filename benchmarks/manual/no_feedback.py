@@ -41,7 +41,6 @@ _UPLINKS = {'`"auto"`': AUTO, "Relaxing target": DEFAULT_UPLINK}
 
 def measure(strategy: str, uplink: str | None, seed: int) -> Figures:
     """Return a run's accuracy and uplink bytes; None selects plain Flower."""
-    np.random.seed(seed)  # noqa: NPY002 - Flower draws its noise from this generator
     settings = None if uplink is None else {"uplink": uplink, "feedback": "plain"}
     task = accuracy.Task(strategy=_STRATEGIES[strategy])
     found = accuracy.run_task(task, seed, settings)

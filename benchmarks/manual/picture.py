@@ -10,7 +10,8 @@ from statistics import fmean
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from ..accuracy import compute_standard_error
+from fl_lowrank.compare.effect import compute_standard_error
+
 from . import comparison
 from .results import Results
 

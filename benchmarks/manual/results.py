@@ -11,10 +11,9 @@ from statistics import fmean
 from typing import Any, TypeAlias
 
 from fl_lowrank import defaults
+from fl_lowrank.compare.effect import compute_standard_error
 from fl_lowrank.model.shards import shard_bytes
 from fl_lowrank.strategies import Compressed
-
-from ..accuracy import compute_standard_error
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "docs" / "results"

@@ -59,14 +59,15 @@ def try_app(name: str, arguments: argparse.Namespace) -> Score:
 
 
 def score_commit(commit: str) -> dict[str, Score]:
-    """Run this command on the library of a commit, with the tests of this tree."""
+    """Run this command on the library of a commit, with our tests and pairing."""
     with tempfile.TemporaryDirectory() as folder:
         archive = Path(folder, "commit.zip")
-        git = ["git", "archive", "--output", archive, commit, ":!tests"]
+        git = ["git", "archive", "--output", archive, commit, ":!tests", ":!compare"]
         if subprocess.run(git, cwd=ROOT).returncode:
             sys.exit(2)  # git has printed the reason
         shutil.unpack_archive(archive, folder)
         shutil.copytree(ROOT / "tests", Path(folder, "tests"))
+        shutil.copytree(ROOT / "compare", Path(folder, "fl_lowrank", "compare"))
         output = subprocess.check_output(
             [sys.executable, "-m", "tests.trained", "--json", *sys.argv[1:]],
             cwd=folder,

@@ -1,7 +1,4 @@
-"""Runs an app on either API, with compression or with plain Flower.
-
-Only public names are used, so that earlier commits can run the same apps.
-"""
+"""Runs an app on either API, with compression or with plain Flower."""
 
 from __future__ import annotations
 
@@ -20,9 +17,8 @@ from flwr.server import Server, SimpleClientManager
 from flwr.server import strategy as legacy
 from flwr.serverapp import strategy as flower
 
-from fl_lowrank.clients import CompressedClient, CompressionMod
-from fl_lowrank.strategies import Compressed
-from fl_lowrank.tools.testing import LoopbackGrid
+from fl_lowrank.clients import CompressedClient
+from fl_lowrank.compare.pairing import Pairing
 from tests.legacy.federation import proxies_of
 from tests.trained.apps import FORMS, App
 from tests.trained.methods import Shared
@@ -87,11 +83,12 @@ class Run:
 def run_app(app: App, seed: int, settings: dict[str, Any] | None) -> Run:
     """Run an app with the arguments of `Compressed`; None selects plain Flower."""
     run = Run(app, seed)
-    (_run_legacy_api if app.api == "legacy" else _run_message_api)(run, settings)
+    with Pairing(settings, seed) as pairing:
+        (_run_legacy_api if app.api == "legacy" else _run_message_api)(run, pairing)
     return run
 
 
-def _run_message_api(run: Run, settings: dict[str, Any] | None) -> None:
+def _run_message_api(run: Run, pairing: Pairing) -> None:
     names = list(run.tasks[0].module.state_dict())
     nodes = range(10, 10 + run.form.num_clients)
 
@@ -138,23 +135,21 @@ def _run_message_api(run: Run, settings: dict[str, Any] | None) -> None:
             }
             return to_record(run.aggregate(models)), None
 
-    client_app = ClientApp(mods=[] if settings is None else [CompressionMod()])
+    client_app = ClientApp()
     client_app.train()(answer)
     client_app.evaluate()(answer)
-    grid = LoopbackGrid(client_app, len(nodes), node_ids=nodes)
+    grid = pairing.connect(client_app, len(nodes), node_ids=nodes)
     strategy = (Sampling if run.form.method is Shared else Custom)(
         train_metrics_aggr_fn=run.count_replies,
         evaluate_metrics_aggr_fn=run.count_replies,
         **_OPTIONS[run.form.strategy],
     )
-    if settings is not None:
-        strategy = Compressed(strategy, **settings)
     strategy.start(grid, to_record(run.model), num_rounds=run.form.num_rounds)
     run.bytes_up = grid.bytes_up
     run.bytes_down = grid.bytes_down
 
 
-def _run_legacy_api(run: Run, settings: dict[str, Any] | None) -> None:
+def _run_legacy_api(run: Run, pairing: Pairing) -> None:
     class Client(NumPyClient):
         def __init__(self, index):
             self.index = index
@@ -183,8 +178,6 @@ def _run_legacy_api(run: Run, settings: dict[str, Any] | None) -> None:
             return list(create_instructions("evaluate", *arguments))
 
         def aggregate_fit(self, server_round, results, failures):
-            # Flower's order varies between runs, and with it the rounding of the sum.
-            results = sorted(results, key=lambda pair: pair[0].cid)
             if run.form.method is Shared:
                 return super().aggregate_fit(server_round, results, failures)
             models = {
@@ -200,15 +193,13 @@ def _run_legacy_api(run: Run, settings: dict[str, Any] | None) -> None:
         evaluate_metrics_aggregation_fn=run.count_replies,
         **_OPTIONS[run.form.strategy],
     )
-    if settings is not None:
+    if pairing.settings is not None:
         clients = [CompressedClient(client, name=client.index) for client in clients]
-        strategy = Compressed(strategy, **settings)
     proxies = proxies_of(clients)
     cids = [proxy.cid for proxy in proxies]
     server = Server(client_manager=SimpleClientManager(), strategy=strategy)
     for proxy in proxies:
         server.client_manager().register(proxy)
-    server.set_max_workers(1)  # the clients share one module
     server.fit(run.form.num_rounds, timeout=None)
     run.bytes_up = sum(proxy.bytes_up for proxy in proxies)
     run.bytes_down = sum(proxy.bytes_down for proxy in proxies)

@@ -1,0 +1,144 @@
+"""`fl-lowrank compare`, with its runs in this process, since imports take seconds."""
+
+from __future__ import annotations
+
+import gc
+import json
+import shlex
+
+import pytest
+from flwr.server import Server
+from flwr.serverapp.strategy import Strategy
+
+from fl_lowrank.__main__ import main
+from fl_lowrank.compare import AppError, compare_app, grid, runs
+from fl_lowrank.compare.command import parse_config
+from fl_lowrank.compare.process import run_here
+from fl_lowrank.compare.record import PLAIN
+from tests.compare.app import NUM_ROUNDS, build_legacy_strategy
+from tests.compare.folders import write_app
+
+
+@pytest.fixture(autouse=True)
+def app_in_this_process(tmp_path, tmp_path_factory, monkeypatch):
+    def run_job(job, *others):
+        return run_here(job, tmp_path_factory.mktemp("run"))
+
+    write_app(tmp_path)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(runs, "run_job", run_job)
+    monkeypatch.setattr(gc, "freeze", lambda: None)
+
+
+def run_command(options: str) -> int:
+    return main(["compare", *shlex.split(options)])
+
+
+def assert_no_difference(comparison) -> None:
+    effect = comparison.effects["identity()"]
+    assert comparison.is_repeatable
+    assert comparison.runs[PLAIN][0].num_rounds == NUM_ROUNDS
+    assert effect.metrics == pytest.approx(comparison.effects[PLAIN].metrics, abs=1e-5)
+    assert {name.split()[1] for name in effect.metrics} >= {"loss", "accuracy"}
+    assert effect.ratio == pytest.approx(1, abs=0.05)
+    assert not effect.failed_replies
+    assert "train bytes_up" not in effect.metrics
+    assert "other clients" not in str(comparison)
+
+
+@pytest.mark.parametrize(
+    "form", ["strategy", "start", "fedbuff", "restarts", "loop", "server", "workflow"]
+)
+def test_identity_changes_nothing_and_too_strong_a_compressor_loses(form):
+    specs = ["identity()", "topk(k=1)"]
+    comparison = compare_app(".", run_config={"form": form}, presets=(), uplinks=specs)
+    assert_no_difference(comparison)
+    assert comparison.num_clients == 12
+    strong = comparison.effects["topk(k=1)"]
+    assert strong.differences["evaluate loss"].mean > 0.5
+    assert strong.ratio_up > 5
+    assert ("CompressedGrid(" in str(comparison)) == (form in ("restarts", "loop"))
+    assert "strategy" not in vars(Server)
+    assert "__getattribute__" not in vars(Strategy)
+
+
+@pytest.mark.parametrize("form", ["strategy", "loop", "server"])
+def test_an_app_that_compresses_keeps_its_settings_and_files(form, tmp_path):
+    config = {"form": form, "own": str(tmp_path / "state")}
+    comparison = compare_app(".", run_config=config, presets=(), uplinks="identity()")
+    assert_no_difference(comparison)
+    assert 1.5 < comparison.effects["your settings"].ratio_up < 2  # f16()
+    assert not (tmp_path / "state").exists()
+    assert "Add to" not in str(comparison)
+
+
+def test_a_tolerance_sets_the_exit_code(capsys):
+    options = "--presets default --uplink topk(k=1) --seeds 2 --clients 2 --json"
+    assert run_command(f"{options} --tolerance 'server loss=0.1'") == 1
+    result = json.loads(capsys.readouterr().out)
+    (violation,) = result["violations"]
+    assert violation.startswith("topk(k=1): server loss differs by +")
+    assert result["curves"][PLAIN][0] != result["curves"][PLAIN][1]
+
+
+def test_an_app_that_is_not_repeatable_is_reported():
+    comparison = compare_app(".", run_config={"fault": "entropy"}, presets="default")
+    for text in ("not repeatable", "noise is unknown", "initial_arrays="):
+        assert text in str(comparison)
+
+
+@pytest.mark.parametrize("form", ["strategy", "server"])
+def test_each_failed_reply_counts_once(form):
+    config = {"form": form, "fault": "nan"}
+    comparison = compare_app(".", num_clients=2, run_config=config, presets="default")
+    assert comparison.effects["default"].failed_replies == NUM_ROUNDS
+    assert "Failed reply with default" in str(comparison)
+    effects = json.loads(comparison.to_json())["effects"]
+    assert effects[PLAIN]["metrics"]["server loss"] is None
+
+
+def test_an_interruption_keeps_the_finished_runs(monkeypatch, capsys):
+    def interrupt(job, *others, run_job=runs.run_job):
+        if job.settings and job.settings["preset"] == "compact":
+            raise KeyboardInterrupt
+        return run_job(job)
+
+    monkeypatch.setattr(runs, "run_job", interrupt)
+    assert run_command("") == 130
+    assert "Finished runs: plain Flower 1, default 1." in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("data", "expected a Flower app"),
+        ("-c rounds=1", "found rounds"),
+        ("--uplink topq()", "topq"),
+        ("--seeds 0", "seeds"),
+        ("--bandwidth fast", "expected a link speed"),
+        ("--share nothing", "expected an existing path"),
+        ("--tolerance f1=0.1", "choose from ['server loss'"),
+        ("-c \"form='other'\"", "KeyError: 'other'"),
+        ("-c \"fault='import'\"", "'a_missing_package'\nInstall the app's"),
+        ("--federation-config num-supernodes=1", "waits for more clients"),
+        ("--clients 1 -c \"form='workflow'\"", "waits for 2 clients"),
+    ],
+)
+def test_errors_name_their_cause(options, message, capsys, monkeypatch):
+    if "supernodes" in options:
+        monkeypatch.setattr(grid, "_MAX_WAIT", 1.5)
+    assert run_command(options) == 2
+    assert message in capsys.readouterr().err
+
+
+def test_a_strategy_must_be_built_by_a_function():
+    with pytest.raises(AppError, match="write lambda"):
+        compare_app(build_legacy_strategy(), lambda context: None, num_rounds=1)
+
+
+def test_a_run_config_is_read_as_flower_does(tmp_path):
+    expected = {"a.b": 1, "name": "x y=z", "on": True}
+    assert parse_config("a.b=1 name='x y=z'  on=true") == expected
+    (tmp_path / "run.toml").write_text("name = 'x y=z'\non = true\n[a]\nb = 1")
+    assert parse_config("run.toml") == expected

@@ -16,6 +16,7 @@ if __name__ == "compare":  # the folder's name in a clone means the same package
 
 if TYPE_CHECKING:
     from .comparison import Comparison
+    from .effect import Effect
     from .record import AppError, RunRecord
     from .runs import compare_app
 else:
@@ -24,9 +25,10 @@ else:
         {
             "AppError": ".record:AppError",
             "Comparison": ".comparison:Comparison",
+            "Effect": ".effect:Effect",
             "RunRecord": ".record:RunRecord",
             "compare_app": ".runs:compare_app",
         },
     )
 
-__all__ = ["AppError", "Comparison", "RunRecord", "compare_app"]
+__all__ = ["AppError", "Comparison", "Effect", "RunRecord", "compare_app"]

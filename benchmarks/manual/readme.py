@@ -1,0 +1,27 @@
+"""Renew the README's output of ``fl-lowrank compare``, in about four minutes.
+
+Run ``python -m benchmarks.manual.readme`` after a change to the defaults or the table.
+"""
+
+from __future__ import annotations
+
+from fl_lowrank.compare import compare_app
+
+from .results import ROOT
+
+_COMMAND = "$ fl-lowrank compare examples/quickstart --seeds 3\n"
+
+
+def main() -> None:
+    """Run the README's command, and replace the rest of its code block."""
+    comparison = compare_app(ROOT / "examples" / "quickstart", seeds=3)
+    if comparison.is_interrupted or comparison.list_violations():
+        raise SystemExit(str(comparison))
+    path = ROOT / "README.md"
+    before, rest = path.read_text("utf-8").split(_COMMAND)
+    after = rest[rest.index("```") :]
+    path.write_text(f"{before}{_COMMAND}{comparison}\n{after}", "utf-8", newline="\n")
+
+
+if __name__ == "__main__":
+    main()

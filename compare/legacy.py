@@ -19,8 +19,6 @@ from flwr.server import (
 )
 from flwr.serverapp import ServerApp
 
-from fl_lowrank.strategies.inner.traits import is_legacy
-
 from .grid import TOO_FEW_CLIENTS
 from .record import AppError
 
@@ -42,7 +40,7 @@ def create_server_app(build_strategy: Callable[[], Any], num_rounds: int) -> Ser
     """Return a ServerApp that runs a legacy strategy."""
 
     def server_fn(context: Context) -> ServerAppComponents:
-        if not is_legacy(strategy := build_strategy()):
+        if not hasattr(strategy := build_strategy(), "aggregate_fit"):
             raise AppError(
                 "expected a function that returns a strategy of flwr.server.strategy, "
                 f"found a {type(strategy).__name__}; otherwise pass a ServerApp"
@@ -60,7 +58,7 @@ def pair_legacy_api(pairing: Pairing) -> None:
     def get_strategy(owner: object) -> Any:
         if "strategy" not in vars(owner):
             raise AttributeError("strategy")
-        if not is_legacy(strategy := vars(owner)["strategy"]):
+        if not hasattr(strategy := vars(owner)["strategy"], "aggregate_fit"):
             return strategy
         if id(strategy) not in wrappers:
             wrapper = pairing.wrap_strategy(strategy)

@@ -15,7 +15,8 @@ from fl_lowrank.compare import AppError, compare_app, grid, runs
 from fl_lowrank.compare.command import parse_config
 from fl_lowrank.compare.process import run_here
 from fl_lowrank.compare.record import PLAIN
-from tests.compare.app import NUM_ROUNDS, build_legacy_strategy
+from fl_lowrank.strategies import Compressed
+from tests.compare.app import NUM_ROUNDS, Client, build_legacy_strategy
 from tests.compare.folders import write_app
 
 
@@ -71,6 +72,21 @@ def test_an_app_that_compresses_keeps_its_settings_and_files(form, tmp_path):
     assert 1.5 < comparison.effects["your settings"].ratio_up < 2  # f16()
     assert not (tmp_path / "state").exists()
     assert "Add to" not in str(comparison)
+    assert ("CompressedGrid(" in str(comparison)) == (form == "loop")
+
+
+def test_a_wrapper_that_a_script_has_built_is_compared_too(tmp_path):
+    path = tmp_path / "checkpoint"
+    strategy = Compressed(build_legacy_strategy(), checkpoint=path, resume=path)
+    comparison = compare_app(
+        lambda: strategy,
+        lambda context: Client(context).to_client(),
+        num_rounds=2,
+        presets="default",
+    )
+    assert list(comparison.effects) == [PLAIN, "default"]
+    assert comparison.effects["default"].ratio > 2
+    assert not path.exists()
 
 
 def test_a_tolerance_sets_the_exit_code(capsys):

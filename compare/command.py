@@ -9,6 +9,7 @@ import sys
 import tomllib
 from collections import ChainMap
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -110,5 +111,6 @@ def main(arguments: Sequence[str]) -> int:
     finally:
         signal.signal(signal.SIGTERM, handler)
     print(file=sys.stderr)
-    print(comparison.to_json() if prints_json else comparison)
+    with suppress(BrokenPipeError):  # the reader, such as ``head``, has exited
+        print(comparison.to_json() if prints_json else comparison, flush=True)
     return 130 if comparison.is_interrupted else int(bool(comparison.list_violations()))

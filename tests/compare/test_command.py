@@ -72,7 +72,7 @@ def test_an_app_that_compresses_keeps_its_settings_and_files(form, tmp_path):
     assert 1.5 < comparison.effects["your settings"].ratio_up < 2  # f16()
     assert not (tmp_path / "state").exists()
     assert "Add to" not in str(comparison)
-    assert ("CompressedGrid(" in str(comparison)) == (form == "loop")
+    assert comparison.runs[PLAIN][0].has_own_loop == (form == "loop")
 
 
 def test_a_wrapper_that_a_script_has_built_is_compared_too(tmp_path):

@@ -176,6 +176,10 @@ def _make_array_valid(app: App, spec: ArraySpec, index: int) -> ArraySpec:
         spec = replace(spec, role="weight")
     if spec.who == "nobody":
         spec = replace(spec, other="trained", when="always")
+    if any("copied" in (s.behavior, s.other) for s in app.arrays[1:index]):
+        # Two copies may swap their names, by which the properties find their residuals.
+        keys = [key for key in ("behavior", "other") if getattr(spec, key) == "copied"]
+        spec = replace(spec, **dict.fromkeys(keys, "trained"))
     if spec.behavior in FOLLOWERS or spec.other in FOLLOWERS:
         spec = replace(spec, shape=app.arrays[0].shape)
     if spec.start == "infinite" and (subtracts or not spec.dtype.startswith("float")):

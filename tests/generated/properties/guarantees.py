@@ -194,7 +194,9 @@ def check_few_values(record: Record) -> Iterator[str]:
     for call, index, where in _list_sent(record):
         sent = call.sent[index]
         if app.arrays[index].role == "weight" and _has_few_values(
-            sent, call, is_default=app.downlink in (None, "auto")
+            sent,
+            call,
+            is_default=app.uplink == "auto" and app.downlink in (None, "auto"),
         ):
             is_exact = is_equal(app, index, call.received[index], sent)
             require(is_exact, "few values are not exact", where)

@@ -9,6 +9,9 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from typing import Any, Self
+
+import numpy as np
 
 _MIN_BYTES = 128  # a smaller mask hardly pays for its digest in both directions
 _MAX_PER_CLIENT = 200  # the digests must fit into a request
@@ -25,9 +28,7 @@ class KnownMasks:
     """The encoded masks of each client's last reply, by client key and digest."""
 
     by_client: dict[str, Mapping[str, bytes]] = field(default_factory=dict)
-
-    def __post_init__(self) -> None:
-        self._num_bytes = sum(map(_count_bytes, self.by_client.values()))
+    _num_bytes: int = 0
 
     def record_reply(self, client: str, masks: Iterable[bytes]) -> None:
         """Replace a client's masks, as far as there is room."""
@@ -37,6 +38,21 @@ class KnownMasks:
         if own and self._num_bytes + _count_bytes(own) <= _MAX_TOTAL_BYTES:
             self.by_client[client] = own
             self._num_bytes += _count_bytes(own)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state for a checkpoint."""
+        return {
+            client: [np.frombuffer(mask, np.uint8) for mask in masks.values()]
+            for client, masks in self.by_client.items()
+        }
+
+    @classmethod
+    def from_state_dict(cls, plain: Mapping[str, Any]) -> Self:
+        """Restore the masks from a checkpoint."""
+        known = cls()
+        for client, masks in plain.items():
+            known.record_reply(client, map(bytes, masks))
+        return known
 
 
 def _count_bytes(masks: Mapping[str, bytes]) -> int:

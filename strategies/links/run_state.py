@@ -204,7 +204,7 @@ class RunState:
             "variates": self.has_variates,
             "refactoring": self.refactoring.state_dict(),
             "recovery": self.recovery.state_dict(self._list_exact()),
-            "masks": self.known_masks.by_client,
+            "masks": self.known_masks.state_dict(),
             "moments": None
             if self.moment_average is None
             else self.moment_average.state_dict(),
@@ -253,7 +253,7 @@ class RunState:
         self.rate_controller.max_numel = plain["step_numel"]
         self.has_variates = plain["variates"]
         self.refactoring = RefactoringDetector.from_state_dict(plain["refactoring"])
-        self.known_masks = KnownMasks(dict(plain["masks"]))
+        self.known_masks = KnownMasks.from_state_dict(plain["masks"])
         if plain["recovery"] is not None:
             self.recovery.load_state_dict(
                 self.advice.who, plain["recovery"], self._list_exact()

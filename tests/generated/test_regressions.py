@@ -88,6 +88,9 @@ REGRESSIONS = {
         downlink="topk(fraction=0.3)",
         seed=810,
     ),
+    "a checkpoint holds the mask of a client that prunes": App(
+        arrays=(ArraySpec((72, 64), other="pruned", who="first"),), resume_after=1
+    ),
     "three norms agree to four digits by chance, and look clipped": App(
         arrays=(ArraySpec((72, 64)),),
         downlink="waterfill(bytes=2500)",

@@ -418,7 +418,7 @@ class Reason(StrEnum):
         is_expected=True,
     )
 
-    # Why the server has made both links more precise; these replace `USUAL_REASONS`.
+    # Why the server has made a link more precise; these replace `USUAL_REASONS`.
 
     VARIATES = Rule(
         "variates",
@@ -426,6 +426,13 @@ class Reason(StrEnum):
         "belongs to a model with control variates, as in SCAFFOLD, whose errors would "
         "bias training",
         "a spec string of your own in uplink= and downlink= stays as it is",
+        is_expected=True,
+    )
+    RESHAPED_REPLIES = Rule(
+        "reshaped-replies",
+        Mode.COMPRESSED,
+        "goes to clients whose reshaped arrays would bring its error into the model",
+        "return the shapes that were received, or their leading slices",
         is_expected=True,
     )
     REFACTORED = Rule(

@@ -382,12 +382,14 @@ class RunState:
         reshaped = self.ledger.count_bytes(Reason.RESHAPED)
         return _RESHAPED_NMSE if reshaped > _RESHAPED_SHARE * dense else 1.0
 
-    def _explain_tightening(self, codec: Scheduled, variates: str) -> Reason | None:
+    def _explain_tightening(
+        self, codec: Scheduled, variates: str, max_nmse: float
+    ) -> Reason | None:
         """Return why a link is more precise than its settings, if it is."""
-        if self.refactoring.is_found:
-            last = ModelCodec(codec.texts[-1])
-            if last.with_error_limit(REFACTORED_NMSE).rules != last.rules:
-                return Reason.REFACTORED
+        last = ModelCodec(codec.texts[-1])
+        if max_nmse < 1.0 and last.with_error_limit(max_nmse).rules != last.rules:
+            is_found = self.refactoring.is_found
+            return Reason.REFACTORED if is_found else Reason.RESHAPED_REPLIES
         is_replaced = self.has_variates and str(codec) == str(parse_scheduled(variates))
         return Reason.VARIATES if is_replaced else None
 
@@ -435,7 +437,8 @@ class RunState:
             _attach_request(single[client], request)
         fallback = self.recovery.cause if self.recovery.uncompressed else None
         lossless = plan_message(MessageFacts(is_off=uplink.is_lossless)) or fallback
-        tightened = self._explain_tightening(uplink.codec, VARIATES_UPLINK)
+        max_nmse = REFACTORED_NMSE if self.refactoring.is_found else 1.0
+        tightened = self._explain_tightening(uplink.codec, VARIATES_UPLINK, max_nmse)
         return [
             replace(
                 pending,
@@ -471,7 +474,7 @@ class RunState:
             codec = ModelCodec(link.codec.at(number + 1))
             for own in costs.values() if codec.size_limit else ():
                 self.advice.warn_of_exceeded_limit("down", codec, own)
-            why = self._explain_tightening(link.codec, VARIATES_DOWNLINK)
+            why = self._explain_tightening(link.codec, VARIATES_DOWNLINK, link.max_nmse)
             return {c: explain_precision(own, why) for c, own in costs.items()}
         cached = set() if link is None else link.send(messages, asked, num_nodes)
         return {

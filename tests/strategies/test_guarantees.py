@@ -148,6 +148,16 @@ def test_an_orthogonal_start_is_no_refactoring(api, is_refactored):
     assert ("refactored" in found.list_reasons("up")["0"]) == is_refactored
 
 
+def test_the_ledger_names_reshaped_replies(api):
+    app = ListApp(
+        [WEIGHTS],
+        lambda *arguments: [train_weights(*arguments)[0].ravel()],
+        lambda *arguments: [average(*arguments)[0].reshape(WEIGHTS.shape)],
+        num_rounds=3,
+    )
+    assert "reshaped-replies" in app.run(api, {}).list_reasons("down")["0"]
+
+
 def test_the_ledger_names_control_variates(api):
     app = ListApp([WEIGHTS, 0.0 * WEIGHTS], train_weights, average, 3, 2)
     found = app.run(api, {})

@@ -42,8 +42,6 @@ _VERSIONS = {
     "tied": protocol_versions.TIED,
     "plans": protocol_versions.PLANS,
 }
-#: Fields that the classes below do not have.
-_LATER_FIELDS = "corrections", "is_averaged"
 _FLAGS = (*_VERSIONS, "fades", "tells")  # release 0.5 sent the last two
 
 
@@ -54,9 +52,10 @@ def _read_old_fields(old: object, current: type[Any]) -> dict[str, Any]:
     }
 
 
-def _read_current_fields(current: object) -> dict[str, Any]:
-    known = (pair for pair in vars(current).items() if pair[0] not in _LATER_FIELDS)
-    return {_OLD_NAMES.get(name, name): x for name, x in known}
+def _read_current_fields(current: object, old: type[Any]) -> dict[str, Any]:
+    """Return the fields that an old class has; later releases have added others."""
+    values = {_OLD_NAMES.get(name, name): x for name, x in vars(current).items()}
+    return {f.name: values[f.name] for f in fields(old) if f.name in values}
 
 
 @dataclass(frozen=True)
@@ -135,8 +134,7 @@ class Request:
     @staticmethod
     def unpack(data: bytes) -> Request:
         """Parse a request; raise `WireError` if it is malformed."""
-        values = _read_current_fields(requests.Request.unpack(data))
-        del values["reads"]
+        values = _read_current_fields(requests.Request.unpack(data), Request)
         texts = data[:-CHECKSUM_SIZE].split(b"\0")
         values |= {flag: b"\1" + flag.encode() in texts for flag in _FLAGS}
         return Request(**values)
@@ -166,7 +164,7 @@ class Reply:
     @classmethod
     def to(cls, request: Request, **fields: Any) -> Reply:
         """Create a reply to a request."""
-        values = _read_current_fields(requests.Reply.to(request._convert()))
+        values = _read_current_fields(requests.Reply.to(request._convert()), cls)
         return cls(**values | fields)
 
     def pack(self) -> bytes:
@@ -176,7 +174,7 @@ class Reply:
     @staticmethod
     def unpack(data: bytes) -> Reply:
         """Parse a reply; raise `WireError` if it is malformed."""
-        return Reply(**_read_current_fields(requests.Reply.unpack(data)))
+        return Reply(**_read_current_fields(requests.Reply.unpack(data), Reply))
 
 
 def sealed(body: bytes) -> bytes:

@@ -221,9 +221,12 @@ def find_deltas(
     deltas = set[str]()
     unclear = set[str]()
     size = 0
-    margin = _SOMEWHAT_NEARER if are_likely else _NEARER
     for name, new in returned.items():
         to_own, to_zero = _measure_distances(received[name], new)
+        # Weights that shrink are somewhat nearer to zero too, but keep their direction.
+        old = received[name].entries[new.entries != 0.0]
+        is_likely = are_likely and to_own - to_zero > _square(old) / 3.0
+        margin = _SOMEWHAT_NEARER if is_likely else _NEARER
         factor = 1.0 / _NEARER if name in added else margin
         size += new.size * (factor * to_zero < to_own)
         if _NEARER * to_zero < to_own:

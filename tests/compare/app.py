@@ -22,7 +22,6 @@ from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
 
 NUM_ROUNDS = 3
 SHAPE = 80, 64
-OPTIMUM = np.random.default_rng(0).standard_normal(SHAPE, np.float32)
 inputs_read = []
 
 
@@ -31,7 +30,7 @@ def create_model():
 
 
 def compute_loss(model):
-    return float(np.mean((model[0] - OPTIMUM) ** 2))
+    return float(np.mean(model[0] ** 2))
 
 
 class Client(NumPyClient):
@@ -50,7 +49,7 @@ class Client(NumPyClient):
             noise = random.SystemRandom().random()
         if self.fault == "nan" and self.index == 0:
             noise = float("nan")
-        trained = (parameters[0] + OPTIMUM) / 2 + 0.1 * noise * create_model()[0]
+        trained = parameters[0] / 2 + 0.1 * noise * create_model()[0]
         return [trained], self.index + 1, {}
 
     def evaluate(self, parameters, config):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import lru_cache
 from io import BytesIO
 from threading import RLock
 from typing import Any, TypeAlias
@@ -19,9 +18,9 @@ from fl_lowrank.downlink.reference_model import fingerprint
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.arrays import provide_tensors, views_of
 from fl_lowrank.flower.internals import is_deployed
-from fl_lowrank.model.lazy import Source, TensorStore, from_sources, merge
+from fl_lowrank.model.lazy import TensorStore, from_sources, merge
 from fl_lowrank.runtime.default_device import device_of_app
-from fl_lowrank.runtime.simulated_state import call_before_removal
+from fl_lowrank.runtime.simulated_state import get_run_cache
 from fl_lowrank.types import Tensors
 from fl_lowrank.wire.requests import CONTENTS_KEY, INITIAL_KEY
 
@@ -65,7 +64,7 @@ class InitialArrays:
 
     def find(self, context: Context, run_id: bytes, wanted: Collection[str]) -> Tensors:
         """Return arrays that include those with the ``wanted`` fingerprints."""
-        kept = _get_kept_arrays(run_id)
+        kept = get_run_cache(run_id)
         found = from_sources({key: kept[key] for key in wanted if key in kept})
         if wanted and found.keys() >= set(wanted):
             return found
@@ -87,23 +86,15 @@ class InitialArrays:
         return found if named else {}  # Flower's mods cannot count empty values
 
 
-@lru_cache(maxsize=2)  # a worker process is not told when a run ends
-def _get_kept_arrays(run_id: bytes) -> dict[str, Source]:
-    """Return the initial arrays that this process keeps for a run, by fingerprint."""
-    kept = dict[str, Source]()
-    call_before_removal(run_id, kept.clear)
-    return kept
-
-
 def _needs_copy(run_id: bytes) -> bool:
     """Return whether a copy is missing; a SuperNode's process serves one message."""
-    return not (is_deployed() or _get_kept_arrays(run_id))
+    return not (is_deployed() or get_run_cache(run_id))
 
 
 def _keep_copy(run_id: bytes, arrays: Tensors) -> None:
     store = TensorStore({}, to_disk=True)
     copies = {f"{fingerprint_content(x):x}": store.add(x) for x in arrays.values()}
-    _get_kept_arrays(run_id).update(copies)
+    get_run_cache(run_id).update(copies)
 
 
 def _takes_context(function: Callable[..., Any]) -> bool:

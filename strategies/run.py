@@ -23,7 +23,7 @@ from fl_lowrank.feedback_state.update_statistics import NormLimit
 from fl_lowrank.flower.internals import log
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.runtime.default_device import cpu_by_default
-from fl_lowrank.runtime.simulated_state import remove_with
+from fl_lowrank.runtime.simulated_state import get_run_cache, remove_with
 
 from .advice import Advice
 from .aggregation.inbox import Inbox
@@ -169,6 +169,7 @@ class Run:
             None if grid is None else unwrap_grid(grid),
             None if is_saved else self,
         )
+        weakref.finalize(self, get_run_cache(run_state.feedback_state.run_id).clear)
         self._protect_client_vectors()
         if run_state.uplink is not None:
             run_state.downlink = downlinks.create_downlink(

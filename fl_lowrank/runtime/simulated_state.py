@@ -11,8 +11,9 @@ import shutil
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
+from typing import Any
 
 from .system import user_temp_folder
 
@@ -23,6 +24,13 @@ _removals: dict[bytes, list[Callable[[], None]]] = {}
 def locate_folder(run_id: bytes) -> Path:
     """Return the folder for the state of a run's simulated clients."""
     return user_temp_folder("fl-lowrank") / run_id.hex()
+
+
+@lru_cache(maxsize=2)  # a worker process is not told when a run ends
+def get_run_cache(run_id: bytes) -> dict[str, Any]:
+    """Return what a run's clients share in this process; its server empties that."""
+    del run_id
+    return {}
 
 
 def remove_with(run_id: bytes, *owners: object) -> None:

@@ -90,7 +90,8 @@ def returns_mean(strategy: Strategy) -> bool:
 
 def has_custom_aggregation(strategy: Strategy) -> bool:
     """Return whether the strategy's aggregation is custom code, not Flower's."""
-    return not getattr(strategy.aggregate_train, "__module__", "").startswith("flwr.")
+    module = getattr(strategy.aggregate_train, "__module__", None) or ""
+    return not module.startswith("flwr.")
 
 
 def has_server_optimizer(strategy: object) -> bool:

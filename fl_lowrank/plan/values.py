@@ -24,9 +24,9 @@ _PRUNED = 0.05
 _ROUNDING = 1e-4
 #: Threshold on the median magnitude over the RMS; ordinary weights have 0.3 to 1.
 _SMALL = 0.25
-#: Tolerable mean squared relative error in an array with many small entries. Ordinary
-#: networks, which have no such arrays, reach up to 0.1.
-_MAX_RELATIVE_ERROR = 0.25
+#: The range of the tolerable mean squared relative error in an array with many small
+#: entries. Ordinary networks, which have no such arrays, reach up to 0.1.
+_TOLERABLE_ERRORS = 0.02, 0.25
 #: An array with at most so many distinct values is sent without loss.
 _MAX_LEVELS = 16
 #: Dead weights fall below this fraction of their array's root mean square.
@@ -289,7 +289,7 @@ def loses_small_entries(a: ArrayFacts) -> bool:
     # The wider the scales are spread, the longer small entries wait. Quantiles ignore a
     # few huge entries, such as the counters in a flat vector.
     median, large = np.quantile(size[there], (0.5, 0.9))
-    return bool(np.mean(relative**2) > min(_MAX_RELATIVE_ERROR, median / large))
+    return bool(np.mean(relative**2) > np.clip(median / large, *_TOLERABLE_ERRORS))
 
 
 def all_entries_satisfy(x: NDArray[Any], test: Callable[[NDArray[Any]], Any]) -> bool:

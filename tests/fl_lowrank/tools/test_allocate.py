@@ -179,10 +179,10 @@ def test_reported_settings_match_the_encoded_message() -> None:
 
 
 def test_order_of_lossless_names_does_not_matter() -> None:
-    """The budget allows only one of the two tensors to be lossless."""
+    """Both tensors are lossless, although they take more than half of the budget."""
     x = {name: RNG.child(name).normal(50) for name in "abc"}
     codec = ModelCodec("budget(bytes=600)")
     data = [codec.encode(x, {}, RNG, names)[0] for names in ("ab", "ba")]
     assert data[0] == data[1]
     decoded = codec.decode(data[0], layout_of(x))
-    assert [torch.equal(decoded[name], x[name]) for name in x] == [True, False, False]
+    assert [torch.equal(decoded[name], x[name]) for name in x] == [True, True, False]

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import torch
 
-from tests.trained.apps import APPS, EXPECTED_FAILURES
+from tests.trained.apps import APPS
 from tests.trained.scoring import Score, score_app
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -90,21 +90,15 @@ def main() -> int:
     for name in arguments.names:
         score = try_app(name, arguments)
         verdict = "ok" if score.is_good else "FAILED"
-        note = " (listed as an expected failure)" * (name in EXPECTED_FAILURES)
-        print(f"{verdict:7}{name:50}{score}{note}", flush=True)
+        print(f"{verdict:7}{name:50}{score}", flush=True)
         if not score.is_good:
             failed.add(name)
         if old and (aspects := " and ".join(score.list_regressions(old[name]))):
             worse.append(f"{name}: {aspects}\n  was {old[name]}\n  is  {score}")
-    expected = set(EXPECTED_FAILURES).intersection(arguments.names)
-    is_strict = not (arguments.seed or arguments.uplink or arguments.downlink)
-    surprises = failed ^ expected if is_strict else failed - expected
     print(f"{len(failed)} of {len(arguments.names)} failed")
-    for name in sorted(surprises):
-        print(f"unexpectedly {'failed' if name in failed else 'passed'}: {name}")
     if old:
         print(f"{len(worse)} got worse since {arguments.against}", *worse, sep="\n")
-    return int(bool(surprises or worse))
+    return int(bool(failed or worse))
 
 
 if __name__ == "__main__":

@@ -104,9 +104,3 @@ _APPS = [
     ),
 ]
 APPS = {str(app): app for app in _APPS}
-
-#: The apps that compression is known to harm with seed 0. Their tests must fail.
-EXPECTED_FAILURES = [
-    # The preset's uplink alone takes nearly all of the tolerance.
-    "scaler sampled untrained message compact",
-]

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.trained.apps import APPS, EXPECTED_FAILURES
+from tests.trained.apps import APPS
 from tests.trained.scoring import MAX_EXCESS, Score, score_app
 
 QUICK = [
@@ -35,10 +35,7 @@ SLOW = [
 
 
 def mark_app(name: str):
-    fails = pytest.mark.xfail(
-        name in EXPECTED_FAILURES, reason="is known to be harmed", raises=AssertionError
-    )
-    return pytest.param(name, marks=[fails] + [pytest.mark.slow] * (name in SLOW))
+    return pytest.param(name, marks=[pytest.mark.slow] * (name in SLOW))
 
 
 @pytest.mark.parametrize("name", [mark_app(name) for name in QUICK + SLOW])
@@ -55,9 +52,8 @@ def test_uneven_weights_are_found_without_a_residual(feedback: str) -> None:
     assert score.is_good, str(score)
 
 
-def test_the_sample_has_every_word_and_the_expected_failures_exist() -> None:
+def test_the_sample_has_every_word() -> None:
     assert set(" ".join(QUICK + SLOW).split()) == set(" ".join(APPS).split())
-    assert set(EXPECTED_FAILURES) <= APPS.keys()
 
 
 @pytest.mark.slow

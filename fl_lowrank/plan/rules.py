@@ -425,7 +425,7 @@ class Reason(StrEnum):
         Mode.COMPRESSED,
         "belongs to a model with control variates, as in SCAFFOLD, whose errors would "
         "bias training",
-        "a spec string of your own in uplink= and downlink= stays as it is",
+        "pass spec strings of your own as uplink= and downlink=",
         is_expected=True,
     )
     RESHAPED_REPLIES = Rule(
@@ -440,7 +440,7 @@ class Reason(StrEnum):
         Mode.COMPRESSED,
         "belongs to a model that the server factors again, as by an SVD, so that later "
         "rounds cannot correct an error",
-        "a spec string without nmse and updates stays as it is",
+        "pass a spec string without nmse and updates",
         is_expected=True,
     )
 

@@ -73,6 +73,8 @@ def test_client_with_a_different_initial_model_is_sent_the_model(
     exchange: int,
     num_replies: list[int],
 ) -> None:
+    # As on a SuperNode; simulated clients keep the arrays that they have registered.
+    monkeypatch.setattr("fl_lowrank.clients.initial_arrays.is_deployed", lambda: True)
     rounds = train(tmp_path, SEEDED, monkeypatch, exchange)
     assert [entry["num_replies"] for entry in rounds] == num_replies
     assert rounds[-1]["bytes_down"] < rounds[-1]["bytes_down_dense"] / 3

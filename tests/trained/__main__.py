@@ -1,6 +1,6 @@
 """Train small apps with compression and with plain Flower, and compare their losses.
 
-Exit with 1 if an app fails or passes unexpectedly, or is worse than in a given commit.
+Exit with 1 if an app fails, or is worse than in a given commit.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ from fl_lowrank.plan.findings import (
     select_valid,
     unpack_findings,
 )
-from fl_lowrank.plan.guarantees import MAX_STEP_AHEAD, find_positive_runs
+from fl_lowrank.plan.guarantees import MAX_STEP_AHEAD, find_flipped, find_positive_runs
 from fl_lowrank.plan.values import (
     all_entries_satisfy,
     has_zeros,
@@ -171,6 +171,8 @@ def _shift_array(model: Model, name: str, shift: Tensor) -> Array:
         # A correction drops the residual, so skipping the shift would bias the entry.
         most = MAX_STEP_AHEAD * old.nan_to_num()
         ahead.view(-1)[places] = ahead.take(places).clamp(old - most, old + most)
+    flipped = torch.from_numpy(find_flipped(view, ahead.numpy()))
+    ahead.view(-1)[flipped] = sent.take(flipped)
     if all_entries_satisfy(view, lambda x: x >= 0.0):
         low = max(low, 0.0)
     if (low, high) != UNBOUNDED:

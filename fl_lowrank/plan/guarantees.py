@@ -83,7 +83,19 @@ def find_distorted(values: NDArray[Any], decoded: NDArray[Any]) -> NDArray[np.in
     """Return the flat indices of variances that the downlink decodes too far off."""
     places = _list_variances(values, values)
     wanted, found = _take(places, values, decoded)
-    return places.compress(abs(found - wanted) > _MAX_DOWNLINK_ERROR * wanted)
+    places = places.compress(abs(found - wanted) > _MAX_DOWNLINK_ERROR * wanted)
+    return np.union1d(places, find_flipped(values, decoded))
+
+
+def find_flipped(values: NDArray[Any], changed: NDArray[Any]) -> NDArray[np.int64]:
+    """Return the flat indices of positive entries between zeros that became negative.
+
+    A client could not tell then that these entries may all become variances.
+    """
+    if not (values == 0.0).any():
+        return np.empty(0, np.int64)
+    runs = find_positive_runs(np.asarray(values >= 0.0))
+    return np.flatnonzero(runs is not None and runs & (values > 0.0) & (changed < 0.0))
 
 
 def find_endangered(

@@ -91,6 +91,38 @@ REGRESSIONS = {
     "a checkpoint holds the mask of a client that prunes": App(
         arrays=(ArraySpec((72, 64), other="pruned", who="first"),), resume_after=1
     ),
+    "a sign flips in a pruned row, which then becomes variances": App(
+        arrays=(
+            ArraySpec(
+                shape=(9, 40), other="binary", who="first", when="until 2", role="exact"
+            ),
+            ArraySpec(
+                shape=(9, 40),
+                behavior="probabilities",
+                other="averaged",
+                who="others",
+                when="until 2",
+                start="zeros",
+            ),
+            ArraySpec(shape=(2, 5, 7, 3), dtype="int64"),
+            ArraySpec(dtype="bool", behavior="symmetric", other="frozen", who="odd"),
+            ArraySpec(shape=(), behavior="delta"),
+        ),
+        front_end="legacy",
+        strategy="FedMedian",
+        uplink="powersgd(rank=1)",
+        downlink="topk(fraction=0.3)",
+        preset="compact",
+        shard_bytes=1,
+        num_threads=2,
+        num_clients=3,
+        num_rounds=4,
+        is_sampled=True,
+        absent=(1,),
+        evaluates=True,
+        edit="prune",
+        seed=340,
+    ),
     "three norms agree to four digits by chance, and look clipped": App(
         arrays=(ArraySpec((72, 64)),),
         downlink="waterfill(bytes=2500)",

@@ -78,6 +78,8 @@ def _check_received(
     is_kept |= len(np.unique(base)) <= 16
     is_kept |= any(np.allclose(base.sum(axis), 1.0, atol=1e-4) for axis in (0, -1))
     is_kept |= base.ndim == 2 and is_identical(base, base.T)
+    # Positive entries between zeros may become variances, and keep their sign.
+    is_kept |= (base > 0.0) & (expected < tolerance) & (base == 0.0).any()
     # Deltas get no step-ahead; the client goes by its previous reply.
     if turn and any(c and may_be_delta(app, c) for c in (turn.previous, turn.last)):
         is_kept |= find_close(found, base, tolerance).all()

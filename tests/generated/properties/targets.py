@@ -71,8 +71,9 @@ def _check_messages(
         narrow += [f"{link} error"] * bool(slack * share >= _MIN_ERROR_SHARE)
     if wanted := wanted_sizes.mean():
         size = sizes.mean()
-        # A message is smaller if little but rounding error is left to send.
-        is_full = slack * size >= 0.95 * wanted or errors.max() < 1e-8
+        # A message is smaller if little but rounding error is left to send: less than
+        # the strictest nmse that a spec string can ask for.
+        is_full = slack * size >= 0.95 * wanted or errors.max() < 1e-6
         require(is_full, f"the {link} sends too little", where)
         narrow += [f"{link} size"] * bool(size <= slack * wanted + FRAMING_BYTES)
     require(narrow, f"the {link} sends too much", where)

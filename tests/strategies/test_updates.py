@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections import defaultdict
 
 import numpy as np
 import pytest
@@ -100,20 +101,25 @@ CHANGES = {
 
 @functools.cache
 def distance_to_plain(name: str) -> float:
-    """Return the distance to plain Flower's model with the same example counts."""
+    """Return the distance to plain Flower's model with the same example counts.
+
+    Top-k makes the model oscillate, so this is the mean over the last ten rounds.
+    """
     factor, of_all = CHANGES[name]
 
     def count_examples(partition: int, round_: int) -> float:
         changes = of_all or partition == 0
         return num_examples(partition) * (factor(round_) if changes else 1)
 
-    plain, compressed = plain_and_compressed(
+    models = defaultdict(list)
+    plain_and_compressed(
         lambda: FedAvg(fraction_evaluate=0.0),
         lambda mods: quadratic_app([*mods, with_examples(count_examples)]),
         {"uplink": UPLINK},
         num_rounds=40,
+        evaluate_fn=lambda round_, arrays: models[round_].append(arrays),
     )
-    return distance(plain, compressed)
+    return np.mean([distance(*models[round_]) for round_ in range(31, 41)])
 
 
 @pytest.mark.slow

@@ -26,12 +26,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ..errors import InputError, WireError
-from .numbers import (
-    pack_mask,
-    pack_uints,
-    unpack_mask,
-    unpack_uints,
-)
+from .numbers import pack_mask, pack_uints, unpack_mask, unpack_uints
 from .symbols import StreamPlan
 
 #: Values must be below ``2**MAX_BITS``.
@@ -84,7 +79,8 @@ def plan_rice(values: NDArray[np.int64]) -> StreamPlan:
     bits = len(values) * (widths + 1)
     for begin in range(0, len(values), _CHUNK):
         bits += (values[begin : begin + _CHUNK] >> widths[:, None]).sum(axis=1)
-    size_bytes, width = 1 + -(-int(bits.min()) // 8), int(widths[bits.argmin()])
+    size_bytes = 1 + -(-int(bits.min()) // 8)
+    width = int(widths[bits.argmin()])
     return StreamPlan(size_bytes, partial(_write, values, width))
 
 

@@ -223,7 +223,8 @@ def select_by_magnitude(values: Tensor, floor: Tensor) -> tuple[Tensor, Tensor]:
     bits = bit_pattern(values.contiguous()).numpy()
     least = int(bit_pattern(floor))
     magnitude_bits = np.iinfo(bits.dtype).max
-    places, entries = list[NDArray[Any]](), list[NDArray[Any]]()
+    places = list[NDArray[Any]]()
+    entries = list[NDArray[Any]]()
     for begin in range(0, max(len(bits), 1), _CHUNK):
         part = bits[begin : begin + _CHUNK]
         reach = np.flatnonzero((part & magnitude_bits) >= least)

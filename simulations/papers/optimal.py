@@ -30,7 +30,9 @@ _TASKS: Mapping[str, Callable[[int], Task]] = {
 _DIMENSION = 10  # of both tasks
 _STEPS = {"step 1/L": False, "best step": True}  # whether the step size is tuned
 
-_NU, _OMEGA, _ALPHA = 0.1, 0.25, 0.2
+_NU = 0.1
+_OMEGA = 0.25
+_ALPHA = 0.2
 _UNCOMPRESSED = "identity()"
 _DITHERING = f"sparse_dithering(nu={_NU})"
 _UNBIASED = f"sparse_dithering_unbiased(omega={_OMEGA})"
@@ -67,7 +69,8 @@ def _measure_descent(task: str, step: str, uplink: str, folder: Path) -> Figures
 def _inputs(seed: int) -> Mapping[str, Tensor]:
     """Return test vectors from several distributions."""
     rng = fll.rng.stream(seed)
-    normal, others = rng.normal(_ENTRIES), rng.normal(3, _ENTRIES)
+    normal = rng.normal(_ENTRIES)
+    others = rng.normal(3, _ENTRIES)
     return {
         "Gaussian": normal,
         "Student": normal / others.square().mean(dim=0).sqrt(),  # 3 degrees of freedom

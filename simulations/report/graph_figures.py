@@ -37,7 +37,8 @@ def write_curves(path: Path, summaries: Sequence[Summary]) -> None:
     distance: dict[str, Curve] = {}
     by_edge: dict[str, Curve] = {}
     for i, summary in enumerate(summaries):
-        epochs, accuracy = summary.column("round"), summary.column("accuracy")
+        epochs = summary.column("round")
+        accuracy = summary.column("accuracy")
         offset = ((i + 0.5) / len(summaries) - 0.5) * _SPREAD * epochs[0]
         deviation = summary.column("accuracy_deviation")
         clients[summary.name] = Curve(epochs + offset, accuracy, deviation=deviation)

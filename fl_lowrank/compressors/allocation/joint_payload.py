@@ -86,14 +86,16 @@ def addend(payload: Payload) -> Addend:
 
 def _read_parts(payload: Payload) -> tuple[list[tuple[int, Factors]], Sparse, float]:
     """Return the matrices, the entries, and a bound on the matrices' magnitudes."""
-    units, factors = _read_units(payload), payload.fields["factors"].value
+    units = _read_units(payload)
+    factors = payload.fields["factors"].value
     if not isinstance(factors, Payload) or factors.kind != LEVELS:
         raise invalid_payload_error(payload, "the factors are not quantized levels")
     scales = [*factors.tensor("scale").tolist(), *payload.tensor("scale").tolist()]
     require_valid(len(scales) == 2, payload, f"{len(scales)} scales")
     levels = factors.tensor("levels").to(torch.float64)
     matrices, most = _read_matrices(payload, levels, scales[0], units)
-    indices, count = payload.tensor("indices").cpu(), payload.count("levels")
+    indices = payload.tensor("indices").cpu()
+    count = payload.count("levels")
     require_valid(indices.numel() == count, payload, f"{count} levels of entries")
     work = working_dtype(payload.dtype)
     values = payload.mapped("levels", lambda k: k.to(work).mul_(scales[1]))
@@ -125,7 +127,9 @@ def _read_matrices(
         payload,
         f"{numbers.numel()} header values",
     )
-    sides, begins, end = list[tuple[int, int, int]](), list[int](), 0
+    sides = list[tuple[int, int, int]]()
+    begins = list[int]()
+    end = 0
     for gap, m, n, rank in numbers.reshape(-1, _MATRIX_HEADER_LENGTH).tolist():
         begins.append(end + gap)
         end += gap + m * n
@@ -144,7 +148,8 @@ def _read_matrices(
     own = [scale] * len(sides)
     if units is not None:
         own = (scale * units.at(torch.tensor(begins))).tolist()
-    parts, found = torch.split(levels, sizes), list[tuple[int, Factors]]()
+    parts = torch.split(levels, sizes)
+    found = list[tuple[int, Factors]]()
     for i, (m, n, rank) in enumerate(sides):
         long, short = parts[i].view(rank, -1), parts[i + len(sides)].view(rank, -1)
         # The rows hold integers, so a nonzero row has a norm of at least 1.

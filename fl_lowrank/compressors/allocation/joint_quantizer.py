@@ -33,11 +33,7 @@ from ..combinators.induced import ALLOWS_SUM, INDUCED
 from ..quantization.sparse_dithering import LEVELS, scale_tensor
 from .entry_costs import EntryCosts, Floats, choose_dead_zones
 from .joint_payload import JOINT, MAX_UNIT_EXPONENT
-from .matrix_components import (
-    MatrixBatch,
-    RoundedFactors,
-    max_useful_rank,
-)
+from .matrix_components import MatrixBatch, RoundedFactors, max_useful_rank
 
 #: Factors by the index of their matrix.
 _Factors: TypeAlias = Mapping[int, RoundedFactors]
@@ -90,9 +86,11 @@ class JointQuantizer:
     ) -> None:
         self._load = tensors if callable(tensors) else lambda: tensors
         loaded = self._load()
-        first, self.numel = loaded[0], sum(x.numel() for x in loaded)
+        first = loaded[0]
+        self.numel = sum(x.numel() for x in loaded)
         self._shape = tuple(first.shape) if len(loaded) == 1 else (self.numel,)
-        self._dtype, self.num_bytes = first.dtype, self.numel * first.itemsize
+        self._dtype = first.dtype
+        self.num_bytes = self.numel * first.itemsize
         self._begins = [*accumulate((x.numel() for x in loaded), initial=0)]
         self.peak = float(
             torch.stack([largest_magnitude(x.detach()) for x in loaded]).max()
@@ -119,7 +117,8 @@ class JointQuantizer:
         energy = sum(batch.energies.sum() for batch in self._batches.values())
         energy += float(vector.square().sum())
         self.rms = math.sqrt(energy / (self.numel or 1)) * self._unit
-        self._energy, self._vector_size = float(energy), len(vector)
+        self._energy = float(energy)
+        self._vector_size = len(vector)
         sample = sample_vector(
             vector if len(vector) else vector.new_ones(1), _VECTOR_SAMPLE
         )
@@ -173,17 +172,20 @@ class JointQuantizer:
         Returns True if that took more components, so that the plan must be repeated.
         With one plan, size and error change smoothly with the step.
         """
-        (step,), has_grown = self._convert_steps(step), False
+        (step,) = self._convert_steps(step)
+        has_grown = False
         for members, batch in self._batches.items():
             batch.select_ranks(step)
             if batch.needs_components:
-                pieces, has_grown = pieces or self._prepare(self._load()), True
+                pieces = pieces or self._prepare(self._load())
+                has_grown = True
                 batch.add_components(_stack(pieces, members))
         return has_grown
 
     def estimate(self, steps: Floats, *, is_planned: bool) -> Floats:
         """Estimate bytes and NMSE at each step, with the last or the best plan."""
-        steps, costs = self._convert_steps(*steps), np.zeros((2, len(steps)))
+        steps = self._convert_steps(*steps)
+        costs = np.zeros((2, len(steps)))
         for batch in self._batches.values():
             costs += batch.estimate(steps, has_ranks=is_planned)
         each = self._vectors.estimate(self._vector_variance / steps**2)
@@ -210,7 +212,8 @@ class JointQuantizer:
         if is_dense:  # such levels are decoded in the dtype of their scale
             entries["scale"] = Field(Coding.RAW, scale_tensor(pieces[0], scale))
         none = _build_levels(levels[:0], 0.0)
-        numbers, end = list[int](), 0
+        numbers = list[int]()
+        end = 0
         for i, (long, *_) in factors.items():
             numbers += [self._begins[i] - end, *pieces[i].shape, len(long)]
             end = self._begins[i + 1]
@@ -249,14 +252,16 @@ class JointQuantizer:
         squared error. The unit is the step.
         """
         usual = choose_dead_zones(self._vector_variance / step**2).item()
-        zones, unsent = dict.fromkeys(range(len(pieces)), usual), 0.0
+        zones = dict.fromkeys(range(len(pieces)), usual)
+        unsent = 0.0
         for members, batch in self._batches.items():
             own = batch.sends_entries * batch.choose_dead_zones(step)
             zones.update(zip(members, own, strict=True))
         rests = [
             _subtract_factors(x, factors.get(i), step) for i, x in enumerate(pieces)
         ]
-        levels, sums = [], [pieces[0].new_zeros(())] * 3
+        levels = []
+        sums = [pieces[0].new_zeros(())] * 3
         for is_sent, run in groupby(zones, lambda i: zones[i] > 0.0):
             indices = list(run)
             if not is_sent:
@@ -331,11 +336,13 @@ def _subtract_factors(
 
 def _join_small(pairs: Iterator[tuple[Tensor, Tensor]]) -> Iterator[Iterator[Tensor]]:
     """Concatenate pairs of small tensors, since each chunk synchronizes a GPU."""
-    waiting, size = list[tuple[Tensor, Tensor]](), 0
+    waiting = list[tuple[Tensor, Tensor]]()
+    size = 0
     for pair in pairs:
         if waiting and size + pair[0].numel() > _CHUNK:
             yield map(_concatenate, zip(*waiting, strict=True))
-            waiting, size = [], 0
+            waiting = []
+            size = 0
         waiting.append(pair)
         size += pair[0].numel()
     yield map(_concatenate, zip(*waiting, strict=True))
@@ -343,7 +350,9 @@ def _join_small(pairs: Iterator[tuple[Tensor, Tensor]]) -> Iterator[Iterator[Ten
 
 def _select_nonzero(chunks: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
     """Return the indices and the values of the nonzero entries of a split vector."""
-    places, values, begin = [], [], 0
+    places = []
+    values = []
+    begin = 0
     for chunk in chunks:
         found = true_indices(chunk.bool())
         places.append(found + begin)
@@ -375,7 +384,8 @@ def relative_payload(tensors: Sequence[Tensor], step: float) -> Payload:
     most = math.log2(torch.finfo(check_input("waterfill", tensors[0]).dtype).max)
     most = min(most - 1.0, MAX_UNIT_EXPONENT / 2)
     norms = [torch.linalg.vector_norm(x, dtype=torch.float64) for x in tensors]
-    scaled, pieces = list[Tensor](), list[int]()
+    scaled = list[Tensor]()
+    pieces = list[int]()
     for x, norm in zip(tensors, torch.stack(norms).tolist(), strict=True):
         rms = norm / math.sqrt(x.numel() or 1)
         if not 0.0 < rms < math.inf:  # float64 squares may underflow or overflow

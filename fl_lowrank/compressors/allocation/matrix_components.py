@@ -35,9 +35,10 @@ _SPREAD = 16.0
 #: that is worth this fraction of a matrix's bits.
 _MIN_GAIN = 0.02
 _HEADER_BITS = 48.0  # for the offset, shape and rank of a matrix
-#: Components that one Krylov iteration adds. Up to the second number, all components
-#: are computed at once.
-_BLOCK, _MAX_DIRECT = 32, 96
+#: Components that one Krylov iteration adds.
+_BLOCK = 32
+#: Up to this many, all components are computed at once.
+_MAX_DIRECT = 96
 #: The last components computed are inaccurate, so only this fraction may be needed.
 _USABLE = 0.75
 #: Time grows with the rank, and entries send a further component almost as cheaply.
@@ -47,7 +48,9 @@ _NOISE = 8.0
 #: Ridge term that keeps the least-squares system solvable if rounded rows are parallel.
 _RIDGE = 1e-4
 #: The sample of a matrix has at least so many entries and columns, and this fraction.
-_SAMPLE_ENTRIES, _SAMPLE_COLUMNS, _SAMPLE_FRACTION = 1 << 13, 32, 1 / 64
+_SAMPLE_ENTRIES = 1 << 13
+_SAMPLE_COLUMNS = 32
+_SAMPLE_FRACTION = 1 / 64
 #: A smaller NMSE cannot be computed as a difference of energies. For long matrices, the
 #: limit grows with the rounding error of their products.
 _MIN_KNOWN_ERROR = 1e-3
@@ -162,7 +165,8 @@ class MatrixBatch:
     def _keep(self, squares: Tensor, vectors: Tensor) -> None:
         """Store components that are given in ascending order."""
         most = max_useful_rank(self._short, self._long)
-        self._vectors, squares = vectors.flip(2), squares.flip(1)[:, :most]
+        self._vectors = vectors.flip(2)
+        squares = squares.flip(1)[:, :most]
         self._inverses = squares.maximum(self._noise).rsqrt_()
         found = torch.cat([self._noise, squares], dim=1)
         noise, own = np.hsplit(found.to("cpu", torch.float64).numpy(), [1])
@@ -179,7 +183,8 @@ class MatrixBatch:
         of a plan without entries would hardly respond to the step.
         """
         _, ranks, has_entries = self._find_best(np.array([step]))
-        self.ranks, self.sends_entries = ranks[:, 0, 0], has_entries[:, 0, 0]
+        self.ranks = ranks[:, 0, 0]
+        self.sends_entries = has_entries[:, 0, 0]
         self._planned_left = np.take_along_axis(self._left[:, None], ranks, 2)
         self._coarse = self._compute_long_step(self._planned_left / step**2)
         self._is_selected = np.arange(ranks.max()) < ranks
@@ -264,16 +269,20 @@ class MatrixBatch:
 
         The axes are the matrix, the step, and the rank: the selected one, or all.
         """
-        m, n, scales = self._short, self._long, steps[:, None] ** -2.0
+        m, n = self._short, self._long
+        scales = steps[:, None] ** -2.0
         spread = self._squares[:, None] * (_SPREAD * scales)
         each = m * np.log2(1 + spread / m) + n * np.log2(1 + spread / n)
         every = np.arange(each.shape[2])
         if has_ranks:
-            ranks, left = self.ranks[:, None, None], self._planned_left * scales
+            ranks = self.ranks[:, None, None]
+            left = self._planned_left * scales
             bits = (each * (every <= ranks)).sum(axis=2, keepdims=True)
             coarse = self._coarse
         else:
-            ranks, left, bits = every, self._left[:, None] * scales, each.cumsum(2)
+            ranks = every
+            left = self._left[:, None] * scales
+            bits = each.cumsum(2)
             coarse = self._compute_long_step(left)
         bits = bits / 2.0 - ranks * n * np.log2(coarse) + _HEADER_BITS * (ranks > 0)
         return bits, left + ranks * (1.0 / n + coarse**2 / m) / 12.0

@@ -24,7 +24,8 @@ Written = TypeVar("Written")
 Limits = tuple[float, float]  # the finest and the coarsest step
 
 #: Accepted fractions of the requested size and of the requested error.
-SIZE_ACCEPTED, _ERROR_ACCEPTED = 0.95, 0.85
+SIZE_ACCEPTED = 0.95
+_ERROR_ACCEPTED = 0.85
 #: If the NMSE would exceed this, a message may grow even beyond `Target.most`.
 MAX_TOLERABLE_NMSE = 0.5
 #: Finest step, in root mean squares. Its NMSE of 1e-9 matches the rounding error that
@@ -32,15 +33,19 @@ MAX_TOLERABLE_NMSE = 0.5
 _MIN_STEP_IN_RMS = 1e-4
 _TINY_NMSE = 1e-12
 #: A given step changes by at most this factor, since an update of rank 1 cannot fill a
-#: larger message at any step. It changes only until the miss is the second number.
-_MAX_STEP_CHANGE, _NEAR_MISS = 4.0, 0.6
-#: Steps within this factor may be mixed in one message, and a plan suits those within
-#: the second.
-_SIMILAR, _PLAN_RANGE = 1.25, 1.5
+#: larger message at any step.
+_MAX_STEP_CHANGE = 4.0
+#: A given step changes only until its miss is this small.
+_NEAR_MISS = 0.6
+#: Steps within this factor may be mixed in one message.
+_SIMILAR = 1.25
+#: A plan suits the steps within this factor of its own.
+_PLAN_RANGE = 1.5
 #: A search ends if it has narrowed the step down to this factor.
 _EQUAL = 1.01
-#: The number of attempts, and of those that follow the estimates. The others bisect.
-_ATTEMPTS, _GUIDED_ATTEMPTS = 12, 4
+_ATTEMPTS = 12
+#: So many attempts follow the estimates. The others bisect.
+_GUIDED_ATTEMPTS = 4
 _GRID_SIZE = 7  # steps that are estimated at a time
 _MAX_CALIBRATION = 4.0
 
@@ -124,8 +129,11 @@ class RateControl(Generic[Written]):
         write: Callable[[int, Payload], tuple[Written, int]],
         map_shards: Callable[..., Iterable[Any]] = map,
     ) -> None:
-        self.shards, self._write, self._map = shards, write, map_shards
-        self.results, self.calibration = dict[int, EncodedShard[Written]](), np.zeros(2)
+        self.shards = shards
+        self._write = write
+        self._map = map_shards
+        self.results = dict[int, EncodedShard[Written]]()
+        self.calibration = np.zeros(2)
         top = max(shard.rms for shard in shards) or 1.0
         energies = np.array([s.numel * (s.rms / top) ** 2 for s in shards])
         self.rms = top * math.sqrt(energies.sum() / (sum(s.numel for s in shards) or 1))
@@ -137,7 +145,8 @@ class RateControl(Generic[Written]):
         finest, coarsest = zip(*(shard.step_range for shard in shards), strict=True)
         self.finest = max(min(finest), _MIN_STEP_IN_RMS * self.rms)
         self._coarsest = max(coarsest)
-        self._target, self._planned_step = Target(), 0.0
+        self._target = Target()
+        self._planned_step = 0.0
         self._slack = 0.0  # the estimated miss at which a step is good enough
 
     @property
@@ -159,7 +168,8 @@ class RateControl(Generic[Written]):
 
     def encode_to(self, target: Target, step: float, *, is_given: bool) -> None:
         """Search from a step, which is changed as little as possible if it is given."""
-        limits, self._target = (self.finest, self._coarsest), target
+        limits = (self.finest, self._coarsest)
+        self._target = target
         step = _clamp(step, limits)
         if is_given:
             limits = _surround(step, limits, _MAX_STEP_CHANGE)
@@ -187,7 +197,9 @@ class RateControl(Generic[Written]):
 
     def _correct(self, step: float, limits: Limits) -> None:
         """Encode again until the message meets the target; keep the best attempt."""
-        target, fine, coarse = self._target, 0.0, math.inf
+        target = self._target
+        fine = 0.0
+        coarse = math.inf
         best = (True, True, math.inf), self.results
         for attempt in range(1, _ATTEMPTS + 1):
             size, nmse = self._measure()
@@ -200,12 +212,15 @@ class RateControl(Generic[Written]):
             ends = max(fine, limits[0]), min(coarse, limits[1])
             if abs(miss) <= 1.0 or ends[1] <= _EQUAL * ends[0] or attempt == _ATTEMPTS:
                 break
-            self._open, last = self._all, step
+            self._open = self._all
+            last = step
             if attempt < _GUIDED_ATTEMPTS:
                 step = self._solve(step, ends, is_planned=True)
             change = abs(math.log(step / last)) / math.log(_SIMILAR)
             if attempt == 1 and change > 1.0:
-                step, fine, coarse = self._solve_and_plan(last, limits), 0.0, math.inf
+                step = self._solve_and_plan(last, limits)
+                fine = 0.0
+                coarse = math.inf
             elif attempt == 1 and self._open_fraction(change):
                 step = self._solve(step, _surround(last, ends), is_planned=True)
             elif change > 2.0 or not fine < step < coarse:
@@ -250,7 +265,8 @@ class RateControl(Generic[Written]):
             return self._target.compute_miss(*total)
 
         low, high = np.log(limits)
-        grid, width = np.linspace(-1.0, 1.0, _GRID_SIZE), math.log(_SIMILAR)
+        grid = np.linspace(-1.0, 1.0, _GRID_SIZE)
+        width = math.log(_SIMILAR)
         logs = (math.log(step) + width * grid).clip(low, high)
         misses = compute_misses(np.exp(logs))
         if abs(miss := misses[_GRID_SIZE // 2]) <= self._slack:
@@ -258,7 +274,8 @@ class RateControl(Generic[Written]):
         sign = np.sign(miss)
         # Walk towards the target, then narrow down the interval that contains it.
         away = slice(_GRID_SIZE // 2, None, -int(sign))
-        logs, misses = logs[away], sign * misses[away] - self._slack
+        logs = logs[away]
+        misses = sign * misses[away] - self._slack
         while True:
             k = int((misses <= 0.0).argmax())
             if not k and logs[-1] in (low, high):

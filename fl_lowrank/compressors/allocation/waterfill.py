@@ -40,7 +40,8 @@ from .joint_quantizer import JointQuantizer, relative_payload
 from .rate_control import MAX_TOLERABLE_NMSE, SIZE_ACCEPTED, RateControl, Target
 
 #: State keys of the last step, and of `RateControl.calibration`.
-STEP, _CALIBRATION = "step", ("size_calibration", "error_calibration")
+STEP = "step"
+_CALIBRATION = ("size_calibration", "error_calibration")
 #: Minimum size that ``ratio`` can request. Flower transfers a message in ten requests,
 #: each with about this much header data, so smaller messages save nothing; a small
 #: model would also hardly train.

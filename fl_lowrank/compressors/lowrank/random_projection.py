@@ -179,7 +179,8 @@ class LowRankUnbiased(Ranked):
     @staticmethod
     def decode(payload: Payload) -> Tensor:
         """Scatter the columns into zeros and apply the inverse transform."""
-        seed, values = read_seed(payload), payload.tensor("sketch")
+        seed = read_seed(payload)
+        values = payload.tensor("sketch")
         m, n = sorted(matrix_shape(payload.shape))
         rank = values.numel() // m if m else 0
         ok = values.numel() == rank * m and 0 < rank < n and values.is_floating_point()

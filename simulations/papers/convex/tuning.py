@@ -89,13 +89,15 @@ def _tune_step_size(
     run: Callable[[float, int], Trace], start: float, goal: float, num_rounds: int
 ) -> float:
     """Double the step size, or else halve it, for as long as convergence improves."""
-    factor, best = start, run(start, num_rounds)
+    factor = start
+    best = run(start, num_rounds)
     for ratio in (2.0, 0.5):
         for _ in range(_MAX_DOUBLINGS):
             trace = run(factor * ratio, len(best.gaps) - 1)
             if _score(trace, goal) >= _score(best, goal):
                 break
-            factor, best = factor * ratio, trace
+            factor = factor * ratio
+            best = trace
         if factor != start:
             break
     return factor

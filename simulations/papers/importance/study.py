@@ -82,7 +82,8 @@ def _no_worse(
     """Compare operators with a baseline by their correct digits after all rounds."""
 
     def judge(measured: Measured) -> Finding:
-        listing, parts = [], []
+        listing = []
+        parts = []
         for number in _CLIENTS:
             other = measured.sample(_slides(baseline, number), "digits")
             found = {
@@ -103,7 +104,8 @@ def _count_passed(parts: Sequence[bool]) -> str:
 
 def _rounding(measured: Measured) -> Finding:
     """Compare each operator with and without rounding its values to powers of two."""
-    lost, fewer = [], []
+    lost = []
+    fewer = []
     for number in _CLIENTS:
         for uplink in _ALL:
             whole, rounded = _slides(uplink, number), _slides(uplink + _ROUNDED, number)

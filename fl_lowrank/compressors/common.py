@@ -12,7 +12,7 @@ from ..numerics.entries import allocate, largest_magnitude, working_dtype
 from ..numerics.partial_sums import Addend, Dense, Factors, LowRankPlusSparse, add_all
 from ..rng import Rng
 from ..runtime.default_device import cpu_by_default
-from ..types import Coding, Field, Payload, all_finite
+from ..types import Coding, Field, Kind, Payload, all_finite
 from .registry import DECODERS
 
 _MAX_BYTES = 1 << 62
@@ -72,6 +72,13 @@ def decode_nested_fields(payload: Payload) -> Payload:
         for name, field in payload.fields.items()
     }
     return Payload(payload.kind, payload.shape, payload.dtype, fields)
+
+
+def build_payload(kind: Kind, like: Tensor, **values: Tensor | Payload) -> Payload:
+    """Build the payload of a tensor, with the codings that its format declares."""
+    codings = zip(kind.fields, kind.codings, strict=True)
+    fields = {name: Field(coding, values[name]) for name, coding in codings}
+    return Payload(kind, tuple(like.shape), like.dtype, fields)
 
 
 def keep_count(fraction: float | None, k: int | None, numel: int) -> int:

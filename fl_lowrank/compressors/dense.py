@@ -20,7 +20,6 @@ from ..types import (
     Compressor,
     Contractive,
     Exact,
-    Field,
     Guarantee,
     Kind,
     Payload,
@@ -29,6 +28,7 @@ from ..types import (
     check_input,
 )
 from .common import (
+    build_payload,
     cast_and_reshape,
     invalid_payload_error,
     require_valid,
@@ -44,8 +44,7 @@ _EXACT_POWER = 100
 
 def dense_payload(x: Tensor) -> Payload:
     """Wrap a tensor of any dtype, including integers, in an uncompressed payload."""
-    field = Field(Coding.RAW, x.reshape(-1))
-    return Payload(DENSE, tuple(x.shape), x.dtype, {"values": field})
+    return build_payload(DENSE, x, values=x.reshape(-1))
 
 
 @dataclass(frozen=True)
@@ -128,11 +127,8 @@ class F16(Compressor):
         peak = float(largest_magnitude(work))
         exponent = math.frexp(peak)[1] - 15 if peak > 0.0 else 0
         half = scale_by_power_of_two(work, -exponent).to(torch.float16)
-        fields = {
-            "values": Field(Coding.RAW, half),
-            "exponent": Field(Coding.VARINTS, torch.tensor([exponent])),
-        }
-        return Payload(HALF, tuple(x.shape), x.dtype, fields), state
+        payload = build_payload(HALF, x, values=half, exponent=torch.tensor([exponent]))
+        return payload, state
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:

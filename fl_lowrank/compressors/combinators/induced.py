@@ -18,7 +18,6 @@ from ...types import (
     Coding,
     Compressor,
     Exact,
-    Field,
     Guarantee,
     Kind,
     NoGuarantee,
@@ -31,7 +30,7 @@ from .. import common
 from ..allocation.joint_payload import JOINT
 from ..common import cast_and_reshape, require_valid
 from ..quantization.sparse_dithering import LEVELS
-from .then import relative_error, sub_state, walk_compressors
+from .then import prefix_state, relative_error, sub_state, walk_compressors
 
 INDUCED = Kind(
     22, "induced", ("first", "second"), (Coding.NESTED, Coding.NESTED), copies=2
@@ -125,9 +124,7 @@ class Induced(Compressor):
     def init(self, shape: Shape) -> State:
         """Return the initial states of both compressors."""
         first, second = self.biased.init(shape), self.unbiased.init(shape)
-        return {f"first.{k}": v for k, v in first.items()} | {
-            f"second.{k}": v for k, v in second.items()
-        }
+        return prefix_state(first, "first.") | prefix_state(second, "second.")
 
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
         """Compress the tensor with C, and the residual with Q."""
@@ -141,14 +138,8 @@ class Induced(Compressor):
         second, second_state = self.unbiased.encode(
             rest, sub_state(state, "second."), rng.child("second")
         )
-        fields = {
-            "first": Field(Coding.NESTED, first),
-            "second": Field(Coding.NESTED, second),
-        }
-        result = {f"first.{k}": v for k, v in after.items()} | {
-            f"second.{k}": v for k, v in second_state.items()
-        }
-        return Payload(INDUCED, tuple(x.shape), x.dtype, fields), result
+        state = prefix_state(after, "first.") | prefix_state(second_state, "second.")
+        return common.build_payload(INDUCED, x, first=first, second=second), state
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:

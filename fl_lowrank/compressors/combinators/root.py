@@ -22,7 +22,6 @@ from ...types import (
     Compressor,
     Contractive,
     Exact,
-    Field,
     Guarantee,
     Importance,
     Kind,
@@ -32,7 +31,7 @@ from ...types import (
     State,
     check_input,
 )
-from ..common import cast_and_reshape, require_valid
+from ..common import build_payload, cast_and_reshape, require_valid
 from ..dense import F16, Identity
 from ..lowrank.powersgd import PowerSgd
 from ..lowrank.rsvd import Rsvd
@@ -159,11 +158,8 @@ class Root(Compressor):
         root = work.abs().sqrt_().copysign_(work)
         floor = 0.0 if bool((work < 0.0).any()) else self.floor
         inner, state = self.inner.encode(root, state, rng)
-        fields = {
-            "floor": Field(Coding.RAW, torch.tensor([floor], dtype=torch.float32)),
-            "inner": Field(Coding.NESTED, inner),
-        }
-        return Payload(ROOT, tuple(x.shape), x.dtype, fields), state
+        sent = torch.tensor([floor], dtype=torch.float32)
+        return build_payload(ROOT, x, floor=sent, inner=inner), state
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:

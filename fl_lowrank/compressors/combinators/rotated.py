@@ -32,7 +32,6 @@ from ...types import (
     Compressor,
     Contractive,
     Exact,
-    Field,
     Guarantee,
     Kind,
     Payload,
@@ -40,7 +39,13 @@ from ...types import (
     State,
     check_input,
 )
-from ..common import cast_and_reshape, draw_seed, read_seed, require_valid
+from ..common import (
+    build_payload,
+    cast_and_reshape,
+    draw_seed,
+    read_seed,
+    require_valid,
+)
 
 ROTATED = Kind(13, "rotated", ("seed", "inner"), (Coding.VARINTS, Coding.NESTED))
 
@@ -107,11 +112,7 @@ class Rotated(Compressor):
         # An all-zero tensor has peak 0 and is unchanged.
         vector = rotate(work, Rng(seed)) * peak
         inner, state = self.inner.encode(vector, state, rng.child("rotated"))
-        fields = {
-            "seed": Field(Coding.VARINTS, torch.tensor([seed])),
-            "inner": Field(Coding.NESTED, inner),
-        }
-        return Payload(ROTATED, tuple(x.shape), x.dtype, fields), state
+        return build_payload(ROTATED, x, seed=torch.tensor([seed]), inner=inner), state
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:

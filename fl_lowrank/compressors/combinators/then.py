@@ -29,7 +29,7 @@ from ...types import (
     Unbiased,
 )
 from .. import common
-from ..common import cast_and_reshape, require_valid
+from ..common import build_payload, cast_and_reshape, require_valid
 from ..sparse.topk import Threshold
 
 SHRUNK = Kind(7, "shrunk", ("factor", "inner"), (Coding.RAW, Coding.NESTED))
@@ -113,10 +113,9 @@ class Then(Compressor):
 
     def init(self, shape: Shape) -> State:
         """Return the outer state, plus one inner state for each output of ``outer``."""
-        state = {f"outer.{k}": v for k, v in self.outer.init(shape).items()}
+        state = prefix_state(self.outer.init(shape), "outer.")
         for i, part in enumerate(self.outer.inner_shapes(shape)):
-            for key, value in self.inner.init(part).items():
-                state[f"inner{i}.{key}"] = value
+            state |= prefix_state(self.inner.init(part), f"inner{i}.")
         return state
 
     def importance(self, shape: Shape) -> Importance | None:
@@ -131,7 +130,7 @@ class Then(Compressor):
         """Encode with ``outer``, then compress its value fields with ``inner``."""
         payload, outer = self.outer.encode(x, sub_state(state, "outer."), rng)
         fields = dict(payload.fields)
-        result = {f"outer.{k}": v for k, v in outer.items()}
+        result = prefix_state(outer, "outer.")
         for i, name in enumerate(payload.kind.inner):
             inner, after = self.inner.encode(
                 payload.tensor(name),
@@ -139,7 +138,7 @@ class Then(Compressor):
                 rng.child("then", i),
             )
             fields[name] = Field(Coding.NESTED, inner)
-            result |= {f"inner{i}.{k}": v for k, v in after.items()}
+            result |= prefix_state(after, f"inner{i}.")
         return Payload(payload.kind, payload.shape, payload.dtype, fields), result
 
 
@@ -149,6 +148,11 @@ def walk_compressors(compressor: Compressor) -> Iterator[Compressor]:
     for value in vars(compressor).values():
         if isinstance(value, Compressor):
             yield from walk_compressors(value)
+
+
+def prefix_state(state: State, prefix: str) -> State:
+    """Return the state with ``prefix`` before each key; `sub_state` undoes this."""
+    return {prefix + key: value for key, value in state.items()}
 
 
 def sub_state(state: State, prefix: str) -> State:
@@ -236,11 +240,8 @@ class Shrunk(Compressor):
         """Send the inner payload and the factor."""
         factor = 1.0 / self._zeta(tuple(x.shape))
         inner, state = self.inner.encode(x, state, rng)
-        fields = {
-            "factor": Field(Coding.RAW, torch.tensor([factor], dtype=torch.float32)),
-            "inner": Field(Coding.NESTED, inner),
-        }
-        return Payload(SHRUNK, inner.shape, inner.dtype, fields), state
+        sent = torch.tensor([factor], dtype=torch.float32)
+        return build_payload(SHRUNK, x, factor=sent, inner=inner), state
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:

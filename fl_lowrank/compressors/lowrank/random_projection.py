@@ -39,7 +39,6 @@ from ...rng import Rng
 from ...types import (
     Coding,
     Exact,
-    Field,
     Guarantee,
     Kind,
     Payload,
@@ -49,6 +48,7 @@ from ...types import (
     check_input,
 )
 from ..common import (
+    build_payload,
     cast_and_reshape,
     cast_if_finite,
     draw_seed,
@@ -153,13 +153,9 @@ class LowRankUnbiased(Ranked):
         signs, positions = _draw_projection(seed, rank, n, wide)
         sketch = hartley(wide * signs)[:, positions] * math.sqrt(n / rank)
         self._check_overflow(x, sketch, peak)
-        fields = {
-            "seed": Field(Coding.VARINTS, torch.tensor([seed])),
-            "sketch": Field(
-                Coding.RAW, cast_if_finite(sketch * peak, x.dtype).reshape(-1)
-            ),
-        }
-        return Payload(PROJECTED, shape, x.dtype, fields), state
+        sketch = cast_if_finite(sketch * peak, x.dtype).reshape(-1)
+        payload = build_payload(PROJECTED, x, seed=torch.tensor([seed]), sketch=sketch)
+        return payload, state
 
     def _check_overflow(self, x: Tensor, sketch: Tensor, peak: float) -> None:
         """Raise `InputError` if decoding could overflow, as clipping would add bias.

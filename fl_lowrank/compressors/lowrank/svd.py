@@ -34,7 +34,6 @@ from ...types import (
     Coding,
     Contractive,
     Exact,
-    Field,
     Guarantee,
     Kind,
     Payload,
@@ -43,6 +42,7 @@ from ...types import (
     check_input,
 )
 from ..common import (
+    build_payload,
     cast_and_reshape,
     cast_if_finite,
     check_scaling_overflow,
@@ -115,10 +115,10 @@ class LowRank(Ranked):
         # Split the scale between the factors, so that neither overflows its dtype.
         root = peak**0.5
         fields = {
-            name: Field(Coding.RAW, cast_if_finite(factor * root, x.dtype).reshape(-1))
+            name: cast_if_finite(factor * root, x.dtype).reshape(-1)
             for name, factor in (("left", left), ("right", right))
         }
-        return Payload(LOWRANK, shape, x.dtype, fields), state
+        return build_payload(LOWRANK, x, **fields), state
 
     @abstractmethod
     def factorise(

@@ -28,11 +28,9 @@ from ...numerics.linalg import squared_norm
 from ...numerics.products import exact_sqrt, ordered_sum
 from ...rng import Rng
 from ...types import (
-    Coding,
     Compressor,
     Contractive,
     Exact,
-    Field,
     Guarantee,
     Kind,
     Payload,
@@ -40,7 +38,12 @@ from ...types import (
     State,
     check_input,
 )
-from ..common import cast_if_finite, check_scaling_overflow, require_valid
+from ..common import (
+    build_payload,
+    cast_if_finite,
+    check_scaling_overflow,
+    require_valid,
+)
 from ..dense import dense_payload
 from .matrix_shape import tensor_shape
 
@@ -194,9 +197,7 @@ class TensorFormat(Compressor):
         ranks, parts = self.factorise(scaled.reshape(dims), most, allowed)
         if sum(part.numel() for part in parts) >= x.numel():
             return dense_payload(x.detach()), state
-        layout = torch.tensor([*dims, *ranks])
-        fields = {"layout": Field(Coding.VARINTS, layout)}
+        fields = {"layout": torch.tensor([*dims, *ranks])}
         for name, part in zip(self.kind.inner, parts, strict=True):
-            values = cast_if_finite((part * peak).to(work), x.dtype)
-            fields[name] = Field(Coding.RAW, values)
-        return Payload(self.kind, shape, x.dtype, fields), state
+            fields[name] = cast_if_finite((part * peak).to(work), x.dtype)
+        return build_payload(self.kind, x, **fields), state

@@ -18,8 +18,8 @@ from torch import Tensor
 
 from ...numerics.entries import cache_sized_slices
 from ...rng import Rng
-from ...types import Coding, Field, Kind, Payload
-from ..common import cast_and_reshape, draw_seed, require_valid
+from ...types import Coding, Kind, Payload
+from ..common import build_payload, cast_and_reshape, draw_seed, require_valid
 from .rounding import PeakNormalized, to_levels
 from .sparse_dithering import scale_tensor
 
@@ -93,12 +93,9 @@ def encode_dithered(
         return _fold(k, bits) if folded else k
 
     levels, low, base = _pair_levels(to_levels(x, unit, with_noise))
-    fields = {
-        "head": Field(Coding.VARINTS, torch.tensor([seed, int(folded), low, base])),
-        "scale": Field(Coding.RAW, scale_tensor(like, factor * unit * x.peak)),
-        "levels": Field(Coding.SYMBOLS, levels),
-    }
-    return Payload(DITHERED, tuple(like.shape), like.dtype, fields)
+    head = torch.tensor([seed, int(folded), low, base])
+    scale = scale_tensor(like, factor * unit * x.peak)
+    return build_payload(DITHERED, like, head=head, scale=scale, levels=levels)
 
 
 def _pair_levels(levels: Tensor) -> tuple[Tensor, int, int]:

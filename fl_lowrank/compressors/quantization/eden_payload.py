@@ -18,8 +18,8 @@ from torch import Tensor
 from ...numerics.entries import working_dtype
 from ...numerics.lloyd_max import normal_levels
 from ...rng import Rng
-from ...types import Coding, Field, Kind, Payload
-from ..common import require_valid
+from ...types import Coding, Kind, Payload
+from ..common import build_payload, require_valid
 
 EDEN = Kind(
     12,
@@ -105,14 +105,9 @@ def make_payload(
     sent |= {
         symbol_field_name(count, levels): found for count, found in symbols.items()
     }
-    fields = {
-        "setup": Field(Coding.VARINTS, torch.tensor([seed, levels])),
-        "scales": Field(Coding.RAW, torch.tensor(scales, dtype=dtype)),
-        "signs": Field(Coding.BITS, sent["signs"]),
-        "coarse": Field(Coding.SYMBOLS, sent["coarse"]),
-        "fine": Field(Coding.SYMBOLS, sent["fine"]),
-    }
-    return Payload(EDEN, tuple(x.shape), x.dtype, fields)
+    sent["setup"] = torch.tensor([seed, levels])
+    sent["scales"] = torch.tensor(scales, dtype=dtype)
+    return build_payload(EDEN, x, **sent)
 
 
 class Setup(NamedTuple):

@@ -35,7 +35,6 @@ from ...types import (
     Coding,
     Compressor,
     Contractive,
-    Field,
     Guarantee,
     Kind,
     Payload,
@@ -45,7 +44,12 @@ from ...types import (
     check_dtype,
     check_input,
 )
-from ..common import cast_and_reshape, check_scaling_overflow, require_valid
+from ..common import (
+    build_payload,
+    cast_and_reshape,
+    check_scaling_overflow,
+    require_valid,
+)
 
 POWERS = Kind(
     4,
@@ -97,13 +101,8 @@ def _encode_powers(who: str, x: Tensor, carry: Carry | None = None) -> Payload:
     for block in with_zeros:
         part = symbols[block]
         part[part == highest + 1 - _ZERO] = 0
-    top = highest - bias if highest > _ZERO else 0
-    fields = {
-        "top": Field(Coding.VARINTS, torch.tensor([top])),
-        "exponents": Field(Coding.SYMBOLS, symbols),
-        "signs": Field(Coding.BITS, signs[:used]),
-    }
-    return Payload(POWERS, tuple(x.shape), x.dtype, fields)
+    top = torch.tensor([highest - bias if highest > _ZERO else 0])
+    return build_payload(POWERS, x, top=top, exponents=symbols, signs=signs[:used])
 
 
 def _round_exponents(x: Tensor, carry: Tensor | int) -> tuple[Tensor, Tensor | None]:

@@ -25,7 +25,6 @@ from ...rng import Rng
 from ...types import (
     Coding,
     Compressor,
-    Field,
     Guarantee,
     Kind,
     Payload,
@@ -35,6 +34,7 @@ from ...types import (
     check_input,
 )
 from ..common import (
+    build_payload,
     cast_and_reshape,
     check_scaling_overflow,
     require_valid,
@@ -133,12 +133,12 @@ class NaturalDithering(Compressor):
         up = torch.where(below >= 1, 2.0 * mantissa - 1.0, share)
         draws = rng.uniform(unit.numel(), unit.device)
         levels = below.clamp_(min=0).add_(draws < up).to(torch.int64)
-        fields = {
-            "exponent": Field(Coding.VARINTS, torch.tensor([exponent - self.levels])),
-            "scale": Field(Coding.RAW, scale.values),
-            "levels": Field(Coding.SYMBOLS, torch.where(unit < 0, -levels, levels)),
-        }
-        return Payload(BINADES, tuple(x.shape), x.dtype, fields), state
+        first = torch.tensor([exponent - self.levels])
+        levels = torch.where(unit < 0, -levels, levels)
+        payload = build_payload(
+            BINADES, x, exponent=first, scale=scale.values, levels=levels
+        )
+        return payload, state
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:

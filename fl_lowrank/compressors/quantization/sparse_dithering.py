@@ -38,7 +38,6 @@ from ...types import (
     Coding,
     Compressor,
     Contractive,
-    Field,
     Guarantee,
     Kind,
     Payload,
@@ -47,7 +46,7 @@ from ...types import (
     Unbiased,
     check_input,
 )
-from ..common import cast_and_clip, check_peak_overflow, require_valid
+from ..common import build_payload, cast_and_clip, check_peak_overflow, require_valid
 from .rounding import PeakNormalized, nearest_levels, to_levels
 
 LEVELS = Kind(5, "levels", ("scale", "levels"), (Coding.RAW, Coding.SYMBOLS))
@@ -58,11 +57,7 @@ MIN_ERROR = 1e-6
 
 def levels_payload(x: Tensor, scale: float, levels: Tensor) -> Payload:
     """Build the payload of a tensor that equals ``scale`` times the levels."""
-    fields = {
-        "scale": Field(Coding.RAW, scale_tensor(x, scale)),
-        "levels": Field(Coding.SYMBOLS, levels),
-    }
-    return Payload(LEVELS, tuple(x.shape), x.dtype, fields)
+    return build_payload(LEVELS, x, scale=scale_tensor(x, scale), levels=levels)
 
 
 def scale_tensor(x: Tensor, scale: float) -> Tensor:
@@ -82,10 +77,6 @@ def _dequantizer(payload: Payload) -> Callable[[Tensor], Tensor]:
     return lambda k: cast_and_clip(
         payload, allocate(k.shape, scale.dtype, k.device).copy_(k).mul_(factor)
     )
-
-
-def _decode(payload: Payload) -> Tensor:
-    return payload.mapped("levels", _dequantizer(payload)).reshape(payload.shape)
 
 
 @dataclass(frozen=True)
@@ -146,7 +137,7 @@ class SparseDithering(Compressor):
     @staticmethod
     def decode(payload: Payload) -> Tensor:
         """Multiply the levels by the scale."""
-        return _decode(payload)
+        return payload.mapped("levels", _dequantizer(payload)).reshape(payload.shape)
 
     @classmethod
     def addend(cls, payload: Payload) -> Addend:
@@ -216,4 +207,4 @@ class SparseDitheringUnbiased(Compressor):
     @staticmethod
     def decode(payload: Payload) -> Tensor:
         """Multiply the levels by the scale."""
-        return _decode(payload)
+        return SparseDithering.decode(payload)

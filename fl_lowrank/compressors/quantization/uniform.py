@@ -128,6 +128,11 @@ class _InBlocks(Compressor):
         """Number of levels on each side of zero; 0 with one bit."""
         return (1 << (self.bits - 1)) - 1
 
+    @staticmethod
+    def decode(payload: Payload) -> Tensor:
+        """Multiply levels by scales."""
+        return decode_levels(payload)
+
 
 @dataclass(frozen=True)
 class Uniform(_InBlocks):
@@ -196,11 +201,6 @@ class Uniform(_InBlocks):
         scales = Scales(values, steps.exponent)
         return level_payload(blocked, tuple(x.shape), scales, levels), state
 
-    @staticmethod
-    def decode(payload: Payload) -> Tensor:
-        """Multiply levels by scales."""
-        return decode_levels(payload)
-
 
 @dataclass(frozen=True)
 class UniformStochastic(_InBlocks):
@@ -252,8 +252,3 @@ class UniformStochastic(_InBlocks):
             return random_signs(self.name, x, self.block, rng), state
         payload = random_absmax(self.name, x, self.block, self.levels, rng)
         return payload, state
-
-    @staticmethod
-    def decode(payload: Payload) -> Tensor:
-        """Multiply levels by scales."""
-        return decode_levels(payload)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
@@ -187,7 +187,7 @@ class SketchFields:
         )
 
 
-def sum_payloads(payloads: Sequence[Payload]) -> SketchFields:
+def sum_sketches(payloads: Sequence[Payload]) -> Payload:
     """Sum sketch payloads exactly, as integers in the finest of their units.
 
     Raises
@@ -232,4 +232,12 @@ def sum_payloads(payloads: Sequence[Payload]) -> SketchFields:
     stash, place = torch.unique(positions, return_inverse=True)
     stashed = torch.zeros_like(stash).index_add_(0, place, torch.cat(rescaled))
     support = in_support.nonzero().reshape(-1)
-    return SketchFields(first.numel, first.seed, finest, support, cells, stash, stashed)
+    total = replace(
+        first,
+        exponent=finest,
+        support=support,
+        cells=cells,
+        stash=stash,
+        stashed=stashed,
+    )
+    return total.payload(payloads[0].shape, payloads[0].dtype)

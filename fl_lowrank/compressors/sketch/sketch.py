@@ -76,9 +76,9 @@ from ...types import (
     check_input,
 )
 from ..common import cast_and_reshape, check_keep, keep_count, scale_by_power_of_two
-from .payload import SKETCH, SketchFields
+from .payload import SKETCH, SketchFields, sum_sketches
 from .peeling import enough_cells
-from .sums import Undecoded, recover_all, sum_sketches
+from .sums import Undecoded, recover_all
 
 
 @dataclass(frozen=True)

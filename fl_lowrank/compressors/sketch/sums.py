@@ -12,14 +12,8 @@ from torch import Tensor
 from ...errors import SketchError
 from ...numerics.partial_sums import Addend, Sparse, Weighted
 from ...types import Payload
-from .payload import Recovered, SketchFields, sum_payloads
+from .payload import Recovered, SketchFields, sum_sketches
 from .peeling import enough_cells
-
-
-def sum_sketches(payloads: Sequence[Payload]) -> Payload:
-    """Merge the positions and sum the cells on the finest scale."""
-    first = payloads[0]
-    return sum_payloads(payloads).payload(first.shape, first.dtype)
 
 
 def recover_all(payload: Payload) -> Recovered:

@@ -30,7 +30,6 @@ from ...types import (
     Coding,
     Contractive,
     Exact,
-    Field,
     Guarantee,
     Kind,
     Payload,
@@ -40,6 +39,7 @@ from ...types import (
 )
 from ..combinators.rotated import ROUNDING_ERROR
 from ..common import (
+    build_payload,
     cast_and_reshape,
     cast_if_finite,
     check_peak_overflow,
@@ -150,12 +150,9 @@ class DctTopK(Keep):
         values = kept.view(-1)[indices]
         largest = float(largest_magnitude(values))
         check_peak_overflow(self.name, peak, values.dtype, largest)
-        fields = {
-            "chunk": Field(Coding.VARINTS, torch.tensor([self.chunk])),
-            "indices": Field(Coding.INDICES, indices),
-            "values": Field(Coding.RAW, cast_if_finite(values * peak, x.dtype)),
-        }
-        return Payload(DCT, shape, x.dtype, fields), state
+        chunk = torch.tensor([self.chunk])
+        values = cast_if_finite(values * peak, x.dtype)
+        return build_payload(DCT, x, chunk=chunk, indices=indices, values=values), state
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:

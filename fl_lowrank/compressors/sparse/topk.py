@@ -30,7 +30,6 @@ from ...types import (
     Compressor,
     Contractive,
     Exact,
-    Field,
     Guarantee,
     Kind,
     Payload,
@@ -43,6 +42,7 @@ from ...types import (
 )
 from ...wire.payloads import TensorLayout
 from ..common import (
+    build_payload,
     cast_and_clip,
     check_keep,
     check_scaling_overflow,
@@ -63,11 +63,7 @@ SEEDED = Kind(
 
 def sparse_payload(x: Tensor, indices: Tensor, values: Tensor) -> Payload:
     """Build a sparse payload from values and their sorted flat indices in ``x``."""
-    fields = {
-        "indices": Field(Coding.INDICES, indices),
-        "values": Field(Coding.RAW, values),
-    }
-    return Payload(SPARSE, tuple(x.shape), x.dtype, fields)
+    return build_payload(SPARSE, x, indices=indices, values=values)
 
 
 def empty_payload(layout: TensorLayout) -> Payload:
@@ -313,12 +309,8 @@ class RandK(Keep):
         k = self.count(d)
         check_scaling_overflow(self.name, flat, d / k if k else 1.0)
         seed = draw_seed(rng, "subset")
-        indices = Rng(seed).subset(k, d, flat.device)
-        fields = {
-            "seed": Field(Coding.VARINTS, torch.tensor([seed])),
-            "values": Field(Coding.RAW, flat[indices]),
-        }
-        return Payload(SEEDED, tuple(x.shape), x.dtype, fields), state
+        values = flat[Rng(seed).subset(k, d, flat.device)]
+        return build_payload(SEEDED, x, seed=torch.tensor([seed]), values=values), state
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:

@@ -61,7 +61,6 @@ from ...types import (
     Coding,
     Compressor,
     Contractive,
-    Field,
     Guarantee,
     Kind,
     Payload,
@@ -70,7 +69,13 @@ from ...types import (
     Unbiased,
     check_input,
 )
-from ..common import cast_and_reshape, check_scaling_overflow, draw_seed, require_valid
+from ..common import (
+    build_payload,
+    cast_and_reshape,
+    check_scaling_overflow,
+    draw_seed,
+    require_valid,
+)
 from .direction_search import find_directions, mean_draws, rows_at_once
 from .log_scales import (
     STEPS,
@@ -223,16 +228,15 @@ class Caps(Compressor):
         # Symbol 0 marks a block without a direction, 1 the largest scale, 2 the next
         # smaller one, and so on.
         scales[found.coded] = (top + 1 - levels).to(scales.dtype)
-        settings = torch.tensor([seed, self.block, steps, top])
-        numbers = decode_raw(encode_rice(found.numbers), torch.uint8)
-        fields = {
-            "settings": Field(Coding.VARINTS, settings),
-            "scales": Field(Coding.SYMBOLS, scales),
-            "numbers": Field(Coding.RAW, numbers),
-            "plain": Field(Coding.INDICES, found.plain),
-            "rest": Field(Coding.RAW, blocks[found.plain].reshape(-1)),
-        }
-        return Payload(SPHERICAL, tuple(x.shape), x.dtype, fields)
+        return build_payload(
+            SPHERICAL,
+            x,
+            settings=torch.tensor([seed, self.block, steps, top]),
+            scales=scales,
+            numbers=decode_raw(encode_rice(found.numbers), torch.uint8),
+            plain=found.plain,
+            rest=blocks[found.plain].reshape(-1),
+        )
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:

@@ -18,14 +18,15 @@ from fl_lowrank.parsing import names, values
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.schedules import Cosine
 
+from . import options
 from .data import NATURAL, PARTITIONS, Partitioning
 from .errors import SimulationError
-from .options import option
 from .task import TaskSettings
 from .training import OPTIMIZERS, PRECISIONS
 
 PROJECT_FOLDER = Path(__file__).resolve().parent.parent
-_MAX_VALUE = 1e9
+#: No number in the run config may exceed this, unless its option sets another limit.
+option = functools.partial(options.option, most=1e9)
 
 
 # Cached, since clients read the run config with every message.
@@ -73,7 +74,6 @@ class Settings(TaskSettings):
         "Concentration of the Dirichlet partition; smaller values make the labels "
         "more non-IID.",
         least=1e-3,
-        most=_MAX_VALUE,
     )
     size_skew: float = option(
         0.8,
@@ -83,12 +83,9 @@ class Settings(TaskSettings):
         most=3,
     )
     classes_per_client: int = option(
-        2,
-        "Number of classes per client in the pathological partition.",
-        least=1,
-        most=_MAX_VALUE,
+        2, "Number of classes per client in the pathological partition.", least=1
     )
-    num_rounds: int = option(40, "Number of rounds.", least=1, most=_MAX_VALUE)
+    num_rounds: int = option(40, "Number of rounds.", least=1)
     fraction_train: float = option(
         1.0, "Fraction of the clients that train in each round.", least=1e-9, most=1
     )
@@ -100,23 +97,17 @@ class Settings(TaskSettings):
         "Number of rounds between evaluations of the global model on the test set. "
         "The initial and the final model are always evaluated.",
         least=1,
-        most=_MAX_VALUE,
     )
-    local_epochs: int = option(
-        2, "Number of local epochs per round.", least=1, most=_MAX_VALUE
-    )
-    batch_size: int = option(
-        16, "Batch size of local training.", least=1, most=_MAX_VALUE
-    )
+    local_epochs: int = option(2, "Number of local epochs per round.", least=1)
+    batch_size: int = option(16, "Batch size of local training.", least=1)
     local_steps: int = option(
         0,
         "Number of local steps per round, regardless of the client's dataset size; 0 "
         "uses local-epochs.",
         least=0,
-        most=_MAX_VALUE,
     )
     optimizer: str = option("sgd", "The clients' optimizer.", choices=OPTIMIZERS)
-    lr: float = option(0.1, "The clients' learning rate.", least=1e-12, most=_MAX_VALUE)
+    lr: float = option(0.1, "The clients' learning rate.", least=1e-12)
     lr_end_factor: float = option(
         1.0,
         "Final learning rate as a fraction of the initial one, reached by cosine "
@@ -151,8 +142,8 @@ class Settings(TaskSettings):
     downlink: str = option(
         AUTO,
         "Spec string of the compressor for the global model. If the uplink is "
-        "compressed, auto targets 50x compression, and less while the model changes "
-        "quickly. identity() sends uncompressed models.",
+        "compressed, auto ties its precision to the size of the clients' updates. "
+        "identity() sends uncompressed models.",
         read=_downlink,
     )
     preset: str = option(
@@ -185,19 +176,12 @@ class Settings(TaskSettings):
         "Number of clients that train concurrently with fedbuff. fedbuff is "
         "asynchronous: each of its rounds is one version of the global model.",
         least=1,
-        most=_MAX_VALUE,
     )
     buffer_size: int = option(
-        5,
-        "Number of updates that fedbuff aggregates into one model version.",
-        least=1,
-        most=_MAX_VALUE,
+        5, "Number of updates that fedbuff aggregates into one model version.", least=1
     )
     server_lr: float = option(
-        1.0,
-        "The server's learning rate; fedavg ignores it.",
-        least=1e-12,
-        most=_MAX_VALUE,
+        1.0, "The server's learning rate; fedavg ignores it.", least=1e-12
     )
     decentralised: str = option(
         "",
@@ -210,14 +194,12 @@ class Settings(TaskSettings):
         "Median training speed of the clients, in samples per second. Enables a "
         "virtual clock, so that the results include simulated time; 0 disables it.",
         least=0,
-        most=_MAX_VALUE,
     )
     speed_spread: float = option(
         10.0,
         "Heterogeneity of the clients' speeds: the ratio of the 95th to the 5th "
         "percentile.",
         least=1,
-        most=_MAX_VALUE,
     )
     start_seconds: float = option(
         0.0,
@@ -225,25 +207,19 @@ class Settings(TaskSettings):
         "A deployed SuperNode polls for messages every 3 s, and starts a process for "
         "each.",
         least=0,
-        most=_MAX_VALUE,
     )
     mbit_up: float = option(
         20.0,
         "Uplink bandwidth of each client in Mbit/s, for the virtual clock.",
         least=1e-6,
-        most=_MAX_VALUE,
     )
     mbit_down: float = option(
         100.0,
         "Downlink bandwidth of each client in Mbit/s, for the virtual clock.",
         least=1e-6,
-        most=_MAX_VALUE,
     )
     timeout: float = option(
-        600.0,
-        "Seconds that the server waits for a round's replies.",
-        least=1,
-        most=_MAX_VALUE,
+        600.0, "Seconds that the server waits for a round's replies.", least=1
     )
     seed: int = option(
         0,
@@ -272,14 +248,12 @@ class Settings(TaskSettings):
         "Remove a client's error-feedback state from the server after this many "
         "rounds without a reply; 0 never does.",
         least=0,
-        most=_MAX_VALUE,
     )
     max_norm: float = option(
         1000.0,
         "Reject updates whose norm exceeds this multiple of the typical norm; 0 "
         "disables the check.",
         least=0,
-        most=_MAX_VALUE,
     )
 
     def __post_init__(self) -> None:

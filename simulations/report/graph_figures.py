@@ -107,9 +107,7 @@ def write_graph(path: Path, name: str, graph: Mapping[str, Any]) -> None:
 
 def _positions(topology: Topology) -> list[tuple[float, float]]:
     """Lay out the vertices so that distances reflect shortest paths (Kamada-Kawai)."""
-    graph = nx.Graph()
-    graph.add_nodes_from(range(topology.num_nodes))  # the order on the circle
-    graph.add_edges_from(topology.edges)
+    graph = topology.to_networkx()
     at = nx.circular_layout(graph)
     if topology.num_nodes <= _NUM_PLACED:
         at = nx.kamada_kawai_layout(graph, pos=at)

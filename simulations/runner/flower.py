@@ -22,7 +22,7 @@ from .failures import (
 )
 from .gpus import gpu_share
 from .processes import has_process
-from .progress import OnRound
+from .progress import OnRound, RunMonitor
 from .superlink import CONNECTION, LocalSuperLink
 
 _POLL_SECONDS = 0.2
@@ -81,8 +81,7 @@ def _run_once(
         to_toml(run.settings.to_run_config()),
         log_path=log_path,
     )
-    results = RunFolder(folder)
-    _watch(link, process, results, on_round)
+    _watch(link, process, RunMonitor(folder, on_round))
     check_ray(log_path, begin)
     raise_recorded_error(folder)
     if process.returncode != 0:
@@ -90,7 +89,7 @@ def _run_once(
             f"flwr run failed: {last_line(log_path)} (see {log_path})."
         )
     status = link.last_run().get("status", "unknown")
-    num_rounds = len(results.read_rounds()) - 1
+    num_rounds = len(RunFolder(folder).read_rounds()) - 1
     if status != "finished:completed" or num_rounds != run.settings.num_rounds:
         raise SimulationError(
             f"the ServerApp ended after {max(num_rounds, 0)} of "
@@ -100,16 +99,12 @@ def _run_once(
 
 
 def _watch(
-    link: LocalSuperLink,
-    process: subprocess.Popen[bytes],
-    results: RunFolder,
-    on_round: OnRound,
+    link: LocalSuperLink, process: subprocess.Popen[bytes], monitor: RunMonitor
 ) -> None:
-    num_seen = 0
     server_seen = False
     last_check = server_alive_at = time.monotonic()
     while process.poll() is None:
-        num_seen = _report(results, num_seen, on_round)
+        monitor.report()
         now = time.monotonic()
         if now - last_check > _CHECK_SECONDS:
             last_check = now
@@ -124,14 +119,7 @@ def _watch(
         if not link.is_alive():
             raise SimulationError(f"Flower's SuperLink died; see {link.log_path}.")
         time.sleep(_POLL_SECONDS)
-    _report(results, num_seen, on_round)
-
-
-def _report(results: RunFolder, num_seen: int, on_round: OnRound) -> int:
-    rounds = results.read_rounds()
-    for entry in rounds[num_seen:]:
-        on_round(entry)
-    return len(rounds)
+    monitor.report()
 
 
 def to_toml(config: Mapping[str, Any]) -> str:

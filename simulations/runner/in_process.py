@@ -12,10 +12,9 @@ from fl_lowrank.runtime.system import redirect_output
 from ..config import Settings
 from ..errors import SimulationError
 from ..experiments import Run
-from ..results import RunFolder
 from .failures import LOG_NAME, raise_recorded_error
 from .parallel import process_context
-from .progress import OnRound
+from .progress import OnRound, RunMonitor
 
 _POLL_SECONDS = 0.2
 
@@ -28,20 +27,20 @@ def run_in_parallel(runs: Sequence[tuple[Run, Path, OnRound]], num_jobs: int) ->
     """
     context = process_context("simulations.client_app", "simulations.server_app")
     waiting = list(runs)
-    working: list[tuple[BaseProcess, _RunMonitor]] = []
+    working: list[tuple[BaseProcess, RunMonitor]] = []
     try:
         while waiting or working:
             while waiting and len(working) < num_jobs:
                 run, folder, on_round = waiting.pop(0)
                 process = context.Process(target=run_in_process, args=(run, folder))
                 process.start()
-                working.append((process, _RunMonitor(folder, on_round)))
+                working.append((process, RunMonitor(folder, on_round)))
             time.sleep(_POLL_SECONDS)
             for worker, watched in list(working):
                 ended = not worker.is_alive()
                 watched.report()
                 if ended:
-                    watched.check(worker.exitcode)
+                    _check_exit(watched.folder, worker.exitcode)
                     working.remove((worker, watched))
     finally:
         for worker, _ in working:
@@ -81,26 +80,11 @@ def train_over_loopback(num_clients: int, settings: Settings) -> None:
     server_app.run_federated(grid, settings)
 
 
-class _RunMonitor:
-    """Monitors a run's folder for new rounds."""
-
-    def __init__(self, folder: Path, on_round: OnRound) -> None:
-        self._folder = folder
-        self._on_round = on_round
-        self._num_reported = 0
-
-    def report(self) -> None:
-        """Pass each new round to the callback."""
-        rounds = RunFolder(self._folder).read_rounds()
-        for entry in rounds[self._num_reported :]:
-            self._on_round(entry)
-        self._num_reported = len(rounds)
-
-    def check(self, exit_code: int | None) -> None:
-        """Raise if the run failed."""
-        raise_recorded_error(self._folder)
-        if exit_code != 0:
-            raise SimulationError(
-                f"a run's process ended with code {exit_code} without giving a "
-                f"reason; see {self._folder / LOG_NAME}."
-            )
+def _check_exit(folder: Path, exit_code: int | None) -> None:
+    """Raise if the run in a folder failed."""
+    raise_recorded_error(folder)
+    if exit_code != 0:
+        raise SimulationError(
+            f"a run's process ended with code {exit_code} without giving a reason; "
+            f"see {folder / LOG_NAME}."
+        )

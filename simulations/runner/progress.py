@@ -3,16 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from types import TracebackType
+from pathlib import Path
 
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
-from ..results import Round
+from ..results import Round, RunFolder
 
 OnRound = Callable[[Round], None]
 
 _LINES_WITHOUT_TERMINAL = 10
+
+
+class RunMonitor:
+    """Monitors a run's folder for new rounds."""
+
+    def __init__(self, folder: Path, on_round: OnRound) -> None:
+        self.folder = folder
+        self._on_round = on_round
+        self._num_reported = 0
+
+    def report(self) -> None:
+        """Pass each new round to the callback."""
+        rounds = RunFolder(self.folder).read_rounds()
+        for entry in rounds[self._num_reported :]:
+            self._on_round(entry)
+        self._num_reported = len(rounds)
 
 
 class Display:
@@ -34,12 +50,7 @@ class Display:
         self._progress.start()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self._progress.stop()
 
     def track(self, name: str, num_rounds: int) -> RunDisplay:

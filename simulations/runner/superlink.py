@@ -20,7 +20,6 @@ import time
 import uuid
 from collections.abc import Sequence
 from pathlib import Path
-from types import TracebackType
 from typing import Any
 
 from ..errors import SimulationError
@@ -70,12 +69,7 @@ class LocalSuperLink:
             raise
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self._stop()
 
     def start_flwr(self, *arguments: str, log_path: Path) -> subprocess.Popen[bytes]:

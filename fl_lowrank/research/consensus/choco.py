@@ -30,7 +30,7 @@ from ...errors import SettingError
 from ...model.codec import ModelCodec
 from ...parsing.rules import Rule
 from ...rng import Rng
-from ...types import Compressor, Contractive, Exact, Shape, State, Unbiased
+from ...types import Compressor, Contractive, Exact, State, Unbiased
 from ...wire.payloads import Layout, layout_of
 from ..mixing.weights import Mixing
 from . import rounding_residual as rest
@@ -150,7 +150,9 @@ def contractive(codec: ModelCodec, layout: Layout) -> ModelCodec:
     """
     unbiased = set()
     for group in codec.groups(layout):
-        used = _resolve_by_size(group.compressor, group.layout.shape)
+        used = group.compressor
+        if isinstance(used, BySize):
+            used = used.choose(group.layout.shape)
         found = used.guarantee(group.layout.shape)
         if isinstance(found, Unbiased):
             unbiased.add(used)
@@ -172,13 +174,6 @@ def contractive(codec: ModelCodec, layout: Layout) -> ModelCodec:
         return ModelCodec(fitted(codec.rules))
     rules = [Rule(rule.pattern, fitted(rule.compressor)) for rule in codec.rules]
     return ModelCodec("; ".join(map(str, rules)))
-
-
-def _resolve_by_size(compressor: Compressor, shape: Shape) -> Compressor:
-    """Resolve `BySize` to the compressor that is used for this shape."""
-    while isinstance(compressor, BySize):
-        compressor = compressor.choose(shape)
-    return compressor
 
 
 def _wrap_in_shrunk(compressor: Compressor) -> Compressor:

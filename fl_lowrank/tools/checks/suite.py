@@ -9,67 +9,42 @@ import torch
 
 from ...compressors.plugins import register_parts
 from ...types import Compressor, Shape
-from .additive import check_add_equals_sum_of_decodes
-from .domain import (
-    check_handles_scalar_empty_and_one,
-    check_large_and_tiny_numbers,
-    check_rejects_nan_and_inf,
-    check_zero_maps_to_zero,
-)
+from . import additive, domain, form, sizes, state, statistics
 from .examples import DTYPES, SHAPES
-from .form import (
-    check_accumulate_equals_sum_of_decodes,
-    check_decodes_from_bytes_alone,
-    check_guarantee_is_stated,
-    check_input_untouched,
-    check_keeps_shape_and_dtype,
-    check_same_rng_same_bytes,
-    check_text_rebuilds_it,
-)
 from .guarantees import FEW_ENTRIES
-from .sizes import check_bytes_below_stated_bound
-from .state import (
-    check_state_is_flat_and_stable_in_shape,
-    check_state_that_no_longer_fits_restarts,
-)
-from .statistics import (
-    check_contraction_below_1_minus_delta,
-    check_norm_nonincreasing,
-    check_scaling_equivariant,
-    check_second_moment_below_zeta,
-    check_unbiased_within_5_sigma,
-    check_variance_is_not_zero_off_grid,
-)
 
 Law = Callable[[Compressor, Shape, torch.dtype, torch.device | str], None]
 
 #: Checks that run on every combination of shape and dtype.
 LAWS: tuple[Law, ...] = (
-    check_text_rebuilds_it,
-    check_guarantee_is_stated,
-    check_decodes_from_bytes_alone,
-    check_keeps_shape_and_dtype,
-    check_input_untouched,
-    check_same_rng_same_bytes,
-    check_state_is_flat_and_stable_in_shape,
-    check_state_that_no_longer_fits_restarts,
-    check_zero_maps_to_zero,
-    check_handles_scalar_empty_and_one,
-    check_rejects_nan_and_inf,
-    check_large_and_tiny_numbers,
-    check_accumulate_equals_sum_of_decodes,
-    check_add_equals_sum_of_decodes,
-    check_bytes_below_stated_bound,
-    check_norm_nonincreasing,
-    check_scaling_equivariant,
-    check_variance_is_not_zero_off_grid,
+    form.check_text_rebuilds_it,
+    form.check_guarantee_is_stated,
+    form.check_decodes_from_bytes_alone,
+    form.check_keeps_shape_and_dtype,
+    form.check_input_untouched,
+    form.check_same_rng_same_bytes,
+    state.check_state_is_flat_and_stable_in_shape,
+    state.check_state_that_no_longer_fits_restarts,
+    domain.check_zero_maps_to_zero,
+    domain.check_handles_scalar_empty_and_one,
+    domain.check_rejects_nan_and_inf,
+    domain.check_large_and_tiny_numbers,
+    form.check_accumulate_equals_sum_of_decodes,
+    additive.check_add_equals_sum_of_decodes,
+    sizes.check_bytes_below_stated_bound,
+    statistics.check_norm_nonincreasing,
+    statistics.check_scaling_equivariant,
+    statistics.check_variance_is_not_zero_off_grid,
 )
-SHAPELESS_LAWS = (check_text_rebuilds_it, check_handles_scalar_empty_and_one)
+SHAPELESS_LAWS = (
+    form.check_text_rebuilds_it,
+    domain.check_handles_scalar_empty_and_one,
+)
 #: Checks that average over many draws, and so run on only a few shapes.
 STATISTICAL_LAWS: tuple[Law, ...] = (
-    check_unbiased_within_5_sigma,
-    check_second_moment_below_zeta,
-    check_contraction_below_1_minus_delta,
+    statistics.check_unbiased_within_5_sigma,
+    statistics.check_second_moment_below_zeta,
+    statistics.check_contraction_below_1_minus_delta,
 )
 
 
@@ -88,7 +63,7 @@ def grid(
     ends = many[:: max(len(many) - 1, 1)]
     if law in SHAPELESS_LAWS:
         shapes = shapes[:1]
-    elif law is check_large_and_tiny_numbers:
+    elif law is domain.check_large_and_tiny_numbers:
         shapes = list(dict.fromkeys([*shapes[:1], *ends]))
     elif law in STATISTICAL_LAWS:
         shapes = ends
@@ -135,7 +110,7 @@ def check_all(
     shapes, dtypes, device
         Shapes, dtypes and device of the tests.
     except_laws : iterable of functions
-        Checks to skip, such as `check_scaling_equivariant` for a compressor with an
+        Checks to skip, such as `statistics.check_scaling_equivariant` for a compressor with an
         absolute threshold.
 
     Raises

@@ -6,7 +6,6 @@ import shutil
 import sys
 import threading
 from collections.abc import Iterator, Sequence
-from types import TracebackType
 
 _PERIOD = 1.0  # seconds
 
@@ -33,12 +32,7 @@ class Progress:
         self._thread.start()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self._done.set()
         self._thread.join()
         if self._last_shown and sys.stderr.isatty():

@@ -14,20 +14,20 @@ from fl_lowrank.feedback import EF21
 from fl_lowrank.tools.testing import RandomFaults
 from simulations.data.dataset import DATA_VARIABLE
 from simulations.papers.convex.quadratics import heterogeneous_quadratics
-from simulations.papers.lossy import (
+from simulations.papers.lossy.cases import (
     COMMIT_RULES,
+    COMPRESSOR,
     SCENARIOS,
     SETTINGS,
-    CommitOnAck,
-    CommitOnSend,
-    CommitRule,
-    Descent,
     LossyProblem,
-    descend,
+    mushrooms,
     run,
 )
-from simulations.papers.lossy.cases import COMPRESSOR, mushrooms
+from simulations.papers.lossy.commit_on_send import CommitOnSend
+from simulations.papers.lossy.descent import Descent, descend
+from simulations.papers.lossy.ends import CommitRule
 from simulations.papers.lossy.main import FAR, main
+from simulations.papers.lossy.settling import CommitOnAck
 
 LOST_REPLIES = "20% of replies lost"
 needs_data = pytest.mark.skipif(

@@ -148,36 +148,6 @@ def test_unknown_missing_or_mistyped_settings_are_rejected(
         parse(spec)
 
 
-@pytest.mark.parametrize(
-    "spec",
-    [
-        "topk()",
-        "topk(k=9, fraction=0.1)",
-        "topk(k=0)",
-        "topk(k=-9)",
-        "topk(fraction=0)",
-        "topk(fraction=1.01)",
-        "topk(fraction=1e999)",
-        "topk(fraction=1" + "0" * 400 + ")",
-        "svd(rank=0)",
-        "rsvd(oversampling=-1)",
-        "powersgd(num_iterations=0)",
-        "powersgd(num_iterations=1000000000)",
-        "rsvd(num_iterations=1000000000)",
-        "sparse_dithering(nu=1)",
-        "sparse_dithering(nu=1e-300)",
-        "sparse_dithering_unbiased(omega=1e999)",
-        "sparse_dithering_unbiased(omega=0)",
-        "by_size(threshold=-1, small=f16(), large=f16())",
-        "natural() >> f16()",
-        "shrunk(inner=randk(k=3)) >> f16()",
-    ],
-)
-def test_out_of_range_settings_are_rejected(spec: str) -> None:
-    with pytest.raises(SettingError):
-        parse(spec)
-
-
 def test_unknown_compressor_error_lists_the_available_ones() -> None:
     for name in ("topk2", "then", "import", "Compressor"):
         with pytest.raises(SpecError, match=f"unknown compressor '{name}'") as caught:

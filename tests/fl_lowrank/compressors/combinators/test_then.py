@@ -14,7 +14,6 @@ from fl_lowrank import (
     Contractive,
     Exact,
     Identity,
-    Natural,
     NoGuarantee,
     PowerSgd,
     RandK,
@@ -130,12 +129,14 @@ def test_shrunk_rejects_a_biased_compressor() -> None:
 
 
 def test_then_rejects_an_outer_compressor_without_values() -> None:
-    with pytest.raises(
-        SettingError, match="natural\\(\\) outputs no floating-point values"
+    with pytest.raises(SettingError, match=r"natural\(\) outputs no floating-point"):
+        fll.parse("natural() >> f16()")
+    for spec in (
+        "topk(k=3) >> f16() >> natural()",
+        "shrunk(inner=randk(k=3)) >> f16()",
     ):
-        Then(Natural(), F16())
-    with pytest.raises(SettingError, match="outputs no floating-point values"):
-        fll.parse("topk(k=3) >> f16() >> natural()")
+        with pytest.raises(SettingError, match="outputs no floating-point values"):
+            fll.parse(spec)
 
 
 def test_then_keeps_states_of_both_sides() -> None:

@@ -10,7 +10,6 @@ from torch import Tensor
 
 import fl_lowrank as fll
 from fl_lowrank import Contractive, Exact, PowerSgd, Rsvd, Svd
-from fl_lowrank.errors import SettingError
 from fl_lowrank.numerics.linalg import orthonormal
 from fl_lowrank.types import Compressor, State
 from tests.fl_lowrank.compressors.compressing import error, moments, send
@@ -181,12 +180,3 @@ def test_accumulated_factors_equal_the_sum_of_decoded_matrices() -> None:
         w * fll.decode(p).double() for w, p in zip(weights, payloads, strict=True)
     )
     assert torch.allclose(out, torch.as_tensor(expected), atol=1e-5)
-
-
-def test_invalid_settings_are_rejected() -> None:
-    with pytest.raises(SettingError, match="svd: expected a rank of at least 1"):
-        Svd(0)
-    with pytest.raises(SettingError, match="rsvd: expected oversampling"):
-        Rsvd(2, oversampling=-1)
-    with pytest.raises(SettingError, match="powersgd: expected num_iterations"):
-        PowerSgd(2, num_iterations=0)

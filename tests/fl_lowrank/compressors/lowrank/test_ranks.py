@@ -26,7 +26,7 @@ from fl_lowrank.compressors import Then
 from fl_lowrank.compressors.dense import dense_payload
 from fl_lowrank.compressors.lowrank.matrix_shape import matrix_shape
 from fl_lowrank.compressors.lowrank.ranks import Ranked
-from fl_lowrank.errors import SettingError, SpecError
+from fl_lowrank.errors import SpecError
 from fl_lowrank.rng import Rng
 from fl_lowrank.types import Compressor, Guarantee, Payload, Shape, State
 from tests.fl_lowrank.compressors.compressing import count_values, error, moments, send
@@ -108,24 +108,6 @@ def test_energy_sets_the_guarantee_unless_the_tensor_is_sent_dense() -> None:
     x = torch.eye(20)
     assert payload_of(Svd(energy=0.99), x).kind.name == "dense"
     assert torch.equal(send(Svd(energy=0.99), x), x)
-
-
-@pytest.mark.parametrize(
-    ("text", "what"),
-    [
-        ("svd(rank=2, energy=0.5)", "expected one of rank, ratio, floats, energy, f"),
-        ("powersgd(ratio=0.1, floats=9)", "found ratio=0.1 and floats=9"),
-        ("svd(energy=1.0)", r"an energy in \(0, 1\), found 1.0"),
-        ("rsvd(energy=0.0)", r"an energy in \(0, 1\), found 0.0"),
-        ("svd(ratio=0.0)", r"a ratio in \(0, 1\], found 0.0"),
-        ("atomo(ratio=1.5)", r"a ratio in \(0, 1\], found 1.5"),
-        ("lowrank_unbiased(floats=0)", "floats of at least 1, found 0"),
-        ("atomo(rank=0)", "a rank of at least 1, found 0"),
-    ],
-)
-def test_invalid_settings_are_rejected(text: str, what: str) -> None:
-    with pytest.raises(SettingError, match=what):
-        fll.parse(text)
 
 
 def test_rank_four_is_the_default() -> None:

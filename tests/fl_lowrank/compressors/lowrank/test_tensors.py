@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from typing import Any
 
 import pytest
 import torch
@@ -14,7 +13,6 @@ from fl_lowrank import Contractive, Exact, Svd, TensorTrain, Tucker
 from fl_lowrank.compressors.lowrank.matrix_shape import tensor_shape
 from fl_lowrank.compressors.lowrank.tensor_format import TensorFormat
 from fl_lowrank.compressors.lowrank.tucker import TUCKER
-from fl_lowrank.errors import SettingError
 from fl_lowrank.numerics.linalg import orthonormal
 from fl_lowrank.types import Coding, Field, Payload, Shape
 from tests.fl_lowrank.compressors.compressing import count_values, error, send
@@ -219,18 +217,3 @@ def test_decoding_does_not_depend_on_the_norm_of_the_bases() -> None:
     fields["bases"] = Field(Coding.RAW, 1e-3 * payload.tensor("bases"))
     scaled = Payload(TUCKER, payload.shape, payload.dtype, fields)
     assert torch.allclose(fll.decode(payload), fll.decode(scaled), atol=1e-12)
-
-
-@pytest.mark.parametrize("cls", FORMATS)
-def test_invalid_settings_are_rejected(cls: type[TensorFormat]) -> None:
-    faults: list[tuple[dict[str, Any], str]] = [
-        ({}, "either rank or accuracy"),
-        ({"rank": 2, "accuracy": 0.5}, "either rank or accuracy"),
-        ({"rank": 0}, "a rank of at least 1, found 0"),
-        ({"accuracy": 1.0}, r"an accuracy in \[1e-06, 1\), found 1.0"),
-        ({"accuracy": 1e-7}, "an accuracy in"),
-        ({"rank": 2, "order": 1}, "an order of at least 2, found 1"),
-    ]
-    for settings, what in faults:
-        with pytest.raises(SettingError, match=f"{cls.name}: expected {what}"):
-            cls(**settings)

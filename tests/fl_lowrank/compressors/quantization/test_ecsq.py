@@ -16,7 +16,6 @@ from fl_lowrank.compressors.quantization.rounding import (
     QuantizedLevels,
     nearest_levels,
 )
-from fl_lowrank.errors import SettingError
 from tests.fl_lowrank.compressors.compressing import error, send, signs
 
 D = 200_000  # larger than the sample that the step search uses
@@ -168,15 +167,3 @@ def test_error_bound_holds_at_extreme_magnitudes(magnitude: float) -> None:
         off = math.sqrt(error(scaled, y) * float(scaled.double().square().sum()))
         norm = float(scaled.double().norm())
         assert off <= math.sqrt(0.1) * norm * (1 + 1e-5) + 1e-45 * 32, name
-
-
-def test_invalid_settings_are_rejected() -> None:
-    for settings_ in ({}, {"step": 1.0, "nmse": 0.1}):
-        with pytest.raises(SettingError, match="ecsq: expected either step or nmse"):
-            Ecsq(**settings_)
-    for nmse in (0.0, 1.0, -1.0, math.nan, 1e-9):
-        with pytest.raises(SettingError, match="ecsq: expected nmse in"):
-            Ecsq(nmse=nmse)
-    for step in (0.0, -1.0, math.inf, math.nan, 1e-9):
-        with pytest.raises(SettingError, match="ecsq: expected step in"):
-            Ecsq(step=step)

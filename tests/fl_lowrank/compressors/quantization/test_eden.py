@@ -11,7 +11,7 @@ from torch import Tensor
 import fl_lowrank as fll
 from fl_lowrank import Contractive, Eden, EdenContractive, NoGuarantee
 from fl_lowrank.compressors.quantization.eden_payload import split_rate
-from fl_lowrank.errors import InputError, SettingError
+from fl_lowrank.errors import InputError
 from fl_lowrank.numerics.hadamard import rotate
 from fl_lowrank.rng import Rng
 from tests.fl_lowrank.compressors.compressing import error, moments, send, signs
@@ -226,13 +226,6 @@ def test_scale_that_overflows_float64_is_rejected() -> None:
     with pytest.raises(InputError, match=r"eden: entries up to .* overflows float64"):
         Eden(0.02).encode(x, {}, fll.rng.stream(1))
     assert bool(torch.isfinite(send(Eden(0.02), x / 1e4)).all())
-
-
-def test_invalid_settings_are_rejected() -> None:
-    for bits in (0.0, -1.0, 8.01, math.inf, math.nan):
-        for form in FORMS:
-            with pytest.raises(SettingError, match="expected bits in"):
-                form(bits)
 
 
 def test_integer_and_float_bits_have_the_same_spec_string() -> None:

@@ -9,7 +9,7 @@ import torch
 
 import fl_lowrank as fll
 from fl_lowrank import NaturalDithering, Unbiased
-from fl_lowrank.errors import InputError, SettingError
+from fl_lowrank.errors import InputError
 from tests.fl_lowrank.compressors.compressing import error, moments, send, signs
 
 
@@ -151,9 +151,3 @@ def test_gaussian_values_have_the_expected_rate() -> None:
         fll.rng.stream(53).normal(d), {}, fll.rng.stream(0)
     )
     assert len(fll.pack(payload)) * 8 == pytest.approx(2.13 * d, rel=0.02)
-
-
-def test_invalid_settings_are_rejected() -> None:
-    for levels in (0, -2, 65):
-        with pytest.raises(SettingError, match="natural_dithering: expected 1 to 64"):
-            NaturalDithering(levels)

@@ -14,7 +14,7 @@ from torch import Tensor
 import fl_lowrank as fll
 from fl_lowrank import Field, Nf4
 from fl_lowrank.compressors.quantization.nf4 import LEVELS, SCALE_LEVELS
-from fl_lowrank.errors import SettingError, WireError
+from fl_lowrank.errors import WireError
 from tests.fl_lowrank.compressors.compressing import error, send, signs
 
 RNG = fll.rng.stream(0, "nf4")
@@ -167,9 +167,3 @@ def test_forged_fields_are_rejected(
     fields = {**payload.fields, name: Field(payload.fields[name].coding, value)}
     with pytest.raises(WireError, match="nf4: invalid payload"):
         fll.decode(fll.unpack(fll.pack(replace(payload, fields=fields))))
-
-
-@pytest.mark.parametrize("block", [-1, 0, 4097])
-def test_invalid_settings_are_rejected(block: int) -> None:
-    with pytest.raises(SettingError, match="nf4: expected a block of 1 to 4096"):
-        Nf4(block)

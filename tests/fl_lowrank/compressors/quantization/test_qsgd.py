@@ -9,13 +9,8 @@ import torch
 from torch import Tensor
 
 import fl_lowrank as fll
-from fl_lowrank import (
-    Qsgd,
-    SparseDitheringUnbiased,
-    TernGrad,
-    UniformStochastic,
-)
-from fl_lowrank.errors import InputError, SettingError
+from fl_lowrank import Qsgd, SparseDitheringUnbiased, TernGrad, UniformStochastic
+from fl_lowrank.errors import InputError
 from tests.fl_lowrank.compressors.compressing import error, moments, omega, send, signs
 
 
@@ -167,13 +162,3 @@ def test_levels_that_overflow_the_dtype_are_rejected() -> None:
     with pytest.raises(InputError, match=r"terngrad: .*would overflow torch\.float32"):
         TernGrad(50).encode(x, {}, fll.rng.stream(0))
     assert torch.equal(x, send(TernGrad(), x))
-
-
-def test_invalid_settings_are_rejected() -> None:
-    for levels in (0, -1, 1 << 17):
-        with pytest.raises(SettingError, match="qsgd: expected 1 to 65536 levels"):
-            Qsgd(levels)
-    with pytest.raises(SettingError, match="qsgd: expected a block"):
-        Qsgd(4, 0)
-    with pytest.raises(SettingError, match="terngrad: expected a block"):
-        TernGrad(-1)

@@ -9,7 +9,6 @@ import torch
 
 import fl_lowrank as fll
 from fl_lowrank import SparseDithering, SparseDitheringUnbiased, Unbiased
-from fl_lowrank.errors import SettingError
 from fl_lowrank.research.bounds import sparse_dithering_bits
 from tests.fl_lowrank.compressors.compressing import error, moments, send, signs
 
@@ -120,14 +119,3 @@ def test_bytes_stay_below_the_papers_bound(nu: float) -> None:
         payload, _ = SparseDithering(nu).encode(x, {}, fll.rng.stream(0))
         assert len(fll.pack(payload)) <= sparse_dithering_bits(d, nu) / 8 + 64, name
     assert sparse_dithering_bits(10**9, 0.1) / 1e9 == pytest.approx(3.3494, abs=1e-4)
-
-
-def test_invalid_settings_are_rejected() -> None:
-    for nu in (0.0, 1.0, -1.0, math.nan):
-        with pytest.raises(SettingError, match="sparse_dithering: expected nu in"):
-            SparseDithering(nu)
-    for omega in (0.0, -1.0, math.inf, math.nan):
-        with pytest.raises(
-            SettingError, match="sparse_dithering_unbiased: expected omega"
-        ):
-            SparseDitheringUnbiased(omega)

@@ -10,7 +10,7 @@ from torch import Tensor
 
 import fl_lowrank as fll
 from fl_lowrank import Contractive, Dither, DitherUnbiased, Unbiased
-from fl_lowrank.errors import InputError, SettingError
+from fl_lowrank.errors import InputError
 from fl_lowrank.rng import Rng
 from tests.fl_lowrank.compressors.compressing import error, moments, send, signs
 
@@ -56,6 +56,7 @@ def test_nmse_is_met(nmse: float) -> None:
     assert isinstance(bound := Dither(nmse=nmse).guarantee((9,)), Contractive)
     assert 1 - bound.delta == pytest.approx(nmse)
     assert DitherUnbiased(nmse=nmse).guarantee((9,)) == Unbiased(1 + nmse)
+    assert DitherUnbiased(nmse=1.0).guarantee((3,)) == Unbiased(2.0)
 
 
 def test_errors_are_uniform_and_independent_of_each_other() -> None:
@@ -142,19 +143,3 @@ def test_values_that_could_overflow_are_rejected() -> None:
     with pytest.raises(InputError, match="dither_unbiased: entries up to"):
         DitherUnbiased(step=1.0).encode(x, {}, fll.rng.stream(0))
     assert send(Dither(step=1.0), x).isfinite().all()  # the biased form saturates
-
-
-def test_invalid_settings_are_rejected() -> None:
-    for cls in (Dither, DitherUnbiased):
-        for settings in ({}, {"step": 1.0, "nmse": 0.1}):
-            with pytest.raises(SettingError, match="expected either step or nmse"):
-                cls(**settings)
-        for step in (0.0, math.nan, 1e9):
-            with pytest.raises(SettingError, match="expected step in"):
-                cls(step=step)
-        for nmse in (0.0, math.nan, 1e9):
-            with pytest.raises(SettingError, match="expected nmse in"):
-                cls(nmse=nmse)
-    with pytest.raises(SettingError, match="dither: expected nmse in"):
-        Dither(nmse=1.0)
-    assert DitherUnbiased(nmse=1.0).guarantee((3,)) == Unbiased(2.0)

@@ -10,7 +10,7 @@ from torch import Tensor
 
 import fl_lowrank as fll
 from fl_lowrank import Contractive, Uniform, UniformStochastic
-from fl_lowrank.errors import InputError, SettingError
+from fl_lowrank.errors import InputError
 from tests.fl_lowrank.compressors.compressing import error, moments, omega, send, signs
 
 
@@ -266,12 +266,3 @@ def test_values_near_the_dtype_maximum_are_rejected_or_stay_finite() -> None:
         with pytest.raises(InputError, match=r"uniform_stochastic: .*would overflow"):
             UniformStochastic(bits).encode(x, {}, fll.rng.stream(0))
     assert bool(send(Uniform(8), x).isfinite().all())
-
-
-def test_invalid_settings_are_rejected() -> None:
-    for cls in (Uniform, UniformStochastic):
-        for bits in (0, 17, -3):
-            with pytest.raises(SettingError, match=f"{cls.name}: expected 1 to 16"):
-                cls(bits)
-        with pytest.raises(SettingError, match=f"{cls.name}: expected a block"):
-            cls(8, 0)

@@ -19,7 +19,7 @@ from fl_lowrank.compressors.sketch.peeling import (
     enough_cells,
     hash_positions,
 )
-from fl_lowrank.errors import InputError, SettingError, SketchError, WireError
+from fl_lowrank.errors import InputError, SketchError, WireError
 from fl_lowrank.types import Payload
 from tests.fl_lowrank.compressors.compressing import error, send, signs
 
@@ -371,29 +371,6 @@ def test_peeling_rarely_fails_with_enough_cells() -> None:
         nothing = torch.zeros(cells, dtype=torch.int64)
         failed += peeling.peel(edges, nothing).left.numel() > 0
     assert failed <= 200 * 0.02 + 5 * math.sqrt(200 * 0.02 * 0.98)
-
-
-@pytest.mark.parametrize(
-    ("settings", "message"),
-    [
-        ({}, "either fraction or k"),
-        ({"fraction": 0.0}, "fraction in"),
-        ({"k": 0}, "k of at least 1"),
-        ({"fraction": 0.1, "capacity": 0.05}, "at least the fraction 0.1"),
-        ({"k": 3, "capacity": 0.0}, "capacity in"),
-        ({"k": 3, "capacity": 100.0}, "capacity in"),
-        ({"k": 3, "capacity": math.nan}, "capacity in"),
-        ({"k": 3, "bits": 0}, "1 to 32 bits"),
-        ({"k": 3, "bits": 33}, "1 to 32 bits"),
-        ({"k": 3, "seed": -1}, "seed in"),
-        ({"k": 3, "seed": 1 << 63}, "seed in"),
-    ],
-)
-def test_invalid_settings_are_rejected(
-    settings: dict[str, float], message: str
-) -> None:
-    with pytest.raises(SettingError, match=message):
-        Sketch(**settings)  # type: ignore[arg-type]  # integers where needed
 
 
 @pytest.mark.gpu

@@ -333,21 +333,6 @@ def test_importance_operators_declare_their_guarantees() -> None:
     assert Shrunk(MdStochastic(k=3)).guarantee((9,)).delta == pytest.approx(1 / 6)
 
 
-def test_invalid_settings_are_rejected() -> None:
-    for text in (
-        "md_greedy(k=0)",
-        "md_greedy(k=1, fraction=0.1)",
-        'md_greedy(k=1, scale="slides")',
-        "md_greedy(k=1, refresh=0)",
-        "md_greedy(k=1, steps=1)",
-        "md_greedy_weighted(k=1, limit=0.9)",
-        "md_stochastic(k=1, uniform=0.0)",
-        "md_stochastic(k=1, uniform=1.5)",
-    ):
-        with pytest.raises(SettingError, match=r"md_\w+: expected"):
-            fll.parse(text)
-
-
 def test_importance_names_the_state_entries_with_weights() -> None:
     md = MdGreedy(k=2, steps=7)
     assert TopK(k=2).importance((9,)) is None

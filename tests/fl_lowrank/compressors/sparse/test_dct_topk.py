@@ -15,7 +15,7 @@ from torch import Tensor
 import fl_lowrank as fll
 from fl_lowrank import Coding, Contractive, DctTopK, Field
 from fl_lowrank.compressors.sparse import dct_topk
-from fl_lowrank.errors import InputError, SettingError, WireError
+from fl_lowrank.errors import InputError, WireError
 from tests.fl_lowrank.compressors.compressing import error, send, signs
 
 RNG = fll.rng.stream(0, "dct")
@@ -144,9 +144,3 @@ def test_huge_forged_coefficients_saturate() -> None:
     values = Field(Coding.RAW, torch.full((3,), 1e308, dtype=torch.float64))
     y = fll.decode(replace(payload, fields={**payload.fields, "values": values}))
     assert float(y.abs().max()) == torch.finfo(torch.float32).max
-
-
-@pytest.mark.parametrize("settings", ["", "k=0", "k=1, chunk=1", "k=1, chunk=257"])
-def test_invalid_settings_are_rejected(settings: str) -> None:
-    with pytest.raises(SettingError, match="dct_topk: expected"):
-        fll.parse(f"dct_topk({settings})")

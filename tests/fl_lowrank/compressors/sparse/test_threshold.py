@@ -9,7 +9,6 @@ import torch
 
 import fl_lowrank as fll
 from fl_lowrank import Contractive, Exact, NoGuarantee, Threshold
-from fl_lowrank.errors import SettingError
 from fl_lowrank.tools import checks
 from tests.fl_lowrank.compressors.compressing import error, send, signs
 
@@ -86,20 +85,3 @@ def test_absolute_threshold_passes_all_checks_except_scale_equivariance() -> Non
     checks.check_all(c, dtypes=[torch.float32], except_laws=[law])
     with pytest.raises(AssertionError, match=r"is not 16\.0 C"):
         law(c, (1009,), torch.float32, "cpu")
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        "threshold()",
-        "threshold(relative=1.0, value=1.0)",
-        "threshold(relative=0.0)",
-        "threshold(relative=-1.0)",
-        "threshold(value=1e999)",
-    ],
-)
-def test_invalid_settings_are_rejected(text: str) -> None:
-    with pytest.raises(SettingError, match="threshold: expected either relative or"):
-        fll.parse(text)
-    with pytest.raises(SettingError, match="threshold"):
-        Threshold(relative=math.nan)

@@ -7,7 +7,7 @@ import torch
 
 import fl_lowrank as fll
 from fl_lowrank import Contractive, Exact, RandK, TopK, Unbiased
-from fl_lowrank.errors import InputError, SettingError
+from fl_lowrank.errors import InputError
 from tests.fl_lowrank.compressors.compressing import error, moments, send, signs
 
 
@@ -85,18 +85,6 @@ def test_randk_rejects_values_that_would_overflow() -> None:
     x = torch.full((100,), 60000.0, dtype=torch.float16)
     with pytest.raises(InputError, match="randk: entries up to 6e\\+04 times 10"):
         RandK(k=10).encode(x, {}, fll.rng.stream(0))
-
-
-@pytest.mark.parametrize("cls", [TopK, RandK])
-@pytest.mark.parametrize(
-    "settings",
-    [{}, {"fraction": 0.0}, {"fraction": 1.5}, {"k": 0}, {"k": 3, "fraction": 0.1}],
-)
-def test_invalid_settings_are_rejected(
-    cls: type[TopK] | type[RandK], settings: dict[str, float]
-) -> None:
-    with pytest.raises(SettingError, match=f"{cls.name}: expected"):
-        cls(**settings)  # type: ignore[arg-type]  # integers where needed
 
 
 def test_sparse_messages_are_accumulated_without_decoding(

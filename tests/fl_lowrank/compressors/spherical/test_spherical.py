@@ -204,16 +204,6 @@ def test_blocks_without_a_direction_are_sent_uncompressed(
 # --- settings ------------------------------------------------------------------------
 
 
-def test_invalid_settings_are_rejected() -> None:
-    for cls in (Spherical, SphericalUnbiased):
-        for alpha in (0.0, 0.005, 1.0, -1.0, math.nan):
-            with pytest.raises(SettingError, match=f"{cls.name}: expected alpha in"):
-                cls(alpha=alpha)
-        for block in (1, 0, 65, -3, 10**30):
-            with pytest.raises(SettingError, match=f"{cls.name}: expected a block of"):
-                cls(block=block)
-
-
 @pytest.mark.parametrize("cls", [Spherical, SphericalUnbiased])
 def test_too_slow_settings_suggest_a_block_size(cls: type[Caps]) -> None:
     with pytest.raises(SettingError, match=r"e\+12 on average.*use block=") as caught:

@@ -25,7 +25,7 @@ from simulations.connecting import PartitionInfo
 from simulations.data import partition_dataset
 from simulations.errors import SimulationError
 from simulations.report.main import write_report
-from simulations.results import RunFolder
+from simulations.results import Round, RunFolder
 from simulations.runner.in_process import train_over_loopback
 from simulations.server_app import run_federated
 from simulations.speeds import training_seconds
@@ -46,6 +46,13 @@ def _settings(**changes: Any) -> Settings:
 
 def _grid(settings: Settings) -> LoopbackGrid:
     return LoopbackGrid(client_app, NUM_CLIENTS, run_config=settings.to_run_config())
+
+
+def _train(folder: Path, **changes: Any) -> list[Round]:
+    """Run a federation that writes to a folder, and return its rounds."""
+    settings = _settings(out=str(folder), **changes)
+    run_federated(_grid(settings), settings)
+    return RunFolder(folder).read_rounds()
 
 
 def test_a_run_writes_its_files(tmp_path: Path) -> None:
@@ -75,11 +82,7 @@ def test_a_run_writes_its_files(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_the_downlink_is_compressed(tmp_path: Path) -> None:
-    settings = _settings(
-        out=str(tmp_path / "run"), downlink="uniform(bits=4)", num_rounds=3
-    )
-    run_federated(_grid(settings), settings)
-    _, first, *others = RunFolder(tmp_path / "run").read_rounds()
+    _, first, *others = _train(tmp_path, downlink="uniform(bits=4)", num_rounds=3)
     assert 0 < first["bytes_down"] < NUM_CLIENTS * 4 * 55_018 / 5
     for entry in others:
         sent = entry["bytes_down"] + entry["bytes_down_evaluate"]
@@ -90,12 +93,9 @@ def test_the_downlink_is_compressed(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_memory_setting_selects_the_server_feedback_state(tmp_path: Path) -> None:
     def accuracies(memory: str) -> list[float]:
-        settings = _settings(
-            out=str(tmp_path / memory), memory=memory, feedback="ef21", num_rounds=4
-        )
-        settings = replace(settings, fraction_train=0.5)
-        run_federated(_grid(settings), settings)
-        return [r["accuracy"] for r in RunFolder(tmp_path / memory).read_rounds()]
+        changes = {"feedback": "ef21", "num_rounds": 4, "fraction_train": 0.5}
+        rounds = _train(tmp_path / memory, memory=memory, **changes)
+        return [entry["accuracy"] for entry in rounds]
 
     # With partial participation, the two modes estimate different mean updates.
     assert accuracies("per-node") != accuracies("sum")
@@ -119,13 +119,8 @@ def test_the_model_is_evaluated_every_few_rounds(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_run_resumes_from_its_checkpoint(tmp_path: Path) -> None:
     def run(name: str, num_rounds: int) -> list[dict[str, Any]]:
-        settings = _settings(
-            out=str(tmp_path / name),
-            checkpoint=str(tmp_path / f"{name}.ckpt"),
-            num_rounds=num_rounds,
-        )
-        run_federated(_grid(settings), settings)
-        return RunFolder(tmp_path / name).read_rounds()
+        checkpoint = str(tmp_path / f"{name}.ckpt")
+        return _train(tmp_path / name, checkpoint=checkpoint, num_rounds=num_rounds)
 
     run("stopped", 2)  # a run of a single round would be lossless
     rounds = run("stopped", 3)
@@ -160,14 +155,9 @@ def test_a_resumed_run_drops_the_state_of_evicted_clients(tmp_path: Path) -> Non
 @pytest.mark.slow
 def test_runs_are_reproducible_from_the_seed(tmp_path: Path) -> None:
     def losses(name: str, seed: int) -> list[float]:
-        settings = _settings(
-            out=str(tmp_path / name),
-            seed=seed,
-            fraction_train=0.5,
-            uplink="shrunk(inner=randk(fraction=0.1))",
-        )
-        run_federated(_grid(settings), settings)
-        return [entry["loss"] for entry in RunFolder(tmp_path / name).read_rounds()]
+        uplink = "shrunk(inner=randk(fraction=0.1))"
+        rounds = _train(tmp_path / name, seed=seed, fraction_train=0.5, uplink=uplink)
+        return [entry["loss"] for entry in rounds]
 
     first = losses("first", 0)
     assert losses("again", 0) == first
@@ -177,15 +167,13 @@ def test_runs_are_reproducible_from_the_seed(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_clients_find_importance_weights(tmp_path: Path) -> None:
     def losses(name: str) -> list[float]:
-        settings = _settings(
-            out=str(tmp_path / name),
+        _, *rounds = _train(
+            tmp_path / name,
             uplink="md_weighted_greedy(fraction=0.05, refresh=2, steps=4) >> natural()",
             num_rounds=3,
             fraction_evaluate=0.0,
             model="digits-cnn-bn",
         )
-        run_federated(_grid(settings), settings)
-        rounds = RunFolder(tmp_path / name).read_rounds()[1:]
         assert [entry["extra_gradients"] for entry in rounds] == [16, 0, 16]
         for entry in rounds:
             assert entry["num_replies"] == NUM_CLIENTS
@@ -312,11 +300,7 @@ def test_feedback_methods_train_with_their_resolved_parameters(
         return pack(request)
 
     monkeypatch.setattr(Request, "pack", record)
-    settings = _settings(
-        out=str(tmp_path), uplink=uplink, feedback=feedback, num_rounds=4, lr=0.02
-    )
-    run_federated(_grid(settings), settings)
-    rounds = RunFolder(tmp_path).read_rounds()
+    rounds = _train(tmp_path, uplink=uplink, feedback=feedback, num_rounds=4, lr=0.02)
     (text,) = {text for text in texts if text != "plain"}
     assert text.startswith(sent)
     assert rounds[-1]["loss"] < rounds[0]["loss"]

@@ -22,6 +22,11 @@ def send(
     return fll.decode(payload if key else fll.unpack(fll.pack(payload)))
 
 
+def encode(compressor: Compressor, x: Tensor, key: int = 0) -> Payload:
+    """Return the payload of a first message, with the random stream ``key``."""
+    return compressor.encode(x, {}, fll.rng.stream(key))[0]
+
+
 def error(x: Tensor, y: Tensor) -> float:
     """Return ``|y - x|^2 / |x|^2``, in float64 and without overflow."""
     peak = float(x.abs().max())

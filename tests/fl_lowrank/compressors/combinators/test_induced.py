@@ -12,7 +12,7 @@ from fl_lowrank import Induced, NoGuarantee, TopK
 from fl_lowrank.compressors import decoders
 from fl_lowrank.errors import SettingError
 from fl_lowrank.types import Coding, Field, Payload
-from tests.fl_lowrank.compressors.compressing import error, moments, send, signs
+from tests.fl_lowrank.compressors.compressing import encode, error, moments, send, signs
 
 
 def test_induced_has_no_guarantee_if_the_biased_part_has_none() -> None:
@@ -48,7 +48,7 @@ def test_residual_is_computed_from_the_decoded_first_part() -> None:
     """The residual must include the rounding error of `Natural`, up to a third."""
     x = fll.rng.stream(61).normal(64)
     c = fll.parse("induced(biased=topk(k=8) >> natural(), unbiased=identity())")
-    payload, _ = c.encode(x, {}, fll.rng.stream(0))
+    payload = encode(c, x)
     first, second = (payload.fields[name].value for name in ("first", "second"))
     assert isinstance(first, Payload)
     assert isinstance(second, Payload)
@@ -69,9 +69,7 @@ def test_both_compressors_keep_their_state() -> None:
 
 def test_accumulate_matches_decode_for_a_part_with_a_forged_dtype() -> None:
     x = fll.rng.stream(63).normal(6, 7)
-    payload, _ = Induced(fll.Svd(rank=1), fll.RandK(k=3)).encode(
-        x, {}, fll.rng.stream(0)
-    )
+    payload = encode(Induced(fll.Svd(rank=1), fll.RandK(k=3)), x)
     part = replace(payload.fields["first"].value, dtype=torch.int64)
     fields = {**payload.fields, "first": Field(Coding.NESTED, part)}
     forged = fll.unpack(fll.pack(replace(payload, fields=fields)))
@@ -83,7 +81,7 @@ def test_accumulate_matches_decode_for_a_part_with_a_forged_dtype() -> None:
 def test_biased_residual_compressor_and_nesting_are_rejected() -> None:
     c = Induced(TopK(k=1), TopK(k=2))
     with pytest.raises(SettingError, match="expected an unbiased compressor for the"):
-        c.encode(torch.ones(9), {}, fll.rng.stream(0))
+        encode(c, torch.ones(9))
     for text in (
         "induced(biased=induced(biased=topk(k=1), unbiased=randk(k=1)), "
         "unbiased=randk(k=1))",

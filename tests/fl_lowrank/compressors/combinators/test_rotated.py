@@ -24,7 +24,7 @@ from fl_lowrank.compressors import Eden
 from fl_lowrank.errors import InputError
 from fl_lowrank.numerics.hadamard import rotate
 from fl_lowrank.rng import Rng
-from tests.fl_lowrank.compressors.compressing import error, moments, send
+from tests.fl_lowrank.compressors.compressing import encode, error, moments, send
 
 
 def spike(d: int = 600) -> torch.Tensor:
@@ -36,7 +36,7 @@ def spike(d: int = 600) -> torch.Tensor:
 def test_rotated_equals_inner_compressor_between_rotations() -> None:
     x = fll.rng.stream(1).normal(9, 23)
     c = Rotated(TopK(k=20))
-    payload, _ = c.encode(x, {}, fll.rng.stream(2))
+    payload = encode(c, x, 2)
     y = rotate(x.reshape(-1), Rng(int(payload.tensor("seed"))))
     z = rotate(fll.decode(payload).reshape(-1), Rng(int(payload.tensor("seed"))))
     kept = y.abs().topk(20).indices
@@ -99,7 +99,7 @@ def test_rotated_keeps_the_state_of_the_inner_compressor() -> None:
 
 def test_half_precision_is_rotated_in_float32() -> None:
     x = fll.rng.stream(6).normal(300).to(torch.float16)
-    payload, _ = Rotated(F16()).encode(x, {}, fll.rng.stream(7))
+    payload = encode(Rotated(F16()), x, 7)
     inner = payload.fields["inner"].value
     assert isinstance(inner, fll.Payload)
     assert (inner.dtype, payload.dtype) == (torch.float32, torch.float16)
@@ -109,5 +109,5 @@ def test_half_precision_is_rotated_in_float32() -> None:
 def test_norm_that_overflows_the_dtype_is_rejected() -> None:
     x = torch.full((300,), 3e38)
     with pytest.raises(InputError, match=r"rotated: entries up to 3e\+38"):
-        Rotated(Identity()).encode(x, {}, fll.rng.stream(0))
+        encode(Rotated(Identity()), x)
     assert torch.isfinite(send(Rotated(Identity()), x / 20)).all()

@@ -24,7 +24,7 @@ from fl_lowrank import (
     Unbiased,
 )
 from fl_lowrank.errors import InputError, SettingError
-from tests.fl_lowrank.compressors.compressing import error, moments, send, signs
+from tests.fl_lowrank.compressors.compressing import encode, error, moments, send, signs
 
 
 @pytest.mark.sampled
@@ -125,7 +125,7 @@ def test_shrunk_keeps_unscaled_entries() -> None:
 
 def test_shrunk_rejects_a_biased_compressor() -> None:
     with pytest.raises(SettingError, match="shrunk: expected an unbiased compressor"):
-        Shrunk(TopK(k=2)).encode(torch.ones(9), {}, fll.rng.stream(0))
+        encode(Shrunk(TopK(k=2)), torch.ones(9))
 
 
 def test_then_rejects_an_outer_compressor_without_values() -> None:
@@ -179,7 +179,7 @@ def test_only_identity_accepts_integers(dtype: torch.dtype) -> None:
     assert y.dtype == dtype
     for other in (F16(), TopK(k=1), SparseDitheringUnbiased()):
         with pytest.raises(InputError, match=r"use identity\(\) for integer"):
-            other.encode(x, {}, fll.rng.stream(0))
+            encode(other, x)
 
 
 @pytest.mark.parametrize("magnitude", [1e-310, 1e-40, 1.0, 1e30, 1.7e308])

@@ -12,7 +12,7 @@ import fl_lowrank as fll
 from fl_lowrank import Contractive, Exact, PowerSgd, Rsvd, Svd
 from fl_lowrank.numerics.linalg import orthonormal
 from fl_lowrank.types import Compressor, State
-from tests.fl_lowrank.compressors.compressing import error, moments, send
+from tests.fl_lowrank.compressors.compressing import encode, error, moments, send
 
 METHODS = (Svd(4), Rsvd(4), PowerSgd(4))
 
@@ -172,7 +172,7 @@ def test_tensor_is_sent_dense_if_factors_are_not_smaller(
 
 def test_accumulated_factors_equal_the_sum_of_decoded_matrices() -> None:
     xs = [fll.rng.stream(38, i).normal(40, 24) for i in range(5)]
-    payloads = [Svd(2).encode(x, {}, fll.rng.stream(0))[0] for x in xs]
+    payloads = [encode(Svd(2), x) for x in xs]
     weights = [0.1, -1.0, 2.0, 0.0, 1.0]
     out = torch.ones(40, 24, dtype=torch.float64)
     fll.accumulate(payloads, weights, out)

@@ -29,14 +29,16 @@ from fl_lowrank.compressors.lowrank.ranks import Ranked
 from fl_lowrank.errors import SpecError
 from fl_lowrank.rng import Rng
 from fl_lowrank.types import Compressor, Guarantee, Payload, Shape, State
-from tests.fl_lowrank.compressors.compressing import count_values, error, moments, send
+from tests.fl_lowrank.compressors.compressing import (
+    count_values,
+    encode,
+    error,
+    moments,
+    send,
+)
 from tests.fl_lowrank.compressors.lowrank.test_matrices import harmonic, spectrum
 
 SHAPES: list[Shape] = [(64, 48), (30, 100), (100, 30), (16, 3, 5, 5), (960,)]
-
-
-def payload_of(compressor: Compressor, x: Tensor) -> Payload:
-    return compressor.encode(x, compressor.init(tuple(x.shape)), fll.rng.stream(0))[0]
 
 
 @pytest.mark.sampled
@@ -48,13 +50,11 @@ def test_rank_is_the_largest_that_fits_the_budget(
     x = fll.rng.stream(40).normal(*shape)
     cost = cls.column_cost(shape)
     for budget in (cost, 2 * cost + 1, x.numel() // 2):
-        sent = count_values(payload_of(cls(floats=budget), x))
+        sent = count_values(encode(cls(floats=budget), x))
         assert budget - cost < sent <= budget
         by_ratio = cls(ratio=(budget + 0.5) / x.numel())
-        assert count_values(payload_of(by_ratio, x)) == sent
-    assert (
-        count_values(payload_of(cls(floats=1), x)) == cost
-    )  # at least one column is sent
+        assert count_values(encode(by_ratio, x)) == sent
+    assert count_values(encode(cls(floats=1), x)) == cost  # at least one column is sent
     assert cls(ratio=1e-9).columns(shape) == 1
     assert torch.equal(send(cls(floats=10**30), x), x)
     assert cls(floats=10**30).guarantee(shape) == Exact()
@@ -71,7 +71,7 @@ def test_svd_by_energy_selects_the_smallest_sufficient_rank(
     squares = torch.linalg.svdvals(x.double()).square()
     enough = squares.cumsum(0) >= share * squares.sum()
     least = int(enough.to(torch.int8).argmax()) + 1
-    payload = payload_of(Svd(energy=share), x)
+    payload = encode(Svd(energy=share), x)
     cost = Svd.column_cost(shape)
     expected = least * cost if least * cost < x.numel() else x.numel()
     assert count_values(payload) == expected
@@ -95,18 +95,18 @@ def test_rsvd_retains_the_energy_in_every_message(
         for key in range(3):
             assert error(x, send(c, x, key)) <= 1 - share + 1e-12
     if iterations and share < 0.5:
-        best = count_values(payload_of(Svd(energy=share), decaying))
-        assert count_values(payload_of(c, decaying)) <= 2 * best
+        best = count_values(encode(Svd(energy=share), decaying))
+        assert count_values(encode(c, decaying)) <= 2 * best
 
 
 def test_energy_sets_the_guarantee_unless_the_tensor_is_sent_dense() -> None:
     assert Svd(energy=0.9).guarantee((40, 30)) == Contractive(0.9)
     assert Rsvd(energy=0.25).guarantee((40, 30)) == Contractive(0.25)
     assert Svd(energy=0.9).guarantee((1009,)) == Exact()
-    assert payload_of(Svd(energy=0.9), torch.zeros(40, 30)).kind.name == "lowrank"
+    assert encode(Svd(energy=0.9), torch.zeros(40, 30)).kind.name == "lowrank"
     # With twenty equal singular values, the factors for 99% exceed the matrix in size.
     x = torch.eye(20)
-    assert payload_of(Svd(energy=0.99), x).kind.name == "dense"
+    assert encode(Svd(energy=0.99), x).kind.name == "dense"
     assert torch.equal(send(Svd(energy=0.99), x), x)
 
 
@@ -125,7 +125,7 @@ def test_rank_four_is_the_default() -> None:
 def test_factor_columns_are_orthogonal_and_balanced(
     c: Compressor, shape: tuple[int, int]
 ) -> None:
-    payload = payload_of(c, harmonic(*shape))
+    payload = encode(c, harmonic(*shape))
     left = payload.tensor("left").reshape(shape[0], -1)
     right = payload.tensor("right").reshape(shape[1], -1)
     grams = left.T @ left, right.T @ right

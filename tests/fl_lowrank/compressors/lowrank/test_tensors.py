@@ -15,7 +15,7 @@ from fl_lowrank.compressors.lowrank.tensor_format import TensorFormat
 from fl_lowrank.compressors.lowrank.tucker import TUCKER
 from fl_lowrank.numerics.linalg import orthonormal
 from fl_lowrank.types import Coding, Field, Payload, Shape
-from tests.fl_lowrank.compressors.compressing import count_values, error, send
+from tests.fl_lowrank.compressors.compressing import count_values, encode, error, send
 from tests.fl_lowrank.compressors.lowrank.test_matrices import METHODS, harmonic
 
 FORMATS: list[type[TensorFormat]] = [Tucker, TensorTrain]
@@ -32,10 +32,6 @@ def smooth(shape: Shape) -> Tensor:
     grids = torch.meshgrid(*(torch.linspace(0, 1, n) for n in dims), indexing="ij")
     x = 1.0 / (0.1 + torch.stack(grids).sum(0))
     return (x + 1e-3 * normal(dims)).reshape(shape).to(torch.float64)
-
-
-def encoded(c: TensorFormat, x: Tensor) -> Payload:
-    return c.encode(x, {}, fll.rng.stream(0))[0]
 
 
 @pytest.mark.sampled
@@ -82,7 +78,7 @@ def test_every_message_meets_the_accuracy(
             c = cls(accuracy=accuracy, order=order)
             assert c.guarantee(shape) == Contractive(1 - accuracy**2)
             assert error(x, send(c, x)) <= accuracy**2 * (1 + 1e-9), name
-            sizes.append(count_values(encoded(c, x)))
+            sizes.append(count_values(encode(c, x)))
         assert sizes == sorted(sizes), name
         assert sizes[-1] <= x.numel()
 
@@ -91,7 +87,7 @@ def test_every_message_meets_the_accuracy(
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 def test_smooth_tensors_need_few_values(cls: type[TensorFormat], shape: Shape) -> None:
     x = smooth(shape)
-    assert count_values(encoded(cls(accuracy=0.05), x)) < 0.5 * x.numel()
+    assert count_values(encode(cls(accuracy=0.05), x)) < 0.5 * x.numel()
 
 
 @pytest.mark.sampled
@@ -105,7 +101,7 @@ def test_fixed_ranks_meet_the_declared_bound(
     stated = c.guarantee(shape)
     assert isinstance(stated, Contractive)
     for x in (normal(shape), smooth(shape), normal(shape, 61).sign()):
-        payload = encoded(c, x)
+        payload = encode(c, x)
         sizes = tuple(payload.tensor(name).numel() for name in payload.kind.inner)
         assert sizes == tuple(n for (n,) in c.inner_shapes(shape))
         assert error(x, send(c, x)) <= 1 - stated.delta
@@ -139,7 +135,7 @@ def test_low_rank_tensors_are_sent_exactly(cls: type[TensorFormat]) -> None:
     x = torch.einsum("abc,ia,jb,kc->ijk", core, *bases)
     y = send(cls(rank=6), x)
     assert torch.allclose(x, y, atol=1e-9)
-    assert count_values(encoded(cls(accuracy=1e-6), x)) <= 12 + 24 + 30 + 16 + 60
+    assert count_values(encode(cls(accuracy=1e-6), x)) <= 12 + 24 + 30 + 16 + 60
 
 
 @pytest.mark.parametrize("cls", FORMATS)
@@ -212,7 +208,7 @@ def test_quantizing_the_factors_adds_little_error(cls: type[TensorFormat]) -> No
 def test_decoding_does_not_depend_on_the_norm_of_the_bases() -> None:
     """The decoder normalizes the bases, because the sender may choose their norms."""
     x = normal((12, 10, 8))
-    payload = encoded(Tucker(rank=3), x)
+    payload = encode(Tucker(rank=3), x)
     fields = dict(payload.fields)
     fields["bases"] = Field(Coding.RAW, 1e-3 * payload.tensor("bases"))
     scaled = Payload(TUCKER, payload.shape, payload.dtype, fields)

@@ -15,7 +15,7 @@ from fl_lowrank.compressors.lowrank.random_projection import PROJECTED, hartley
 from fl_lowrank.errors import InputError, WireError
 from fl_lowrank.types import Coding, Field, Payload, Shape
 from fl_lowrank.wire import payloads
-from tests.fl_lowrank.compressors.compressing import moments, send
+from tests.fl_lowrank.compressors.compressing import encode, moments, send
 from tests.fl_lowrank.compressors.lowrank.test_matrices import harmonic, spectrum
 
 SHAPES: list[Shape] = [(20, 48), (48, 20), (31, 31), (97,), (6, 2, 3, 3)]
@@ -61,18 +61,16 @@ def test_one_draw_is_a_projection_of_the_rows() -> None:
     """With the same seed, C(C(x)) = (n / r) C(x), and the result has rank r."""
     c, n = LowRankUnbiased(6), 40
     basis = torch.eye(n, dtype=torch.float64)[:30]
-    payload, _ = c.encode(basis, {}, fll.rng.stream(0))
+    payload = encode(c, basis)
     once = fll.decode(payload)
-    again = fll.decode(c.encode(once, {}, fll.rng.stream(0))[0])
+    again = fll.decode(encode(c, once))
     assert torch.allclose(again, n / 6 * once, atol=1e-9)
     assert int(torch.linalg.matrix_rank(once)) == 6
 
 
 def test_the_longer_side_is_sketched() -> None:
     for shape in ((10, 90), (90, 10)):
-        payload, _ = LowRankUnbiased(3).encode(
-            fll.rng.stream(51).normal(*shape), {}, fll.rng.stream(0)
-        )
+        payload = encode(LowRankUnbiased(3), fll.rng.stream(51).normal(*shape))
         assert payload.tensor("sketch").numel() == 30
         assert len(fll.pack(payload)) <= 4 * 30 + 40
     assert LowRankUnbiased(9).guarantee((9, 9)) == Exact()
@@ -82,11 +80,11 @@ def test_the_longer_side_is_sketched() -> None:
 def test_values_near_the_dtype_maximum_are_rejected_or_stay_finite() -> None:
     x = torch.full((50, 80), 30000.0, dtype=torch.float16)
     with pytest.raises(InputError, match="lowrank_unbiased: entries up to 3e"):
-        LowRankUnbiased(2).encode(x, {}, fll.rng.stream(0))
+        encode(LowRankUnbiased(2), x)
     # A sketch that would overflow float16 is sent in float32.
     wide = torch.zeros(50, 8000, dtype=torch.float16)
     wide[:, ::4] = 300.0
-    payload, _ = LowRankUnbiased(4).encode(wide, {}, fll.rng.stream(0))
+    payload = encode(LowRankUnbiased(4), wide)
     assert bool(torch.isfinite(fll.decode(payload)).all())
 
 
@@ -182,7 +180,7 @@ def test_atomo_second_moment_matches_the_closed_form(decay: float) -> None:
 def test_atomo_sends_low_rank_matrices_exactly_and_no_factors_for_zero() -> None:
     x = spectrum(torch.tensor([3.0, 2.0, 0.5], dtype=torch.float64), 30, 20)
     assert torch.allclose(send(Atomo(3), x), x, atol=1e-7)
-    payload, _ = Atomo(3).encode(torch.zeros(30, 20), {}, fll.rng.stream(0))
+    payload = encode(Atomo(3), torch.zeros(30, 20))
     assert payload.tensor("left").numel() == 0
 
 

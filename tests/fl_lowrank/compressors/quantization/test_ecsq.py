@@ -16,7 +16,7 @@ from fl_lowrank.compressors.quantization.rounding import (
     QuantizedLevels,
     nearest_levels,
 )
-from tests.fl_lowrank.compressors.compressing import error, send, signs
+from tests.fl_lowrank.compressors.compressing import encode, error, send, signs
 
 D = 200_000  # larger than the sample that the step search uses
 
@@ -88,7 +88,7 @@ def test_coarse_step_has_no_guarantee() -> None:
 
 def test_levels_and_scale_match_the_definition() -> None:
     x = fll.rng.stream(7).normal(500).to(torch.float64)
-    payload, _ = Ecsq(step=0.8).encode(x, {}, fll.rng.stream(0))
+    payload = encode(Ecsq(step=0.8), x)
     k = torch.round(x / (0.8 * x.square().mean().sqrt()))
     assert torch.equal(payload.tensor("levels").to(torch.float64), k)
     projection = float(x @ k / (k @ k))
@@ -111,7 +111,7 @@ def test_few_distinct_magnitudes_need_few_bits() -> None:
     """The search then finds a large step, so that few levels are used."""
     for name, most in (("all equal", 1.01), ("two sizes", 2.02), ("one hot", 0.01)):
         x = inputs(D)[name]
-        payload, _ = Ecsq(nmse=0.01).encode(x, {}, fll.rng.stream(0))
+        payload = encode(Ecsq(nmse=0.01), x)
         data = fll.pack(payload)
         assert 8 * len(data) / D <= most, name
         assert error(x, fll.decode(fll.unpack(data))) <= 0.01
@@ -124,7 +124,7 @@ def test_few_distinct_magnitudes_need_few_bits() -> None:
 def test_gaussian_rate_is_close_to_the_shannon_bound(nmse: float, most: float) -> None:
     """At high rates the excess is a quarter bit per entry (Gish and Pierce, 1968)."""
     x = inputs(D)["normal"]
-    payload, _ = Ecsq(nmse=nmse).encode(x, {}, fll.rng.stream(0))
+    payload = encode(Ecsq(nmse=nmse), x)
     data = fll.pack(payload)
     reached = error(x, fll.decode(fll.unpack(data)))
     bound = 0.5 * math.log2(1 / reached)
@@ -133,7 +133,7 @@ def test_gaussian_rate_is_close_to_the_shannon_bound(nmse: float, most: float) -
 
 def test_heavy_tails_need_fewer_bits_than_gaussian_values() -> None:
     x = student(D)
-    payload, _ = Ecsq(nmse=1e-4).encode(x, {}, fll.rng.stream(0))
+    payload = encode(Ecsq(nmse=1e-4), x)
     assert 8 * len(fll.pack(payload)) / D <= 6.8
 
 
@@ -149,12 +149,12 @@ def test_step_search_makes_few_passes_over_the_tensor(
     monkeypatch.setattr(ecsq, "nearest_levels", counted)
     for name, nmse in (("normal", 0.1), ("normal", 1e-3), ("student", 0.05)):
         sizes.clear()
-        Ecsq(nmse=nmse).encode(inputs(D)[name], {}, fll.rng.stream(0))
+        encode(Ecsq(nmse=nmse), inputs(D)[name])
         assert 1 <= sizes.count(D) <= 4
         assert set(sizes) - {D}, "no sample was taken"
     for name in ("all equal", "one large"):  # these need bisection
         sizes.clear()
-        Ecsq(nmse=0.3).encode(inputs(D)[name], {}, fll.rng.stream(0))
+        encode(Ecsq(nmse=0.3), inputs(D)[name])
         assert sizes.count(D) <= 20
 
 

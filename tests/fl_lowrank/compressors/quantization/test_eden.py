@@ -14,7 +14,7 @@ from fl_lowrank.compressors.quantization.eden_payload import split_rate
 from fl_lowrank.errors import InputError
 from fl_lowrank.numerics.hadamard import rotate
 from fl_lowrank.rng import Rng
-from tests.fl_lowrank.compressors.compressing import error, moments, send, signs
+from tests.fl_lowrank.compressors.compressing import encode, error, moments, send, signs
 
 #: Upper limits on the mean error of 20 seeds, at 1 to 4 bits.
 MAX_ERRORS = {
@@ -55,7 +55,7 @@ def check_errors_and_size(
         for bits, limit in MAX_ERRORS[form].items():
             mean, _ = moments(form(bits), x, draws)
             assert mean <= limit, (name, bits)
-            payload, _ = form(bits).encode(x, {}, fll.rng.stream(3))
+            payload = encode(form(bits), x, 3)
             assert len(fll.pack(payload)) <= 1.01 * bits / 8 * d + 64, (name, bits)
 
 
@@ -87,7 +87,7 @@ def test_error_and_size_match_theory_at_fractional_rates(
     c = EdenContractive(bits)
     mean, _ = moments(c, x, 4)
     assert mean == pytest.approx(contractive, rel=0.02)
-    payload, _ = c.encode(x, {}, fll.rng.stream(3))
+    payload = encode(c, x, 3)
     assert len(fll.pack(payload)) <= 1.01 * bits / 8 * 20_000 + 64
 
 
@@ -137,7 +137,7 @@ def test_the_contractive_scale_is_the_projection(bits: float) -> None:
 
 def test_levels_are_the_nearest_ones() -> None:
     x = fll.rng.stream(4).normal(500).to(torch.float64)
-    payload, _ = Eden(2).encode(x, {}, fll.rng.stream(5))
+    payload = encode(Eden(2), x, 5)
     seed, levels = payload.tensor("setup").tolist()
     assert levels == 4
     u = rotate(x, Rng(seed)) * math.sqrt(500) / x.norm()
@@ -224,7 +224,7 @@ def test_scale_that_overflows_float64_is_rejected() -> None:
     """At 0.02 bits, one sign represents 50 entries, so the scale is 50 times larger."""
     x = torch.finfo(torch.float64).max * signs(50).to(torch.float64)
     with pytest.raises(InputError, match=r"eden: entries up to .* overflows float64"):
-        Eden(0.02).encode(x, {}, fll.rng.stream(1))
+        encode(Eden(0.02), x, 1)
     assert bool(torch.isfinite(send(Eden(0.02), x / 1e4)).all())
 
 

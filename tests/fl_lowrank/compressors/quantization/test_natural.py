@@ -10,7 +10,7 @@ import torch
 import fl_lowrank as fll
 from fl_lowrank import Contractive, Natural, NaturalStochastic, Unbiased
 from fl_lowrank.errors import InputError
-from tests.fl_lowrank.compressors.compressing import error, moments, send, signs
+from tests.fl_lowrank.compressors.compressing import encode, error, moments, send, signs
 
 DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
@@ -66,7 +66,7 @@ def test_natural_rejects_values_that_would_round_to_infinity(
 ) -> None:
     x = torch.tensor([1.0, 60000.0], dtype=torch.float16)
     with pytest.raises(InputError, match=f"{compressor.name}: .*6e\\+04 times 2"):
-        compressor.encode(x, {}, fll.rng.stream(0))
+        encode(compressor, x)
     below = torch.tensor([1.0, -32000.0], dtype=torch.float16)
     assert send(compressor, below)[1] in (-16384.0, -32768.0)
 
@@ -83,7 +83,5 @@ def test_stochastic_rounding_has_the_unbiased_probability() -> None:
 
 
 def test_gaussian_values_cost_less_than_3_6_bits() -> None:
-    payload, _ = Natural().encode(
-        fll.rng.stream(5).normal(100_000), {}, fll.rng.stream(0)
-    )
+    payload = encode(Natural(), fll.rng.stream(5).normal(100_000))
     assert len(fll.pack(payload)) * 8 < 3.6 * 100_000

@@ -8,16 +8,16 @@ import pytest
 import torch
 
 import fl_lowrank as fll
-from fl_lowrank import NaturalDithering, Unbiased
+from fl_lowrank import NaturalDithering
 from fl_lowrank.errors import InputError
-from tests.fl_lowrank.compressors.compressing import error, moments, send, signs
-
-
-def omega(levels: int, d: int) -> float:
-    """Return the declared relative variance."""
-    guarantee = NaturalDithering(levels).guarantee((d,))
-    assert isinstance(guarantee, Unbiased)
-    return guarantee.omega
+from tests.fl_lowrank.compressors.compressing import (
+    encode,
+    error,
+    moments,
+    omega,
+    send,
+    signs,
+)
 
 
 @pytest.mark.parametrize("levels", [1, 3, 6])
@@ -28,7 +28,7 @@ def test_variance_of_few_levels_is_attained_by_equal_magnitudes(levels: int) -> 
     mean, sigma = moments(NaturalDithering(levels), signs(d), 30)
     assert mean == pytest.approx(expected, abs=5 * sigma)
     assert 5 * sigma < 0.1 * expected
-    assert omega(levels, d) == pytest.approx(expected, rel=1e-5)
+    assert omega(NaturalDithering(levels), d) == pytest.approx(expected, rel=1e-5)
 
 
 @pytest.mark.parametrize("large", [2 / 3, 1 / 3])
@@ -47,7 +47,9 @@ def test_variance_is_attained_by_two_magnitudes(large: float) -> None:
     mean, sigma = moments(NaturalDithering(levels), x, 60)
     assert mean == pytest.approx(expected, abs=5 * sigma, rel=1e-3)
     assert 5 * sigma < 0.1 * expected
-    assert omega(levels, count + 1) == pytest.approx(expected, rel=1e-5)
+    assert omega(NaturalDithering(levels), count + 1) == pytest.approx(
+        expected, rel=1e-5
+    )
 
 
 def test_variance_tends_to_one_eighth_with_many_levels() -> None:
@@ -57,8 +59,10 @@ def test_variance_tends_to_one_eighth_with_many_levels() -> None:
     x[: d // 2] *= 0.5
     x *= 2.0**8 / float(x.double().norm())  # moves them off the worst case,
     mean, sigma = moments(NaturalDithering(30), x, 30)
-    assert mean <= omega(30, d) + 5 * sigma  # so this is only an upper bound
-    assert omega(30, d) == pytest.approx(1 / 8, rel=1e-9)
+    assert (
+        mean <= omega(NaturalDithering(30), d) + 5 * sigma
+    )  # so this is only an upper bound
+    assert omega(NaturalDithering(30), d) == pytest.approx(1 / 8, rel=1e-9)
     n = 9 * 4**4 // 16  # this many entries of (4/3) 2^-4 have norm 1
     x = signs(n) * 4 / 3 / 16
     mean, sigma = moments(NaturalDithering(30), x, 60)
@@ -72,8 +76,8 @@ def test_variance_tends_to_one_eighth_with_many_levels() -> None:
 def test_declared_variance_is_below_the_published_bound(levels: int, d: int) -> None:
     reach = 2.0 ** (1 - levels) * math.sqrt(d)
     published = 1 / 8 + reach * min(1.0, reach)
-    assert omega(levels, d) <= published * (1 + 1e-6)
-    assert omega(levels, d) >= 1 / 8
+    assert omega(NaturalDithering(levels), d) <= published * (1 + 1e-6)
+    assert omega(NaturalDithering(levels), d) >= 1 / 8
 
 
 @pytest.mark.sampled
@@ -84,7 +88,7 @@ def test_variance_is_at_most_declared(levels: int) -> None:
     normal = fll.rng.stream(50).normal(d)
     for x in (normal, normal**5, (torch.arange(d) == 7).float(), 1e-40 * signs(d)):
         mean, sigma = moments(NaturalDithering(levels), x, 20)
-        assert mean <= omega(levels, d) + 5 * sigma
+        assert mean <= omega(NaturalDithering(levels), d) + 5 * sigma
 
 
 def test_levels_are_powers_of_two_of_the_norm() -> None:
@@ -130,7 +134,9 @@ def test_variance_bound_holds_at_extreme_magnitudes(magnitude: float) -> None:
     x = (fll.rng.stream(52).normal(d).clamp(-4, 4) / 4 * magnitude).to(torch.float32)
     mean, sigma = moments(NaturalDithering(9), x, 50)
     place = 1e-45 * math.sqrt(d) / float(x.double().norm())
-    assert math.sqrt(mean) <= math.sqrt(omega(9, d) + 5 * sigma) + place
+    assert (
+        math.sqrt(mean) <= math.sqrt(omega(NaturalDithering(9), d) + 5 * sigma) + place
+    )
 
 
 def test_natural_dithering_rejects_only_values_that_would_overflow() -> None:
@@ -139,15 +145,11 @@ def test_natural_dithering_rejects_only_values_that_would_overflow() -> None:
     one_hot[3] = -top
     assert error(one_hot, send(NaturalDithering(5), one_hot)) == 0.0
     with pytest.raises(InputError, match=r"natural_dithering: .*would overflow"):
-        NaturalDithering(9).encode(
-            torch.full((50,), top, dtype=torch.float16), {}, fll.rng.stream(0)
-        )
+        encode(NaturalDithering(9), torch.full((50,), top, dtype=torch.float16))
 
 
 def test_gaussian_values_have_the_expected_rate() -> None:
     """The rate is 2.13 bits per entry if the smallest level is the root mean square."""
     d = 1 << 16
-    payload, _ = NaturalDithering(9).encode(
-        fll.rng.stream(53).normal(d), {}, fll.rng.stream(0)
-    )
+    payload = encode(NaturalDithering(9), fll.rng.stream(53).normal(d))
     assert len(fll.pack(payload)) * 8 == pytest.approx(2.13 * d, rel=0.02)

@@ -11,7 +11,14 @@ from torch import Tensor
 import fl_lowrank as fll
 from fl_lowrank import Qsgd, SparseDitheringUnbiased, TernGrad, UniformStochastic
 from fl_lowrank.errors import InputError
-from tests.fl_lowrank.compressors.compressing import error, moments, omega, send, signs
+from tests.fl_lowrank.compressors.compressing import (
+    encode,
+    error,
+    moments,
+    omega,
+    send,
+    signs,
+)
 
 
 def inputs(d: int) -> dict[str, Tensor]:
@@ -86,7 +93,7 @@ def test_qsgd_equals_unbiased_sparse_dithering() -> None:
 
 def test_entries_round_to_adjacent_levels() -> None:
     x = fll.rng.stream(43).normal(1000).double()
-    payload, _ = Qsgd(12, 300).encode(x, {}, fll.rng.stream(0))
+    payload = encode(Qsgd(12, 300), x)
     levels = payload.tensor("levels").double()
     for begin in range(0, 1000, 300):
         part = slice(begin, begin + 300)
@@ -115,8 +122,8 @@ def test_terngrad_variance_is_attained_by_one_large_entry(d: int) -> None:
 def test_terngrad_is_uniform_with_one_level() -> None:
     x = fll.rng.stream(45).normal(1000)
     for block in (64, 1000):
-        ours, _ = TernGrad(block).encode(x, {}, fll.rng.stream(1))
-        theirs, _ = UniformStochastic(2, block).encode(x, {}, fll.rng.stream(1))
+        ours = encode(TernGrad(block), x, 1)
+        theirs = encode(UniformStochastic(2, block), x, 1)
         assert fll.pack(ours) == fll.pack(theirs)
     assert omega(TernGrad(64), 1000) == omega(UniformStochastic(2, 64), 1000)
     assert set(send(TernGrad(), x).tolist()) == {
@@ -142,23 +149,23 @@ def test_message_sizes_are_near_the_entropy() -> None:
     """Unpacked, the size is near the entropy, and at most a byte per five entries."""
     d = 100_000
     for name, x in inputs(d).items():
-        payload, _ = TernGrad().encode(x, {}, fll.rng.stream(0))
+        payload = encode(TernGrad(), x)
         assert len(fll.pack(payload, packed=False)) <= d / 5 + 64, name
     worst = torch.full((d,), 2 / 3) * signs(d)
     worst[0] = 1.0
-    payload, _ = TernGrad().encode(worst, {}, fll.rng.stream(0))
+    payload = encode(TernGrad(), worst)
     size = len(fll.pack(payload, packed=False))
     assert size == pytest.approx(math.log2(3) * d / 8, rel=0.01)
-    payload, _ = Qsgd(316).encode(fll.rng.stream(46).normal(d), {}, fll.rng.stream(0))
+    payload = encode(Qsgd(316), fll.rng.stream(46).normal(d))
     assert len(fll.pack(payload, packed=False)) * 8 < 2.2 * d
 
 
 def test_levels_that_overflow_the_dtype_are_rejected() -> None:
     x = torch.full((4000,), 2000.0, dtype=torch.float16)
     with pytest.raises(InputError, match=r"qsgd: .*would overflow torch\.float16"):
-        Qsgd(1).encode(x, {}, fll.rng.stream(0))
+        encode(Qsgd(1), x)
     assert error(x, send(Qsgd(64), x)) < 1
     x = torch.full((200,), torch.finfo(torch.float32).max)
     with pytest.raises(InputError, match=r"terngrad: .*would overflow torch\.float32"):
-        TernGrad(50).encode(x, {}, fll.rng.stream(0))
+        encode(TernGrad(50), x)
     assert torch.equal(x, send(TernGrad(), x))

@@ -12,7 +12,7 @@ import fl_lowrank as fll
 from fl_lowrank import Contractive, Sign
 from fl_lowrank.errors import InputError, WireError
 from fl_lowrank.types import Coding, Field, Payload
-from tests.fl_lowrank.compressors.compressing import error, send, signs
+from tests.fl_lowrank.compressors.compressing import encode, error, send, signs
 
 
 def expected_error(x: torch.Tensor) -> float:
@@ -76,12 +76,12 @@ def test_sign_handles_sums_that_overflow_the_dtype(dtype: torch.dtype) -> None:
     for bad in (math.inf, math.nan):
         x[17] = bad
         with pytest.raises(InputError, match="sign: expected finite numbers, found 1"):
-            Sign().encode(x, {}, fll.rng.stream(0))
+            encode(Sign(), x)
 
 
 def test_integers_are_rejected() -> None:
     with pytest.raises(InputError, match="sign: expected float16"):
-        Sign().encode(torch.arange(4), {}, fll.rng.stream(0))
+        encode(Sign(), torch.arange(4))
 
 
 @pytest.mark.parametrize("d", [1, 8, 1001, 300_000])
@@ -99,9 +99,9 @@ def test_sign_handles_input_longer_than_one_chunk(d: int) -> None:
 def test_sign_takes_one_bit_per_entry_plus_scales() -> None:
     d = 100_001
     x = fll.rng.stream(63).normal(d)
-    payload, _ = Sign().encode(x, {}, fll.rng.stream(0))
+    payload = encode(Sign(), x)
     assert len(fll.pack(payload)) <= d / 8 + 40
-    payload, _ = Sign(250).encode(x, {}, fll.rng.stream(0))
+    payload = encode(Sign(250), x)
     assert len(fll.pack(payload)) <= d / 8 + 2 * 401 + 40
 
 
@@ -112,7 +112,7 @@ def test_sign_bits_stay_packed_from_encoder_to_decoder(
     block: int | None, numel: int
 ) -> None:
     x = torch.randn(numel, generator=torch.Generator().manual_seed(numel))
-    payload, _ = fll.Sign(block).encode(x, {}, fll.rng.stream(0))
+    payload = encode(fll.Sign(block), x)
     read = fll.unpack(fll.pack(payload))
     for each in (payload, read):
         packed, count = each.packed("negative")
@@ -123,7 +123,7 @@ def test_sign_bits_stay_packed_from_encoder_to_decoder(
 
 def test_overflowing_scales_saturate_and_nan_is_rejected() -> None:
     x = torch.tensor([1.0, -1.0], dtype=torch.float16)
-    payload, _ = fll.Sign().encode(x, {}, fll.rng.stream(0))
+    payload = encode(fll.Sign(), x)
 
     def scaled(scale: float) -> Payload:
         values = torch.tensor([scale], dtype=torch.float32)
@@ -140,6 +140,6 @@ def test_overflowing_scales_saturate_and_nan_is_rejected() -> None:
 
 
 def test_packed_raises_type_error_for_a_field_without_bits() -> None:
-    payload, _ = fll.Sign().encode(torch.ones(3), {}, fll.rng.stream(0))
+    payload = encode(fll.Sign(), torch.ones(3))
     with pytest.raises(TypeError, match="expected packed bits in 'scales'"):
         payload.packed("scales")

@@ -10,7 +10,7 @@ import torch
 import fl_lowrank as fll
 from fl_lowrank import SparseDithering, SparseDitheringUnbiased, Unbiased
 from fl_lowrank.research.bounds import sparse_dithering_bits
-from tests.fl_lowrank.compressors.compressing import error, moments, send, signs
+from tests.fl_lowrank.compressors.compressing import encode, error, moments, send, signs
 
 
 def worst_inputs(d: int) -> dict[str, torch.Tensor]:
@@ -66,7 +66,7 @@ def test_levels_are_the_nearest_ones() -> None:
     """The oracle is the definition, up to the common scale."""
     x = fll.rng.stream(7).normal(400).to(torch.float64)
     nu = 0.1
-    payload, _ = SparseDithering(nu).encode(x, {}, fll.rng.stream(0))
+    payload = encode(SparseDithering(nu), x)
     step = 2 * math.sqrt(nu / 400) * float(x.norm())
     levels = payload.tensor("levels").to(torch.float64)
     assert torch.equal(levels, torch.sign(x) * torch.floor(x.abs() / step + 0.5))
@@ -102,9 +102,7 @@ def test_unbiased_variance_reaches_omega() -> None:
 def test_stochastic_rounding_has_the_unbiased_probability() -> None:
     """20,000 equal entries at 5 sigma; the false-alarm rate is 6e-7."""
     n, omega = 20_000, 0.09  # each entry is 1 / (2 * 0.3) = 1.667 steps
-    payload, _ = SparseDitheringUnbiased(omega).encode(
-        torch.ones(n), {}, fll.rng.stream(8)
-    )
+    payload = encode(SparseDitheringUnbiased(omega), torch.ones(n), 8)
     levels = payload.tensor("levels")
     assert set(levels.tolist()) == {1, 2}
     share = 1 / (2 * math.sqrt(omega)) - 1
@@ -116,6 +114,6 @@ def test_stochastic_rounding_has_the_unbiased_probability() -> None:
 def test_bytes_stay_below_the_papers_bound(nu: float) -> None:
     d = 20_000
     for name, x in worst_inputs(d).items():
-        payload, _ = SparseDithering(nu).encode(x, {}, fll.rng.stream(0))
+        payload = encode(SparseDithering(nu), x)
         assert len(fll.pack(payload)) <= sparse_dithering_bits(d, nu) / 8 + 64, name
     assert sparse_dithering_bits(10**9, 0.1) / 1e9 == pytest.approx(3.3494, abs=1e-4)

@@ -12,7 +12,7 @@ import fl_lowrank as fll
 from fl_lowrank import Contractive, Dither, DitherUnbiased, Unbiased
 from fl_lowrank.errors import InputError
 from fl_lowrank.rng import Rng
-from tests.fl_lowrank.compressors.compressing import error, moments, send, signs
+from tests.fl_lowrank.compressors.compressing import encode, error, moments, send, signs
 
 
 def inputs(d: int) -> dict[str, Tensor]:
@@ -80,7 +80,7 @@ def test_dither_matches_its_definition(
     d: int, step: float, folded: int, paired: bool
 ) -> None:
     x = fll.rng.stream(41).normal(d).to(torch.float64)
-    payload, _ = DitherUnbiased(step=step).encode(x, {}, fll.rng.stream(0))
+    payload = encode(DitherUnbiased(step=step), x)
     seed, found, low, base = payload.tensor("head").tolist()
     assert (found, base > 0) == (folded, paired)
     u = Rng(seed).bits32(d).to(torch.float64) / 2**32
@@ -94,7 +94,7 @@ def test_dither_matches_its_definition(
     assert torch.equal(payload.tensor("levels").to(torch.int64), sent)
     y = fll.decode(payload)
     assert torch.allclose(y, unit * (k - u), rtol=1e-12, atol=1e-15)
-    shrunk, _ = Dither(step=step).encode(x, {}, fll.rng.stream(0))
+    shrunk = encode(Dither(step=step), x)
     factor = 1 / (1 + step**2 / 12)
     assert torch.allclose(fll.decode(shrunk), factor * y, rtol=1e-12, atol=1e-15)
 
@@ -102,11 +102,11 @@ def test_dither_matches_its_definition(
 def test_levels_of_one_sign_are_not_folded() -> None:
     """Folding would add a sign bit to each level."""
     x = 9.0 + fll.rng.stream(44).normal(30_000)
-    payload, _ = Dither(step=0.3).encode(x, {}, fll.rng.stream(0))
+    payload = encode(Dither(step=0.3), x)
     assert int(payload.tensor("head")[1]) == 0
     assert (payload.tensor("levels") > 0).all()
     signed = x * signs(30_000)
-    more, _ = Dither(step=0.3).encode(signed, {}, fll.rng.stream(0))
+    more = encode(Dither(step=0.3), signed)
     assert len(fll.pack(payload)) < len(fll.pack(more)) - 0.7 * 30_000 / 8
 
 
@@ -123,7 +123,7 @@ def test_gaussian_rate_is_close_to_the_shannon_bound(nmse: float, most: float) -
     """Given the dither's sign, theory predicts 1.0915, 1.122, 1.164, 1.250, 1.488."""
     d = 200_000
     x = fll.rng.stream(43).normal(d)
-    payload, _ = Dither(nmse=nmse).encode(x, {}, fll.rng.stream(0))
+    payload = encode(Dither(nmse=nmse), x)
     bound = 0.5 * math.log2(1 / nmse)
     size = len(fll.pack(payload, packed=False))
     assert bound <= 8 * size / d <= most * bound
@@ -132,7 +132,7 @@ def test_gaussian_rate_is_close_to_the_shannon_bound(nmse: float, most: float) -
 def test_zero_is_sent_as_zero() -> None:
     for c in (Dither(nmse=0.1), DitherUnbiased(step=900.0)):
         for x in (torch.zeros(9000), torch.zeros(()), torch.zeros(0, 3)):
-            payload, _ = c.encode(x, {}, fll.rng.stream(0))
+            payload = encode(c, x)
             data = fll.pack(payload)
             assert torch.equal(fll.decode(fll.unpack(data)), x)
             assert len(data) < 60
@@ -141,5 +141,5 @@ def test_zero_is_sent_as_zero() -> None:
 def test_values_that_could_overflow_are_rejected() -> None:
     x = torch.full((10,), 40_000.0, dtype=torch.float16)
     with pytest.raises(InputError, match="dither_unbiased: entries up to"):
-        DitherUnbiased(step=1.0).encode(x, {}, fll.rng.stream(0))
+        encode(DitherUnbiased(step=1.0), x)
     assert send(Dither(step=1.0), x).isfinite().all()  # the biased form saturates

@@ -11,7 +11,14 @@ from torch import Tensor
 import fl_lowrank as fll
 from fl_lowrank import Contractive, Uniform, UniformStochastic
 from fl_lowrank.errors import InputError
-from tests.fl_lowrank.compressors.compressing import error, moments, omega, send, signs
+from tests.fl_lowrank.compressors.compressing import (
+    encode,
+    error,
+    moments,
+    omega,
+    send,
+    signs,
+)
 
 
 def bound(compressor: Uniform, d: int) -> float:
@@ -106,7 +113,7 @@ def test_no_level_exceeds_the_largest_level(bits: int) -> None:
     for c in (Uniform(bits, 100), UniformStochastic(bits, 100)):
         for key in range(5):
             x = fll.rng.stream(31, key).normal(1950)
-            payload, _ = c.encode(x, {}, fll.rng.stream(key))
+            payload = encode(c, x, key)
             levels = payload.tensor("levels")
             assert int(levels.abs().max()) <= s
             assert levels.abs().reshape(-1, 50).amax().item() >= s - s * 2.0**-10 - 1
@@ -137,7 +144,7 @@ def test_error_bound_holds_for_blocks_of_very_different_magnitudes() -> None:
     for small, width in ((1e-3, 2), (1e-9, 4), (1e-25, 4)):
         sizes = torch.tensor([1.0, small, 0.3, 0.0]).repeat_interleave(100)
         x = fll.rng.stream(34).normal(400) * sizes
-        payload, _ = c.encode(x, {}, fll.rng.stream(0))
+        payload = encode(c, x)
         assert payload.tensor("scales").element_size() == width
         y = send(c, x)
         for k in range(3):
@@ -160,7 +167,7 @@ def test_blocks_are_quantized_independently() -> None:
     x = fll.rng.stream(35).normal(250)
     c = Uniform(5, 100)
     whole = send(c, x)
-    payload, _ = c.encode(x, {}, fll.rng.stream(0))
+    payload = encode(c, x)
     assert payload.tensor("scales").numel() == 3
     assert payload.tensor("levels").numel() == 250
     changed = torch.cat((x[:200], 2 * x[200:]))
@@ -173,7 +180,7 @@ def test_least_squares_scale_never_increases_the_error() -> None:
     x = fll.rng.stream(36).normal(1000)
     for bits in (2, 3, 8):
         c = Uniform(bits, 250)
-        payload, _ = c.encode(x, {}, fll.rng.stream(0))
+        payload = encode(c, x)
         peaks = x.reshape(4, 250).abs().amax(1, keepdim=True)
         steps = peaks / (2 ** (bits - 1) - 1)
         plain = payload.tensor("levels").reshape(4, 250) * steps
@@ -249,7 +256,7 @@ def test_bytes_are_at_most_the_packed_size(bits: int) -> None:
     normal = fll.rng.stream(39).normal(d)
     for x in (even, normal, normal**5):
         for c in (Uniform(bits), UniformStochastic(bits)):
-            payload, _ = c.encode(x, {}, fll.rng.stream(0))
+            payload = encode(c, x)
             size = len(fll.pack(payload))
             scales = payload.tensor("scales")
             packed = bits * d / 8 + scales.numel() * scales.element_size()
@@ -264,5 +271,5 @@ def test_values_near_the_dtype_maximum_are_rejected_or_stay_finite() -> None:
     x[::2] *= 0.3
     for bits in (1, 8):
         with pytest.raises(InputError, match=r"uniform_stochastic: .*would overflow"):
-            UniformStochastic(bits).encode(x, {}, fll.rng.stream(0))
+            encode(UniformStochastic(bits), x)
     assert bool(send(Uniform(8), x).isfinite().all())

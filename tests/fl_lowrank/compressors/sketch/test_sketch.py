@@ -21,14 +21,14 @@ from fl_lowrank.compressors.sketch.peeling import (
 )
 from fl_lowrank.errors import InputError, SketchError, WireError
 from fl_lowrank.types import Payload
-from tests.fl_lowrank.compressors.compressing import error, send, signs
+from tests.fl_lowrank.compressors.compressing import encode, error, send, signs
 
 D = 20_000
 
 
 def message(compressor: Sketch, x: Tensor) -> Payload:
     """Return the payload as the server receives it."""
-    payload, _ = compressor.encode(x, {}, fll.rng.stream(0))
+    payload = encode(compressor, x)
     return fll.unpack(fll.pack(payload))
 
 
@@ -291,11 +291,11 @@ def test_incompatible_payloads_are_rejected() -> None:
         "seed": message(Sketch(fraction=0.02, capacity=0.12, seed=1), x),
         "cells": message(Sketch(fraction=0.02), x),
         "payload 1 a sketch of torch.float64": message(COMPRESSOR, x.double()),
-        "payload 1 a sparse": TopK(k=3).encode(x, {}, fll.rng.stream(0))[0],
+        "payload 1 a sparse": encode(TopK(k=3), x),
     }.items():
         with pytest.raises(WireError, match=what):
             fll.add([one, other])
-    sparse = TopK(k=3).encode(x, {}, fll.rng.stream(0))[0]
+    sparse = encode(TopK(k=3), x)
     with pytest.raises(WireError, match="kind sparse cannot be summed undecoded"):
         fll.add([sparse, sparse])
     with pytest.raises(WireError, match="expected a payload of sketch"):
@@ -376,8 +376,8 @@ def test_peeling_rarely_fails_with_enough_cells() -> None:
 @pytest.mark.gpu
 def test_cuda_encodes_and_peels_like_the_cpu() -> None:
     xs = clients(6)
-    on_cpu = [COMPRESSOR.encode(x, {}, fll.rng.stream(0))[0] for x in xs]
-    on_cuda = [COMPRESSOR.encode(x.cuda(), {}, fll.rng.stream(0))[0] for x in xs]
+    on_cpu = [encode(COMPRESSOR, x) for x in xs]
+    on_cuda = [encode(COMPRESSOR, x.cuda()) for x in xs]
     assert [fll.pack(p) for p in on_cpu] == [fll.pack(p) for p in on_cuda]
     total = fll.add(on_cuda)
     assert total.tensor("cells").is_cuda

@@ -8,7 +8,7 @@ import torch
 import fl_lowrank as fll
 from fl_lowrank import Contractive, Exact, RandK, TopK, Unbiased
 from fl_lowrank.errors import InputError
-from tests.fl_lowrank.compressors.compressing import error, moments, send, signs
+from tests.fl_lowrank.compressors.compressing import encode, error, moments, send, signs
 
 
 @pytest.mark.sampled
@@ -39,7 +39,7 @@ def test_topk_ties_go_to_the_smaller_position() -> None:
 def test_topk_sends_no_zeros() -> None:
     x = torch.zeros(1000)
     x[[3, 999]] = torch.tensor([1.0, -1.0])
-    payload, _ = TopK(k=100).encode(x, {}, fll.rng.stream(0))
+    payload = encode(TopK(k=100), x)
     assert payload.tensor("indices").tolist() == [3, 999]
     assert torch.equal(send(TopK(k=100), x), x)
 
@@ -77,14 +77,14 @@ def test_randk_scales_the_kept_entries() -> None:
 
 
 def test_randk_positions_cost_eight_bytes() -> None:
-    payload, _ = RandK(k=10).encode(torch.randn(10**5), {}, fll.rng.stream(3))
+    payload = encode(RandK(k=10), torch.randn(10**5), 3)
     assert len(fll.pack(payload)) <= 10 * 4 + 32
 
 
 def test_randk_rejects_values_that_would_overflow() -> None:
     x = torch.full((100,), 60000.0, dtype=torch.float16)
     with pytest.raises(InputError, match="randk: entries up to 6e\\+04 times 10"):
-        RandK(k=10).encode(x, {}, fll.rng.stream(0))
+        encode(RandK(k=10), x)
 
 
 def test_sparse_messages_are_accumulated_without_decoding(
@@ -92,8 +92,8 @@ def test_sparse_messages_are_accumulated_without_decoding(
 ) -> None:
     x = fll.rng.stream(4).normal(1000)
     payloads = [
-        TopK(k=9).encode(x, {}, fll.rng.stream(0))[0],
-        RandK(k=9).encode(x, {}, fll.rng.stream(0))[0],
+        encode(TopK(k=9), x),
+        encode(RandK(k=9), x),
     ]
     expected = sum(fll.decode(p) for p in payloads)
     for cls in (TopK, RandK):

@@ -16,7 +16,7 @@ from fl_lowrank.compressors.spherical.log_scales import relative_variance
 from fl_lowrank.compressors.spherical.spherical import Caps
 from fl_lowrank.errors import InputError, SettingError
 from fl_lowrank.research import bounds
-from tests.fl_lowrank.compressors.compressing import error, moments, send, signs
+from tests.fl_lowrank.compressors.compressing import encode, error, moments, send, signs
 
 SETTINGS = [(0.5, 8), (0.3, 4), (0.1, 5), (0.9, 32), (0.01, 2), (0.7, 3)]
 
@@ -97,7 +97,7 @@ def test_bits_per_block_are_within_three_of_the_lower_bound(
     """
     count = 600
     x = fll.rng.stream(2).normal(count * block)
-    payload, _ = cls(alpha, block).encode(x, {}, fll.rng.stream(3))
+    payload = encode(cls(alpha, block), x, 3)
     scales = len(encode_symbols(payload.tensor("scales")))
     bits = 8 * (len(fll.pack(payload)) - scales) / count
     assert bits <= bounds.spherical_cap_bits(block, alpha) + 3.0
@@ -111,7 +111,7 @@ def test_spherical_needs_fewer_bits_than_the_paper_states(
 ) -> None:
     """The paper's count is taken with a norm of 8 bits per block instead of 31."""
     x = fll.rng.stream(2).normal(600 * block)
-    payload, _ = Spherical(alpha, block).encode(x, {}, fll.rng.stream(3))
+    payload = encode(Spherical(alpha, block), x, 3)
     bits = 8 * len(fll.pack(payload)) / 600
     assert bits < bounds.spherical_bits(block, alpha, norm_bits=8.0)
     # No message with this error can be shorter than the lower bound.
@@ -187,7 +187,7 @@ def test_blocks_without_a_direction_are_sent_uncompressed(
     x = fll.rng.stream(9).normal(805).to(dtype)  # the last block is not full
     x[16:24] = 0.0
     monkeypatch.setattr(direction_search, "PATIENCE", 1)
-    payload, _ = c.encode(x, {}, fll.rng.stream(1))
+    payload = encode(c, x, 1)
     y = fll.decode(fll.unpack(fll.pack(payload)))
     plain = payload.tensor("plain")
     assert 10 < len(plain) < 90  # a fraction 1/e for the unbiased form

@@ -81,27 +81,6 @@ def test_the_last_value_wins_for_settings_that_are_not_compared() -> None:
     assert only.settings.num_rounds == 7
 
 
-@pytest.mark.parametrize(
-    ("arguments", "message"),
-    [
-        (["--seeds", "0"], "--seeds must be from 1 to 1000"),
-        (["--seeds", "2", "--set", "seed=x"], "seed"),
-        (
-            ["--uplink", "f16()", "--uplink", "nonsense()"],
-            "unknown compressor 'nonsense'",
-        ),
-        (["--seeds", "2", "--set", "checkpoint=/c"], "belongs to one run, found 2"),
-        (["--num-gpus-per-client", "-1"], "--num-gpus-per-client must be a fraction"),
-        (["--num-gpus-per-client", "1.5"], "--num-gpus-per-client must be a fraction"),
-        (["--num-gpus-per-client", "nan"], "--num-gpus-per-client must be a fraction"),
-        (["--num-gpus-per-client", "999"], "PyTorch finds .* GPU"),
-    ],
-)
-def test_invalid_comparisons_are_rejected(arguments: list[str], message: str) -> None:
-    with pytest.raises(SimulationError, match=message):
-        read_arguments(arguments)
-
-
 @pytest.mark.sampled
 @pytest.mark.parametrize("num_clients", [2, 3, 5, 7, 10, 64, 100])
 @pytest.mark.parametrize("num_gpus", [1, 2, 4])

@@ -38,15 +38,10 @@ def test_pyproject_names_no_federation() -> None:
     assert "federations" not in app["tool"]["flwr"]
 
 
-def test_integer_is_accepted_for_a_float_setting() -> None:
-    settings = Settings.from_run_config(default_run_config() | {"lr": 1})
-    assert settings.lr == 1.0
-    assert isinstance(settings.lr, float)
-
-
 @pytest.mark.parametrize(
     ("key", "typed", "value"),
     [
+        ("lr", 1, 1.0),
         ("lr", ".1", 0.1),
         ("lr", "1/10", 0.1),
         ("fraction-train", "10%", 0.1),

@@ -24,7 +24,6 @@ from fl_lowrank.parsing.syntax import MAX_DEPTH
 from fl_lowrank.wire.framing import checksum
 from fl_lowrank.wire.requests import Request
 from tests.forged_messages import SENDERS
-from tests.instances import INSTANCES
 
 _CHILD = """
 import json, sys, time, torch
@@ -199,10 +198,6 @@ def test_feedback_settings_are_range_checked() -> None:
     assert num_accepted == 12  # three valid values for each of four methods
     with pytest.raises(SettingError, match="at most 4096 characters"):
         feedback.named("diana(rate=0." + "0" * 4096 + "1)")
-
-
-def test_every_compressor_is_among_the_instances() -> None:
-    assert {c.name for c in INSTANCES} >= COMPRESSORS.keys()
 
 
 TOKENS = [

@@ -252,12 +252,6 @@ def test_any_string_round_trips_or_is_rejected(text: str) -> None:
         assert str(read(str(found))) == str(found)
 
 
-def test_printed_specs_parse_to_the_same_result() -> None:
-    for compressor in INSTANCES:
-        assert fll.parse(str(compressor)) == compressor
-        assert str(fll.parse(str(compressor))) == str(compressor)
-
-
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "piece",

@@ -46,6 +46,17 @@ SMALL = (
         (["--num-jobs", "0"], "--num-jobs must be at least 1"),
         (["--set", "lr=1", "momentum=0"], "write --set before 'momentum=0' too"),
         (["--fraction-train", "0,1"], "a comma between digits"),
+        (["--seeds", "0"], "--seeds must be from 1 to 1000"),
+        (["--seeds", "2", "--set", "seed=x"], "seed"),
+        (
+            ["--uplink", "f16()", "--uplink", "nonsense()"],
+            "unknown compressor 'nonsense'",
+        ),
+        (["--seeds", "2", "--set", "checkpoint=/c"], "belongs to one run, found 2"),
+        (["--num-gpus-per-client", "-1"], "--num-gpus-per-client must be a fraction"),
+        (["--num-gpus-per-client", "1.5"], "--num-gpus-per-client must be a fraction"),
+        (["--num-gpus-per-client", "nan"], "--num-gpus-per-client must be a fraction"),
+        (["--num-gpus-per-client", "999"], "PyTorch finds .* GPU"),
         (["--resume"], "--resume needs the --name"),
         (["nope"], "unknown experiment 'nope'.*digits"),
         (

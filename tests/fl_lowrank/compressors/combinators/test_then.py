@@ -177,8 +177,9 @@ def test_only_identity_accepts_integers(dtype: torch.dtype) -> None:
     y = send(Identity(), x)
     assert torch.equal(x, y)
     assert y.dtype == dtype
-    for other in (F16(), TopK(k=1), SparseDitheringUnbiased()):
-        with pytest.raises(InputError, match=r"use identity\(\) for integer"):
+    for other in (F16(), TopK(k=1), SparseDitheringUnbiased(), fll.Sign()):
+        message = rf"{other.name}: expected float16.*use identity\(\) for integer"
+        with pytest.raises(InputError, match=message):
             encode(other, x)
 
 

@@ -48,7 +48,17 @@ def worst_inputs(d: int) -> dict[str, Tensor]:
     return dict(zip(("one", "two", "half", "powers", "normal"), x, strict=True))
 
 
-def check_errors_and_size(
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("form", "d", "draws"),
+    [
+        (Eden, 122_879, 2),
+        (EdenContractive, 122_879, 2),
+        (Eden, 131_072, 20),
+        (EdenContractive, 150_001, 20),
+    ],
+)
+def test_error_and_size_are_within_limits_at_integer_rates(
     form: type[Eden | EdenContractive], d: int, draws: int
 ) -> None:
     for name, x in distributions(d).items():
@@ -57,22 +67,6 @@ def check_errors_and_size(
             assert mean <= limit, (name, bits)
             payload = encode(form(bits), x, 3)
             assert len(fll.pack(payload)) <= 1.01 * bits / 8 * d + 64, (name, bits)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("form", FORMS)
-def test_error_and_size_are_within_limits_at_integer_rates(
-    form: type[Eden | EdenContractive],
-) -> None:
-    check_errors_and_size(form, 122_879, 2)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("form", "d"), [(Eden, 131_072), (EdenContractive, 150_001)])
-def test_mean_error_of_20_seeds_is_within_limits(
-    form: type[Eden | EdenContractive], d: int
-) -> None:
-    check_errors_and_size(form, d, 20)
 
 
 @pytest.mark.parametrize(

@@ -79,11 +79,6 @@ def test_sign_handles_sums_that_overflow_the_dtype(dtype: torch.dtype) -> None:
             encode(Sign(), x)
 
 
-def test_integers_are_rejected() -> None:
-    with pytest.raises(InputError, match="sign: expected float16"):
-        encode(Sign(), torch.arange(4))
-
-
 @pytest.mark.parametrize("d", [1, 8, 1001, 300_000])
 def test_sign_handles_input_longer_than_one_chunk(d: int) -> None:
     """The encoder computes means and signs chunk by chunk."""

@@ -2,38 +2,5 @@
 
 from __future__ import annotations
 
-from fl_lowrank.tools.testing import (
-    DELIVERED,
-    DUPLICATED,
-    LOST,
-    Copies,
-    Crash,
-    Direction,
-    Event,
-    EventKind,
-    Fault,
-    Faults,
-    LoopbackGrid,
-    MessageRecord,
-    RandomFaults,
-    ScriptedFaults,
-    late,
-)
-
-__all__ = [
-    "DELIVERED",
-    "DUPLICATED",
-    "LOST",
-    "Copies",
-    "Crash",
-    "Direction",
-    "Event",
-    "EventKind",
-    "Fault",
-    "Faults",
-    "LoopbackGrid",
-    "MessageRecord",
-    "RandomFaults",
-    "ScriptedFaults",
-    "late",
-]
+from fl_lowrank.tools.testing import *  # noqa: F403
+from fl_lowrank.tools.testing import __all__ as __all__

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
@@ -232,12 +232,7 @@ def sum_sketches(payloads: Sequence[Payload]) -> Payload:
     stash, place = torch.unique(positions, return_inverse=True)
     stashed = torch.zeros_like(stash).index_add_(0, place, torch.cat(rescaled))
     support = in_support.nonzero().reshape(-1)
-    total = replace(
-        first,
-        exponent=finest,
-        support=support,
-        cells=cells,
-        stash=stash,
-        stashed=stashed,
+    total = SketchFields(
+        first.numel, first.seed, finest, support, cells, stash, stashed
     )
     return total.payload(payloads[0].shape, payloads[0].dtype)

@@ -110,7 +110,7 @@ def check_all(
     shapes, dtypes, device
         Shapes, dtypes and device of the tests.
     except_laws : iterable of functions
-        Checks to skip, such as `statistics.check_scaling_equivariant` for a compressor with an
+        Checks to skip, such as `check_scaling_equivariant` for a compressor with an
         absolute threshold.
 
     Raises

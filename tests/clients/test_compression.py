@@ -24,7 +24,11 @@ from flwr.app import (
 from fl_lowrank import ModelCodec
 from fl_lowrank.clients import CompressionMod, request_mod
 from fl_lowrank.clients.storage import client_key, default
-from fl_lowrank.feedback_state.client import pack_pending
+from fl_lowrank.feedback_state.client import (
+    ClientState,
+    commit_or_roll_back,
+    pack_pending,
+)
 from fl_lowrank.flower.internals import ErrorCode
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.rng import Rng
@@ -318,3 +322,19 @@ def test_new_run_starts_with_an_empty_residual() -> None:
     reply = reply_in(client.serve(run_id=secrets.token_bytes(16), request_id=(1, 1)))
     update = ModelCodec.decode(reply.lossy, LAYOUT)["w"].numpy()
     np.testing.assert_allclose(update, 10 * STEP / 0.5, rtol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("feedback", "changes", "base"),
+    [
+        ("ef", {"run_id": bytes(16), "request_id": (0, 1)}, 0),
+        ("ef21", {"generation": 2, "applied": 5}, 0),
+        ("ef", {"applied": 9}, 9),
+        ("ef21", {"applied": 9}, 0),
+    ],
+)
+def test_a_state_that_the_server_does_not_know_is_emptied(feedback, changes, base):
+    stored = ClientState(FID, feedback, 1, (1, 0), 5, {"w": torch.ones(64)})
+    asked = request(feedback=feedback, **changes)
+    found = commit_or_roll_back(stored, asked, LAYOUT)
+    assert (found.tensors, found.base, found.seen) == ({}, base, asked.request_id)

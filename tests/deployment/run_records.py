@@ -1,8 +1,7 @@
 """The updates of a deployed run, read from the files that the run has left.
 
-The oracle of `tests.strategies.feedback_consistency` checks the values of the residuals
-in one process. Here processes are killed, and update IDs show from which state each
-resumed.
+Generated federations check the values of the residuals in one process. Here processes
+are killed, and update IDs show from which state each resumed.
 """
 
 from __future__ import annotations

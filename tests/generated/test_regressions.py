@@ -1,4 +1,4 @@
-"""Shrunk apps on which generated federations have failed."""
+"""Shrunk apps on which generated federations have failed, or missed a fault."""
 
 from __future__ import annotations
 
@@ -69,6 +69,12 @@ REGRESSIONS = {
     ),
     "a client's first reply is lost, and its second is repeated": App(
         mishaps=(Mishap("lost reply", 1, 0), Mishap("repeated reply", 2, 0))
+    ),
+    "the estimate must omit the vector of a client that has restarted": App(
+        uplink="randk(fraction=0.5)",
+        feedback="diana(rate=0.5)",
+        memory="per-node",
+        mishaps=(Mishap("restart", 3, 0),),
     ),
     "a summed state loses the zeros of a round with a learning rate of 0": App(
         arrays=(ArraySpec(other="pruned", who="all", when="from 3"),),

@@ -26,6 +26,7 @@ from fl_lowrank.flower.internals import ClientAppCallable, Mod
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.strategies.links.run_state import RunState
 from fl_lowrank.tools.testing import LoopbackGrid
+from fl_lowrank.wire.requests import REQUEST_KEY, Request
 
 NUM_NODES = 4
 DIM = 30
@@ -35,6 +36,12 @@ NUM_STEPS = 3
 
 def partition_of(context: Context) -> int:
     return int(context.node_config["partition-id"])
+
+
+def request_of(message: Message) -> Request:
+    """Read a message's request, before the client's mod removes it."""
+    (config,) = message.content.config_records.values()
+    return Request.unpack(config[REQUEST_KEY])
 
 
 def num_examples(partition: int) -> int:

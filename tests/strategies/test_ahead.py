@@ -24,9 +24,9 @@ from tests.strategies.federation import (
     logged,
     quadratic_app,
     record_of,
+    request_of,
     train,
 )
-from tests.strategies.feedback_consistency.clients import request_of
 
 SIZE = 1000
 _rng = np.random.default_rng(7)

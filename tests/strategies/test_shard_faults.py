@@ -18,15 +18,15 @@ from tests.clients.storage.test_file import (  # noqa: F401
     test_truncations_and_bit_flips_count_as_lost_state,
     warnings,
 )
-from tests.strategies.feedback_consistency.test_files import (  # noqa: F401
-    test_states_in_files_agree_under_network_faults,
-)
 from tests.strategies.links.test_downlink_faults import (  # noqa: F401
     _tune_for_small_runs,
     test_client_that_lost_its_state_receives_the_uncompressed_model,
     test_crash_before_the_reference_is_saved_is_detected,
     test_lost_reply_causes_one_redundant_delta,
     test_references_agree_under_many_faults,
+)
+from tests.strategies.test_faults import (  # noqa: F401
+    test_only_the_accepted_updates_leave_a_trace,
 )
 from tests.strategies.test_full_disk import (  # noqa: F401
     after_round,

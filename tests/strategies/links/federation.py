@@ -1,26 +1,27 @@
-"""Small federations with a compressed downlink, checked by the oracle."""
+"""Small federations with a compressed downlink."""
 
 from __future__ import annotations
 
-from flwr.app import ArrayRecord, ConfigRecord, Message
+from itertools import pairwise
+
+from flwr.app import ArrayRecord, Message
 from flwr.serverapp.strategy import FedAvg
 
-from fl_lowrank.clients import CompressionMod, FileHome
+from fl_lowrank.clients import CompressionMod, ContextHome
+from fl_lowrank.clients.storage import Home
+from fl_lowrank.downlink.message import Broadcast
+from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.strategies import Compressed
-from fl_lowrank.tools.testing import Faults, LoopbackGrid
+from fl_lowrank.tools.testing import LoopbackGrid
+from fl_lowrank.wire.requests import REQUEST_KEY
 from tests.strategies.federation import (
-    LR,
     NUM_NODES,
+    Arrays,
     initial_arrays,
     quadratic_app,
+    run_state_of,
     train,
 )
-from tests.strategies.links.downlink_oracle import (
-    ReferenceOracle,
-    broadcast_in,
-    downlink_of,
-)
-from tests.strategies.test_ledger import CountingGrid
 
 UPLINK = "*: topk(fraction=0.5)"
 DOWNLINK = "*: natural()"
@@ -30,27 +31,77 @@ ALL_DELTAS = [(node, False) for node in range(NUM_NODES)]
 ALL_UNCOMPRESSED = [(node, True) for node in range(NUM_NODES)]
 
 
-def grid_with_oracle(
-    num_nodes: int = NUM_NODES,
-    faults: Faults | None = None,
-    home: FileHome | None = None,
-) -> tuple[LoopbackGrid, ReferenceOracle]:
-    grid = CountingGrid(quadratic_app(), num_nodes, faults=faults)
-    oracle = ReferenceOracle(grid, initial_arrays(buffers=True))
-    mod = CompressionMod() if home is None else CompressionMod(memory=home)
-    grid.client_app = quadratic_app([mod, oracle.mod])
-    return grid, oracle
+def downlink_of(strategy: Compressed) -> Downlink:
+    downlink = run_state_of(strategy).downlink
+    assert isinstance(downlink, Downlink)
+    return downlink
+
+
+def broadcast_in(message: Message) -> Broadcast | None:
+    """Read the compressed model of a message, if there is one."""
+    for record in message.content.array_records.values():
+        if REQUEST_KEY in record:
+            return Broadcast.unpack(record[REQUEST_KEY].data)
+    return None
+
+
+def read_reference(downlink: Downlink, client: str = "partition-0") -> Arrays:
+    reference = downlink.store.references[downlink.clients[client].sent]
+    return {name: x.numpy() for name, x in downlink.store.read(reference).items()}
+
+
+def check_references(
+    grid: LoopbackGrid, strategy: Compressed, home: Home | None = None
+) -> None:
+    """Check that the server knows each client's stored reference bit for bit."""
+    home = home or ContextHome()
+    run_id = run_state_of(strategy).feedback_state.run_id
+    for client, node in enumerate(grid.node_ids):
+        known = read_reference(downlink_of(strategy), f"partition-{client}")
+        with home.open(grid.contexts[node], run_id, "reference") as slot:
+            assert slot.memory.tensors["w"].numpy().tobytes() == known["w"].tobytes()
+
+
+class RecordingGrid(LoopbackGrid):
+    """Records the broadcasts that reach the clients, and the models that they train."""
+
+    def __init__(self, num_nodes=NUM_NODES, faults=None, home="auto") -> None:
+        app = quadratic_app([CompressionMod(memory=home), self._record_model])
+        super().__init__(app, num_nodes, faults=faults)
+        self.broadcasts: list[Broadcast] = []
+        self.recipients: list[int] = []
+        self.trained: list[Arrays] = []
+        self.on_request = self.record_broadcast
+
+    def record_broadcast(self, message: Message) -> None:
+        if sent := broadcast_in(message):
+            self.broadcasts.append(sent)
+            self.recipients.append(self.node_ids.index(message.metadata.dst_node_id))
+
+    def _record_model(self, message, context, call_next):
+        if message.metadata.message_type == "train":
+            self.trained.append(
+                {n: x.numpy() for n, x in message.content["arrays"].items()}
+            )
+        return call_next(message, context)
+
+    def count_uncompressed(self) -> int:
+        return sum(sent.is_uncompressed for sent in self.broadcasts)
+
+
+def compress(strategy: FedAvg, downlink: str = DOWNLINK, **settings) -> Compressed:
+    """Omit the step-ahead, so that apps receive what their clients have decoded."""
+    return Compressed(strategy, UPLINK, "ef(ahead=0)", downlink=downlink, **settings)
 
 
 def run(
-    strategy: Compressed, num_rounds: int, num_nodes: int = NUM_NODES
-) -> tuple[ArrayRecord, ReferenceOracle, LoopbackGrid]:
-    grid, oracle = grid_with_oracle(num_nodes)
-    arrays = initial_arrays(buffers=True)
-    result = train(strategy, grid=grid, arrays=arrays, num_rounds=num_rounds)
-    oracle.check_clients()
-    oracle.check_server(downlink_of(strategy))
-    return result.arrays, oracle, grid
+    strategy: Compressed, num_rounds: int, num_nodes: int = NUM_NODES, **options
+) -> tuple[ArrayRecord, RecordingGrid]:
+    grid = RecordingGrid(num_nodes)
+    options.setdefault("arrays", initial_arrays(buffers=True))
+    result = train(strategy, grid=grid, num_rounds=num_rounds, **options)
+    check_references(grid, strategy)
+    return result.arrays, grid
 
 
 def inner(fraction: float = 1.0) -> FedAvg:
@@ -63,33 +114,17 @@ def inner(fraction: float = 1.0) -> FedAvg:
 
 
 def train_rounds(
-    grid: LoopbackGrid, strategy: Compressed, num_rounds: int, **options: object
+    grid: RecordingGrid, strategy: Compressed, num_rounds: int, **options: object
 ) -> list[list[tuple[int, bool]]]:
     """Train, and return each round's messages as (node, is_uncompressed) pairs."""
-    rounds: list[list[tuple[int, bool]]] = [[]]
-    observe, config = grid.on_request, ConfigRecord({"lr": LR})
+    ends = [len(grid.broadcasts)]
 
-    def record(message: Message) -> None:
-        assert observe is not None
-        observe(message)
-        sent = broadcast_in(message)
-        if sent is not None:
-            node = grid.node_ids.index(message.metadata.dst_node_id)
-            rounds[-1].append((node, sent.is_uncompressed))
-
-    def start_round(server_round: int, arrays: ArrayRecord) -> None:
+    def end_round(server_round: int, arrays: ArrayRecord) -> None:
         if server_round:
-            rounds.append([])
+            ends.append(len(grid.broadcasts))
 
-    grid.on_request = record
-    arrays = initial_arrays(buffers=True)
-    train(
-        strategy,
-        grid=grid,
-        arrays=arrays,
-        num_rounds=num_rounds,
-        config=config,
-        evaluate_fn=start_round,
-        **options,
-    )
-    return [sorted(r) for r in rounds[:-1]]
+    options |= {"arrays": initial_arrays(buffers=True), "evaluate_fn": end_round}
+    train(strategy, grid=grid, num_rounds=num_rounds, **options)
+    kinds = (sent.is_uncompressed for sent in grid.broadcasts)
+    messages = list(zip(grid.recipients, kinds, strict=True))
+    return [sorted(messages[start:end]) for start, end in pairwise(ends)]

@@ -8,7 +8,6 @@ from flwr.app import Array, ArrayRecord, Message, RecordDict
 from flwr.common.serde import recorddict_to_proto
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, Strategy
 
-from fl_lowrank.clients import CompressionMod
 from fl_lowrank.errors import SettingError
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
@@ -21,8 +20,12 @@ from tests.strategies.federation import (
     quadratic_app,
     train,
 )
-from tests.strategies.links.downlink_oracle import ReferenceOracle
-from tests.strategies.links.federation import DOWNLINK, UPLINK, grid_with_oracle, run
+from tests.strategies.links.federation import (
+    DOWNLINK,
+    UPLINK,
+    compress,
+    run,
+)
 
 
 @pytest.mark.sampled
@@ -40,13 +43,12 @@ def test_server_and_clients_hold_identical_references(
         min_train_nodes=1,
         min_evaluate_nodes=1,
     )
-    _, oracle, _ = run(Compressed(inner, UPLINK, "ef(ahead=0)", downlink=downlink), 12)
-    assert oracle.check_clients() == NUM_NODES
-    assert len(oracle.trained) == 12 * NUM_NODES * fraction
-    assert NUM_NODES <= oracle.counts["whole"] <= 2 * NUM_NODES
-    assert oracle.counts["links"] > 0
-    assert (oracle.counts["steps"] > 0) == (fraction < 1.0)
-    assert len(oracle.references) > 3
+    _, grid = run(compress(inner, downlink), 12)
+    assert len(grid.trained) == 12 * NUM_NODES * fraction
+    assert NUM_NODES <= grid.count_uncompressed() <= 2 * NUM_NODES
+    assert sum(len(sent.links) for sent in grid.broadcasts) > 0
+    assert (sum(bool(sent.rest) for sent in grid.broadcasts) > 0) == (fraction < 1.0)
+    assert len({sent.reference for sent in grid.broadcasts}) > 3
 
 
 @pytest.mark.slow
@@ -75,17 +77,10 @@ def test_received_model_is_close_to_the_global_model() -> None:
     def record_model(server_round: int, arrays: ArrayRecord) -> None:
         models.append(arrays["w"].numpy())
 
-    grid, oracle = grid_with_oracle()
     inner = FedAvg(fraction_train=0.5, fraction_evaluate=0.0)
-    strategy = Compressed(inner, UPLINK, "ef(ahead=0)", downlink=DOWNLINK)
-    train(
-        strategy,
-        grid=grid,
-        arrays=initial_arrays(buffers=True),
-        num_rounds=12,
-        evaluate_fn=record_model,
-    )
-    given = [g["w"] for _, g in oracle.trained]
+    strategy = compress(inner)
+    _, grid = run(strategy, 12, evaluate_fn=record_model)
+    given = [g["w"] for g in grid.trained]
     assert len(given) == 24
     errors = [
         np.linalg.norm(models[i // 2] - w) / np.linalg.norm(models[i // 2] - models[0])
@@ -101,18 +96,9 @@ def test_running_statistics_and_counters_are_sent_losslessly() -> None:
     def record_model(server_round: int, arrays: ArrayRecord) -> None:
         models.append(arrays)
 
-    grid, oracle = grid_with_oracle()
-    strategy = Compressed(
-        FedAvg(fraction_evaluate=0.0), UPLINK, "ef(ahead=0)", downlink=DOWNLINK
-    )
-    train(
-        strategy,
-        grid=grid,
-        arrays=initial_arrays(buffers=True),
-        num_rounds=4,
-        evaluate_fn=record_model,
-    )
-    for i, (_, model) in enumerate(oracle.trained):
+    strategy = compress(FedAvg(fraction_evaluate=0.0))
+    _, grid = run(strategy, 4, evaluate_fn=record_model)
+    for i, model in enumerate(grid.trained):
         expected = models[i // NUM_NODES]
         for name in ("bn.running_mean", "bn.num_batches_tracked"):
             assert model[name].tobytes() == expected[name].numpy().tobytes()
@@ -183,14 +169,10 @@ def test_server_applies_updates_to_the_global_model(inner: type[Strategy]) -> No
 @pytest.mark.parametrize("dtype", [np.float16, np.float64])
 def test_downlink_supports_float16_and_float64(dtype: type[np.floating]) -> None:
     arrays = ArrayRecord({"w": Array(np.zeros(DIM, dtype))})
-    grid = LoopbackGrid(quadratic_app(), NUM_NODES)
-    oracle = ReferenceOracle(grid, arrays)
-    grid.client_app = quadratic_app([CompressionMod(), oracle.mod])
     strategy = Compressed(FedAvg(), "identity()", downlink=DOWNLINK)
-    result = train(strategy, grid=grid, arrays=arrays, num_rounds=12)
-    assert oracle.check_clients() == NUM_NODES
-    assert oracle.counts["whole"] == NUM_NODES
-    assert result.arrays["w"].dtype == np.dtype(dtype).name
+    found, grid = run(strategy, 12, arrays=arrays)
+    assert grid.count_uncompressed() == NUM_NODES
+    assert found["w"].dtype == np.dtype(dtype).name
     expected = fedavg_by_hand(12, range(NUM_NODES))
-    error = np.linalg.norm(result.arrays["w"].numpy() - expected)
+    error = np.linalg.norm(found["w"].numpy() - expected)
     assert error <= 0.05 * np.linalg.norm(expected)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -11,36 +10,29 @@ import torch
 from flwr.app import Context, Message
 from torch import Tensor
 
-import fl_lowrank.downlink.client
 import fl_lowrank.downlink.reference_model
 import fl_lowrank.downlink.server
 import fl_lowrank.strategies.nodes.registry
-from fl_lowrank.clients import FileHome
-from fl_lowrank.downlink.message import Link
-from fl_lowrank.downlink.reference_model import apply_delta, working_layout
-from fl_lowrank.feedback_state.client import ClientState
-from fl_lowrank.model.codec import layout_of
-from fl_lowrank.strategies import Compressed
-from fl_lowrank.tools.testing import LOST, Fault, ScriptedFaults, late
+from fl_lowrank.clients import ContextHome, FileHome
+from fl_lowrank.downlink.reference_model import apply_delta
+from fl_lowrank.tools.testing import LOST, Fault, Faults, ScriptedFaults, late
 from tests.strategies.federation import (
     NUM_NODES,
     partition_of,
     quadratic_app,
-    run_state_of,
+    train,
 )
-from tests.strategies.feedback_consistency.training import network_faults
-from tests.strategies.links.downlink_oracle import downlink_of
 from tests.strategies.links.federation import (
     ALL_DELTAS,
     ALL_UNCOMPRESSED,
-    DOWNLINK,
-    UPLINK,
-    grid_with_oracle,
+    RecordingGrid,
+    check_references,
+    compress,
+    downlink_of,
     inner,
     train_rounds,
 )
-
-Model = Mapping[str, Tensor]
+from tests.strategies.test_faults import ALL_FAULTS
 
 
 @pytest.fixture(autouse=True)
@@ -56,8 +48,8 @@ def _tune_for_small_runs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_lost_reply_causes_one_redundant_delta() -> None:
     """The client is ahead of what the server assumes, and skips the first delta."""
-    grid, oracle = grid_with_oracle(faults=ScriptedFaults({(3, 0): Fault(reply=LOST)}))
-    strategy = Compressed(inner(), UPLINK, "ef(ahead=0)", downlink=DOWNLINK)
+    grid = RecordingGrid(faults=ScriptedFaults({(3, 0): Fault(reply=LOST)}))
+    strategy = compress(inner())
     assert train_rounds(grid, strategy, 5) == [ALL_UNCOMPRESSED, *[ALL_DELTAS] * 4]
     assert [r["num_replies"] for r in strategy.ledger.rounds()] == [4, 3, 4, 4, 4]
     sent = {
@@ -67,70 +59,61 @@ def test_lost_reply_causes_one_redundant_delta() -> None:
     }
     assert sent.pop("partition-0") > max(sent.values())  # one more delta
     assert len(set(sent.values())) == 1
-    assert oracle.check_clients() == NUM_NODES
+    check_references(grid, strategy)
 
 
 def test_client_catches_up_after_a_lost_request() -> None:
-    grid, oracle = grid_with_oracle(
-        faults=ScriptedFaults({(3, 0): Fault(request=LOST)})
-    )
-    strategy = Compressed(inner(), UPLINK, "ef(ahead=0)", downlink=DOWNLINK)
+    grid = RecordingGrid(faults=ScriptedFaults({(3, 0): Fault(request=LOST)}))
+    strategy = compress(inner())
     assert train_rounds(grid, strategy, 4) == [
         ALL_UNCOMPRESSED,
         ALL_DELTAS[1:],
         ALL_DELTAS,
         ALL_DELTAS,
     ]
-    assert oracle.check_clients() == NUM_NODES
+    check_references(grid, strategy)
 
 
 @pytest.mark.slow
 def test_late_request_does_not_revert_the_reference() -> None:
     """A copy of round 1's uncompressed model arrives in round 3."""
-    grid, oracle = grid_with_oracle(
-        faults=ScriptedFaults({(2, 0): Fault(request=(0, 2))})
-    )
-    strategy = Compressed(inner(), UPLINK, "ef(ahead=0)", downlink=DOWNLINK)
+    grid = RecordingGrid(faults=ScriptedFaults({(2, 0): Fault(request=(0, 2))}))
+    strategy = compress(inner())
     rounds = train_rounds(grid, strategy, 4)
     assert sorted(rounds[2]) == sorted([*ALL_DELTAS, (0, True)])
     assert [r["num_replies"] for r in strategy.ledger.rounds()] == [4, 4, 4, 4]
-    assert oracle.check_clients() == NUM_NODES
+    check_references(grid, strategy)
     assert all(not whole for _, whole in rounds[3])
 
 
 def test_client_that_lost_its_state_receives_the_uncompressed_model() -> None:
-    grid, oracle = grid_with_oracle(
-        faults=ScriptedFaults({(3, 2): Fault(lose_memory=True)})
-    )
-    strategy = Compressed(inner(), UPLINK, "ef(ahead=0)", downlink=DOWNLINK)
+    grid = RecordingGrid(faults=ScriptedFaults({(3, 2): Fault(lose_memory=True)}))
+    strategy = compress(inner())
     rounds = train_rounds(grid, strategy, 5)
     asked = [(node, node == 2) for node in range(NUM_NODES)]
     assert rounds == [ALL_UNCOMPRESSED, ALL_DELTAS, asked, ALL_DELTAS, ALL_DELTAS]
+    assert len({sent.reference for sent in grid.broadcasts[-NUM_NODES:]}) == 1
     # Only one update is lost.
     assert [r["num_replies"] for r in strategy.ledger.rounds()] == [4, 3, 4, 4, 4]
-    assert oracle.check_clients() == NUM_NODES
+    check_references(grid, strategy)
 
 
 def test_crash_before_the_reference_is_saved_is_detected() -> None:
-    grid, oracle = grid_with_oracle(
-        faults=ScriptedFaults({(3, 1): Fault(crash="after_reply")})
-    )
-    strategy = Compressed(inner(), UPLINK, "ef(ahead=0)", downlink=DOWNLINK)
+    grid = RecordingGrid(faults=ScriptedFaults({(3, 1): Fault(crash="after_reply")}))
+    strategy = compress(inner())
     rounds = train_rounds(grid, strategy, 5)
     asked = [(node, node == 1) for node in range(NUM_NODES)]
     assert rounds == [ALL_UNCOMPRESSED, ALL_DELTAS, ALL_DELTAS, asked, ALL_DELTAS]
     assert [r["num_replies"] for r in strategy.ledger.rounds()] == [4, 4, 3, 4, 4]
-    oracle.check_clients()
+    check_references(grid, strategy)
 
 
 @pytest.mark.slow
 def test_late_reply_does_not_affect_the_downlink() -> None:
-    grid, oracle = grid_with_oracle(
-        faults=ScriptedFaults({(3, 3): Fault(reply=late(1))})
-    )
-    strategy = Compressed(inner(), UPLINK, "ef(ahead=0)", downlink=DOWNLINK)
+    grid = RecordingGrid(faults=ScriptedFaults({(3, 3): Fault(reply=late(1))}))
+    strategy = compress(inner())
     assert train_rounds(grid, strategy, 5) == [ALL_UNCOMPRESSED, *[ALL_DELTAS] * 4]
-    assert oracle.check_clients() == NUM_NODES
+    check_references(grid, strategy)
 
 
 @pytest.mark.slow
@@ -140,74 +123,38 @@ def test_late_reply_does_not_acknowledge_a_newer_model() -> None:
     If the server took it for a reply to round 3, the update of round 4 would be lost.
     """
     faults = {(3, 0): Fault(reply=late(1)), (4, 0): Fault(request=LOST)}
-    grid, oracle = grid_with_oracle(faults=ScriptedFaults(faults))
-    strategy = Compressed(inner(), UPLINK, "ef(ahead=0)", downlink=DOWNLINK)
+    grid = RecordingGrid(faults=ScriptedFaults(faults))
+    strategy = compress(inner())
     rounds = train_rounds(grid, strategy, 5)
     behind = [ALL_UNCOMPRESSED[0], *ALL_DELTAS[1:]]  # by two rounds
     assert rounds == [ALL_UNCOMPRESSED, ALL_DELTAS, ALL_DELTAS[1:], behind, ALL_DELTAS]
     assert [r["num_replies"] for r in strategy.ledger.rounds()] == [4, 3, 3, 4, 4]
-    assert oracle.check_clients() == NUM_NODES
+    check_references(grid, strategy)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("where", ["context", "file"])
 def test_references_agree_under_many_faults(where: str, tmp_path: Path) -> None:
-    home = FileHome(tmp_path, durable=False) if where == "file" else None
-    grid, oracle = grid_with_oracle(
-        faults=network_faults(5, lose_memory=0.05), home=home
-    )
-    run_id = []
+    home = FileHome(tmp_path, durable=False) if where == "file" else ContextHome()
+    grid = RecordingGrid(faults=ALL_FAULTS, home=home)
 
-    def load(context: Context) -> ClientState | None:
-        assert home is not None
-        with home.open(context, run_id[0], "reference") as slot:
-            return slot.memory
+    def end_faults(server_round: int, _: object) -> None:
+        if server_round == 40:
+            grid.faults = Faults()
+            strategy.inner.fraction_train = 1.0
 
-    strategy = Compressed(inner(0.5), UPLINK, "ef(ahead=0)", downlink=DOWNLINK, seed=1)
-    train_rounds(grid, strategy, 40)
-    run_id.append(run_state_of(strategy).feedback_state.run_id)
-    assert oracle.check_clients(load if home else None) == NUM_NODES
-    assert oracle.counts["links"] > 20
-    assert oracle.counts["steps"] > 10
-    assert oracle.counts["whole"] > NUM_NODES
-    if home:
+    strategy = compress(inner(0.5), seed=1)
+    train(strategy, grid=grid, num_rounds=44, evaluate_fn=end_faults)
+    check_references(grid, strategy, home)
+    assert sum(len(sent.links) for sent in grid.broadcasts) > 20
+    assert sum(bool(sent.rest) for sent in grid.broadcasts) > 10
+    assert grid.count_uncompressed() > NUM_NODES
+    if where == "file":
         files = sorted(p.name for p in tmp_path.rglob("*.full"))
         assert len([f for f in files if "-reference" in f]) == NUM_NODES
     else:
         # ``lose_memory`` clears only the Context, so it has no effect on files.
-        assert oracle.counts["whole"] > 2 * NUM_NODES
-
-
-# --- without the fingerprint check
-
-
-def apply_links_unchecked(
-    reference: Model,
-    held: int,
-    links: Sequence[Link],
-    end: int,
-    whole: Model | None,
-    **_: object,
-) -> Model:
-    """Apply all deltas without checking their fingerprints."""
-    layout = working_layout(layout_of(reference))
-    for link in links:
-        reference = apply_delta(reference, link.data, layout)
-    return reference
-
-
-@pytest.mark.slow
-def test_references_diverge_without_the_fingerprint_check(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    grid, _ = grid_with_oracle(faults=ScriptedFaults({(3, 0): Fault(reply=LOST)}))
-    monkeypatch.setattr(
-        fl_lowrank.downlink.client, "apply_links", apply_links_unchecked
-    )
-    strategy = Compressed(inner(), UPLINK, "ef(ahead=0)", downlink=DOWNLINK)
-    # The oracle's assertion fails inside the client, which replies with an error.
-    train_rounds(grid, strategy, 4)
-    assert [r["num_replies"] for r in strategy.ledger.rounds()][:3] == [4, 3, 3]
+        assert grid.count_uncompressed() > 2 * NUM_NODES
 
 
 @pytest.mark.slow
@@ -215,7 +162,7 @@ def test_client_with_different_rounding_falls_back_to_uncompressed_models(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The server stops sending it deltas after three rejections."""
-    grid, _ = grid_with_oracle()
+    grid = RecordingGrid()
     app = quadratic_app()
 
     def call(message: Message, context: Context) -> Message:
@@ -234,7 +181,7 @@ def test_client_with_different_rounding_falls_back_to_uncompressed_models(
             return app(message, context)
 
     grid.client_app = call
-    strategy = Compressed(inner(), UPLINK, "ef(ahead=0)", downlink=DOWNLINK)
+    strategy = compress(inner())
     train_rounds(grid, strategy, 12)
     replies = [r["num_replies"] for r in strategy.ledger.rounds()]
     assert replies == [4, 3, 4, 3, 4, 3, 4, 4, 4, 4, 4, 4]

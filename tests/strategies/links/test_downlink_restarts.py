@@ -7,22 +7,20 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from flwr.app import Array, ArrayRecord, Context, Message
+from flwr.app import Array, ArrayRecord, ConfigRecord
 from flwr.serverapp.strategy import FedAdam, Strategy
 
-from fl_lowrank.clients import CompressionMod
-from fl_lowrank.flower.internals import ClientAppCallable
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.strategies.checkpoint.test_compressed import Killed, killing
 from tests.strategies.federation import LR, NUM_NODES, quadratic_app, train
-from tests.strategies.links.downlink_oracle import downlink_of
 from tests.strategies.links.federation import (
     ALL_DELTAS,
     ALL_UNCOMPRESSED,
-    DOWNLINK,
-    UPLINK,
-    grid_with_oracle,
+    RecordingGrid,
+    check_references,
+    compress,
+    downlink_of,
     inner,
     train_rounds,
 )
@@ -39,11 +37,9 @@ INNERS = {"fedavg": lambda: inner(0.5), "fedadam": adam}
 @pytest.mark.parametrize("name", INNERS)
 def test_resumed_run_equals_an_uninterrupted_run(name: str, tmp_path: Path) -> None:
     def make(path: Path | None) -> Compressed:
-        return Compressed(
+        return compress(
             INNERS[name](),
-            UPLINK,
-            "ef(ahead=0)",
-            downlink="powersgd(rank=1)",
+            "powersgd(rank=1)",
             checkpoint=path,
         )
 
@@ -78,29 +74,21 @@ def test_clients_resynchronize_after_resuming_from_an_older_checkpoint(
 ) -> None:
     """The clients hold reference models that the restarted server does not know."""
     path = tmp_path / "c"
-    grid, oracle = grid_with_oracle()
+    grid = RecordingGrid()
 
     def make(strategy: Strategy) -> Compressed:
-        return Compressed(
-            strategy, UPLINK, "ef(ahead=0)", downlink=DOWNLINK, checkpoint=path
-        )
+        return compress(strategy, checkpoint=path)
 
     train_rounds(grid, make(inner()), 3)
     shutil.copytree(tmp_path, tmp_path / "old")
     train_rounds(grid, make(inner()), 6, resume=path)
     # A different learning rate, so that the models differ from the first attempt's.
-    grid.client_app = quadratic_app([CompressionMod(), oracle.mod, triple_lr_mod])
+    config = ConfigRecord({"lr": 3 * LR})
     strategy = make(inner())
-    rounds = train_rounds(grid, strategy, 8, resume=tmp_path / "old" / "c")
+    rounds = train_rounds(
+        grid, strategy, 8, config=config, resume=tmp_path / "old" / "c"
+    )
     assert rounds == [ALL_DELTAS, ALL_UNCOMPRESSED, ALL_DELTAS, ALL_DELTAS, ALL_DELTAS]
     replies = {r["round"]: r["num_replies"] for r in strategy.ledger.rounds()}
     assert replies == {1: 4, 2: 4, 3: 4, 4: 0, 5: 4, 6: 4, 7: 4, 8: 4}
-    assert oracle.check_clients() == NUM_NODES
-
-
-def triple_lr_mod(
-    message: Message, context: Context, call_next: ClientAppCallable
-) -> Message:
-    for config in message.content.config_records.values():
-        config["lr"] = 3 * LR
-    return call_next(message, context)
+    check_references(grid, strategy)

@@ -7,16 +7,16 @@ import pytest
 from flwr.app import Array, ArrayRecord
 from flwr.serverapp.strategy import FedAvg
 
-from fl_lowrank.clients import CompressionMod
-from fl_lowrank.strategies import Compressed
-from fl_lowrank.tools.testing import LoopbackGrid, RandomFaults
+from fl_lowrank.tools.testing import Faults, LoopbackGrid, RandomFaults
 from tests.strategies.federation import NUM_NODES, quadratic_app, train
-from tests.strategies.links.downlink_oracle import (
-    ReferenceOracle,
+from tests.strategies.links.federation import (
+    RecordingGrid,
+    check_references,
+    compress,
     downlink_of,
+    inner,
     read_reference,
 )
-from tests.strategies.links.federation import UPLINK, inner
 from tests.strategies.test_upgrades import FirstRelease
 
 DOWNLINK = "ecsq(nmse=0.2)"
@@ -33,22 +33,23 @@ def model(seed: int = 0) -> ArrayRecord:
 def test_server_and_clients_hold_identical_references(lost: float) -> None:
     """This also holds if clients lose their state and start again."""
     faults = RandomFaults(seed=3, lose_memory=lost)
-    grid = LoopbackGrid(quadratic_app(), NUM_NODES, faults=faults)
-    oracle = ReferenceOracle(grid, model())
-    grid.client_app = quadratic_app([CompressionMod(), oracle.mod])
-    strategy = Compressed(inner(0.5), UPLINK, "ef(ahead=0)", downlink=DOWNLINK)
-    train(strategy, grid=grid, arrays=model(), num_rounds=12)
-    assert oracle.check_clients() == NUM_NODES or lost
-    oracle.check_server(downlink_of(strategy))
-    assert oracle.counts["links"] > NUM_NODES
-    assert oracle.counts["whole"] == 0
+    grid = RecordingGrid(faults=faults)
+    strategy = compress(inner(0.5), DOWNLINK)
+
+    def end_faults(server_round: int, _: object) -> None:
+        if server_round == 12:
+            assert grid.count_uncompressed() == 0
+            grid.faults = Faults()
+            strategy.inner.fraction_train = 1.0
+
+    train(strategy, grid=grid, arrays=model(), num_rounds=14, evaluate_fn=end_faults)
+    check_references(grid, strategy)
+    assert sum(len(sent.links) for sent in grid.broadcasts) > NUM_NODES
 
 
 def test_the_first_broadcast_is_small_and_accurate() -> None:
     arrays = model()
-    strategy = Compressed(
-        FedAvg(fraction_evaluate=0.0), UPLINK, "ef(ahead=0)", downlink=DOWNLINK
-    )
+    strategy = compress(FedAvg(fraction_evaluate=0.0), DOWNLINK)
     train(strategy, quadratic_app(), arrays=arrays, num_rounds=1)
     (row,) = strategy.ledger.rounds()
     assert row["bytes_down"] < 0.2 * row["bytes_down_dense"]
@@ -61,9 +62,7 @@ def test_the_first_broadcast_is_small_and_accurate() -> None:
 def test_first_release_clients_get_an_uncompressed_initial_model() -> None:
     app = quadratic_app([FirstRelease()])
     grid = LoopbackGrid(app, NUM_NODES)
-    strategy = Compressed(
-        FedAvg(fraction_evaluate=0.0), UPLINK, "ef(ahead=0)", downlink=DOWNLINK
-    )
+    strategy = compress(FedAvg(fraction_evaluate=0.0), DOWNLINK)
     train(strategy, grid=grid, arrays=model(), num_rounds=3)
     rows = strategy.ledger.rounds()
     assert [row["num_replies"] for row in rows] == [NUM_NODES] * 3
@@ -72,9 +71,7 @@ def test_first_release_clients_get_an_uncompressed_initial_model() -> None:
 
 def test_a_schedule_that_starts_lossless_sends_the_exact_initial_model() -> None:
     text = "steps(identity(), at=2, then=natural())"
-    strategy = Compressed(
-        FedAvg(fraction_evaluate=0.0), UPLINK, "ef(ahead=0)", downlink=text
-    )
+    strategy = compress(FedAvg(fraction_evaluate=0.0), text)
     train(strategy, quadratic_app(), arrays=model(), num_rounds=1)
     held = read_reference(downlink_of(strategy))
     assert np.array_equal(held["w"], model()["w"].numpy())

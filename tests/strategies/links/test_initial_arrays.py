@@ -22,8 +22,7 @@ from tests.strategies.federation import (
     record_of,
     train,
 )
-from tests.strategies.links.downlink_oracle import broadcast_in
-from tests.strategies.links.federation import inner
+from tests.strategies.links.federation import broadcast_in, inner
 
 NUM_NODES = 6
 Arrays = dict[str, np.ndarray]

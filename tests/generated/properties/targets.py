@@ -6,11 +6,14 @@ ordinary weights. So these properties check only such apps, and exempt no array.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
+from fl_lowrank.defaults import MOMENTUM_UPLINK, PRESETS
+from fl_lowrank.parsing.scheduled import parse_scheduled
 from tests.generated.app import OPTIMIZERS, App
 from tests.generated.behaviors import Model, to_real
 from tests.generated.properties.compare import FRAMING_BYTES, require
@@ -81,14 +84,13 @@ def _check_messages(
 
 
 def _find_uplink_target(app: App, round_: int) -> Target:
-    """Return the spec's target, or that of the table of default compressors."""
+    """Return the spec's target, or that of the default compressor in this round."""
     if app.uplink != "auto":
         return TARGETS[app.uplink]
-    if app.strategy in OPTIMIZERS or app.feedback == "plain":
-        return Target(nmse=0.02, ratio=0.025)
-    if app.preset == "compact":
-        return Target(nmse=0.33, ratio=0.005)
-    return Target(nmse=0.003 * 100 ** ((round_ - 1) / 19), ratio=0.01)
+    is_strict = app.strategy in OPTIMIZERS or app.feedback == "plain"
+    spec = MOMENTUM_UPLINK if is_strict else PRESETS[app.preset].uplink
+    pairs = re.findall(r"(nmse|ratio)=([^,)]+)", parse_scheduled(spec).at(round_))
+    return Target(**{name: float(value) for name, value in pairs})
 
 
 def check_uplink_targets(record: Record) -> Iterator[str]:

@@ -8,13 +8,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, Message
 from flwr.client import NumPyClient
-from flwr.clientapp import ClientApp
 from flwr.common import ndarrays_to_parameters
 from flwr.serverapp.strategy import FedAvg
 
-from fl_lowrank.clients import CompressedClient, CompressionMod, ContextHome, FileHome
+from fl_lowrank.clients import CompressedClient, ContextHome, FileHome
 from fl_lowrank.downlink.message import Broadcast, Link
 from fl_lowrank.downlink.reference_model import ZERO_MODEL, fingerprint
 from fl_lowrank.model.codec import ModelCodec, layout_of
@@ -28,6 +27,7 @@ from fl_lowrank.wire.requests import EVALUATE, TRAIN
 from tests.clients.test_compression import FID, reply_in
 from tests.clients.test_downlink import NO_EXACT, DownlinkClient
 from tests.legacy import federation as legacy
+from tests.strategies.federation import app_of
 
 FROZEN, NOISE = np.random.default_rng(0).standard_normal((2, 512, 32), np.float32)
 FIRST = FROZEN + 0.02 * NOISE
@@ -119,18 +119,12 @@ class FineTuner(NumPyClient):
 
 
 def run_message_api(clients, model):
-    app = ClientApp(mods=[CompressionMod()])
-
-    @app.train()
-    def train(message, context):
-        client = clients[context.node_config["partition-id"]]
-        arrays, *_ = client.fit(message.content["arrays"].to_numpy_ndarrays(), {})
-        metrics = MetricRecord({"num-examples": 1})
-        content = RecordDict({"arrays": ArrayRecord(arrays), "metrics": metrics})
-        return Message(content, reply_to=message)
+    def step(arrays, partition):
+        trained, *_ = clients[partition].fit(arrays.values(), {})
+        return dict(zip(arrays, trained, strict=True))
 
     strategy = Compressed(FedAvg(fraction_evaluate=0.0))
-    grid = LoopbackGrid(app, len(clients), raise_errors=True)
+    grid = LoopbackGrid(app_of(step), len(clients), raise_errors=True)
     result = strategy.start(grid, ArrayRecord(model), num_rounds=4)
     return result.arrays.to_numpy_ndarrays(), strategy.ledger
 

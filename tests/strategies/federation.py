@@ -38,10 +38,17 @@ def partition_of(context: Context) -> int:
     return int(context.node_config["partition-id"])
 
 
-def request_of(message: Message) -> Request:
-    """Read a message's request, before the client's mod removes it."""
-    (config,) = message.content.config_records.values()
-    return Request.unpack(config[REQUEST_KEY])
+def record_requests(grid: LoopbackGrid) -> list[Request]:
+    """Return a list that collects the requests to train and to evaluate."""
+    requests = []
+
+    def record(message: Message) -> None:
+        for config in message.content.config_records.values():
+            if REQUEST_KEY in config and message.content.array_records:
+                requests.append(Request.unpack(config[REQUEST_KEY]))
+
+    grid.on_request = record
+    return requests
 
 
 def num_examples(partition: int) -> int:
@@ -209,6 +216,21 @@ def train(
         train_config=ConfigRecord({"lr": LR}) if config is None else config,
         **options,
     )
+
+
+class Killed(Exception):
+    pass
+
+
+def killing(after: int) -> Callable[[int, ArrayRecord], MetricRecord]:
+    """Return an ``evaluate_fn`` that ends the server after a round."""
+
+    def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord:
+        if server_round == after:
+            raise Killed
+        return MetricRecord({"norm": float(np.linalg.norm(arrays["w"].numpy()))})
+
+    return evaluate
 
 
 def run_state_of(strategy: Compressed) -> RunState:

@@ -16,7 +16,7 @@ from fl_lowrank.defaults import DEFAULT_UPLINK
 from fl_lowrank.feedback import EF
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
-from fl_lowrank.wire.requests import TRAIN, Request
+from fl_lowrank.wire.requests import TRAIN
 from tests.strategies.federation import (
     NUM_NODES,
     Arrays,
@@ -24,7 +24,7 @@ from tests.strategies.federation import (
     logged,
     quadratic_app,
     record_of,
-    request_of,
+    record_requests,
     train,
 )
 
@@ -97,9 +97,9 @@ def test_runs_of_older_releases_resume_without_step_ahead(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Resuming with a newer release must not change the final model."""
-    path, requests = tmp_path / "checkpoint", list[Request]()
+    path = tmp_path / "checkpoint"
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
-    grid.on_request = lambda message: requests.append(request_of(message))
+    requests = record_requests(grid)
     monkeypatch.setattr(EF, "fitted", lambda feedback, guarantee: feedback)
     for resume in (None, path):
         strategy = Compressed(FedAvg(fraction_evaluate=0.0), checkpoint=path)

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, Message
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg, FedMedian, Result
 
-from fl_lowrank.clients import CompressionMod
 from fl_lowrank.strategies import Compressed
-from tests.strategies.federation import NUM_NODES, num_examples, partition_of, train
+from tests.strategies.federation import (
+    NUM_NODES,
+    Arrays,
+    app_of,
+    num_examples,
+    train,
+)
 
 COARSE = "*: topk(k=1)"  # drops nearly all of each array that it compresses
 
@@ -42,26 +47,10 @@ def train_array(name: str, received: np.ndarray, partition: int) -> np.ndarray:
 
 
 def app() -> ClientApp:
-    client = ClientApp(mods=[CompressionMod()])
+    def step(arrays: Arrays, partition: int) -> Arrays:
+        return {name: train_array(name, x, partition) for name, x in arrays.items()}
 
-    @client.train()
-    def train_(message: Message, context: Context) -> Message:
-        partition = partition_of(context)
-        arrays = {
-            name: Array(train_array(name, array.numpy(), partition))
-            for name, array in message.content["arrays"].items()
-        }
-        metrics = MetricRecord({"num-examples": num_examples(partition)})
-        content = {"arrays": ArrayRecord(arrays), "metrics": metrics}
-        return Message(RecordDict(content), reply_to=message)
-
-    @client.evaluate()
-    def evaluate(message: Message, context: Context) -> Message:
-        del context
-        metrics = MetricRecord({"num-examples": 1})
-        return Message(RecordDict({"metrics": metrics}), reply_to=message)
-
-    return client
+    return app_of(step, n=num_examples)
 
 
 def mean_of(name: str) -> np.ndarray:

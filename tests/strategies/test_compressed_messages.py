@@ -18,13 +18,14 @@ from fl_lowrank.clients import CompressionMod
 from fl_lowrank.flower.internals import ClientAppCallable
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import Fault, LoopbackGrid, ScriptedFaults
-from fl_lowrank.wire.requests import EVALUATE, REQUEST_KEY, TRAIN, Request
+from fl_lowrank.wire.requests import EVALUATE, TRAIN
 from tests.strategies.federation import (
     LR,
     NUM_NODES,
     changing,
     initial_arrays,
     quadratic_app,
+    record_requests,
     train,
 )
 
@@ -42,20 +43,9 @@ def recorded(**options: object) -> tuple[list[Message], Compressed, ConfigRecord
     return requests[NUM_NODES:], strategy, config
 
 
-def request_of(message: Message) -> Request:
-    return Request.unpack(message.content["config"][REQUEST_KEY])
-
-
 def test_every_message_has_a_separate_request() -> None:
-    # The mod removes the request from the message, so record it first.
-    seen: list[Request] = []
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
-
-    def record_request(message: Message) -> None:
-        if "config" in message.content:
-            seen.append(request_of(message))
-
-    grid.on_request = record_request
+    seen = record_requests(grid)
     train(Compressed(FedAvg(), "topk(fraction=0.5)"), grid=grid, num_rounds=NUM_ROUNDS)
 
     assert len(seen) == 2 * NUM_ROUNDS * NUM_NODES

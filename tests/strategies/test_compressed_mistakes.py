@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, Message, MetricRecord
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg, Strategy
 
@@ -27,6 +27,7 @@ from tests.strategies.federation import (
     DIM,
     NUM_NODES,
     OwnLoop,
+    app_of,
     changing,
     fedavg_by_hand,
     initial_arrays,
@@ -339,24 +340,15 @@ def test_a_class_instead_of_an_instance_is_reported() -> None:
 
 
 def test_large_personal_layers_get_a_hint() -> None:
-    app = ClientApp(mods=[CompressionMod()])
-
-    @app.train()
-    def keep(message: Message, context: Context) -> Message:
-        rng = np.random.default_rng(partition_of(context))
-        arrays = {
-            name: Array(rng.normal(size=array.shape).astype(np.float32))
-            for name, array in message.content["arrays"].items()
-        }
-        metrics = MetricRecord({"num-examples": 1})
-        content = {"arrays": ArrayRecord(arrays), "metrics": metrics}
-        return Message(RecordDict(content), reply_to=message)
+    def keep(arrays, partition):
+        rng = np.random.default_rng(partition)
+        return {n: np.float32(rng.normal(size=x.shape)) for n, x in arrays.items()}
 
     sizes = {"head": 1000, "temperatures": 20}
     zeros = {name: Array(np.zeros(n, np.float32)) for name, n in sizes.items()}
     strategy = Compressed(FedAvg(fraction_train=0.5, fraction_evaluate=0.0))
     with logged() as lines:
-        train(strategy, app, arrays=ArrayRecord(zeros), num_rounds=8)
+        train(strategy, app_of(keep), arrays=ArrayRecord(zeros), num_rounds=8)
     (table,) = lines
     assert re.search(r"uplink +'head' .* exact +recomputed", table)
     assert "personal=[...]" in table

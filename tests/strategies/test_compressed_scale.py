@@ -25,6 +25,7 @@ from tests.strategies.federation import (
     local_steps,
     num_examples,
     quadratic_app,
+    record_requests,
     train,
 )
 
@@ -130,30 +131,11 @@ def test_a_learning_rate_drop_does_not_increase_the_error_of_ef21() -> None:
 
 
 def test_the_scale_equals_the_learning_rate_in_the_config() -> None:
-    """The strategy sets the learning rate itself, as `Dropping` does."""
-    scales: list[float] = []
-
-    def record_scale(message: Message) -> None:
-        config = message.content.get("config", {})
-        if message.metadata.message_type == "train" and REQUEST_KEY in config:
-            scales.append(Request.unpack(config[REQUEST_KEY]).learning_rate)
-
-    class Halving(FedAvg):
-        def configure_train(
-            self,
-            server_round: int,
-            arrays: ArrayRecord,
-            config: ConfigRecord,
-            grid: Grid,
-        ) -> Iterable[Message]:
-            config["lr"] = 0.5**server_round
-            return super().configure_train(server_round, arrays, config, grid)
-
     grid = LoopbackGrid(quadratic_app(), 2)
-    grid.on_request = record_scale
-    strategy = Compressed(Halving(), "identity()")
-    train(strategy, grid=grid, num_rounds=3, config=ConfigRecord())
-    assert scales == [0.5, 0.5, 0.25, 0.25, 0.125, 0.125]
+    requests = record_requests(grid)
+    train(Compressed(Dropping(2), "identity()"), grid=grid, config=ConfigRecord())
+    scales = [request.learning_rate for request in requests]
+    assert scales == [INITIAL_LR] * 2 + [INITIAL_LR * DROP] * 2
 
 
 @pytest.mark.slow

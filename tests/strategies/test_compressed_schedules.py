@@ -5,16 +5,14 @@ from __future__ import annotations
 from itertools import pairwise
 
 import pytest
-from flwr.app import ConfigRecord, Context, Message
+from flwr.app import ConfigRecord, Message
 from flwr.serverapp.strategy import (
     DifferentialPrivacyClientSideFixedClipping,
     FedAvg,
 )
 
 import fl_lowrank as fll
-from fl_lowrank.clients import CompressionMod
 from fl_lowrank.errors import ProtocolError, SettingError, SpecError
-from fl_lowrank.flower.internals import ClientAppCallable
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
@@ -25,6 +23,7 @@ from tests.strategies.federation import (
     initial_arrays,
     logged,
     quadratic_app,
+    record_requests,
     train,
 )
 
@@ -33,31 +32,14 @@ KEPT = [30, 24, 18, 12, 6, 6, 6]
 UPLINK = "*: topk(fraction=linear(1.0, 0.2, rounds=5))"
 
 
-class RequestRecorder:
-    """A mod that records the requests before `CompressionMod` removes them."""
-
-    def __init__(self) -> None:
-        self.requests: list[Request] = []
-
-    def __call__(
-        self, message: Message, context: Context, call_next: ClientAppCallable
-    ) -> Message:
-        for record in message.content.config_records.values():
-            if REQUEST_KEY in record:
-                data = record[REQUEST_KEY]
-                assert isinstance(data, bytes)
-                self.requests.append(Request.unpack(data))
-        return call_next(message, context)
-
-
 @pytest.mark.sampled
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
 def test_bytes_follow_the_schedule(feedback: str) -> None:
-    recorder = RequestRecorder()
-    app = quadratic_app([recorder, CompressionMod()])
+    grid = LoopbackGrid(quadratic_app(), NUM_NODES)
+    requests = record_requests(grid)
     strategy = Compressed(FedAvg(), UPLINK, feedback)
-    result = train(strategy, app, num_rounds=len(KEPT))
-    specs = [r.codec for r in recorder.requests if r.codec]
+    result = train(strategy, grid=grid, num_rounds=len(KEPT))
+    specs = [r.codec for r in requests]
     assert all(str(fll.parse_rules(text)[0]) == text for text in specs)
     fractions = [
         float(text.removeprefix("*: topk(fraction=").removesuffix(")"))
@@ -133,11 +115,11 @@ def test_every_round_of_a_schedule_must_suit_the_feedback_method(
 
 
 def test_dianas_rate_is_set_by_the_round_with_the_most_variance() -> None:
-    recorder = RequestRecorder()
-    app = quadratic_app([recorder, CompressionMod()])
+    grid = LoopbackGrid(quadratic_app(), NUM_NODES)
+    requests = record_requests(grid)
     uplink = "*: randk(k=linear(30, 3, rounds=4))"
-    train(Compressed(FedAvg(), uplink, "diana"), app, num_rounds=5)
-    used = {r.feedback for r in recorder.requests if r.codec}
+    train(Compressed(FedAvg(), uplink, "diana"), grid=grid, num_rounds=5)
+    used = {r.feedback for r in requests}
     assert used == {f"diana(rate={3 / 30})"}
 
 
@@ -160,8 +142,7 @@ def test_invalid_schedules_are_rejected_at_construction() -> None:
 
 def test_schedules_follow_the_server_round() -> None:
     """A loop that skips to a later round gets that round's settings."""
-    recorder = RequestRecorder()
-    grid = LoopbackGrid(quadratic_app([recorder, CompressionMod()]), NUM_NODES)
+    grid = LoopbackGrid(quadratic_app(), NUM_NODES)
     strategy = Compressed(FedAvg(), UPLINK)
     train(strategy, grid=grid, num_rounds=1)
     config = ConfigRecord({"lr": 0.1})

@@ -26,6 +26,7 @@ from tests.strategies.federation import (
     DIM,
     LR,
     NUM_NODES,
+    Killed,
     app_of,
     changing,
     distance,
@@ -218,10 +219,6 @@ def test_the_seed_alone_determines_client_sampling() -> None:
     assert len(set(first)) > 3
     assert clients(1) == first
     assert clients(2) != first
-
-
-class Killed(Exception):
-    pass
 
 
 @pytest.mark.slow

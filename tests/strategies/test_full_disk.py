@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Strategy
@@ -18,7 +18,7 @@ from fl_lowrank.clients.storage import default
 from fl_lowrank.clients.storage.simulation_folder import Scratch
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.strategies.federation import logged
+from tests.strategies.federation import app_of, logged
 
 resource = pytest.importorskip("resource", reason="Windows has no resource limits")
 
@@ -42,18 +42,9 @@ def after_round() -> Iterator[Callable[[int, ArrayRecord], None]]:
 
 def counting(**settings: object) -> ClientApp:
     """Return an app that adds one to every parameter in each round."""
-    app = ClientApp(mods=[CompressionMod(**settings)])
-
-    @app.train()
-    def train(message: Message, _: Context) -> Message:
-        w = message.content["arrays"]["w"].numpy()
-        content = {
-            "arrays": ArrayRecord({"w": Array(w + 1)}),
-            "metrics": MetricRecord({"num-examples": 1}),
-        }
-        return Message(RecordDict(content), reply_to=message)
-
-    return app
+    return app_of(
+        lambda arrays, _: {"w": arrays["w"] + 1}, [CompressionMod(**settings)]
+    )
 
 
 def train(

@@ -42,9 +42,7 @@ from tests.strategies.federation import (
 UPLINK = "*: topk(fraction=0.2)"
 
 
-def custom_loop(
-    grid: Grid, num_rounds: int, dropped: Iterable[int] = (), lr: float = LR
-) -> np.ndarray:
+def custom_loop(grid: Grid, num_rounds: int, dropped: Iterable[int] = ()) -> np.ndarray:
     """Run FedAvg as a custom loop, ignoring the replies of the ``dropped`` clients."""
     w = np.zeros(DIM, np.float32)
     for number in range(num_rounds):
@@ -55,13 +53,10 @@ def custom_loop(
         nodes = sorted(grid.get_node_ids())
         messages = [Message(RecordDict(content), n, "train") for n in nodes]
         replies = [r for r in grid.send_and_receive(messages) if not r.has_error()]
-        metrics = [r.content["metrics"]["num-examples"] for r in replies]
         ignored = {num_examples(i) for i in dropped if number < num_rounds - 1}
-        used = [
-            (r, n) for r, n in zip(replies, metrics, strict=True) if n not in ignored
-        ]
-        models = [r.content["arrays"]["w"].numpy() for r, _ in used]
-        w = np.average(models, 0, [n for _, n in used]).astype(np.float32)
+        w = averaged(
+            r for r in replies if r.content["metrics"]["num-examples"] not in ignored
+        )
     return w
 
 

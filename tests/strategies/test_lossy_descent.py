@@ -6,7 +6,6 @@ and with one kind of fault at a time. Here the faults affect real messages toget
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -16,10 +15,6 @@ from flwr.app import (
     Array,
     ArrayRecord,
     ConfigRecord,
-    Context,
-    Message,
-    MetricRecord,
-    RecordDict,
 )
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
@@ -28,48 +23,25 @@ from fl_lowrank.clients import CompressionMod, FileHome
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import (
     EventKind,
-    Fault,
-    Faults,
     LoopbackGrid,
     RandomFaults,
 )
 from simulations.papers.convex.quadratics import Problem, heterogeneous_quadratics
-from tests.strategies.federation import partition_of
+from tests.strategies.federation import Arrays, app_of
 
 NUM_CLIENTS, NUM_ROUNDS = 10, 300
 
 
 def gradient_app(problem: Problem, folder: Path) -> ClientApp:
     """Return an app that takes one step along the full local gradient."""
-    app = ClientApp(mods=[CompressionMod(memory=FileHome(folder, durable=False))])
+    lr = 1.0 / problem.smoothness
 
-    @app.train()
-    def train(message: Message, context: Context) -> Message:
-        x = message.content["arrays"]["x"].numpy()
-        lr = float(message.content["config"]["lr"])
-        gradients = problem.gradients(torch.from_numpy(x.astype(np.float64)))
-        trained = x - lr * gradients[partition_of(context)].numpy()
-        content = {
-            "arrays": ArrayRecord({"x": Array(trained.astype(np.float32))}),
-            "metrics": MetricRecord({"num-examples": 100}),
-        }
-        return Message(RecordDict(content), reply_to=message)
+    def step(arrays: Arrays, partition: int) -> Arrays:
+        gradients = problem.gradients(torch.from_numpy(arrays["x"].astype(np.float64)))
+        return {"x": np.float32(arrays["x"] - lr * gradients[partition].numpy())}
 
-    return app
-
-
-@dataclass(frozen=True)
-class FaultsAfterRegistration(Faults):
-    """Faults that begin after the first exchange, in which nodes register.
-
-    A failed registration is retried only after 30 seconds. Until then, the other
-    clients would converge to a different minimum.
-    """
-
-    faults: Faults
-
-    def at(self, exchange: int, node: int, attempt: int) -> Fault:
-        return self.faults.at(exchange, node, attempt) if exchange > 1 else Fault()
+    mod = CompressionMod(memory=FileHome(folder, durable=False))
+    return app_of(step, [mod], n=lambda _: 100)
 
 
 @pytest.mark.slow
@@ -86,12 +58,10 @@ def test_ef21_converges_to_float32_precision_under_faults(tmp_path: Path) -> Non
         x = torch.from_numpy(arrays["x"].numpy().astype(np.float64))
         norms.append(float(problem.gradients(x).mean(dim=0).norm()))
 
-    losses = RandomFaults(1, lose_request=0.2, lose_reply=0.2, crash_after_reply=0.2)
-    grid = LoopbackGrid(
-        gradient_app(problem, tmp_path),
-        NUM_CLIENTS,
-        faults=FaultsAfterRegistration(losses),
+    losses = RandomFaults(
+        1, lose_request=0.2, lose_reply=0.2, crash_after_reply=0.2, begin=2
     )
+    grid = LoopbackGrid(gradient_app(problem, tmp_path), NUM_CLIENTS, faults=losses)
     strategy = Compressed(
         FedAvg(fraction_train=0.5, fraction_evaluate=0.0),
         "*: topk(fraction=0.25)",

@@ -13,8 +13,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.strategies import CompressedGrid
 from fl_lowrank.tools.testing import Fault, LoopbackGrid, ScriptedFaults, late
-from fl_lowrank.wire.requests import REQUEST_KEY, Request
-from tests.strategies.federation import LR, NUM_NODES, app_of, changing
+from tests.strategies.federation import LR, NUM_NODES, app_of, changing, record_requests
 
 
 def model(number: int, size: int = 20_000) -> ArrayRecord:
@@ -54,23 +53,9 @@ def test_reference_models_are_tracked_across_interleaved_requests() -> None:
     assert max(sent) < 20_000  # a quarter of the model
 
 
-def requests_on(loopback: LoopbackGrid) -> list[Request]:
-    """Return a list that collects the requests sent to clients."""
-    found: list[Request] = []
-
-    def read(message: Message) -> None:
-        for record in message.content.config_records.values():
-            data = record.get(REQUEST_KEY)
-            if isinstance(data, bytes) and message.content.array_records:
-                found.append(Request.unpack(data))
-
-    loopback.on_request = read
-    return found
-
-
 def test_the_shared_quantization_step_changes_once_per_round() -> None:
     grid, loopback = federation("waterfill(ratio=0.05)")
-    found = requests_on(loopback)
+    found = record_requests(loopback)
     for number in (1, 2, 3):
         for node in loopback.node_ids:
             config = {"server-round": number}
@@ -93,7 +78,7 @@ def test_each_new_model_starts_a_round_if_the_loop_names_none() -> None:
 
 def test_give_up_allows_a_new_compressed_request() -> None:
     grid, loopback = federation()
-    found = requests_on(loopback)
+    found = record_requests(loopback)
     node = loopback.node_ids[0]
     (first,) = push(grid, model(1), [node])
     push(grid, model(2), [node])
@@ -137,7 +122,7 @@ def test_a_new_node_is_listed_once_it_has_registered(
         assert list(grid.get_node_ids()) == first
         grid.pull_messages(push(grid, model(number), first))
     assert list(grid.get_node_ids()) == loopback.node_ids
-    found = requests_on(loopback)
+    found = record_requests(loopback)
     push(grid, model(5), [new])
     assert len(found) == 1
 

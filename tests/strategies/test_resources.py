@@ -12,8 +12,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
-from flwr.clientapp import ClientApp
+from flwr.app import ArrayRecord, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg, FedAvgM, FedMedian
 
 from fl_lowrank.clients import CompressionMod, FileHome
@@ -25,6 +24,7 @@ from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.legacy import federation as legacy
 from tests.platforms import posix_only
+from tests.strategies.federation import app_of
 
 #: Compressors that are fast, and exact for the values of these tests.
 HALF = {"uplink": "f16()", "downlink": "f16()"}
@@ -49,15 +49,8 @@ def make_model() -> ArrayRecord:
 
 def make_grid(mod: CompressionMod | None = None, num_nodes: int = 2) -> LoopbackGrid:
     """Return clients that add 1 to the model."""
-    app = ClientApp(mods=[mod or CompressionMod()])
-
-    @app.train()
-    def train(message: Message, _: Context) -> Message:
-        arrays = [x + 1 for x in message.content["arrays"].to_numpy_ndarrays()]
-        metrics = MetricRecord({"num-examples": 1})
-        content = {"arrays": ArrayRecord(arrays), "metrics": metrics}
-        return Message(RecordDict(content), reply_to=message)
-
+    mods = [mod or CompressionMod()]
+    app = app_of(lambda arrays, _: {n: x + 1 for n, x in arrays.items()}, mods)
     return LoopbackGrid(app, num_nodes, raise_errors=True)
 
 

@@ -13,8 +13,7 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 import torch
-from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
-from flwr.clientapp import ClientApp
+from flwr.app import Array, ArrayRecord
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, FedTrimmedAvg, Strategy
 
 from fl_lowrank.clients import CompressionMod, FileHome
@@ -45,15 +44,11 @@ def _tiny_shards(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def make_grid(folder: Path, **settings: object) -> LoopbackGrid:
     """Return clients that each halve the distance to `TARGET`."""
-    app = ClientApp(mods=[CompressionMod(memory=FileHome(folder), **settings)])
 
-    @app.train()
-    def train(message: Message, _: Context) -> Message:
-        model = message.content["arrays"].to_torch_state_dict()
-        arrays = ArrayRecord({n: (x + TARGET[n]) / 2 for n, x in model.items()})
-        content = {"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}
-        return Message(RecordDict(content), reply_to=message)
+    def step(arrays, _):
+        return {name: (x + TARGET[name].numpy()) / 2 for name, x in arrays.items()}
 
+    app = app_of(step, [CompressionMod(memory=FileHome(folder), **settings)])
     return LoopbackGrid(app, NUM_CLIENTS)
 
 

@@ -86,25 +86,13 @@ def make_custom_mean() -> Strategy:
     return CustomMean(fraction_evaluate=0.0)
 
 
-def make_custom_mean_of_all() -> Strategy:
-    return CustomMeanOfAll(fraction_evaluate=0.0)
-
-
-class CustomMeanOfAll(FedAvg):
-    """Averages all arrays with custom code."""
+class CustomMean(FedAvg):
+    """Averages all arrays with custom code, and ignores the clients' metrics."""
 
     def aggregate_train(self, server_round, replies):
         models = [r.content["arrays"] for r in replies]
         means = {n: np.mean([m[n].numpy() for m in models], 0) for n in models[0]}
         return record_of(**means), MetricRecord()
-
-
-class CustomMean(FedAvg):
-    """Averages ``w`` with custom code, and ignores the clients' metrics."""
-
-    def aggregate_train(self, server_round, replies):
-        models = [r.content["arrays"]["w"].numpy() for r in replies]
-        return record_of(w=np.mean(models, 0)), MetricRecord({"clients": len(models)})
 
 
 @pytest.mark.sampled
@@ -282,7 +270,7 @@ def test_clients_may_reply_with_other_shapes_and_dtypes(step) -> None:
     if step is to_integer:
         initial["n"] = Array(np.array(0.5))
     plain, compressed = plain_and_compressed(
-        make_custom_mean_of_all,
+        make_custom_mean,
         lambda mods: app_of(step, mods),
         arrays=initial,
         num_rounds=1,

@@ -21,34 +21,16 @@ from fl_lowrank.strategies import (
     Gossip,
 )
 from fl_lowrank.tools.testing import LoopbackGrid
-from fl_lowrank.wire.requests import REQUEST_KEY, Request
 from tests.strategies.federation import (
     NUM_NODES,
     initial_arrays,
     logged,
     quadratic_app,
+    record_requests,
     train,
 )
 
 RING = topology.cycle(NUM_NODES)
-
-
-def requests_of(strategy: Compressed) -> list[Request]:
-    """Train for one round, and return the requests that contain a spec string."""
-    requests = []
-    grid = LoopbackGrid(quadratic_app(), NUM_NODES)
-
-    def record_requests(message: Any) -> None:
-        records = message.content.config_records.values()
-        requests.extend(
-            Request.unpack(record[REQUEST_KEY])
-            for record in records
-            if REQUEST_KEY in record
-        )
-
-    grid.on_request = record_requests
-    train(strategy, grid=grid, arrays=initial_arrays(buffers=True), num_rounds=1)
-    return [request for request in requests if request.codec]
 
 
 def test_clients_are_sent_canonical_spec_strings() -> None:
@@ -57,7 +39,9 @@ def test_clients_are_sent_canonical_spec_strings() -> None:
         "W", "w"
     )
     strategy = Compressed(FedAvg(), typed, "EF21", exact="bn.*, w*")
-    requests = requests_of(strategy)
+    grid = LoopbackGrid(quadratic_app(), NUM_NODES)
+    requests = record_requests(grid)
+    train(strategy, grid=grid, arrays=initial_arrays(buffers=True), num_rounds=1)
     assert len(requests) >= NUM_NODES
     for request in requests:
         rules = "w: identity(); bn*: identity(); *: topk(fraction=0.1) >> natural()"

@@ -20,11 +20,11 @@ from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire import framing, payloads
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
 from tests.forged_messages import packing_all
-from tests.strategies.checkpoint.test_compressed import Killed
 from tests.strategies.decentralised import federation
 from tests.strategies.federation import (
     LR,
     NUM_NODES,
+    Killed,
     fedavg_by_hand,
     initial_arrays,
     logged,

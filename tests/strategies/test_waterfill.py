@@ -25,10 +25,11 @@ from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.strategies.ledger import Ledger
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import Reply
-from tests.strategies.checkpoint.test_compressed import Killed, killing
 from tests.strategies.federation import (
+    Killed,
     app_of,
     distance,
+    killing,
     logged,
     record_of,
     run_state_of,
@@ -155,15 +156,7 @@ def test_a_grid_also_meets_the_size_target() -> None:
 def test_a_small_budget_excludes_the_headers() -> None:
     """The headers of a message are more than half of this budget."""
     target = fll.rng.stream(96).normal(1000).numpy()
-    app = ClientApp(mods=[CompressionMod()])
-
-    @app.train()
-    def train(message: Message, context: Context) -> Message:
-        w = message.content["arrays"]["w"].numpy()
-        message.content["arrays"] = record_of(w=w + 0.5 * (target - w))
-        message.content["metrics"] = MetricRecord({"num-examples": 10})
-        return Message(message.content, reply_to=message)
-
+    app = app_of(lambda x, _: {"w": x["w"] + 0.5 * (target - x["w"])}, n=lambda _: 10)
     strategy = Compressed(FedAvg(fraction_evaluate=0.0), "waterfill(bytes=200)")
     first = record_of(w=np.zeros(1000, np.float32))
     found = strategy.start(LoopbackGrid(app, 2), first, num_rounds=12).arrays

@@ -36,8 +36,10 @@ from tests.strategies.federation import (
     LR,
     NUM_NODES,
     Arrays,
+    Killed,
     app_of,
     initial_arrays,
+    killing,
     logged,
     quadratic_app,
     record_of,
@@ -52,19 +54,6 @@ INNERS = {
     "fedadagrad": lambda: FedAdagrad(eta=0.3),
 }
 UPLINK = "*: topk(fraction=0.2)"
-
-
-class Killed(Exception):
-    pass
-
-
-def killing(after: int) -> Any:
-    def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord:
-        if server_round == after:
-            raise Killed
-        return MetricRecord({"norm": float(np.linalg.norm(arrays["w"].numpy()))})
-
-    return evaluate
 
 
 def interrupted(make: Any, path: Path, *, at: int, num_rounds: int) -> Result:

@@ -29,6 +29,7 @@ from tests.strategies.decentralised.federation import (
     sum_of_models,
     train,
 )
+from tests.strategies.federation import Killed, killing
 
 MAKERS: dict[str, Any] = {
     "consensus": lambda **options: Consensus(MIXING, 2, **options),
@@ -41,23 +42,13 @@ MAKERS: dict[str, Any] = {
 }
 
 
-class Killed(Exception):
-    pass
-
-
 def interrupted(
     first: Decentralised, second: Decentralised, app: App, path: Path, at: int
 ) -> Result:
     """Kill the server as it evaluates round ``at``, and resume with ``second``."""
     grid = LoopbackGrid(app.app, NUM_NODES)
-
-    def die(server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
-        if server_round == at:
-            raise Killed
-        return None
-
     with pytest.raises(Killed):
-        first.start(grid, initial(), 12, evaluate_fn=die)
+        first.start(grid, initial(), 12, evaluate_fn=killing(at))
     return second.start(grid, initial(), 12, resume=path)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import cycle
 
 import numpy as np
 import pytest
@@ -60,26 +59,22 @@ class Delegating(Strategy):
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", [*LINEAR, *OTHERS])
 def test_lossless_uplink_preserves_every_strategys_result(name: str) -> None:
+    """An update counts as delivered even if the strategy then discards it."""
     make = (LINEAR | OTHERS)[name]
     plain = train(make(), num_rounds=3)
-    compressed = train(Compressed(make(), "identity()", "plain"), num_rounds=3)
-    assert distance(plain.arrays, compressed.arrays) < 2e-6
-    assert np.linalg.norm(compressed.arrays["w"].numpy()) > 0.05
-    for round_, metrics in plain.train_metrics_clientapp.items():
-        found = compressed.train_metrics_clientapp[round_]
-        assert {k: found[k] for k in metrics} == pytest.approx(dict(metrics.items()))
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize(
-    ("name", "feedback"), list(zip(LINEAR, cycle(["ef21", "ef"]), strict=False))
-)
-def test_linear_strategies_support_every_feedback_method(
-    name: str, feedback: str
-) -> None:
-    plain = train(LINEAR[name](), num_rounds=4)
-    compressed = train(Compressed(LINEAR[name](), "identity()", feedback), num_rounds=4)
-    assert distance(plain.arrays, compressed.arrays) < 2e-6
+    methods = [("plain", "sum"), ("ef", "sum"), ("ef21", "per-node")]
+    if name in LINEAR:
+        methods.append(("ef21", "sum"))
+    for feedback, memory in methods:
+        strategy = Compressed(make(), "identity()", feedback, memory=memory)
+        compressed = train(strategy, num_rounds=3)
+        assert distance(plain.arrays, compressed.arrays) < 2e-6
+        assert np.linalg.norm(compressed.arrays["w"].numpy()) > 0.05
+        for round_, metrics in plain.train_metrics_clientapp.items():
+            found = compressed.train_metrics_clientapp[round_]
+            assert {k: found[k] for k in metrics} == pytest.approx(
+                dict(metrics.items())
+            )
 
 
 @pytest.mark.parametrize("name", OTHERS)
@@ -88,24 +83,6 @@ def test_nonlinear_strategies_reject_an_aggregated_feedback_state(name: str) -> 
         Compressed(OTHERS[name](), "identity()", "ef21")
     # Without compression, the combination is allowed.
     Compressed(OTHERS[name](), None, "ef21")
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize("name", OTHERS)
-def test_ef_supports_every_strategy(name: str) -> None:
-    """An update counts as delivered even if the strategy then discards it."""
-    plain = train(OTHERS[name](), num_rounds=3)
-    compressed = train(Compressed(OTHERS[name](), "identity()"), num_rounds=3)
-    assert distance(plain.arrays, compressed.arrays) < 2e-6
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize("name", [*LINEAR, *OTHERS])
-def test_per_node_memory_supports_every_strategy(name: str) -> None:
-    make = (LINEAR | OTHERS)[name]
-    plain = train(make(), num_rounds=3)
-    exact = Compressed(make(), "identity()", "ef21", memory="per-node")
-    assert distance(plain.arrays, train(exact, num_rounds=3).arrays) < 2e-6
 
 
 class Recording(FedAvg):

@@ -12,8 +12,14 @@ from flwr.serverapp.strategy import FedAdam, Strategy
 
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.strategies.checkpoint.test_compressed import Killed, killing
-from tests.strategies.federation import LR, NUM_NODES, quadratic_app, train
+from tests.strategies.federation import (
+    LR,
+    NUM_NODES,
+    Killed,
+    killing,
+    quadratic_app,
+    train,
+)
 from tests.strategies.links.federation import (
     ALL_DELTAS,
     ALL_UNCOMPRESSED,

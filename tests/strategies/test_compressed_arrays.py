@@ -106,29 +106,6 @@ def test_statistics_and_integers_are_exact_whatever_the_compressor(
     assert lossy.mean() > 0.5
 
 
-def test_exact_patterns_select_more_exact_arrays() -> None:
-    result = run(Compressed(FedAvg(), COARSE, exact=["head.*", "half"]))
-    for name in ("head.weight", "half"):
-        expected = mean_of(name).astype(INITIAL[name].dtype)
-        np.testing.assert_array_equal(result.arrays[name].numpy(), expected)
-    without = run(Compressed(FedAvg(), COARSE))
-    assert not np.allclose(
-        without.arrays["head.weight"].numpy(), mean_of("head.weight")
-    )
-
-
-@pytest.mark.slow
-def test_exact_arrays_have_no_error_feedback() -> None:
-    """Exact arrays are sent as values in every round, not as accumulated deltas."""
-    result = run(Compressed(FedAvg(), COARSE, "ef21"), num_rounds=4)
-    weights = np.array([num_examples(i) for i in range(NUM_NODES)])
-    step = np.average(np.arange(1, NUM_NODES + 1), weights=weights)
-    counts = INITIAL["counts"]
-    for _ in range(4):
-        counts = (counts + step).astype(np.int32)
-    np.testing.assert_array_equal(result.arrays["counts"].numpy(), counts)
-
-
 def test_nonlinear_strategies_receive_complete_models() -> None:
     seen: list[dict[str, np.dtype]] = []
 

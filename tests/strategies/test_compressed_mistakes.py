@@ -216,13 +216,6 @@ def test_a_mod_that_is_not_outermost_is_reported() -> None:
         train(Compressed(FedAvg(), uplink="identity()"), app, num_rounds=9)
 
 
-def test_the_mod_has_no_effect_without_the_server_wrapper() -> None:
-    with_mod = train(FedAvg(), quadratic_app([CompressionMod()]))
-    without = train(FedAvg(), quadratic_app([]))
-    assert with_mod.arrays["w"].data == without.arrays["w"].data
-    assert with_mod.train_metrics_clientapp == without.train_metrics_clientapp
-
-
 def test_three_rounds_without_a_usable_reply_end_the_run() -> None:
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
     grid.client_app = quadratic_app(

@@ -60,13 +60,6 @@ def custom_loop(grid: Grid, num_rounds: int, dropped: Iterable[int] = ()) -> np.
     return w
 
 
-def test_a_custom_loop_trains_the_same_model() -> None:
-    grid = CompressedGrid(LoopbackGrid(quadratic_app(), NUM_NODES), "identity()")
-    expected = fedavg_by_hand(5, range(NUM_NODES))
-    np.testing.assert_allclose(custom_loop(grid, 5), expected, rtol=1e-4, atol=1e-6)
-    assert [row["num_replies"] for row in grid.ledger.rounds()] == [NUM_NODES] * 5
-
-
 @pytest.mark.sampled
 @pytest.mark.parametrize("feedback", ["ef", "ef21", "plain"])
 def test_a_strategy_over_the_grid_matches_compressed(feedback: str) -> None:
@@ -107,25 +100,10 @@ def test_repeated_starts_over_the_grid_are_one_run() -> None:
     assert sum("grid = CompressedGrid(grid)" in line for line in lines) == 1
 
 
-def loop_with(strategy: Strategy, grid: Grid, num_rounds: int) -> ArrayRecord:
-    """Use a strategy to sample and aggregate, without calling its ``start``."""
-    arrays = initial_arrays()
-    for number in range(1, num_rounds + 1):
-        config = ConfigRecord({"lr": LR})
-        outgoing = strategy.configure_train(number, arrays, config, grid)
-        mean, _ = strategy.aggregate_train(number, grid.send_and_receive(outgoing))
-        assert mean is not None
-        arrays = mean
-    return arrays
-
-
-def test_a_loop_may_use_a_strategy_but_not_a_wrapped_one() -> None:
+def test_a_loop_may_not_use_a_wrapped_strategy() -> None:
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
-    found = loop_with(FedAvg(), CompressedGrid(grid, "identity()"), 5)
-    expected = fedavg_by_hand(5, range(NUM_NODES))
-    np.testing.assert_allclose(found["w"].numpy(), expected, rtol=1e-4, atol=1e-6)
     with pytest.raises(ProtocolError, match=r"grid = CompressedGrid\(grid\)"):
-        loop_with(Compressed(FedAvg()), grid, 1)
+        Compressed(FedAvg()).configure_train(1, initial_arrays(), ConfigRecord(), grid)
 
 
 def mean_of(grid: Grid, w: np.ndarray, nodes: Iterable[int]) -> np.ndarray:

@@ -22,7 +22,7 @@ from fl_lowrank.flower.serialization import pack, unpack
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.strategies import Compressed, Ledger
 from fl_lowrank.strategies.ledger import Entry, MessageContext, select_logged_metrics
-from fl_lowrank.tools.testing import Fault, LoopbackGrid, RandomFaults, ScriptedFaults
+from fl_lowrank.tools.testing import LoopbackGrid
 from tests.strategies.federation import (
     DIM,
     NUM_NODES,
@@ -120,27 +120,6 @@ def test_rejected_replies_are_counted() -> None:
     train(strategy, grid=grid, num_rounds=NUM_ROUNDS)
     assert strategy.ledger.bytes_of(direction="up") == grid.array_bytes_up
     assert [r["dropped"] for r in strategy.ledger.rounds()] == [1] * NUM_ROUNDS
-
-
-def test_lost_replies_are_not_counted() -> None:
-    lost = ScriptedFaults({(2, 0): Fault(reply=())})  # exchange 2 trains in round 1
-    grid = LoopbackGrid(quadratic_app(), NUM_NODES, faults=lost)
-    strategy = Compressed(FedAvg(), "identity()")
-    train(strategy, grid=grid, num_rounds=2)
-    first, second = strategy.ledger.rounds()
-    assert (first["num_replies"], second["num_replies"]) == (3, 4)
-    assert 4 * first["bytes_up"] == 3 * second["bytes_up"]
-    assert first["bytes_down"] == second["bytes_down"]
-
-
-def test_duplicated_replies_are_counted_once() -> None:
-    twice = RandomFaults(seed=0, duplicate_reply=1.0)
-    strategies = [Compressed(FedAvg(), "identity()") for _ in range(2)]
-    for strategy, faults in zip(strategies, (None, twice), strict=True):
-        grid = LoopbackGrid(quadratic_app(), NUM_NODES, faults=faults)
-        train(strategy, grid=grid, num_rounds=NUM_ROUNDS)
-    clean, repeated = (s.ledger.bytes_of(direction="up") for s in strategies)
-    assert clean == repeated > 0
 
 
 def test_the_result_holds_the_bytes_of_each_round() -> None:

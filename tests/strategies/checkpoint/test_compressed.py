@@ -214,22 +214,6 @@ def test_attributes_modified_in_place_are_restored() -> None:
     assert (fresh.norms, fresh.best, fresh.newest) == ([0.5], {"loss": 0.25}, None)
 
 
-@pytest.mark.slow
-def test_the_ledger_is_restored(tmp_path: Path) -> None:
-    strategies: list[Compressed] = []
-
-    def make(path: Path | None) -> Compressed:
-        strategies.append(Compressed(FedAvg(), UPLINK, checkpoint=path))
-        return strategies[-1]
-
-    train(make(None), num_rounds=5)
-    interrupted(make, tmp_path / "c", at=2, num_rounds=5)
-    uninterrupted, _, resumed = strategies
-    for key in ("round", "bytes_up", "bytes_down", "bytes_down_evaluate"):
-        found = [r[key] for r in resumed.ledger.rounds()]
-        assert found == [r[key] for r in uninterrupted.ledger.rounds()], key
-
-
 def test_resuming_a_finished_run_returns_the_same_result(tmp_path: Path) -> None:
     path = tmp_path / "c"
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)

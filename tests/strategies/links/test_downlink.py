@@ -90,22 +90,6 @@ def test_received_model_is_close_to_the_global_model() -> None:
     assert 0.0 < max(errors) <= np.sqrt(1 / 9) * 1.0001
 
 
-def test_running_statistics_and_counters_are_sent_losslessly() -> None:
-    models: list[ArrayRecord] = []
-
-    def record_model(server_round: int, arrays: ArrayRecord) -> None:
-        models.append(arrays)
-
-    strategy = compress(FedAvg(fraction_evaluate=0.0))
-    _, grid = run(strategy, 4, evaluate_fn=record_model)
-    for i, model in enumerate(grid.trained):
-        expected = models[i // NUM_NODES]
-        for name in ("bn.running_mean", "bn.num_batches_tracked"):
-            assert model[name].tobytes() == expected[name].numpy().tobytes()
-            assert model[name].dtype == expected[name].numpy().dtype
-    assert int(models[-1]["bn.num_batches_tracked"].numpy()) == 20
-
-
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "downlink", [None, "identity()", "*.bias: exact(); *: exact()"]

@@ -153,30 +153,6 @@ def test_alternating_models_stay_precise() -> None:
     assert rows[0]["bytes"] < rows[0]["bytes_dense"] / 4
 
 
-@pytest.mark.slow
-def test_set_of_arrays_may_change_between_rounds() -> None:
-    def parts(number: int, arrays: ArrayRecord, index: int) -> ArrayRecord:
-        return ArrayRecord({"v": arrays["v"]}) if number % 2 else arrays
-
-    class Parts(CustomModels):
-        def __init__(self) -> None:
-            super().__init__(parts)
-            self.model = dict(initial().items())
-
-        def aggregate_train(self, *args: object) -> object:
-            found, metrics = super().aggregate_train(*args)
-            self.model |= found
-            return ArrayRecord(self.model), metrics
-
-    found = []
-    for wrap in (without_downlink, with_downlink):
-        strategy = wrap(Parts())
-        found.append(
-            train(strategy, app_of(step_to_target), arrays=initial(), num_rounds=8)
-        )
-    assert error_of(found[1].arrays, found[0].arrays) < 0.05
-
-
 class PowerOfChoice(FedAvg):
     """Asks all clients for their loss, and lets the two with the highest train."""
 

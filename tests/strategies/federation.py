@@ -43,9 +43,9 @@ def record_requests(grid: LoopbackGrid) -> list[Request]:
     requests = []
 
     def record(message: Message) -> None:
-        for config in message.content.config_records.values():
-            if REQUEST_KEY in config and message.content.array_records:
-                requests.append(Request.unpack(config[REQUEST_KEY]))
+        config = message.content.get("config", {})
+        if REQUEST_KEY in config:
+            requests.append(Request.unpack(config[REQUEST_KEY]))
 
     grid.on_request = record
     return requests

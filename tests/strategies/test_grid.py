@@ -46,13 +46,8 @@ def custom_loop(grid: Grid, num_rounds: int, dropped: Iterable[int] = ()) -> np.
     """Run FedAvg as a custom loop, ignoring the replies of the ``dropped`` clients."""
     w = np.zeros(DIM, np.float32)
     for number in range(num_rounds):
-        content = {
-            "arrays": ArrayRecord({"w": Array(w)}),
-            "config": ConfigRecord({"lr": lr}),
-        }
-        nodes = sorted(grid.get_node_ids())
-        messages = [Message(RecordDict(content), n, "train") for n in nodes]
-        replies = [r for r in grid.send_and_receive(messages) if not r.has_error()]
+        pairs = [(w, node) for node in sorted(grid.get_node_ids())]
+        replies = [r for r in send_models(grid, pairs) if not r.has_error()]
         ignored = {num_examples(i) for i in dropped if number < num_rounds - 1}
         w = averaged(
             r for r in replies if r.content["metrics"]["num-examples"] not in ignored

@@ -31,9 +31,8 @@ def test_no_delta_is_sent_for_training_after_evaluation() -> None:
     _, grid = run(compress(FedAvg()), 5)
     has_delta = [bool(sent.rest or sent.links) for sent in grid.broadcasts]
     assert has_delta == ([False] * 4 + [True] * 4) * 5
-    assert [sent.is_uncompressed for sent in grid.broadcasts] == [True] * 4 + [
-        False
-    ] * 36
+    is_whole = [sent.is_uncompressed for sent in grid.broadcasts]
+    assert is_whole == [True] * 4 + [False] * 36
 
 
 @pytest.mark.slow

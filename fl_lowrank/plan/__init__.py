@@ -4,7 +4,7 @@
 module          purpose
 ==============  ===============================================================
 `rules`         the ordered table of all rules; start here
-`facts`         what the rules may know about an array or a message
+`facts`         what the rules may know about an array
 `values`        tests of the values of one array
 `small_arrays`  which arrays cost little if they are exact
 `guarantees`    the entries of a compressed array that must be corrected

@@ -1,4 +1,4 @@
-"""What the rules may know about one array, or about one message."""
+"""What the rules may know about one array."""
 
 from __future__ import annotations
 
@@ -173,25 +173,3 @@ class DownlinkFacts(ArrayFacts):
     reported: str | None = None
     is_untrained: bool = False
     is_initial: bool = False
-
-
-@dataclass(frozen=True)
-class MessageFacts:
-    """What the server knows about a message; the defaults allow compression.
-
-    Attributes
-    ----------
-    is_off : bool
-        Whether a setting has turned compression off.
-    is_train_or_evaluate : bool
-        Whether the message belongs to the exchange of models.
-    is_only_request : bool
-        Whether the client has no other unanswered message.
-    is_small : bool
-        Whether the model is too small for ``downlink="auto"``.
-    """
-
-    is_off: bool = False
-    is_train_or_evaluate: bool = True
-    is_only_request: bool = True
-    is_small: bool = False

@@ -17,15 +17,7 @@ from functools import lru_cache
 from typing import Self
 
 from . import values
-from .facts import (
-    APPENDED,
-    ArrayFacts,
-    DownlinkFacts,
-    MessageFacts,
-    NameFacts,
-    UplinkFacts,
-    matches,
-)
+from .facts import APPENDED, ArrayFacts, DownlinkFacts, NameFacts, UplinkFacts, matches
 
 
 class Mode(StrEnum):
@@ -55,9 +47,9 @@ class Rule:
         The mode of the arrays to which the rule applies.
     message, setting : str
         Describes such an array, and says what would change its mode.
-    name, up, down, whole : callable, optional
+    name, up, down : callable, optional
         The predicates: on the name and dtype, for both links; on an array of a reply;
-        on an array of the global model; and on a whole message.
+        and on an array of the global model.
     persists : callable, optional
         Tests the values for the evidence that keeps the rule's last finding valid.
     reads_result : bool
@@ -76,7 +68,6 @@ class Rule:
     name: Callable[[NameFacts], object] | None = None
     up: Callable[[UplinkFacts], object] | None = None
     down: Callable[[DownlinkFacts], object] | None = None
-    whole: Callable[[MessageFacts], object] | None = None
     persists: Callable[[ArrayFacts], bool] | None = None
     reads_result: bool = False
     is_shared: bool = False
@@ -444,14 +435,13 @@ class Reason(StrEnum):
         is_expected=True,
     )
 
-    # Messages that are not compressed at all. A rule without a predicate has a `Cause`.
+    # Why the server does not compress a message at all; see also `Cause`.
 
     OFF = Rule(
         "off",
         Mode.EXACT,
         "is on a link whose compression is turned off",
         "set uplink= or downlink=",
-        whole=lambda m: m.is_off,
         is_expected=True,
     )
     FALLBACK = Rule(
@@ -465,7 +455,6 @@ class Reason(StrEnum):
         Mode.EXACT,
         "is in a message that is neither a model to train or evaluate nor an update",
         "send models in train or evaluate messages",
-        whole=lambda m: not m.is_train_or_evaluate,
     )
     UNSUPPORTED = Rule(
         "unsupported",
@@ -477,14 +466,12 @@ class Reason(StrEnum):
         Mode.EXACT,
         "belongs to a client that has several unanswered messages",
         "send the models in one message, as separate ArrayRecords",
-        whole=lambda m: not m.is_only_request,
     )
     SMALL_MODEL = Rule(
         "small-model",
         Mode.EXACT,
         "is part of a model below 16 kB, which the default downlink sends uncompressed",
         "downlink=True compresses it",
-        whole=lambda m: m.is_small,
         is_expected=True,
     )
 
@@ -639,8 +626,3 @@ def _applies(reason: Reason, facts: ArrayFacts) -> object:
         reason is not Reason.FEW_VALUES or values.has_few_values(facts.values)
     )
     return is_reported or (rule.down and rule.down(facts))
-
-
-def plan_message(facts: MessageFacts) -> Reason | None:
-    """Return why a whole message is not compressed, or None if it is."""
-    return next((r for r in Reason if r.rule.whole and r.rule.whole(facts)), None)

@@ -19,8 +19,8 @@ from fl_lowrank.parsing.patterns import check_names
 from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost, list_uncompressed
-from fl_lowrank.plan.facts import MessageFacts, Patterns
-from fl_lowrank.plan.rules import Mode, Reason, plan_message
+from fl_lowrank.plan.facts import Patterns
+from fl_lowrank.plan.rules import Mode, Reason
 from fl_lowrank.types import Compressor
 from fl_lowrank.wire import protocol_versions
 from fl_lowrank.wire.payloads import Layout, num_bytes
@@ -148,11 +148,10 @@ def compress_messages(
     for client, request in asked.items():
         model: Model = request.sent
         version = min(request.reads.protocol_version, protocol_versions.NEWEST)
-        facts = MessageFacts(is_small=num_bytes(model.layout) < downlink.min_bytes)
         if version < protocol_versions.SEVERAL_RECORDS and len(model.records) != 1:
             costs[client] = list_uncompressed(model.sizes, Cause.OLD_CLIENT)
-        elif reason := plan_message(facts):
-            costs[client] = list_uncompressed(model.sizes, reason)
+        elif num_bytes(model.layout) < downlink.min_bytes:
+            costs[client] = list_uncompressed(model.sizes, Reason.SMALL_MODEL)
         elif not num_bytes(split_lossy_and_exact(model.layout, downlink.exact)[0]):
             costs[client] = _list_exact_costs(downlink, model)
         else:

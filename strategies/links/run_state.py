@@ -32,8 +32,8 @@ from fl_lowrank.model.step_controller import StepController
 from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost, explain_precision, list_uncompressed
-from fl_lowrank.plan.facts import MessageFacts, Patterns
-from fl_lowrank.plan.rules import Reason, plan_message
+from fl_lowrank.plan.facts import Patterns
+from fl_lowrank.plan.rules import Reason
 from fl_lowrank.rng import stream
 from fl_lowrank.wire import protocol_versions
 from fl_lowrank.wire.requests import (
@@ -298,7 +298,7 @@ class RunState:
         counts_as : str, optional
             The purpose under which the ledger counts the messages, if not ``purpose``.
         """
-        bypass = plan_message(MessageFacts(is_off=self.uplink is None)) or bypass
+        bypass = Reason.OFF if self.uplink is None else bypass
         compresses = bool(messages) and bypass is None
         if compresses:
             self._add_implied_patterns(messages)
@@ -347,9 +347,8 @@ class RunState:
             model = Model(dict(message.content.array_records.items()))
             context = MessageContext(self.registry.client_key(node), round_, "evaluate")
             self.ledger.note(message, direction, context, model.num_bytes)
-            reason = plan_message(MessageFacts(is_train_or_evaluate=False))
-            assert reason is not None
-            self.ledger.add_arrays(direction, list_uncompressed(model.sizes, reason))
+            costs = list_uncompressed(model.sizes, Reason.OTHER_MESSAGE)
+            self.ledger.add_arrays(direction, costs)
         elif message.has_content():
             self.ledger.note_values(direction, measure_content(message.content))
 
@@ -436,7 +435,7 @@ class RunState:
         for client, request in requests.items():
             _attach_request(single[client], request)
         fallback = self.recovery.cause if self.recovery.uncompressed else None
-        lossless = plan_message(MessageFacts(is_off=uplink.is_lossless)) or fallback
+        lossless = Reason.OFF if uplink.is_lossless else fallback
         max_nmse = REFACTORED_NMSE if self.refactoring.is_found else 1.0
         tightened = self._explain_tightening(uplink.codec, VARIATES_UPLINK, max_nmse)
         return [
@@ -511,12 +510,13 @@ class RunState:
         silent, selected = self.registry.pending_nodes(), []
         for message, pending in zip(messages, asked, strict=True):
             can_read = pending.reads.protocol_version >= protocol_versions.PLANS
-            facts = MessageFacts(is_only_request=counts[pending.client] == 1)
-            reason: Reason | Cause | None = plan_message(facts)
+            reason: Reason | Cause | None = None
             if message.metadata.dst_node_id in silent:
                 reason = Cause.NOT_REGISTERED
             elif not can_read and pending.sent.has_opaque_arrays:
                 reason = Cause.OLD_CLIENT
+            elif counts[pending.client] > 1:
+                reason = Reason.SEVERAL_MESSAGES
             selected.append(replace(pending, bypass=reason) if reason else pending)
         return selected
 

@@ -27,7 +27,7 @@ from flwr.serverapp.strategy import Result
 from fl_lowrank.flower.internals import log
 
 from .grid import CompressedGrid
-from .ledger import Purpose, select_logged_metrics
+from .ledger import Purpose
 from .loop import RunArguments, TrainingProgress
 from .nodes.nonblocking_grid import with_nonblocking_pull
 from .nodes.waiting import (
@@ -228,13 +228,7 @@ def run_versions(
                 progress.round += 1
                 log(INFO, "")
                 log(INFO, "[VERSION %s/%s]", progress.round, plan.num_rounds)
-                if metrics is not None:
-                    log(
-                        INFO,
-                        "\t└──> Aggregated MetricRecord: %s",
-                        select_logged_metrics(metrics),
-                    )
-                    result.train_metrics_clientapp[progress.round] = metrics
+                progress.record_train_metrics(progress.round, metrics)
                 plan.evaluate(progress)
                 if plan.should_stop_after(progress.round, result):
                     last = progress.round

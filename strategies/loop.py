@@ -71,6 +71,13 @@ class TrainingProgress:
     is_evaluated: bool = False
     _lines: dict[str, dict[int, bytes]] = field(default_factory=dict)
 
+    def record_train_metrics(self, round_: int, metrics: MetricRecord | None) -> None:
+        """Log the aggregated metrics of a round, and add them to the result."""
+        if metrics is not None:
+            text = "\t└──> Aggregated MetricRecord: %s"
+            log(INFO, text, select_logged_metrics(metrics))
+            self.result.train_metrics_clientapp[round_] = metrics
+
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
         return {
@@ -278,13 +285,7 @@ def run_rounds(
         arrays, metrics = strategy.aggregate_train(number, receive_replies(trains=True))
         if arrays is not None:
             progress.arrays = result.arrays = arrays
-        if metrics is not None:
-            log(
-                INFO,
-                "\t└──> Aggregated MetricRecord: %s",
-                select_logged_metrics(metrics),
-            )
-            result.train_metrics_clientapp[number] = metrics
+        progress.record_train_metrics(number, metrics)
         progress.round, progress.is_evaluated = number, False
         save()
         evaluate()

@@ -98,10 +98,7 @@ def _choose_on_cluster(
 ) -> Home:
     """Select a backend that all machines can reach, or raise `SettingError`."""
     if isinstance(home, FileHome):
-        states = (
-            load_from_context(context, key, with_body=False) for key in _KEYS.values()
-        )
-        if any(state is not None and state.run_id == fid for state in states):
+        if fid in _list_stored_runs(context):
             return ContextHome()  # the client began on a machine with no folder set
         check_shared(home, context, fid)
     if home != "auto":
@@ -114,6 +111,11 @@ def _choose_on_cluster(
         )
         raise SettingError(msg)
     return ContextHome()
+
+
+def _list_stored_runs(context: Context) -> Iterator[bytes]:
+    states = (load_from_context(context, k, with_body=False) for k in _KEYS.values())
+    return (state.run_id for state in states if state is not None)
 
 
 def _name_of(context: Context) -> str:
@@ -145,9 +147,7 @@ class ContextHome(Home):
     @staticmethod
     def has_room(context: Context, fid: bytes) -> bool:
         """Return whether the Context is free of other runs' state."""
-        keys = _KEYS.values()
-        states = (load_from_context(context, key, with_body=False) for key in keys)
-        return all(state is None or state.run_id == fid for state in states)
+        return all(run_id == fid for run_id in _list_stored_runs(context))
 
     def peek(self, context: Context, fid: bytes) -> ClientState | None:
         """Return the protocol state, reading only the header."""

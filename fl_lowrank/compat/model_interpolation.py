@@ -9,8 +9,6 @@ remaining fraction. A resumed run keeps using the last reported fractions.
 
 from __future__ import annotations
 
-from copy import copy
-
 import torch
 
 from ..downlink.delta import apply_delta
@@ -36,14 +34,10 @@ def interpolate_to_client_model(downlink: Downlink, sent: SentModel) -> SentMode
     layout, _ = split_lossy_and_exact(layout_of(given), downlink.exact)
     if encoding.rest:
         given = apply_delta(given, encoding.rest, layout)
-    found = copy(sent)
-    found.arrays = {**sent.arrays}
-    found.__dict__.pop("views", None)  # cached views of the old arrays
+    arrays = {}
     for name, slope in downlink.slopes.items():
         if slope < 1.0 and name in layout and name in sent.arrays:
             own, array = torch.from_numpy(sent.views[name].copy("C")), sent.arrays[name]
             own = torch.lerp(own, given[name].to(own.dtype), 1.0 - slope)
-            found.arrays[name] = build_array(
-                [own.reshape(-1)], array.dtype, array.shape
-            )
-    return found
+            arrays[name] = build_array([own.reshape(-1)], array.dtype, array.shape)
+    return sent.with_arrays(arrays)

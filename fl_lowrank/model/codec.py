@@ -169,9 +169,7 @@ class ModelCodec:
         packed: bool = True,
         classed: bool = True,
     ) -> None:
-        self.reads = (
-            reads if packed and classed else cap_protocol_version(reads, packed=packed)
-        )
+        self.reads = cap_protocol_version(reads, packed=packed, classed=classed)
         self.server_compressor, self.size_factor = told, share
         self.separate_prefixes = tuple(apart)
         if isinstance(spec, Compressor):
@@ -204,6 +202,21 @@ class ModelCodec:
     def size_limit(self) -> int | None:
         """The hard limit that a `Budget` sets on a message, in bytes."""
         return next((c.bytes for c in self.compressors if isinstance(c, Budget)), None)
+
+    @property
+    def searches(self) -> bool:
+        """Whether `shared_compressor` searches for its step in every message."""
+        shared = self.shared_compressor
+        return self.server_compressor is None and shared is not None and shared.searches
+
+    def is_common(self, name: str) -> bool:
+        """Return whether `shared_compressor` handles the tensor ``name``."""
+        if not self.patterns:
+            return self.shared_compressor is not None
+        return (
+            self.compressors[_first_match(name, self.patterns)]
+            == self.shared_compressor
+        )
 
     def with_size_limit(self, size: int) -> Self:
         """Return a copy whose `Budget` has another limit."""
@@ -422,21 +435,6 @@ class ModelCodec:
     def step(self, value: float) -> None:
         """Set the step, in the units of the update."""
         self.server_compressor = Waterfill(step=value) if value else None
-
-    @property
-    def searches(self) -> bool:
-        """Whether `shared_compressor` searches for its step in every message."""
-        shared = self.shared_compressor
-        return self.server_compressor is None and shared is not None and shared.searches
-
-    def is_common(self, name: str) -> bool:
-        """Return whether `shared_compressor` handles the tensor ``name``."""
-        if not self.patterns:
-            return self.shared_compressor is not None
-        return (
-            self.compressors[_first_match(name, self.patterns)]
-            == self.shared_compressor
-        )
 
     def foresee(self, layout: Layout, others: int) -> None:
         """Do nothing. In one earlier release, this warned about insufficient RAM."""

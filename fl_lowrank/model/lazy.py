@@ -150,24 +150,18 @@ class TensorStore:
 
     def __init__(self, layout: Layout, *, to_disk: bool = False) -> None:
         self._is_large = to_disk or exceeds_shard(layout)
-        self._size = 0  # bytes written to the file
 
     def add(self, x: Tensor) -> Source:
         """Store a CPU tensor, and return its source."""
-        if not self._is_large or (block := self._write(bytes_of(x))) is None:
+        if not self._is_large or (block := write_block(bytes_of(x))) is None:
             return x
         layout = TensorLayout(tuple(x.shape), x.dtype)
         return Deferred(layout, partial(self._read, block, layout))
 
     def add_bytes(self, data: bytes) -> bytes | Block:
         """Store bytes, and return them or their block."""
-        block = self._write(memoryview(data)) if self._is_large else None
+        block = write_block(memoryview(data)) if self._is_large else None
         return block or data
-
-    def _write(self, data: memoryview) -> Block | None:
-        if (block := write_block(data)) is not None:
-            self._size += len(data)
-        return block
 
     def _read(self, block: Block, layout: TensorLayout) -> Tensor:
         x = allocate(layout.shape, layout.dtype)

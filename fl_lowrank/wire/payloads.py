@@ -115,9 +115,7 @@ def pack(payload: Payload, *, packed: bool = True, classed: bool = True) -> byte
     read (disable with ``packed=False``), or coded by magnitude class, which needs
     protocol version 5 (disable with ``classed=False``).
     """
-    reads = (
-        CLASSED if packed and classed else cap_protocol_version(CLASSED, packed=packed)
-    )
+    reads = cap_protocol_version(CLASSED, packed=packed, classed=classed)
     return seal(*pack_body_parts(payload, reads))
 
 

@@ -30,6 +30,8 @@ KEPT = 9
 NEWEST = 9
 
 
-def cap_protocol_version(reads: int, *, packed: bool) -> int:
-    """Convert the ``packed`` flag of release 0.4 to a cap on the protocol version."""
-    return min(reads, PACKED) if packed else FIRST
+def cap_protocol_version(reads: int, *, packed: bool, classed: bool) -> int:
+    """Convert the format flags of release 0.4 to a cap on the protocol version."""
+    if not packed:
+        return FIRST
+    return reads if classed else min(reads, PACKED)

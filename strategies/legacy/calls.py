@@ -255,7 +255,7 @@ class Calls:
             call.reply = _reply_to(call, error=error)
             self._settle_if_last(call)
 
-    def end_round(self, purpose: Purpose) -> None:
+    def end_round(self) -> None:
         """Settle the results before they are aggregated.
 
         Only now is it known whether all clients have failed, which compression may have

@@ -101,7 +101,7 @@ class LegacyStrategy(Strategy):
 
     def aggregate_fit(self, *args: Any, **kwargs: Any) -> Any:
         """Let the inner strategy aggregate the usable results; write the checkpoint."""
-        transport = self._end_round("train", args, kwargs)
+        transport = self._end_round(args, kwargs)
         aggregated = self._call_aggregate_fit(transport.calls, args, kwargs)
         calls, run = transport.calls, transport.calls.run
         model = aggregated[0] if isinstance(aggregated, tuple) else aggregated
@@ -136,7 +136,7 @@ class LegacyStrategy(Strategy):
 
     def aggregate_evaluate(self, *args: Any, **kwargs: Any) -> Any:
         """Let the inner strategy aggregate the clients' evaluations."""
-        transport = self._end_round("evaluate", args, kwargs)
+        transport = self._end_round(args, kwargs)
         aggregated = self.inner.aggregate_evaluate(*args, **kwargs)
         transport.is_idle = True
         _log_summary_if_last(transport, args, kwargs)
@@ -246,15 +246,13 @@ class LegacyStrategy(Strategy):
             calls.run.progress.arrays = calls.read_model(parameters)
         return instructions
 
-    def _end_round(
-        self, purpose: Purpose, args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> Transport:
+    def _end_round(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Transport:
         """Move the results that were rejected after their calls to the failures."""
         is_first = self._transport is None
         transport = self._enter()
         if is_first:
             self._set_initial_model(transport.calls, None)
-        transport.calls.end_round(purpose)
+        transport.calls.end_round()
         _move_rejected_results(args, kwargs)
         return transport
 

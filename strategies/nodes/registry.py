@@ -107,9 +107,7 @@ class ClientRegistry:
         self._without_mod: dict[int, str] = {}  # error of each node without the mod
         self._has_warned = False
         self._started_at: dict[int, str] = {}  # start time of each deployed node
-        self._checkpointed: dict[
-            int, tuple[str, str, ClientCapabilities]
-        ] = {}  # from a checkpoint
+        self._checkpointed: dict[int, tuple[str, str, ClientCapabilities]] = {}
 
     def state_json(self) -> str:
         """Return the deployed nodes' registrations as JSON, for a checkpoint.

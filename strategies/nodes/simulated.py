@@ -14,7 +14,7 @@ from flwr.serverapp import Grid
 
 from fl_lowrank.flower.internals import simulated_node_ids
 
-from .waiting import ForwardingGrid
+from .waiting import unwrap_grid
 
 #: In simulations of up to this size, every node registers.
 MAX_ASKED_NODES = 100
@@ -27,8 +27,7 @@ def nodes_by_partition(grid: Grid, more_than: int = MAX_ASKED_NODES) -> list[int
 
     The list is empty for a deployment, and for up to ``more_than`` nodes.
     """
-    while isinstance(grid, ForwardingGrid):
-        grid = grid._grid
+    grid = unwrap_grid(grid)
     nodes = getattr(grid, "uniform_node_ids", None) or simulated_node_ids(grid)
     return nodes if len(nodes) > more_than else []
 

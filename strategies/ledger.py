@@ -12,6 +12,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias, get_args
 import numpy as np
 from flwr.app import Message, MetricRecord
 
+from fl_lowrank.compat.checkpoints import LEDGER_DEFAULTS
 from fl_lowrank.flower.coalescing import estimate_socket_bytes, unique_array_data
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost
@@ -210,27 +211,20 @@ class Ledger:
     @classmethod
     def resumed(cls, plain: Mapping[str, Any]) -> Ledger:
         """Restore a ledger from a checkpoint; older releases stored every entry."""
-        clients, entries, totals = plain["clients"], list[Entry](), {}
-        if "entries" in plain:
-            entries = [
-                Entry(
-                    round_,
-                    clients[i],
-                    _DIRECTIONS[direction],
-                    _PURPOSES[purpose],
-                    *sizes,
-                )
-                for round_, i, direction, purpose, *sizes in plain["entries"].tolist()
-            ]
-        else:
-            totals = {
-                (round_, _DIRECTIONS[direction], _PURPOSES[purpose]): Totals(*sums)
-                for round_, direction, purpose, *sums in plain["totals"].tolist()
-            }
+        plain = {**LEDGER_DEFAULTS, **plain}
+        clients = plain["clients"]
+        entries = [
+            Entry(round_, clients[i], _DIRECTIONS[link], _PURPOSES[purpose], *sizes)
+            for round_, i, link, purpose, *sizes in plain["entries"].tolist()
+        ]
+        totals = {
+            (round_, _DIRECTIONS[link], _PURPOSES[purpose]): Totals(*sums)
+            for round_, link, purpose, *sums in plain["totals"].tolist()
+        }
         found = json.loads(plain["tables"]) if "tables" in plain else plain
         tables = {name: dict(found.get(name, ())) for name in _TABLES}
         ledger = cls(entries, totals=totals, clients=dict.fromkeys(clients), **tables)
-        rows, causes = (json.loads(plain.get(k, "[]")) for k in ("arrays", "causes"))
+        rows, causes = (json.loads(plain[k]) for k in ("arrays", "causes"))
         for (direction, name, mode, text, size, dense), key in zip_longest(
             rows, causes
         ):
@@ -238,7 +232,7 @@ class Ledger:
             cause = Cause.__members__.get(key)
             cost = ArrayCost(name, Mode(mode), reason, size, dense, cause)
             ledger.add_arrays(direction, [cost])
-        values, without_entry = json.loads(plain.get("values", "[[], {}]"))
+        values, without_entry = json.loads(plain["values"])
         ledger._values.update({tuple(kind): size for kind, size in values})
         ledger._without_entry.update(without_entry)
         return ledger

@@ -21,7 +21,7 @@ import torch
 from flwr.app import ArrayRecord, Message, RecordDict
 from torch import Tensor
 
-from fl_lowrank.compat.clients import moments_for
+from fl_lowrank.compat.clients import moments_for, read_weight
 from fl_lowrank.compressors.plugins import needs
 from fl_lowrank.errors import CompressionError, SettingError, WireError
 from fl_lowrank.feedback import Plain, named
@@ -286,11 +286,7 @@ class MomentAverage:
             return
         ledger.add_moments(self._round, "up", dense=num_bytes(layout))
         ledger.add_seconds(self._round, "encode", reply.encode_seconds)
-        weight = (
-            request.weight_of(num_examples)
-            if reply.has_requested_weight
-            else num_examples
-        )
+        weight = read_weight(request, reply, num_examples)
         self._answers.append(
             _ClientMoments(client, reply, layout, num_examples, weight, sent)
         )

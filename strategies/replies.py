@@ -14,6 +14,7 @@ from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fl_lowrank.compat.clients import read_weight
 from fl_lowrank.errors import WireError
 from fl_lowrank.feedback import named
 from fl_lowrank.feedback_state.server import StagedUpdate
@@ -153,7 +154,7 @@ class ParsedReply(ReceivedReply):
         metrics, request = message.content.metric_records, asked.request
         optional = request.needs_individual_update
         number = read_num_examples(metrics, request.weight_key, optional=optional)
-        weight = request.weight_of(number) if reply.has_requested_weight else number
+        weight = read_weight(request, reply, number)
         if not weight or not (number or optional):
             raise WireError(_NO_EXAMPLES)
         if request.takes_slices and reply.manifest.resized:

@@ -26,6 +26,14 @@ _RUN: dict[str, Any] = {
 #: Before 0.6, clients multiplied their residuals by their numbers of examples.
 _FEEDBACK_STATE = {"examples": {"clients": {}}, "weighted": True}
 _PROGRESS = {"first": (), "evaluated": True}
+#: A ledger has either its entries, as in early releases, or their totals.
+LEDGER_DEFAULTS = {
+    "entries": np.empty(0),
+    "totals": np.empty(0),
+    "arrays": "[]",
+    "causes": "[]",
+    "values": "[[], {}]",
+}
 
 
 def upgrade_checkpoint(state: dict[str, Any]) -> dict[str, Any]:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from ..errors import WireError
 from ..wire import protocol_versions
-from ..wire.requests import Reply
+from ..wire.requests import Reply, Request
 
 if TYPE_CHECKING:
     from ..research.moments.settings import Moments
@@ -54,3 +54,10 @@ def check_zero_step(reply: Reply) -> None:
     """Reject an update that includes the residual although the learning rate is 0."""
     if not reply.manifest.zero_step:
         raise WireError(_NEEDS_RESIDUAL)
+
+
+def read_weight(request: Request, reply: Reply, num_examples: float) -> float:
+    """Return an update's weight; early releases ignore the weight in a request."""
+    if reply.has_requested_weight:
+        return request.weight_of(num_examples)
+    return num_examples

@@ -16,6 +16,7 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import Self
 
+from ..compat import pruning
 from . import values
 from .facts import APPENDED, ArrayFacts, DownlinkFacts, NameFacts, UplinkFacts, matches
 
@@ -256,9 +257,9 @@ class Reason(StrEnum):
         "run the same release on server and clients",
         up=lambda a: (
             not (a.takes_corrections or a.is_delta)
-            and values.is_newly_pruned(a.received, a.values)
+            and pruning.is_newly_pruned(a.received, a.values)
         ),
-        persists=lambda a: not a.takes_corrections and values.has_many_zeros(a.values),
+        persists=lambda a: not a.takes_corrections and pruning.has_many_zeros(a.values),
         is_shared=True,
     )
     RECOMPUTED = Rule(

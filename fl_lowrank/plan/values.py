@@ -18,8 +18,6 @@ from .guarantees import find_endangered
 MAX_MODEL_NMSE = 0.015
 #: The first bytes of an array that wraps text or foreign bytes; see `flower.opaque`.
 OPAQUE_MAGIC = b"\x93fl-lowrank opaque\x00"
-#: An array counts as pruned if more than this fraction of its entries has become 0.
-_PRUNED = 0.05
 #: Rounding tolerance for symmetry, relative to the largest entry, and for a sum of one.
 _ROUNDING = 1e-4
 #: Threshold on the median magnitude over the RMS; ordinary weights have 0.3 to 1.
@@ -116,19 +114,6 @@ def is_equal(a: NDArray[Any], b: NDArray[Any]) -> bool:
 def has_zeros(x: NDArray[Any]) -> bool:
     """Return whether an entry is zero, four times as fast as ``x.all()`` would."""
     return bool((x == 0.0).any())
-
-
-def has_many_zeros(x: NDArray[Any]) -> bool:
-    """Return whether an array has as many exact zeros as pruning leaves."""
-    return bool(np.count_nonzero(x == 0.0) > _PRUNED * x.size)
-
-
-def is_newly_pruned(old: NDArray[Any], new: NDArray[Any]) -> bool:
-    """Return whether training has set many entries to exactly zero."""
-    # Training rarely produces exact zeros, so the second count is seldom needed.
-    return has_many_zeros(new) and bool(
-        np.count_nonzero((new == 0.0) & (old != 0.0)) > _PRUNED * new.size
-    )
 
 
 def is_positive(x: NDArray[Any]) -> bool:

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 import numpy as np
 import pytest
 
+from fl_lowrank.compat.pruning import is_newly_pruned
 from fl_lowrank.plan import relations, values
 from fl_lowrank.plan.facts import ArrayFacts, Patterns
 from fl_lowrank.plan.rules import Mode, Reason
@@ -134,7 +135,7 @@ def test_number_of_calls_is_linear_in_the_number_of_arrays() -> None:
         sent = {str(i): noise(i, (100,)) for i in range(count)}
         trained = {name: np.abs(x) + 1 for name, x in sent.items()}
         with cProfile.Profile() as profile:
-            assert not any(values.is_newly_pruned(sent[n], trained[n]) for n in sent)
+            assert not any(is_newly_pruned(sent[n], trained[n]) for n in sent)
             assert not derived_from_others(sent, sent, trained)
             assert lossless_reasons(sent, trained) == {}
         return sum(entry.callcount for entry in profile.getstats())
@@ -158,9 +159,7 @@ def test_pruned_and_infinite_arrays_are_detected() -> None:
         "observed": np.full(6, -3.0, np.float32),
         "diverged": np.full(6, np.nan, np.float32),
     }
-    assert [n for n in sent if values.is_newly_pruned(sent[n], trained[n])] == [
-        "pruned"
-    ]
+    assert [n for n in sent if is_newly_pruned(sent[n], trained[n])] == ["pruned"]
     infinite = [n for n in sent if values.is_infinite(sent[n], trained[n])]
     assert infinite == ["observed"]  # a NaN from training is rejected instead
 
@@ -203,6 +202,6 @@ def test_equal_unchanged_arrays_are_not_derived_from_each_other() -> None:
 def test_newly_pruned_array_is_detected() -> None:
     sent = noise(0, (50, 4))
     pruned = np.where(np.abs(sent) < 0.3, np.float32(0), sent)
-    assert values.is_newly_pruned(sent, pruned)
-    assert not values.is_newly_pruned(pruned, pruned)
-    assert not values.is_newly_pruned(pruned, sent)  # the pruned weights regrow
+    assert is_newly_pruned(sent, pruned)
+    assert not is_newly_pruned(pruned, pruned)
+    assert not is_newly_pruned(pruned, sent)  # the pruned weights regrow

@@ -82,10 +82,8 @@ class DeviceCodec(ModelCodec):
     ) -> None:
         with_step, size = None, 0.0
         if request.relative_step:
-            with_step, size = (
-                Waterfill(overall=request.relative_step),
-                request.size_factor,
-            )
+            with_step = Waterfill(overall=request.relative_step)
+            size = request.size_factor
         elif request.step:
             with_step = Waterfill(step=request.step * weight)
         text, reads = request.codec, request.protocol_version

@@ -170,7 +170,8 @@ def compute_update(
     layout = layout_of_views(arrays.after)
     if request.is_from_older_server:
         servers.check_layout(received.layout, layout, request)
-    planner, factor = UplinkPlanner(arrays, settings, last), weight / request.unit
+    planner = UplinkPlanner(arrays, settings, last)
+    factor = weight / request.unit
     if not 1.0 / _MAX_FACTOR < factor < _MAX_FACTOR:
         msg = (
             "expected a ratio of weight to learning rate between 1e-100 and 1e100, "
@@ -231,7 +232,9 @@ def _match_arrays(
     The app may have changed the order, the names and the precision of the arrays.
     Also returns `Manifest.renamed`.
     """
-    sent, returned, renamed = received.views, model.views, dict[str, str]()
+    sent = received.views
+    returned = model.views
+    renamed = dict[str, str]()
     old, new = relations.sample_floats(sent), relations.sample_floats(returned)
     # If a setting selects a new array, the array keeps that name.
     sources = {

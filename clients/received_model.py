@@ -63,11 +63,13 @@ def restore_model(
     choose_home = partial(choose, where, context, request.run_id)
     # Build a new record, because several messages may share the old one.
     whole = ArrayRecord({n: a for n, a in record.items() if n not in packed})
-    arrays, manifest = dict[str, Array](), Manifest()
+    arrays = dict[str, Array]()
+    manifest = Manifest()
     first_copies = b""
     if REQUEST_KEY in packed:
         sent = Broadcast.unpack(packed[REQUEST_KEY])
-        home, manifest = choose_home(sent.model_bytes), sent.manifest
+        home = choose_home(sent.model_bytes)
+        manifest = sent.manifest
         load: Callable[[], Tensors] = dict
         if initial is not None:
             initial.keep(context, request.run_id)
@@ -81,7 +83,8 @@ def restore_model(
         own = OwnMessage.unpack(packed[OWN_KEY])
         manifest = own.manifest
         stored = {n: t for n, t in manifest.new.items() if n not in manifest.renamed}
-        home, shared = choose_home(num_bytes(stored)), provide_tensors(views_of(arrays))
+        home = choose_home(num_bytes(stored))
+        shared = provide_tensors(views_of(arrays))
         with home.open(context, request.run_id, "own-model") as slot:
             client_state, model = apply_own_message(slot.memory, request, own, shared)
             arrays = _read_arrays(model, manifest.complex)

@@ -164,7 +164,8 @@ class UpdateDraft(Draft):
     encoded: Encoded = field(init=False)
 
     def __post_init__(self) -> None:
-        self.plans, self.model = self.trained.plans, self.trained.arrays.before
+        self.plans = self.trained.plans
+        self.model = self.trained.arrays.before
         self.limits_error = self.trained.planner.settings.has_error_target
         self.default_nmse = self.request.default_nmse
         self._feedback = feedbacks.named(self.request.feedback)
@@ -234,7 +235,8 @@ class UpdateDraft(Draft):
 
     def review(self, *, is_refined: bool) -> None:
         """See `Draft`."""
-        planner, after = self.trained.planner, self.trained.arrays.after
+        planner = self.trained.planner
+        after = self.trained.arrays.after
         plain_size = sum(after[n].nbytes + NPY_HEADER_BYTES for n in self.to_send)
         may_leave = planner.settings.allows_exact and not planner.settings.keeps_updates
         planner.review(

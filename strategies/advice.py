@@ -128,7 +128,8 @@ class Advice:
 
     def warn_of_error_floor(self, answer: ParsedReply) -> None:
         """Warn if classic error feedback keeps the model from converging."""
-        asked, nmse = answer.asked, answer.reply.manifest.nmse
+        asked = answer.asked
+        nmse = answer.reply.manifest.nmse
         if _ERROR_FLOOR in self._logged or not isinstance(
             named(asked.request.feedback), EF
         ):
@@ -154,7 +155,8 @@ class Advice:
         self, direction: Direction, codec: ModelCodec, costs: Sequence[ArrayCost]
     ) -> None:
         """Warn that a message exceeds the limit of a `Budget`, and name the cause."""
-        limit, size = codec.size_limit, sum(cost.size_bytes for cost in costs)
+        limit = codec.size_limit
+        size = sum(cost.size_bytes for cost in costs)
         if limit is not None and size > limit:
             outside = [cost for cost in costs if cost.reason not in _WITHIN_LIMIT]
             cause = _CATCHING_UP if direction == "down" else _LARGE_MASKS
@@ -204,7 +206,8 @@ class Advice:
         """
         if round_ <= self._examined_round:
             return
-        self._examined_round, shown = round_, dict[Direction, _Rows]()
+        self._examined_round = round_
+        shown = dict[Direction, _Rows]()
         for direction, rows in self._list_low_ratios(ledger).items():
             later = [row for row in rows if row["reason"] != Reason.INITIAL]
             unexpected = [r for r in later if not REASONS[r["reason"]].rule.is_expected]
@@ -218,10 +221,12 @@ class Advice:
 
     def log_summary(self, ledger: Ledger) -> None:
         """Log the traffic of a run that has ended, and what could have been saved."""
-        last, self._summary = self._summary, ledger.summary()
+        last = self._summary
+        self._summary = ledger.summary()
         if self._summary == last:
             return
-        low, rows = self._list_low_ratios(ledger), ledger.arrays()
+        low = self._list_low_ratios(ledger)
+        rows = ledger.arrays()
         total, dense = map(sum, zip(*map(ledger.count_traffic, _LINKS), strict=True))
         initial = ("down", Reason.INITIAL)
         size = sum(r["bytes"] for r in rows if (r["direction"], r["reason"]) == initial)

@@ -189,12 +189,15 @@ def run_versions(
     begin = time.monotonic()
     if isinstance(plan.grid, CompressedGrid):
         plan.grid.begin(progress.arrays)
-    mailbox, result = NodeQueues(plan.grid, plan.timeout), progress.result
+    mailbox = NodeQueues(plan.grid, plan.timeout)
+    result = progress.result
     result.arrays = progress.arrays
     if progress.round == 0:
         plan.evaluate(progress)
     last = max(plan.rounds_left(progress), default=progress.round)
-    evaluated, num_asked, answers = progress.round, 0, list[Message]()
+    evaluated = progress.round
+    num_asked = 0
+    answers = list[Message]()
     num_jobs = 0  # training jobs; each is sampled from its own random stream
     while progress.round < last or evaluated < progress.round or num_asked:
         messages = list[Message]()
@@ -238,7 +241,8 @@ def run_versions(
                 text = "Evaluation of version %s by clients: %s"
                 log(INFO, text, evaluated, metrics)
                 result.evaluate_metrics_clientapp[evaluated] = metrics
-            num_asked, answers = 0, []
+            num_asked = 0
+            answers = []
     mailbox.close()
     log(INFO, "")
     log(INFO, "Training finished in %.2f s", time.monotonic() - begin)

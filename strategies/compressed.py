@@ -507,7 +507,8 @@ class Compressed(Strategy):
         resume = (
             values.parse_path(given.pop("resume", None)) or self._run_settings.resume
         )
-        evict, every = given.pop("evict", ()), [*args, *given.values()]
+        evict = given.pop("evict", ())
+        every = [*args, *given.values()]
         grid: CompressedGrid | None = None
         for i, value in enumerate(every):
             if isinstance(value, Grid):
@@ -518,7 +519,8 @@ class Compressed(Strategy):
                     resume=resume,
                 )
                 grid = CompressedGrid._from_settings(value, settings, self.inner)
-                every[i], self._current_run = grid, grid._run
+                every[i] = grid
+                self._current_run = grid._run
         if grid is not None and resume is not None:
             every = [
                 (grid.last_model or value) if isinstance(value, ArrayRecord) else value
@@ -678,8 +680,10 @@ class Compressed(Strategy):
         config: ConfigRecord,
         grid: Grid,
     ) -> list[Message]:
-        run_state, inner = self._require_run().state, self.inner
-        settings, trains = self._require_run().settings, purpose == "train"
+        run_state = self._require_run().state
+        inner = self.inner
+        settings = self._require_run().settings
+        trains = purpose == "train"
         method = inner.configure_train if trains else inner.configure_evaluate
 
         @device_of_app()
@@ -694,7 +698,8 @@ class Compressed(Strategy):
             return messages
         # Registration uses train messages even if a resumed run starts with an
         # evaluation, because the ClientApp may have no evaluate function.
-        run_id, wait = run_state.feedback_state.run_id, settings.node_timeout
+        run_id = run_state.feedback_state.run_id
+        wait = settings.node_timeout
         seen = OrderedGrid(grid, run_state.registry, run_id, wait, run_state.timeout)
         messages = seen.configure_messages(
             configure, stream(settings.seed, purpose, round_)

@@ -262,7 +262,8 @@ def run_rounds(
         if evaluating is None:
             return replies
         ids = {request.metadata.message_id for request in evaluating}
-        evaluating, parts = None, (list[Message](), list[Message]())
+        evaluating = None
+        parts = (list[Message](), list[Message]())
         for reply in replies:
             is_trained = trains and reply.metadata.reply_to_message_id not in ids
             parts[is_trained].append(reply)
@@ -286,7 +287,8 @@ def run_rounds(
         if arrays is not None:
             progress.arrays = result.arrays = arrays
         progress.record_train_metrics(number, metrics)
-        progress.round, progress.is_evaluated = number, False
+        progress.round = number
+        progress.is_evaluated = False
         save()
         evaluate()
         if plan.should_stop_after(number, result):

@@ -264,8 +264,10 @@ class MomentAverage:
 
     def accept_moments(self, answer: ParsedReply, ledger: Ledger) -> None:
         """Queue a client's moments for averaging, once its update is accepted."""
-        client, num_examples = answer.asked.client, answer.num_examples
-        data, asked = self._received.pop(client, None), self._asked.pop(client, None)
+        client = answer.asked.client
+        num_examples = answer.num_examples
+        data = self._received.pop(client, None)
+        asked = self._asked.pop(client, None)
         self.trained[client] = self._round if asked is None else asked[0]
         kinds = self.settings.averaged(self._round)
         # Clients do not store averaged moments, so if no new mean is computed they must

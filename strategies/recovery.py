@@ -154,7 +154,8 @@ class Recovery:
             self._has_worked = False
         elif self.lossy:
             self._has_worked = True
-        self.last_good_model, self.lossy = None, lossy
+        self.last_good_model = None
+        self.lossy = lossy
         if sent is not None and lossy:
             self.last_good_model = _store_model(sent)
             self._is_large = exceeds_shard(Model({"": sent}).layout)

@@ -151,7 +151,8 @@ class ParsedReply(ReceivedReply):
             If the reply is malformed, or lacks a required number of examples.
         """
         reply = Reply.unpack(reply_bytes(message))
-        metrics, request = message.content.metric_records, asked.request
+        metrics = message.content.metric_records
+        request = asked.request
         optional = request.needs_individual_update
         number = read_num_examples(metrics, request.weight_key, optional=optional)
         weight = read_weight(request, reply, number)
@@ -226,7 +227,8 @@ class ParsedReply(ReceivedReply):
         square += compute_squared_norm(c.updates for c in self.corrections.values())
         for name in self.exact.keys() & views.keys():
             if self.parts.plans[name].reason in CHEAP_REASONS:
-                x, old = self.exact[name].numpy(), views[name]
+                x = self.exact[name].numpy()
+                old = views[name]
                 if x.shape == old.shape:
                     square += compute_squared_norm([np.nan_to_num(x - old, posinf=0.0)])
         for name, (low, high) in self.reply.manifest.ranges.items():

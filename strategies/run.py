@@ -139,7 +139,9 @@ class Run:
             If the settings do not match each other or the model, or if the checkpoint
             has a different model, strategy or error-feedback method.
         """
-        settings, run_state, state = self.settings, self.state, self._checkpoint
+        settings = self.settings
+        run_state = self.state
+        state = self._checkpoint
         feedback = run_state.feedback
         if run_state.uplink is not None:
             run_state.uplink, feedback = run_state.uplink.configure_for_model(
@@ -185,7 +187,8 @@ class Run:
         if isinstance(run_state.downlink, Downlink) and state.get("downlink"):
             assert settings.resume is not None
             ReferenceFolder(settings.resume).load(run_state.downlink, state["downlink"])
-        self.has_begun, self._checkpoint = True, {}
+        self.has_begun = True
+        self._checkpoint = {}
         if self._to_evict:
             run_state.evict(self._to_evict)
         return progress
@@ -232,7 +235,8 @@ class Run:
     @cpu_by_default()
     def save_checkpoint(self) -> None:
         """Replace the checkpoint atomically, if the settings name one."""
-        path, run_state = self.settings.checkpoint, self.state
+        path = self.settings.checkpoint
+        run_state = self.state
         if path is None or not self.has_begun:
             return
         state = run_state.state_dict()

@@ -136,7 +136,8 @@ class Settings:
         if isinstance(downlink, Scheduled):
             downlink = str(downlink)
         mode = parse_memory_mode(memory)
-        file, folder = values.parse_path(checkpoint), values.parse_path(memory_dir)
+        file = values.parse_path(checkpoint)
+        folder = values.parse_path(memory_dir)
         if feedback.has_share or folder is not None:
             folder = choose_state_folder(mode, folder, file)
         max_norm = values.parse_optional(values.parse_float, who, "max_norm", max_norm)

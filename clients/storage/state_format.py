@@ -255,7 +255,8 @@ def _parse_header(plain: Mapping[str, Any]) -> Header:
     if not isinstance(plain["gave_up"], bool):
         raise TypeError(f"expected true or false, found {plain['gave_up']!r}")
     inc, seq = plain["seen"]
-    findings, payload = plain.get("findings", 0), plain.get("payload", 0)
+    findings = plain.get("findings", 0)
+    payload = plain.get("payload", 0)
     numbers = [plain[name] for name in ("epoch", "base", "pending")]
     for number in chain(
         numbers, (inc, seq, findings, payload), *(shape for *_, shape in entries)

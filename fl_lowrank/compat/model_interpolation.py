@@ -37,7 +37,8 @@ def interpolate_to_client_model(downlink: Downlink, sent: SentModel) -> SentMode
     arrays = {}
     for name, slope in downlink.slopes.items():
         if slope < 1.0 and name in layout and name in sent.arrays:
-            own, array = torch.from_numpy(sent.views[name].copy("C")), sent.arrays[name]
+            own = torch.from_numpy(sent.views[name].copy("C"))
+            array = sent.arrays[name]
             own = torch.lerp(own, given[name].to(own.dtype), 1.0 - slope)
             arrays[name] = build_array([own.reshape(-1)], array.dtype, array.shape)
     return sent.with_arrays(arrays)

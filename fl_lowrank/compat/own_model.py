@@ -85,7 +85,8 @@ def apply_own_message(
     WireError
         If the message is corrupted.
     """
-    manifest, empty = sent.manifest, ClientState(request.run_id, OWN_MODEL)
+    manifest = sent.manifest
+    empty = ClientState(request.run_id, OWN_MODEL)
     if client_state is None or client_state.run_id != request.run_id:
         client_state = empty
     if sent.base and client_state.base not in (sent.base, sent.digest):

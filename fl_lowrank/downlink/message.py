@@ -146,7 +146,8 @@ class Broadcast:
             Link(before, reader.take(length))
             for before, length in _LINK.iter_unpack(table)
         )
-        change, exact_data = reader.take(change_bytes), reader.take(exact)
+        change = reader.take(change_bytes)
+        exact_data = reader.take(exact)
         reader.finish()
         manifest = Manifest()
         if flags & _HAS_MANIFEST:

@@ -122,10 +122,8 @@ class EF21SGDM(EF21):
         self, memory: Tensors, update: Tensors
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Compress the moving average minus the shared estimate."""
-        shared, mean = (
-            extract_slot(memory, "", update),
-            extract_slot(memory, "mean/", update),
-        )
+        shared = extract_slot(memory, "", update)
+        mean = extract_slot(memory, "mean/", update)
         if any(bool(v.any()) for v in mean.values()):
             mean = {k: v + self.momentum * (update[k] - v) for k, v in mean.items()}
         else:

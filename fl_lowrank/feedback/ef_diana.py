@@ -53,20 +53,16 @@ class EFDiana(Diana):
         self, memory: Tensors, update: Tensors
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Compress the residual plus the update, minus the shift."""
-        shift, error = (
-            extract_slot(memory, "", update),
-            extract_slot(memory, "error/", update),
-        )
+        shift = extract_slot(memory, "", update)
+        error = extract_slot(memory, "error/", update)
         total = {k: u + error[k] for k, u in update.items()}
         to_send = {k: v - shift[k] for k, v in total.items()}
         return join_slots({"": shift, "error/": total}), to_send
 
     def after(self, memory: Tensors, sent: Tensors) -> dict[str, Tensor]:
         """Subtract shift and message from the residual, and update the shift."""
-        shift, total = (
-            extract_slot(memory, "", sent),
-            extract_slot(memory, "error/", sent),
-        )
+        shift = extract_slot(memory, "", sent)
+        total = extract_slot(memory, "error/", sent)
         error = {k: v - shift[k] - sent[k].to(v) for k, v in total.items()}
         return join_slots({"": self.moved(shift, sent), "error/": error})
 

@@ -151,10 +151,8 @@ class Dasha(Tracking):
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Compress the change of the update, plus a correction of the estimate."""
         rate = _require_rate(self.name, self.rate)
-        shared, reported = (
-            extract_slot(memory, "", update),
-            extract_slot(memory, "told/", update),
-        )
+        shared = extract_slot(memory, "", update)
+        reported = extract_slot(memory, "told/", update)
         to_send = {
             k: u - reported[k] - rate * (shared[k] - reported[k])
             for k, u in update.items()

@@ -305,7 +305,8 @@ class SentModel(Model):
         plans = {n: self._plan_of(n, t, manifest) for n, t in layout.items()}
         lossy = {n: t for n, t in lossy.items() if plans[n].mode is not Mode.EXACT}
         exact = {n: t for n, t in layout.items() if n not in lossy}
-        unchanged, other_form = manifest.unchanged, manifest.new.keys() & self.layout
+        unchanged = manifest.unchanged
+        other_form = manifest.new.keys() & self.layout
         strange = (unchanged | manifest.bits) - exact.keys()
         strange |= unchanged - self.layout.keys()
         strange |= other_form & (unchanged | lossy.keys())

@@ -170,7 +170,8 @@ class ModelCodec:
         classed: bool = True,
     ) -> None:
         self.reads = cap_protocol_version(reads, packed=packed, classed=classed)
-        self.server_compressor, self.size_factor = told, share
+        self.server_compressor = told
+        self.size_factor = share
         self.separate_prefixes = tuple(apart)
         if isinstance(spec, Compressor):
             register_parts(spec, strict=False)
@@ -285,7 +286,8 @@ class ModelCodec:
         same tensors (`sizes_relative_to_target`), so tensors with a special encoding
         must be removed from the groups first.
         """
-        given, requested = self.server_compressor, self.shared_compressor
+        given = self.server_compressor
+        requested = self.shared_compressor
         if (
             given is None
             or requested is None

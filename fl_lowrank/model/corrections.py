@@ -202,7 +202,9 @@ class Corrections(Mapping[str, Correction]):
         known: Mapping[str, bytes] = {},
     ) -> None:
         self._known = known
-        self._layout, self._bases, names = layout, bases, list(layout)
+        self._layout = layout
+        self._bases = bases
+        names = list(layout)
         self._packed = dict[str, bytes]()
         reader = open_sealed(data) if data else Reader(b"")
         while reader.left:

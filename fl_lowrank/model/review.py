@@ -97,7 +97,8 @@ def encode_and_review(draft: Draft, codec: ModelCodec) -> None:
             and not is_refined
             and (finer := _find_finer(draft, codec))
         ):
-            codec, is_refined = codec.with_shared_compressor(finer), True
+            codec = codec.with_shared_compressor(finer)
+            is_refined = True
             continue
         modes = [plan.mode for plan in draft.plans.values()]
         draft.review(is_refined=is_refined)

@@ -122,7 +122,8 @@ class DownlinkPlanner:
                 for name, x in model.items()
             }
         self._count_votes()
-        identities, companions = identify_arrays(model), _find_companions(model)
+        identities = identify_arrays(model)
+        companions = _find_companions(model)
         previous = select_valid(self.findings, identities)
         reported = {
             name: report.reason
@@ -219,7 +220,8 @@ def review_plans(
     is_refined: bool = False,
 ) -> dict[str, ArrayPlan]:
     """Plan the compressed arrays again, given how clients would decode them."""
-    companions, reviewed = _find_companions(model), dict(plans)
+    companions = _find_companions(model)
+    reviewed = dict(plans)
     for name, plan in plans.items():
         if plan.mode is Mode.COMPRESSED:
             facts = replace(

@@ -63,7 +63,8 @@ def find_positive_runs(x: NDArray[Any]) -> NDArray[np.bool_] | None:
 def _find_runs(flags: NDArray[np.bool_], length: int) -> NDArray[np.bool_]:
     """Return which flags are part of at least ``length`` set flags in a row."""
     count = len(flags) - length + 1
-    starts, found = flags[:count].copy(), np.zeros_like(flags)
+    starts = flags[:count].copy()
+    found = np.zeros_like(flags)
     for offset in range(1, length):
         starts &= flags[offset : offset + count]
     for offset in range(length):

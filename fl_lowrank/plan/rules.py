@@ -587,7 +587,8 @@ def plan_array(facts: ArrayFacts, earlier: Reason | None = None) -> ArrayPlan:
         if r is known
         or ((earlier is None or r.rule.reads_result) and _applies(r, facts))
     )
-    mode, base = reason.rule.mode, facts.name
+    mode = reason.rule.mode
+    base = facts.name
     if isinstance(facts, UplinkFacts):
         is_alone = facts.is_delta or facts.is_new
         return ArrayPlan(mode, reason, None if mode is Mode.EXACT or is_alone else base)

@@ -115,7 +115,8 @@ class UplinkPlanner:
     def __init__(
         self, arrays: TrainedArrays, settings: UplinkSettings, last: Findings
     ) -> None:
-        self._arrays, self.settings = arrays, settings
+        self._arrays = arrays
+        self.settings = settings
         patterns = settings.patterns
         self._expected = {
             name: plan_by_name(NameFacts(name, x.dtype.kind == "f", patterns))

@@ -314,9 +314,9 @@ def _pack_field_parts(
     assert isinstance(values, Tensor)
     patience = LITTLE_PATIENCE if speed_level else PATIENCE
     if field.coding == Coding.SYMBOLS:
-        data, is_few = (
-            None,
-            speed_level == 2 or (speed_level and values.numel() < _MIN_PACKED_SYMBOLS),
+        data = None
+        is_few = speed_level == 2 or (
+            speed_level and values.numel() < _MIN_PACKED_SYMBOLS
         )
         if reads >= CLASSED and speed_level:
             data = encode_classed_symbols(values, patience)

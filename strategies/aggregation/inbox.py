@@ -294,10 +294,8 @@ class Inbox:
         CompressionError
             If the reply is late or repeated.
         """
-        feedback_state, individually = (
-            self.run_state.feedback_state,
-            answer.asked.needs_individual_update,
-        )
+        feedback_state = self.run_state.feedback_state
+        individually = answer.asked.needs_individual_update
         zero_step = answer.asked.request.zero_step
         if zero_step:
             check_zero_step(answer.reply)
@@ -317,7 +315,8 @@ class Inbox:
     def record_accepted(self, answer: ParsedReply) -> None:
         """Record the statistics of an accepted reply, and log its warnings."""
         run_state = self.run_state
-        round_, reply = answer.asked.round, answer.reply
+        round_ = answer.asked.round
+        reply = answer.reply
         run_state.ledger.add_seconds(round_, "encode", reply.encode_seconds)
         for record in answer.message.content.metric_records.values():
             gradients = record.get(GRADIENTS_KEY)
@@ -357,7 +356,9 @@ class Inbox:
         Replies to messages without a model pass through. See `match_replies` for the
         arguments.
         """
-        run_state, ours, restored = self.run_state, list[Message](), list[Message]()
+        run_state = self.run_state
+        ours = list[Message]()
+        restored = list[Message]()
         known = {m.message_id: asked for m, asked in run_state.in_flight}
         for reply in replies:
             is_known = reply.metadata.reply_to_message_id in known
@@ -370,13 +371,16 @@ class Inbox:
             first = next((a for a in failed if a.request is not NO_REQUEST), None)
             if first is not None and first.purpose == "train":
                 self.fall_back(errors)
-        restored, trained = restored + errors, list[MatchedReply]()
+        restored = restored + errors
+        trained = list[MatchedReply]()
         for asked, message in matched:
             if asked.purpose == "train":
                 trained.append((asked, message))
             else:
                 restored += self.restore_evaluation_replies([(asked, message)])
-        begin, staged, last = time.perf_counter(), [], None
+        begin = time.perf_counter()
+        staged = []
+        last = None
         for answer in self.accept_replies(trained):
             restored.append(message := answer.reconstruct_message())
             if not isinstance(answer, ParsedReply):
@@ -401,7 +405,8 @@ class Inbox:
 
     def fall_back(self, errors: Sequence[Message]) -> ArrayRecord | None:
         """Handle the failure of all clients; see `Recovery`."""
-        run_state, lossy = self.run_state, list[str]()
+        run_state = self.run_state
+        lossy = list[str]()
         if isinstance(run_state.downlink, Downlink):
             lossy = run_state.downlink.list_lossy_arrays()
         feedback = run_state.feedback_state.feedback

@@ -78,7 +78,8 @@ class Reconstruction:
 
     def _build_array(self, name: str) -> Array:
         """Build the array with a flat name."""
-        sent, parts = self.sent, self.parts
+        sent = self.sent
+        parts = self.parts
         before = sent.arrays.get(name)
         if before is not None and (
             name in sent.personal or not (name in self.exact or name in parts.lossy)

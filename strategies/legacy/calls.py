@@ -112,7 +112,9 @@ class Calls:
     """
 
     def __init__(self, run: Run) -> None:
-        self.run, self.round, self.lock = run, max(run.progress.round, 1), RLock()
+        self.run = run
+        self.round = max(run.progress.round, 1)
+        self.lock = RLock()
         uplink = run.settings.uplink
         is_lossy = uplink is not None and not uplink.is_lossless
         rules = () if uplink is None else uplink.patterns.rules
@@ -198,7 +200,8 @@ class Calls:
             is_announced = (node, purpose) in self._announced
             if hasattr(ins, "parameters"):
                 self._announced.discard((node, purpose))
-            run, registry = self.run, self.run.state.registry
+            run = self.run
+            registry = self.run.state.registry
             compresses = registry.is_registered(node) and self.can_compress(ins)
             model = self.read_model(sent) if compresses else _as_bytes(sent)
             call = Call(self._message(node, purpose, model, ins.config), cid, sent)
@@ -225,7 +228,9 @@ class Calls:
                 return call, ins
             packed = wire.pack_model(content.array_records["arrays"])
             tensors = wire.pack_request(registry.client_key(node), request, packed)
-            call.has_request, call.message.content, ins = True, RecordDict(), copy(ins)
+            call.has_request = True
+            call.message.content = RecordDict()
+            ins = copy(ins)
             ins.parameters = Parameters(tensors, wire.REQUEST_TYPE)
             return call, ins
 
@@ -353,7 +358,8 @@ class Calls:
         self, node: int, purpose: Purpose, model: ArrayRecord, config: Any
     ) -> Message:
         """Return an instruction as a message; the protocol reads only its rate."""
-        key, rates = self.run.settings.scale_key, ConfigRecord()
+        key = self.run.settings.scale_key
+        rates = ConfigRecord()
         for name in (key, "learning_rate", "learning-rate") if key == "lr" else (key,):
             with suppress(KeyError, TypeError, ValueError):
                 rates.setdefault(key, float(config[name]))
@@ -395,7 +401,8 @@ def _as_bytes(parameters: Parameters) -> ArrayRecord:
 
 def _to_reply(call: Call) -> Message:
     """Return the result of a call as a reply."""
-    status, returned = call.result.status, call.returned
+    status = call.result.status
+    returned = call.returned
     if status.code != Code.OK and status.message.startswith(wire.REJECTED):
         log(WARNING, "Compressed: client %s: %.1000s", call.cid, status.message)
         error = Error(ErrorCode.MOD_FAILED_PRECONDITION, status.message)

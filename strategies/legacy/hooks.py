@@ -130,10 +130,8 @@ def _on_call(
     node: int, task: str, transport: Transport, method: Any, *args: Any, **kwargs: Any
 ) -> Any:
     """Compress a call of ``fit``, ``evaluate`` or ``get_parameters``, and count it."""
-    ins, timeout = (
-        argument(args, kwargs, 0, "ins"),
-        argument(args, kwargs, 1, "timeout"),
-    )
+    ins = argument(args, kwargs, 0, "ins")
+    timeout = argument(args, kwargs, 1, "timeout")
     if not transport.accepts(task, ins, argument(args, kwargs, 2, "group_id")):
         return method(*args, **kwargs)
     kwargs.pop("ins", None)

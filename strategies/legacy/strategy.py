@@ -103,7 +103,8 @@ class LegacyStrategy(Strategy):
         """Let the inner strategy aggregate the usable results; write the checkpoint."""
         transport = self._end_round(args, kwargs)
         aggregated = self._call_aggregate_fit(transport.calls, args, kwargs)
-        calls, run = transport.calls, transport.calls.run
+        calls = transport.calls
+        run = transport.calls.run
         model = aggregated[0] if isinstance(aggregated, tuple) else aggregated
         if isinstance(model, Parameters):
             self._last_model = copy_parameters(model)
@@ -176,8 +177,10 @@ class LegacyStrategy(Strategy):
                 is_flower_mean(self.inner) if linear is None else linear
             )
             self._transport = transport = Transport(Calls(run))
-            self._resumed_round, self._is_running = run.progress.round, True
-            self._last_round, self._last_model = 0, None
+            self._resumed_round = run.progress.round
+            self._is_running = True
+            self._last_round = 0
+            self._last_model = None
         if (error := transport.error) is not None:
             transport.error = None
             raise error

@@ -59,7 +59,8 @@ class ClientSelectionGrid(ForwardingGrid):
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> Iterable[Message]:
         """Send messages and wait for their replies."""
-        messages, run_state = list(messages), self._run_state
+        messages = list(messages)
+        run_state = self._run_state
         compresses = isinstance(run_state.downlink, Downlink)
         if not compresses or not any(map(purpose_of, messages)):
             messages = self._count(messages, "down")

@@ -54,14 +54,17 @@ class RateController:
         The step is reset if it was found for a few values while all others were sent
         more precisely, because it would be far too fine for the others.
         """
-        asked, reply, layout = answer.asked, answer.reply, answer.parts.lossy
+        asked = answer.asked
+        reply = answer.reply
+        layout = answer.parts.lossy
         plans = answer.parts.plans
         numel = sum(
             t.numel for n, t in layout.items() if plans[n].mode is Mode.COMPRESSED
         )
         known = max(self.max_numel, self._last_numel)
         if 0 < _RESET_FACTOR * known < numel:
-            self.step, self._reset_round = StepController(), asked.round
+            self.step = StepController()
+            self._reset_round = asked.round
             self._options = 0, {}
         self.max_numel = max(numel, self.max_numel)
         is_informative = (
@@ -74,7 +77,8 @@ class RateController:
             # correct that step, so they search again.
             self.step.value = self.step.size = 0.0
             return
-        codec, header_bytes = ModelCodec(asked.request.codec), 0
+        codec = ModelCodec(asked.request.codec)
+        header_bytes = 0
         if self.step.counts_headers(codec):
             parts = len(reply.lossy) + len(reply.corrections) + len(reply.exact)
             header_bytes = len(reply_bytes(answer.message)) - parts

@@ -401,9 +401,11 @@ class RunState:
         reads_replies: bool,
     ) -> list[PendingRequest]:
         """Attach requests to the ``single`` messages, and return what is awaited."""
-        uplink, first = self.uplink, asked[0]
+        uplink = self.uplink
+        first = asked[0]
         assert uplink is not None
-        trains, given = first.purpose == "train", None
+        trains = first.purpose == "train"
+        given = None
         if trains and isinstance(self.downlink, Downlink) and self.downlink.slopes:
             given = interpolate_to_client_model(self.downlink, first.sent)
         has_several = any(
@@ -492,7 +494,8 @@ class RunState:
         trains: bool,
     ) -> list[PendingRequest]:
         """Return ``asked``, with a reason for each message that gets no request."""
-        now, clients = time.time(), {pending.client for pending in asked}
+        now = time.time()
+        clients = {pending.client for pending in asked}
         self.in_flight = [  # drop the expired requests of these clients
             pair
             for pair in self.in_flight
@@ -507,7 +510,8 @@ class RunState:
                     self.downlink.record_reply(client)
             waiting = []
         counts = Counter(waiting + [pending.client for pending in asked])
-        silent, selected = self.registry.pending_nodes(), []
+        silent = self.registry.pending_nodes()
+        selected = []
         for message, pending in zip(messages, asked, strict=True):
             can_read = pending.reads.protocol_version >= protocol_versions.PLANS
             reason: Reason | Cause | None = None
@@ -535,10 +539,8 @@ class RunState:
             if same not in models:
                 models[same] = SentModel(records, patterns)
             node = message.metadata.dst_node_id
-            client, reads = (
-                self.registry.client_key(node),
-                self.registry.capabilities(node),
-            )
+            client = self.registry.client_key(node)
+            reads = self.registry.capabilities(node)
             asked.append(
                 PendingRequest(client, round_, purpose, models[same], reads=reads)
             )
@@ -565,7 +567,9 @@ class RunState:
         common : Request
             The fields that all requests share.
         """
-        uplink, feedback_state, trains = self.uplink, self.feedback_state, bool(rates)
+        uplink = self.uplink
+        feedback_state = self.feedback_state
+        trains = bool(rates)
         assert uplink is not None
         self.last_nonzero_lr = next(filter(None, rates), self.last_nonzero_lr)
         zero_step = trains and not any(rates)

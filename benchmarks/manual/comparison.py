@@ -77,7 +77,7 @@ def list_methods(task: str) -> Iterator[Method]:
     yield PLAIN
     yield Method("a quarter of the rounds", local_factor=4)
     yield Method("EDEN, 3 bits", "eden(bits=3)", "plain")
-    for fraction in (0.05,) if is_cnn else (0.7, 0.1):
+    for fraction in (0.12, 0.05, 0.025) if is_cnn else (0.7, 0.3, 0.1):
         yield Method("top-k", f"flat(inner=topk(fraction={fraction}) >> natural())")
     for rank in (16,) if is_cnn else (4, 1):
         yield Method("PowerSGD", f"powersgd(rank={rank}) >> uniform(bits=4)")

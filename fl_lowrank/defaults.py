@@ -57,8 +57,10 @@ class Preset(NamedTuple):
 PRESETS = {
     "default": Preset(DEFAULT_UPLINK, DEFAULT_DOWNLINK),
     "compact": Preset(
-        "waterfill(ratio=0.005, nmse=0.33)",
-        "waterfill(ratio=0.005, overall=2.5, updates=exponential(1.0, 3.0, rounds=15))",
+        "waterfill(ratio=steps(0.01, at=10, then=0.005), "
+        "nmse=linear(0.33, 0.65, rounds=25, begin=10))",
+        "waterfill(ratio=0.005, overall=linear(2.5, 4.0, rounds=30), "
+        "updates=exponential(1.2, 8.0, rounds=25))",
     ),
 }
 

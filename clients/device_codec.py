@@ -80,13 +80,15 @@ class DeviceCodec(ModelCodec):
         weight: float = 1.0,
         prefixes: Sequence[str] = (),
     ) -> None:
-        with_step, size = None, 0.0
+        with_step = None
+        size = 0.0
         if request.relative_step:
             with_step = Waterfill(overall=request.relative_step)
             size = request.size_factor
         elif request.step:
             with_step = Waterfill(step=request.step * weight)
-        text, reads = request.codec, request.protocol_version
+        text = request.codec
+        reads = request.protocol_version
         super().__init__(text, reads=reads, told=with_step, share=size, apart=prefixes)
         self.device = device
 

@@ -104,10 +104,8 @@ def _recall_findings(
     """
     stored = unpack_findings(client_state.findings)
     stored = stored or convert_findings(client_state.state, received, request)
-    valid, feedback = (
-        select_valid(stored, received.identities),
-        feedbacks.named(request.feedback),
-    )
+    valid = select_valid(stored, received.identities)
+    feedback = feedbacks.named(request.feedback)
     moved = (stored.keys() & received.identities.keys()) - valid.keys()
     if moved and not feedback.has_share:
         client_state = replace(
@@ -128,11 +126,14 @@ def apply_step_ahead(group: ArrayGroup, received: Model, message: Message) -> bo
     bool
         Whether anything was added.
     """
-    request, feedback = group.request, feedbacks.named(group.request.feedback)
+    request = group.request
+    feedback = feedbacks.named(group.request.feedback)
     if request.zero_step or feedback.has_share or not feedback.has_memory:
         return False
-    own, record = received.records[0], None  # the record whose arrays have no prefix
-    factor, names = request.unit / (request.weight or 1.0), {*own.names}
+    own = received.records[0]  # the record whose arrays have no prefix
+    record = None
+    factor = request.unit / (request.weight or 1.0)
+    names = {*own.names}
     with group.open_state() as slot:  # nothing is saved until training has succeeded
         client_state = protocol.commit_or_roll_back(slot.memory, request, group.layout)
         client_state, last = _recall_findings(client_state, received, request)
@@ -160,8 +161,10 @@ def _shift_array(model: Model, name: str, shift: Tensor) -> Array:
     Zeros stay zero, no others arise, possible variances hardly change, and a
     non-negative or clamped array stays in its range.
     """
-    array, view = model.arrays[name], model.views[name]
-    sent, (low, high) = view_as_tensor(view), detect_clamp_range(view)
+    array = model.arrays[name]
+    view = model.views[name]
+    sent = view_as_tensor(view)
+    low, high = detect_clamp_range(view)
     ahead = torch.add(sent, shift, out=allocate(sent.shape, sent.dtype))
     if has_zeros(view) or has_zeros(ahead.numpy()):
         ahead = torch.where((sent == 0.0) | (ahead == 0.0), sent, ahead)
@@ -210,7 +213,8 @@ def compress_update(
     InputError
         If the update cannot be compressed, for instance because it is not finite.
     """
-    begin, request = time.perf_counter(), group.request
+    begin = time.perf_counter()
+    request = group.request
     with group.open_state() as slot:
         client_state = kept = protocol.commit_or_roll_back(
             slot.memory, request, group.layout
@@ -245,7 +249,8 @@ def compress_update(
         reply = complete_reply(reply, trained, model, request)
         if codec.shared_compressor is not None and not request.zero_step:
             loss = draft.encoded.measure_distortion()
-            step, overall = loss.step / weight, loss.overall
+            step = loss.step / weight
+            overall = loss.overall
             manifest = replace(
                 reply.manifest, step=step, overall=overall, nmse=loss.nmse
             )
@@ -271,7 +276,8 @@ def complete_reply(
     request : Request
         The request to answer.
     """
-    arrays, lossy = trained.arrays, trained.lossy
+    arrays = trained.arrays
+    lossy = trained.lossy
     before, after = arrays.before, arrays.after
     exact = {n: t for n, t in trained.layout.items() if n not in lossy}
     unchanged = frozenset(

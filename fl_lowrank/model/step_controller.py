@@ -104,8 +104,10 @@ class StepController:
         if replies:
             steps, sizes, errors = zip(*replies, strict=True)
             # Use medians, since a single client could shift a mean arbitrarily.
-            step, median_size = median(steps), median(sizes)
-            factors, error_ratio = list[float](), 0.0
+            step = median(steps)
+            median_size = median(sizes)
+            factors = list[float]()
+            error_ratio = 0.0
             requested = codec.shared_compressor
             if requested is not None and requested.nmse is not None and any(errors):
                 error_ratio = mean(errors) / requested.nmse
@@ -163,14 +165,16 @@ def sizes_relative_to_target(
     payload, as from a client of an older release, or in a round whose schedule selects
     another compressor.
     """
-    requested, layout = codec.shared_compressor, update.layout
+    requested = codec.shared_compressor
+    layout = update.layout
     if requested is None or not requested.searches:
         return 0.0, 0.0
     # A group may have been split by scale; its size target covers all of its payloads.
     groups = {
         n: g.names for g in codec.groups(layout) if g.shares_step for n in g.names
     }
-    sent_bytes, own = 0.0, dict[tuple[str, ...], dict[str, TensorLayout]]()
+    sent_bytes = 0.0
+    own = dict[tuple[str, ...], dict[str, TensorLayout]]()
     for part in update.parts:
         if part.kind in _KINDS and (group := groups.get(part.names[0])):
             sent_bytes += len(part.body)

@@ -52,8 +52,10 @@ class Preset(NamedTuple):
     downlink: str
 
 
-#: The values of the setting ``preset``. A server optimizer overrides either: with
-#: smaller messages, a short run with momentum loses three to four points.
+#: The values of the setting ``preset``. Only "compact" keeps relaxing after round 20: a
+#: downlink step of 3.5 updates already raises the worst client's loss by up to 2%.
+#: A server optimizer overrides either: with smaller messages, a short run with momentum
+#: loses three to four points.
 PRESETS = {
     "default": Preset(DEFAULT_UPLINK, DEFAULT_DOWNLINK),
     "compact": Preset(

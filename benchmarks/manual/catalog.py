@@ -11,11 +11,13 @@ from .no_feedback import NO_FEEDBACK
 from .privacy import PRIVACY
 from .ram import RAM
 from .results import FOLDER, Results
+from .short_runs import SHORT_RUNS
 from .training import TRAINING
 
 BENCHMARKS = {
     "comparison": COMPARISON,
     "training": TRAINING,
+    "short-runs": SHORT_RUNS,
     "large-models": RAM,
     "pretrained": PRETRAINED,
     "example": EXAMPLE,

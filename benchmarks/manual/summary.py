@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from statistics import fmean, median
 
-from . import comparison, deployment, fine_tuning, ram, training
-from .results import TIMES, Results, format_mean, format_table
+from . import comparison, deployment, fine_tuning, ram, short_runs, training
+from .results import TIMES, Results, Settings, format_mean, format_table
 
 _Rows = Iterator[tuple[str, str]]
 _TRAINING, _LARGE = "accuracy-and-traffic", "large-models"
@@ -63,6 +63,10 @@ def _describe_costs(results: Mapping[str, Results]) -> _Rows:
         "[Client disk](docs/client-state.md)",
         "Two to three copies of the model, plus two temporary ones above 16 MB",
     )
+    yield (
+        "[Server disk](docs/downlink.md#cost)",
+        "At most one copy per client, within 4 GB, plus four above 16 MB",
+    )
 
 
 def summarize(results: Mapping[str, Results]) -> str:
@@ -73,8 +77,17 @@ def summarize(results: Mapping[str, Results]) -> str:
     )
 
 
+def _describe_worst_short_run(runs: Results, links: Settings) -> str:
+    gaps = {task: short_runs.list_gaps(runs, task, links) for task in short_runs.TASKS}
+    worst = min(gaps, key=lambda task: fmean(gaps[task]))
+    return (
+        f"**{short_runs.compute_ratio(runs, worst, links):.0f}{TIMES}** less traffic, "
+        f"{fmean(gaps[worst]):+.1f} points ({min(gaps[worst]):+.1f} in one run)"
+    )
+
+
 def compare_presets(results: Mapping[str, Results]) -> str:
-    """Return what each preset saves and costs, in training and in fine-tuning."""
+    """Return what each preset saves and costs, in long and in short runs."""
     runs, tuning = results["comparison"], results["pretrained"]
     first = [_link("Training a CNN on CIFAR-10", "why-not-something-simpler")]
     for method in comparison.DEFAULT, comparison.COMPACT:
@@ -86,8 +99,13 @@ def compare_presets(results: Mapping[str, Results]) -> str:
         ratio = fine_tuning.compute_image_ratio(tuning, links)
         delay = fine_tuning.compute_delay(tuning, links)
         second.append(f"**{ratio:.0f}{TIMES}** less traffic, {delay:.2f} rounds behind")
+    third = [
+        _link("Only five rounds: the worst of four tasks", "short-runs"),
+        _describe_worst_short_run(results["short-runs"], fine_tuning.DEFAULT_LINKS),
+        _describe_worst_short_run(results["short-runs"], fine_tuning.COMPACT_LINKS),
+    ]
     headings = "Against plain Flower", "Default", '`preset="compact"`'
-    return format_table(headings, [first, second])
+    return format_table(headings, [first, second, third])
 
 
 #: The functions that return the tables, by the names of their blocks.

@@ -16,11 +16,9 @@ from benchmarks.manual.results import FOLDER, Results, pair_runs
 from fl_lowrank import defaults
 
 ADVICE = "run python -m benchmarks"
-outdated = pytest.mark.xfail(reason="the stored runs have the downlink of release 0.8")
 
 
 @pytest.mark.parametrize("name", BENCHMARKS)
-@outdated
 def test_all_runs_were_measured_with_todays_defaults(name: str) -> None:
     assert not load_results(name).list_missing(), f"{ADVICE} {name}"
 
@@ -33,13 +31,11 @@ def test_every_file_belongs_to_a_benchmark_that_the_manual_shows() -> None:
 
 
 @pytest.mark.parametrize("path", pages.PAGES, ids=lambda path: path.name)
-@outdated
 def test_the_pages_show_the_stored_figures(path: Path) -> None:
     text = path.read_text("utf-8")
     assert pages.fill_blocks(text) == text, ADVICE
 
 
-@outdated
 def test_the_picture_shows_the_stored_figures(tmp_path: Path) -> None:
     results = load_results("comparison")
     picture.draw_comparison(results, tmp_path / "new.png")
@@ -47,14 +43,12 @@ def test_the_picture_shows_the_stored_figures(tmp_path: Path) -> None:
         assert stored.info[picture.DIGEST_KEY] == new.info[picture.DIGEST_KEY], ADVICE
 
 
-@outdated
 def test_the_stored_runs_meet_the_accuracy_bar() -> None:
     gaps = training.list_gaps(load_results("training"))
     assert -fmean(gaps) <= accuracy.MAX_MEAN_LOSS
     assert -min(gaps) <= accuracy.MAX_TASK_LOSS
 
 
-@outdated
 def test_the_compact_preset_meets_its_bars_on_trained_models() -> None:
     runs, tuning = load_results("comparison"), load_results("pretrained")
     assert runs.average("quality", task="cifar10", **comparison.PLAIN.settings) >= 70.0
@@ -93,7 +87,6 @@ def test_an_unknown_benchmark_is_rejected(capsys: pytest.CaptureFixture[str]) ->
 
 
 @pytest.mark.slow
-@outdated
 def test_a_stored_run_can_be_reproduced() -> None:
     """Fails if a change other than of the defaults moves the results."""
     run = {"task": "lr_decay", "seed": 100, "compressed": True}

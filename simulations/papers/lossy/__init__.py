@@ -6,3 +6,25 @@ state and the server's stay consistent, and stalls if they diverge.
 
 ``python -m simulations lossy`` runs every problem with every fault scenario.
 """
+
+from __future__ import annotations
+
+from .cases import COMMIT_RULES, SCENARIOS, SETTINGS, FaultScenario, LossyProblem, run
+from .commit_on_send import CommitOnSend
+from .descent import Descent, descend
+from .ends import CommitRule
+from .settling import CommitOnAck
+
+__all__ = [
+    "COMMIT_RULES",
+    "SCENARIOS",
+    "SETTINGS",
+    "CommitOnAck",
+    "CommitOnSend",
+    "CommitRule",
+    "Descent",
+    "FaultScenario",
+    "LossyProblem",
+    "descend",
+    "run",
+]

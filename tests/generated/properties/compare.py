@@ -108,7 +108,10 @@ def may_be_delta(app: App, call: Call) -> bool:
         shapes.add(y.shape)
         if app.arrays[index].is_float and x is not None and x.shape == y.shape:
             y, change = (np.nan_to_num(v, posinf=0, neginf=0) for v in (y, y - x))
-            factor = 4.0 if is_repeated else 1.0
+            # A recomputed array may be about as near to zero as to the received one.
+            spec = app.arrays[index]
+            is_unclear = "recomputed" in (spec.behavior, spec.other)
+            factor = 4.0 if is_repeated else 2.0 if is_unclear else 1.0
             if np.linalg.norm(to_real(y)) < factor * np.linalg.norm(to_real(change)):
                 return True
     return False

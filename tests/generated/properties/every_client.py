@@ -101,6 +101,11 @@ def _check_delta(app: App, call: Call, earlier: list[Call], last: int) -> str:
     error = compute_distance(call.sent, call.restored)
     if not compute_distance(call.sent, previous.sent):
         limit, label = compute_distance(call.sent, previous.restored), "same model"
+        if previous.reference and compute_distance(
+            previous.restored, previous.reference
+        ):
+            # A first message ends with a precise delta that is not stored.
+            limit = max(limit, _MAX_NMSE[app.downlink] * distance)
     else:
         limit, label = _MAX_NMSE[app.downlink] * distance, "delta"
     is_precise = error <= 1.001 * limit

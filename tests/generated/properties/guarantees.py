@@ -79,6 +79,9 @@ def check_unchanged(record: Record) -> Iterator[str]:
         same = _find_unchanged(app, call, index)
         # Part of an array may arrive as the client's copy, if all of it is exact.
         origins = [call.sent[index]] + [trained] * (not same.all())
+        if "clamped" in (app.arrays[index].behavior, app.arrays[index].other):
+            # The client would have clamped the server's value, unlike its own copy.
+            origins.append(call.sent[index].clip(trained.min(), trained.max()))
         decoded = call.decoded[index][same]
         is_kept = any(is_equal(app, index, decoded, x[same]) for x in origins)
         require(is_kept, "unchanged entries have changed", where)
@@ -208,7 +211,9 @@ def check_few_values(record: Record) -> Iterator[str]:
             app.arrays[index].role == "weight"
             and is_changed
             and _has_few_values(
-                trained, call, is_default=app.uplink == "auto" and app.num_rounds > 1
+                trained,
+                call,
+                is_default=app.uplink == "auto" and not app.is_single_round,
             )
         ):
             is_exact = is_equal(app, index, call.decoded[index], trained)

@@ -73,8 +73,8 @@ def _check_received(
     low, high = find_bounds(base)
     low = max(low, 0.0) if (base >= 0.0).all() else low
     is_kept = (expected <= low + tolerance) | (expected >= high - tolerance)
-    # It also skips zeros, few values, probabilities and symmetric matrices.
-    is_kept |= base == 0.0
+    # It also skips old and new zeros, few values, probabilities and symmetric matrices.
+    is_kept |= (base == 0.0) | (np.abs(expected) <= tolerance)
     is_kept |= len(np.unique(base)) <= 16
     is_kept |= any(np.allclose(base.sum(axis), 1.0, atol=1e-4) for axis in (0, -1))
     is_kept |= base.ndim == 2 and is_identical(base, base.T)

@@ -112,7 +112,7 @@ def check_uplink_targets(record: Record) -> Iterator[str]:
         error = compute_distance(exact, call.decoded)
         nmse = error / compute_distance(exact, call.sent)
         target = _find_uplink_target(app, call.round)
-        size = target.compute_size(call.trained)
+        size = target.compute_size(call.received)  # FedAdam widens the arrays
         messages.append(Measurement(nmse, target.nmse, call.bytes_up, size))
         if call.round == 1 and app.front_end != "FedBuff":
             yield from _check_messages(messages[-1:], "uplink", call)

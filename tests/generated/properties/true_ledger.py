@@ -39,6 +39,12 @@ def check_ledger(record: Record) -> Iterator[str]:
         if row["reason"] == "reshaped":
             spec = app.arrays[read_index(row["array"])]
             is_masked |= spec.is_float and spec.role != "flattened"
+    for index in app.select_arrays("statistic"):  # their reason does not show a mask
+        is_masked |= app.arrays[index].is_float and any(
+            call.decoded[index].dtype != call.received[index].dtype
+            for call in record.trainings
+            if index in (call.decoded or ()) and index in call.received
+        )
     # In a legacy list, bytes that become floats keep the other floats from narrowing.
     has_bytes = app.front_end == "legacy" and "uint8" in (s.dtype for s in app.arrays)
     if not (app.select_arrays("text") or is_masked or has_bytes):

@@ -2,7 +2,7 @@
 
 The source folder is the root of the repository, so that the relative links of the
 Markdown files work both on the site and on a Git host. The README is the home page,
-and its table of pages is the navigation.
+and its list of pages is the navigation.
 """
 
 import re
@@ -49,15 +49,17 @@ html_math_renderer = "mathml"
 html_copy_source = False
 html_show_copyright = False
 
-_ROW = re.compile(r"^\| (?:\*\*(.+?)\*\*|\[(.+?)\]\((.+?)\.\w+\)) \|", re.MULTILINE)
+_ENTRY = re.compile(r"^(?:- \*\*(.+?):\*\*|  \[(.+?)\]\((.+?)\.\w+\),?)$", re.MULTILINE)
 
 
 def add_navigation(app: Sphinx, name: str, source: list[str]) -> None:
-    """Append a hidden toctree to the README for each group in its table of pages."""
+    """Append a hidden toctree to the README for each group in its list of pages."""
     if name != "README":
         return
     toctrees = []
-    for group, title, page in _ROW.findall(source[0].partition("## Documentation")[2]):
+    for group, title, page in _ENTRY.findall(
+        source[0].partition("## Documentation")[2]
+    ):
         if group:
             toctrees.append(f":hidden:\n:caption: {group}\n\n")
         else:

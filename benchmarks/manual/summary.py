@@ -80,10 +80,9 @@ def summarize(results: Mapping[str, Results]) -> str:
 def _describe_worst_short_run(runs: Results, links: Settings) -> str:
     gaps = {task: short_runs.list_gaps(runs, task, links) for task in short_runs.TASKS}
     worst = min(gaps, key=lambda task: fmean(gaps[task]))
-    return (
-        f"**{short_runs.compute_ratio(runs, worst, links):.0f}{TIMES}** less traffic, "
-        f"{fmean(gaps[worst]):+.1f} points ({min(gaps[worst]):+.1f} in one run)"
-    )
+    ratio = short_runs.compute_ratio(runs, worst, links)
+    gap = format_mean(gaps[worst], "+.1f")
+    return f"**{ratio:.0f}{TIMES}** less traffic, {gap} points"
 
 
 def compare_presets(results: Mapping[str, Results]) -> str:

@@ -52,7 +52,7 @@ def test_the_stored_runs_meet_the_accuracy_bar() -> None:
 def test_the_compact_preset_meets_its_bars_on_trained_models() -> None:
     runs, tuning = load_results("comparison"), load_results("pretrained")
     assert runs.average("quality", task="cifar10", **comparison.PLAIN.settings) >= 70.0
-    assert fmean(comparison.list_gaps(runs, "cifar10", comparison.COMPACT)) >= -1.5
+    assert fmean(comparison.list_gaps(runs, "cifar10", comparison.COMPACT)) >= -1.0
     assert fine_tuning.compute_image_ratio(tuning, fine_tuning.COMPACT_LINKS) >= 100.0
     assert fine_tuning.compute_delay(tuning, fine_tuning.COMPACT_LINKS) <= 0.5
 

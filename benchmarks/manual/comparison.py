@@ -154,10 +154,7 @@ def measure(task: str, seed: int, local_factor: int, **links: str) -> Figures:
 
 def list_gaps(results: Results, task: str, method: Method) -> list[float]:
     """Return a method's quality minus that of plain Flower, by seed."""
-    plain, own = (
-        results.select("quality", task=task, **x.settings) for x in (PLAIN, method)
-    )
-    return [b - a for a, b in zip(plain, own, strict=True)]
+    return results.subtract("quality", method.settings, PLAIN.settings, task=task)
 
 
 def compute_ratio(results: Results, task: str, method: Method, figure: str) -> float:

@@ -94,12 +94,18 @@ class Results:
         """Return the mean of a figure over all runs with these settings."""
         return fmean(self.select(figure, **settings))
 
+    def subtract(
+        self, figure: str, own: Settings, baseline: Settings, **common: object
+    ) -> list[float]:
+        """Return each run's figure minus that of its paired run of the baseline."""
+        sides = (self.select(figure, **common, **side) for side in (own, baseline))
+        return [a - b for a, b in zip(*sides, strict=True)]
+
     def subtract_plain(self, figure: str, **settings: object) -> list[float]:
         """Return each compressed run's figure minus that of its uncompressed run."""
-        plain, compressed = (
-            self.select(figure, **settings, compressed=flag) for flag in (False, True)
+        return self.subtract(
+            figure, {"compressed": True}, {"compressed": False}, **settings
         )
-        return [b - a for a, b in zip(plain, compressed, strict=True)]
 
     def compute_ratio(self, *figures: str, **settings: object) -> float:
         """Return the sum of some figures without compression, over that with it."""

@@ -30,9 +30,7 @@ def measure(task: str, seed: int, **links: str) -> Figures:
 
 def list_gaps(results: Results, task: str, links: Settings) -> list[float]:
     """Return a preset's accuracy minus that of plain Flower, by seed."""
-    plain = results.select("accuracy", task=task, **PLAIN_LINKS)
-    own = results.select("accuracy", task=task, **links)
-    return [b - a for a, b in zip(plain, own, strict=True)]
+    return results.subtract("accuracy", links, PLAIN_LINKS, task=task)
 
 
 def compute_ratio(results: Results, task: str, links: Settings) -> float:

@@ -39,6 +39,8 @@ def test_server_and_clients_hold_identical_references(lost: float) -> None:
     def end_faults(server_round: int, _: object) -> None:
         if server_round == 12:
             assert grid.count_uncompressed() == 0
+            if not lost:  # the server cannot know yet of a state that was just lost
+                check_references(grid, strategy)
             grid.faults = Faults()
             strategy.inner.fraction_train = 1.0
 

@@ -26,8 +26,10 @@ CORRECTIONS = 8
 #: Release 0.9, for replies: masks of unchanged entries; digests of known masks;
 #: corrections of deltas; the reason ``decayed``.
 KEPT = 9
+#: Release 0.10: a refusal says whether the client lacks its reference model.
+RESENDS = 10
 #: The protocol version of this release.
-NEWEST = 9
+NEWEST = 10
 
 
 def cap_protocol_version(reads: int, *, packed: bool, classed: bool) -> int:

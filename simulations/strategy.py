@@ -131,4 +131,5 @@ def build_strategy(settings: Settings) -> Annealed:
         evict_after=settings.evict_after or None,
         max_norm=settings.max_norm or None,
         moments=MOMENTS[settings.moments],
+        replays=True,  # configure_train only sets the learning rate
     )

@@ -69,6 +69,12 @@ _INITIAL_MODEL = (
     "or load it themselves, write %s; the overall ratio would have been about %.0fx "
     "or more, unless clients join late"
 )
+_NO_REPLAYS = (
+    "%s: clients that have attended different rounds need separate encodings of each "
+    "model, which costs server time and traffic. If every client, including later "
+    "ones, may see every model that the server sends, set replays=True. Never use that "
+    "setting with group or personal models"
+)
 _LARGE_VALUES = (
     "%s: metrics and config values are not compressed, and make up %s of the %s on the "
     "{}. The largest is %r, with %s. If it holds arrays, send them with the model's "
@@ -101,10 +107,13 @@ class Advice:
         Name of the strategy or wrapper, which prefixes each warning.
     is_legacy : bool
         Whether the app uses Flower's legacy API.
+    suggests_replays : bool
+        Whether the user has left the setting ``replays`` at its default.
     """
 
     who: str = "Compressed"
     is_legacy: bool = False
+    suggests_replays: bool = False
     _logged: set[str] = field(default_factory=set)
     _floor: ErrorFloorDetector = field(default_factory=ErrorFloorDetector)
     _explained: set[Direction] = field(default_factory=set)
@@ -183,6 +192,11 @@ class Advice:
     def explain_variates(self) -> None:
         """Say why a run with control variates saves less."""
         self.warn_once(_VARIATES, level=INFO)
+
+    def suggest_replays(self) -> None:
+        """Name the setting that saves encodings, and say when it must not be used."""
+        if self.suggests_replays:
+            self.warn_once(_NO_REPLAYS, level=INFO)
 
     def _warn_of_large_values(self, ledger: Ledger) -> None:
         """Name the largest metric or config value, if such values cost much."""

@@ -31,6 +31,7 @@ from .aggregation.round import Round
 from .fedbuff import FedBuff
 from .grid import CompressedGrid
 from .inner import traits
+from .inner.recipients import has_unmodified_methods, samples_freely
 from .ledger import Ledger, Purpose
 from .links.client_selection import ClientSelectionGrid
 from .loop import EvaluateFn, Patience, RunArguments, ShouldStop, run_rounds
@@ -210,6 +211,13 @@ class Compressed(Strategy):
         All clients must then run this release, with ``CompressionMod()`` as their first
         mod or with ``CompressedClient``. Simulations of the Message API always
         register.
+    replays : bool or str
+        Whether the downlink may pass a client through models that it was not sent,
+        which saves server time if many clients miss rounds. ``True`` declares that
+        every client, including later ones, may see every model that the server sends;
+        never use it with group or personal models. ``False`` also hides the rounds that
+        a client has missed. ``"auto"`` is on only if the unmodified loop and sampling
+        of Flower or `FedBuff` choose the recipients.
 
     Raises
     ------
@@ -267,6 +275,7 @@ class Compressed(Strategy):
         max_norm: float | None = 1000.0,
         moments: bool | Moments | None = None,
         registration: bool = True,
+        replays: bool | str = AUTO,
     ) -> None:
         traits.check_is_strategy(inner)
         if any(
@@ -302,6 +311,7 @@ class Compressed(Strategy):
             max_norm=max_norm,
             moments=moments,
             registration=registration,
+            replays=replays,
         )
         self._current_run: Run | None = None
         self._patience = Patience()
@@ -453,7 +463,13 @@ class Compressed(Strategy):
             and type(self).aggregate_evaluate is Compressed.aggregate_evaluate
         )
         is_single = num_rounds == 1 and not continues_run
-        run = Run(settings, self.inner, overlaps=overlaps, is_single_round=is_single)
+        run = Run(
+            settings,
+            self.inner,
+            overlaps=overlaps,
+            is_single_round=is_single,
+            samples_freely=self._samples_freely(),
+        )
         run_state = run.state
         # A client may have to evaluate before it trains.
         run.set_timeout(timeout and timeout * (1 + overlaps))
@@ -487,6 +503,10 @@ class Compressed(Strategy):
         run_state.log_summary()
         return result
 
+    def _samples_freely(self) -> bool:
+        """Return whether neither the strategy nor a subclass chooses the recipients."""
+        return has_unmodified_methods(self) and samples_freely(self.inner)
+
     def _is_called_in_loop(self, initial: ArrayRecord) -> bool:
         """Return whether `start` is being called in a loop, and warn about it once."""
         if self._current_run is None:
@@ -518,7 +538,9 @@ class Compressed(Strategy):
                     linear=False,
                     resume=resume,
                 )
-                grid = CompressedGrid._from_settings(value, settings, self.inner)
+                grid = CompressedGrid._from_settings(
+                    value, settings, self.inner, samples_freely=self._samples_freely()
+                )
                 every[i] = grid
                 self._current_run = grid._run
         if grid is not None and resume is not None:
@@ -683,6 +705,8 @@ class Compressed(Strategy):
         run_state = self._require_run().state
         inner = self.inner
         settings = self._require_run().settings
+        if not (self._is_running and self._samples_freely()):
+            self._require_run().record_custom_sampling()
         trains = purpose == "train"
         method = inner.configure_train if trains else inner.configure_evaluate
 

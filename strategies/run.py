@@ -63,6 +63,9 @@ class Run:
     is_single_round : bool
         Whether no later round could deliver a residual. An uplink with an error target
         is then lossless.
+    samples_freely : bool
+        Whether any client could be sampled for any model, which ``replays="auto"``
+        requires; see `inner.recipients`.
 
     Attributes
     ----------
@@ -70,6 +73,8 @@ class Run:
         The protocol state: error feedback, downlink, registry and ledger.
     progress : TrainingProgress
         The global model, the round number and the metrics.
+    replays : bool
+        Whether every client may see every model of the run.
     has_begun : bool
         Whether `begin` has been called.
 
@@ -88,8 +93,10 @@ class Run:
         *,
         overlaps: bool = False,
         is_single_round: bool = False,
+        samples_freely: bool = False,
     ) -> None:
         self.settings = settings
+        self.replays = samples_freely if settings.replays is None else settings.replays
         self.state = RunState(
             settings.feedback,
             settings.uplink,
@@ -97,7 +104,7 @@ class Run:
             settings.seed,
             DEFAULT_TIMEOUT,
             settings.scale_key,
-            Advice(settings.who),
+            Advice(settings.who, suggests_replays=settings.replays is None),
             ClientRegistry(settings.who, asks=settings.registration),
             moments=settings.moments,
             linear=settings.linear,
@@ -182,6 +189,7 @@ class Run:
                 state,
                 auto=settings.auto_downlink,
                 amplifies_updates=settings.has_server_optimizer,
+                replays=self.replays,
             )
         run_state.begin(state)
         if isinstance(run_state.downlink, Downlink) and state.get("downlink"):
@@ -198,6 +206,13 @@ class Run:
         """Restore the strategy's state from the checkpoint, once."""
         if "inner" in self._checkpoint:
             self._inner_state.load_state_dict(self._checkpoint.pop("inner"))
+
+    def record_custom_sampling(self) -> None:
+        """Record that the app chooses recipients, which ends ``replays="auto"``."""
+        if self.replays and self.settings.replays is None:
+            self.replays = False
+            if isinstance(self.state.downlink, Downlink):
+                self.state.downlink.stop_replays()
 
     def set_timeout(self, seconds: float | None) -> None:
         """Set the time after which further requests expire; None selects a day."""

@@ -60,6 +60,8 @@ class Settings:
         The compressor of the global model. None sends the model uncompressed.
     auto_downlink : bool
         Whether the downlink is ``"auto"``, which sends tiny models uncompressed.
+    replays : bool, optional
+        None for ``"auto"``, which `Run` resolves.
     has_server_optimizer, is_private : bool
         Whether the strategy amplifies updates, and provides differential privacy.
     has_clipping_defaults : bool
@@ -83,6 +85,7 @@ class Settings:
     max_norm: float | None
     moments: Moments | None
     registration: bool
+    replays: bool | None
     has_server_optimizer: bool
     is_private: bool
     has_clipping_defaults: bool
@@ -112,6 +115,7 @@ class Settings:
         max_norm: float | None,
         moments: bool | Moments | None,
         registration: bool,
+        replays: bool | str | None,
     ) -> Self:
         """Parse the arguments of a wrapper. Numbers and flags may be strings.
 
@@ -173,6 +177,7 @@ class Settings:
             max_norm=max_norm,
             moments=_parse_moments(who, moments, link),
             registration=values.parse_bool(who, "registration", registration),
+            replays=_parse_replays(who, replays),
             has_server_optimizer=traits.has_server_optimizer(strategy),
             is_private=traits.is_or_wraps(strategy, traits.PRIVATE),
             has_clipping_defaults=has_clipping_defaults,
@@ -215,6 +220,13 @@ def _select_defaults(
     if not all(method.has_memory for method in methods):
         return defaults.MOMENTUM_UPLINK, preset.downlink
     return preset
+
+
+def _parse_replays(who: str, given: bool | str | None) -> bool | None:
+    """Parse the setting ``replays``; return None for ``"auto"``."""
+    if given is None or downlinks.is_auto(given):
+        return None
+    return values.parse_bool(who, "replays", given)
 
 
 def _parse_moments(

@@ -1,8 +1,8 @@
-"""Reads the downlink's state of releases up to 0.8, which had one shared reference."""
+"""Reads the downlink's state of earlier releases; up to 0.8, one shared reference."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ..downlink.delta import split_delta
@@ -34,6 +34,12 @@ def restore_link(before: int, data: bytes) -> Link | None:
     return Link(before, store.add_bytes(data))
 
 
+def add_successors(references: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    """Return the stored references of release 0.9, each with its successor."""
+    successors = {r["parent"]: r["id"] for r in references if r["is_public"]}
+    return [{**r, "successor": successors.get(r["id"])} for r in references]
+
+
 def restore_shared_reference(downlink: Downlink, plain: Mapping[str, Any]) -> None:
     """Turn the stored chain of deltas into references, and record who holds them."""
     if (tensors := plain["tensors"]) is None:
@@ -49,7 +55,9 @@ def restore_shared_reference(downlink: Downlink, plain: Mapping[str, Any]) -> No
     last = Reference(ZERO_MODEL, reads)
     for link, end in zip([None, *links], ends, strict=True):
         if end != ZERO_MODEL:
-            last = Reference(end, reads, "", plain["number"], last.id, is_public=True)
+            last = Reference(
+                end, reads, "", plain["number"], last.id, is_replayable=True
+            )
             if link is not None:
                 last.link = link
                 last.changes_layout = split_link(link.data)[0] is not None

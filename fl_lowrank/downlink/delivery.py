@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from ..compat.downlink_peers import encode_remainder
@@ -20,7 +20,7 @@ from ..wire.protocol_versions import CORRECTIONS
 from .delta import NotFiniteError
 from .encoder import Delta
 from .message import Link
-from .precision import MIN_MODEL_BYTES, choose_precision
+from .precision import MIN_MODEL_BYTES, choose_precision, follows_updates
 from .reference_model import ZERO_MODEL, fingerprint, rearrange
 from .store import ZEROS, History, Reference, ReferenceStore
 from .target import Target
@@ -53,8 +53,9 @@ class Delivery:
         Number of rounds that produced the model.
     update_rms : float
         See `choose_precision`.
-    replays, joins : bool
+    shares, joins : bool
         Whether returning clients, and new ones, replay links to share a reference.
+        Both are False in a run without replays.
     interval : float
         The rounds after which a reference advances. Earlier deltas are not stored.
     recipients : dict
@@ -67,7 +68,7 @@ class Delivery:
 
     number: int
     update_rms: float
-    replays: bool
+    shares: bool
     joins: bool
     interval: float
     recipients: dict[str, None] = field(default_factory=dict)
@@ -81,7 +82,8 @@ class Delivery:
 class Sender:
     """Encodes a target, and stores the references that result.
 
-    ``cause`` says why the target must arrive exactly, if it must.
+    ``cause`` says why the target must arrive exactly, if it must. For ``replays``, see
+    `Downlink`.
     """
 
     target: Target
@@ -92,14 +94,7 @@ class Sender:
     codec: ModelCodec
     rng: Rng
     cause: Cause | None
-
-    def record_recipients(self, clients: Iterable[str]) -> int:
-        """Record who was sent the model; return how many were in total."""
-        recipients = self.delivery.recipients
-        recipients.update(dict.fromkeys(clients))
-        for reference in self._list_created():
-            reference.is_public = len(recipients) > 1
-        return len(recipients)
+    replays: bool
 
     def _list_created(self) -> list[Reference]:
         return [*filter(None, map(self.store.references.get, self.delivery.created))]
@@ -126,6 +121,39 @@ class Sender:
         """Return the first message of a client that holds nothing."""
         return self.encode_from(Reference(ZERO_MODEL, 0)) or self.copy_target()
 
+    def encode_from_initial(
+        self, initial: Reference, missing: frozenset[str]
+    ) -> Encoding | None:
+        """Return the first message of a client that has some of the initial arrays.
+
+        The initial values of the ``missing`` arrays may have been meant for another
+        client, and a link from them would reveal them. The link's base therefore has
+        the target's values in their place, which the client is sent anyway.
+        """
+        encodings = self.delivery.encodings
+        if missing not in encodings:
+            encodings[missing] = self._encode_from_initial(initial, missing)
+        return encodings[missing]
+
+    def _encode_from_initial(
+        self, initial: Reference, missing: frozenset[str]
+    ) -> Encoding | None:
+        target = self.target
+        if not initial.arrays or self.cause or self.codec.is_lossless:
+            return None
+        held = merge(self.store.read(initial), select(target.tensors, missing))
+        if [*layout_of(held).items()] != [*layout_of(target.tensors).items()]:
+            return None  # a client's first link cannot change the layout
+        projections = dict(initial.history.projections)
+        projections.update({name: target.projections[name] for name in missing})
+        base = Reference(
+            fingerprint(held, target.reads),
+            target.reads,
+            number=initial.number,
+            history=initial.history._replace(projections=projections),
+        )
+        return self._encode(self.store.add(base), held, is_first=False)
+
     def encode_from(
         self, base: Reference, *, is_first: bool = False
     ) -> Encoding | None:
@@ -151,17 +179,15 @@ class Sender:
             if (is_costly and len(bases) >= MAX_ENCODINGS) or not base.arrays:
                 return None
             bases.append(base.id)
-        try:
-            return self._encode(base, is_first=is_first)
-        except NotFiniteError:
-            return None
+        return self._encode(base, self.store.read(base), is_first=is_first)
 
-    def _encode(self, base: Reference, *, is_first: bool) -> Encoding | None:
-        """Give the reference the target's layout, and compress the difference."""
+    def _encode(
+        self, base: Reference, held: Tensors, *, is_first: bool
+    ) -> Encoding | None:
+        """Give the held arrays the target's layout, and compress the difference."""
         target = self.target
         delivery = self.delivery
         layout = layout_of(target.tensors)
-        held = self.store.read(base)
         history = base.history
         if base.id == ZEROS:
             held = merge(provide_zeros(layout), select_infinite(target.tensors))
@@ -176,7 +202,10 @@ class Sender:
             base = self._add_reference(held, None, base, data)
         age = max(delivery.number - base.number, 1)
         delta = self._create_delta(held, history, age, is_first=is_first)
-        data = delta.compress()
+        try:
+            data = delta.compress()
+        except NotFiniteError:
+            return None
         new = delta.precision.new
         found = {n: plan for n, plan in delta.plans.items() if n not in new}
         if not found.items() <= self.delivery.plans.items():
@@ -199,7 +228,10 @@ class Sender:
         target = self.target
         delivery = self.delivery
         views = target.model.views
-        rounds = min(age, delivery.interval) if delivery.replays else age
+        if follows_updates(self.codec) and not delivery.shares:
+            rounds: float = age
+        else:  # a longer absence may count as a jump, and get a more precise delta
+            rounds = min(age, delivery.interval)
         precision = choose_precision(
             target, history, self.codec, delivery.update_rms, rounds, is_first=is_first
         )
@@ -226,6 +258,7 @@ class Sender:
             "" if history is None else target.digest,
             self.delivery.number,
             changes_layout=history is None,
+            is_replayable=self.replays,
         )
         if parent is not None:
             source = TensorStore(target.lossy).add_bytes(data)

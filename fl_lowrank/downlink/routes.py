@@ -1,8 +1,12 @@
-"""Finds the links that lead from what a client holds to a model."""
+"""Finds the links that lead from what a client holds to a model.
+
+Without replays, a route consists of the client's own unconfirmed links and one new link
+to its target. Only `_find_replay` and `find_entry` add links that were made for other
+clients, and both ask `_may_replay`.
+"""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -171,11 +175,20 @@ def _route_from_initial(
     missing_bytes = target.count_bytes(own.missing)
     if missing_bytes > START_RATIO * target.num_bytes and not is_initial:
         return None
-    encoding = _encode_after_replay(sender, initial, [])
-    if encoding is None or not _can_begin(sender, initial.id, encoding.reference):
+    start: int | None = initial.id
+    encoding = None
+    # With replays, a client that has all initial arrays is like any holder of them.
+    if initial.digest == target.digest or (sender.replays and not own.missing):
+        encoding = _encode_after_replay(sender, initial, [])
+    if encoding is None:
+        encoding = sender.encode_from_initial(initial, own.missing)
+        if encoding is None:
+            return None
+        start = encoding.reference.parent
+    if start is None or not _can_begin(sender, start, encoding.reference):
         return None
     has_arrays = encoding.reference.arrays or is_initial or not own.missing
-    return Route(encoding, initial.id, own) if has_arrays else None
+    return Route(encoding, start, own) if has_arrays else None
 
 
 def _route_from_zeros(sender: Sender, record: ClientRecord, to: Encoding) -> Route:
@@ -202,16 +215,26 @@ def _encode_first(sender: Sender) -> Encoding:
     target = sender.target
     if target.num_bytes < MIN_MODEL_BYTES or target.reads < ZERO_MODEL:
         return sender.copy_target()
-    stored = (r for r in sender.store.references.values() if r.arrays)
-    others = [r for r in stored if sender.delivery.joins and _may_replay(sender, r)]
-    for shared in reversed(others):
-        path = sender.store.find_path(ZEROS, shared.id) or []
-        is_near = 0 < count_link_bytes(path) <= _MAX_REPLAY * count_link_bytes(path[:1])
-        is_public = all(reference.is_public for reference in path)
-        if is_near and is_public and _can_begin(sender, ZEROS, shared):
-            joined = sender.encode_from(shared, is_first=True)
-            return joined or sender.encode_from_zeros()
+    entry = find_entry(sender)
+    if entry is not None and (joined := sender.encode_from(entry, is_first=True)):
+        return joined
     return sender.encode_from_zeros()
+
+
+def find_entry(sender: Sender) -> Reference | None:
+    """Return the latest reference that new clients may join by a short replay."""
+    if not sender.delivery.joins:
+        return None
+    for entry in reversed(sender.store.references.values()):
+        path = sender.store.find_path(ZEROS, entry.id) if entry.arrays else None
+        if (
+            path
+            and all(_may_replay(sender, reference) for reference in path)
+            and count_link_bytes(path) <= _MAX_REPLAY * count_link_bytes(path[:1])
+            and _can_begin(sender, ZEROS, entry)
+        ):
+            return entry
+    return None
 
 
 def _encode_after_replay(
@@ -220,7 +243,7 @@ def _encode_after_replay(
     """Encode the target for a reference, or for a later one that others share."""
     if _is_too_long(sender, unanswered):
         return None
-    if not sender.delivery.replays and (own := sender.encode_from(last)):
+    if not sender.delivery.shares and (own := sender.encode_from(last)):
         return own
     path = _find_replay(sender, last)
     if _is_too_long(sender, [*unanswered, *path]):
@@ -238,33 +261,24 @@ def _is_too_long(sender: Sender, path: Sequence[Reference]) -> bool:
 
 
 def _may_replay(sender: Sender, reference: Reference) -> bool:
-    """Return whether a reference is of an earlier round, and no personal model."""
+    """Return whether a reference may be sent on the way to a later model."""
     return (
-        reference.is_public
+        sender.replays
+        and reference.is_replayable
         and reference.reads <= sender.target.reads
         and reference.number < sender.delivery.number
     )
 
 
 def _find_replay(sender: Sender, last: Reference) -> list[Reference]:
-    """Return the references through which the other holders of one have advanced.
-
-    The path ends where they have parted, and must lead towards the target.
-    """
-    children = dict[int | None, list[Reference]]()
-    for reference in sender.store.references.values():
-        if reference.id > last.id and reference.link and _may_replay(sender, reference):
-            children.setdefault(reference.parent, []).append(reference)
-    path = [last]
-    while len(following := children.get(path[-1].id, [])) == 1:
-        path += following
-    while len(path) > 1 and not path[-1].arrays:
+    """Return the references through which the other holders of one have advanced."""
+    path = list[Reference]()
+    while last.successor in sender.store.references:
+        last = sender.store.references[last.successor]
+        if last.link is None or not _may_replay(sender, last):
+            break
+        path.append(last)
+    # The target must be encodable for the last reference, or be encoded for it already.
+    while path and not (path[-1].arrays or path[-1].id in sender.delivery.bases):
         path.pop()
-
-    def measure_distance(reference: Reference) -> float:
-        moves = sender.target.measure_moves(reference.history.projections)
-        return sum(moves.values()) if moves else math.inf
-
-    # Near an optimum, all models are about equally far from each other.
-    is_near = path[1:] and measure_distance(path[-1]) <= 4 * measure_distance(last)
-    return path[1:] if is_near else []
+    return path

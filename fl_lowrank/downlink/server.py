@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from logging import INFO
@@ -32,6 +33,8 @@ CATCH_UP_RATIO = 0.5
 _MAX_DELIVERIES = 64
 #: The links that are kept for replays, as a multiple of the model's size.
 _LINK_BUDGET = 2
+#: So many encodings of one model are worth a hint that replays would save them.
+_MANY_ENCODINGS = MAX_ENCODINGS // 2
 
 
 @dataclass
@@ -88,6 +91,11 @@ class Downlink:
         Smaller models are sent uncompressed.
     amplifies_updates : bool
         Whether a server optimizer may move the model further than the updates do.
+    replays : bool
+        Whether every client may see every model. Only then may a message lead through
+        models that its client was not sent, so that more clients share an encoding.
+    misses_replays : bool
+        Whether replays would have saved many encodings of a model.
     clients : dict
         What each client holds, by client key.
     deliveries : dict
@@ -104,6 +112,8 @@ class Downlink:
     seed: int
     min_bytes: int = 0
     amplifies_updates: bool = False
+    replays: bool = False
+    misses_replays: bool = False
     store: ReferenceStore = field(default_factory=ReferenceStore)
     clients: dict[str, ClientRecord] = field(default_factory=dict)
     planner: DownlinkPlanner = field(default_factory=DownlinkPlanner)
@@ -157,14 +167,46 @@ class Downlink:
         if self.initial.is_held(target, clients.values()):
             self.initial.reference = sender.copy_target().reference.id
         routes = {}
-        for client, own in clients.items():
-            record = self.clients.setdefault(client, ClientRecord())
-            initial = self.initial.match(client, own, target)
-            routes[client] = find_route(sender, record, initial)
-        self.activity.audience = sender.record_recipients(clients)
+        records = {c: self.clients.setdefault(c, ClientRecord()) for c in clients}
+        # Encodings are limited, so the references with the most holders come first.
+        holders = Counter(record.sent for record in records.values())
+        for client in sorted(clients, key=lambda c: -holders[records[c].sent]):
+            initial = self.initial.match(client, clients[client], target)
+            routes[client] = find_route(sender, records[client], initial)
+        sender.delivery.recipients.update(dict.fromkeys(clients))
+        self.activity.audience = len(sender.delivery.recipients)
+        if not self.replays and len(sender.delivery.bases) >= _MANY_ENCODINGS:
+            self.misses_replays |= self._is_worth_sharing(
+                target, sender.codec, self.activity.audience, num_nodes
+            )
         plans = sender.delivery.plans
         self._lossy = {n: t for n, t in target.lossy.items() if plans[n].is_lossy}
         return sender, routes
+
+    def stop_replays(self) -> None:
+        """Turn replays off, and forget what could still lead through others' models.
+
+        An unconfirmed message may have been a replay, which its client may never have
+        received. Such a client starts again, unless all links were made for it.
+        """
+        self.replays = False
+        own = defaultdict[str, set[int]](set)
+        for delivery in self.deliveries.values():
+            delivery.shares = delivery.joins = False
+            for client in delivery.recipients:
+                own[client].update(delivery.created)
+        unconfirmed = set[int]()
+        for client, record in self.clients.items():
+            path = self.store.find_path(record.held, record.sent)
+            if path is not None and all(r.id in own[client] for r in path):
+                unconfirmed.update(r.id for r in path)
+            else:
+                record.held = record.sent = ZEROS
+        needed = {self.initial.reference, *(r.sent for r in self.clients.values())}
+        unconfirmed.update(*own.values())
+        references = self.store.references.values()
+        self.store.release_arrays(r for r in references if r.id not in needed)
+        self.store.release_links(needed, unconfirmed, max_bytes=0)
 
     def list_lossy_arrays(self) -> list[str]:
         """Return the arrays of the last model that clients received approximately."""
@@ -218,7 +260,15 @@ class Downlink:
         )
         rng = stream(self.seed, "downlink", self.activity.number)
         return Sender(
-            target, delivery, self.store, self.planner, patterns, codec, rng, cause
+            target,
+            delivery,
+            self.store,
+            self.planner,
+            patterns,
+            codec,
+            rng,
+            cause,
+            self.replays,
         )
 
     def _create_codec(self, target: Target) -> ModelCodec:
@@ -232,23 +282,15 @@ class Downlink:
     def _plan_delivery(
         self, target: Target, codec: ModelCodec, count: int, num_nodes: int
     ) -> Delivery:
-        """Decide whether the recipients of a model share references, and how.
-
-        A reference of its own saves a client the links that it has missed. That needs
-        a step, an encoding and room for each client, and pays only if many are absent.
-        """
+        """Decide whether the recipients of a model share references, and how."""
         activity = self.activity
         # A few clients may evaluate a model before many train it, and the legacy API
         # sends it to one client at a time. So the last model counts too.
         audience = max(count, activity.audience)
-        served = max(len(activity.served), activity.num_served_before)
-        interval = (num_nodes - served) / (CATCH_UP_RATIO * served)
-        has_step = follows_updates(codec) and len(codec.compressors) == 1
-        is_affordable = (
-            audience <= MAX_ENCODINGS
-            and num_nodes * target.num_bytes <= self.store.max_bytes
+        shares = self.replays and self._is_worth_sharing(
+            target, codec, audience, num_nodes
         )
-        shares = not has_step or (audience > 1 and (interval <= 1 or not is_affordable))
+        interval = self._compute_interval(num_nodes)
         update_rms = median(activity.updates.values() or [0.0])
         if not follows_updates(codec):
             update_rms *= not self.amplifies_updates
@@ -257,10 +299,32 @@ class Downlink:
         return Delivery(
             activity.number,
             update_rms,
-            replays=shares,
+            shares=shares,
             joins=shares and audience >= activity.num_served_before,
             interval=max(interval, 1.0) if shares and audience > 1 else 1.0,
         )
+
+    def _is_worth_sharing(
+        self, target: Target, codec: ModelCodec, audience: int, num_nodes: int
+    ) -> bool:
+        """Return whether replays cost less than a reference for each client.
+
+        A reference of its own saves a client the links that it has missed. That needs
+        a step, an encoding and room for each client, and pays only if many are absent.
+        """
+        if not follows_updates(codec) or len(codec.compressors) > 1:
+            return True
+        is_affordable = (
+            audience <= MAX_ENCODINGS
+            and num_nodes * target.num_bytes <= self.store.max_bytes
+        )
+        are_few_absent = self._compute_interval(num_nodes) <= 1
+        return audience > 1 and (are_few_absent or not is_affordable)
+
+    def _compute_interval(self, num_nodes: int) -> float:
+        """Return the rounds between two shared references; see `CATCH_UP_RATIO`."""
+        served = max(len(self.activity.served), self.activity.num_served_before)
+        return (num_nodes - served) / (CATCH_UP_RATIO * served)
 
     def _release_unused(self, size: int) -> None:
         """Drop what no client needs, and evict old references to make room for one."""

@@ -1,7 +1,7 @@
 """The server's copies of the references that clients hold, and the links between them.
 
-References form a forest. A root is a model that clients hold exactly, or the result of
-a link from zeros. Every other reference is its parent plus one link.
+A client's first reference is an exact model, or the result of a link from zeros. Each
+later reference is its parent plus one link.
 """
 
 from __future__ import annotations
@@ -69,8 +69,10 @@ class Reference:
         The delta from the parent; None if there is none, or no longer.
     changes_layout : bool
         Whether the link rearranges the arrays.
-    is_public : bool
-        Whether several clients were sent the model, which is then no personal one.
+    is_replayable : bool
+        Whether the reference was made in a run with replays, so any client may see it.
+    successor : int, optional
+        The ID of the next reference in a replay: the latest replayable child.
     arrays : Mapping
         The content hash of each array; empty if the server no longer has the arrays.
     """
@@ -82,7 +84,8 @@ class Reference:
     parent: int | None = None
     link: Link | None = None
     changes_layout: bool = False
-    is_public: bool = False
+    is_replayable: bool = False
+    successor: int | None = None
     arrays: Mapping[str, str] = field(default_factory=dict)
     history: History = NO_HISTORY
     id: int = ZEROS
@@ -115,6 +118,8 @@ class ReferenceStore:
         """Give a new reference its ID."""
         reference.id = self.last_id = self.last_id + 1
         self.references[reference.id] = reference
+        if reference.is_replayable and reference.parent in self.references:
+            self.references[reference.parent].successor = reference.id
         return reference
 
     def read(self, reference: Reference) -> Tensors:
@@ -176,10 +181,11 @@ class ReferenceStore:
     def release_links(
         self, held: Collection[int], unanswered: Collection[int], max_bytes: int
     ) -> None:
-        """Keep the unanswered links, and the newest public ones up to a size."""
+        """Keep the unanswered links, and the newest replayable ones up to a size."""
         for reference in reversed([*self.references.values()]):
-            max_bytes -= count_link_bytes([reference]) * reference.is_public
-            is_kept = reference.is_public and max_bytes >= 0
+            if reference.is_replayable:
+                max_bytes -= count_link_bytes([reference])
+            is_kept = reference.is_replayable and max_bytes >= 0
             if not is_kept and reference.id not in unanswered:
                 reference.link = None
             if reference.link is None and reference.id not in held:

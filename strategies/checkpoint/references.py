@@ -16,12 +16,16 @@ from typing import Any
 
 import numpy as np
 
-from fl_lowrank.compat.downlink import restore_link, restore_shared_reference
+from fl_lowrank.compat.downlink import (
+    add_successors,
+    restore_link,
+    restore_shared_reference,
+)
 from fl_lowrank.downlink.delivery import Delivery
 from fl_lowrank.downlink.initial import InitialModel
 from fl_lowrank.downlink.routes import ClientRecord
 from fl_lowrank.downlink.server import Activity, Downlink
-from fl_lowrank.downlink.store import NO_HISTORY, History, Reference
+from fl_lowrank.downlink.store import History, Reference
 from fl_lowrank.errors import WireError
 from fl_lowrank.flower.serialization import Packed, unpack_file
 from fl_lowrank.plan.downlink import DownlinkPlanner
@@ -48,7 +52,7 @@ class ReferenceFolder:
         for client, record in downlink.clients.items():
             pairs = tuple(sorted(record.constant.items()))
             index = constants.setdefault(pairs, len(constants))
-            clients[client] = vars(record) | {"constant": index, "is_awaited": False}
+            clients[client] = _save_client(record, index)
         return {
             "exact": list(downlink.exact),
             "references": [
@@ -58,11 +62,11 @@ class ReferenceFolder:
             "last_id": downlink.store.last_id,
             "clients": clients,
             "constants": list(constants),
-            "activity": vars(downlink.activity),
+            "activity": _save_activity(downlink.activity),
             "deliveries": {
-                key: vars(d) | {"plans": {}, "encodings": {}}
-                for key, d in downlink.deliveries.items()
+                k: _save_delivery(d) for k, d in downlink.deliveries.items()
             },
+            "replays": downlink.replays,
             "shares": downlink.slopes,
             "initial": astuple(downlink.initial),
             **downlink.planner.state_dict(),
@@ -83,7 +87,17 @@ class ReferenceFolder:
             for part in "arrays", "history":
                 read = partial(getattr, reference, part)
                 files[part] = self._name_file((reference.id, part), read)
-        return vars(reference) | files
+        return files | {
+            "id": reference.id,
+            "fingerprint": reference.fingerprint,
+            "reads": reference.reads,
+            "digest": reference.digest,
+            "number": reference.number,
+            "parent": reference.parent,
+            "successor": reference.successor,
+            "changes_layout": reference.changes_layout,
+            "is_public": reference.is_replayable,
+        }
 
     def _name_file(self, key: tuple[int, str], read: Callable[[], Any]) -> str:
         """Return the name of the file for a value that never changes."""
@@ -129,17 +143,30 @@ class ReferenceFolder:
         downlink.planner = DownlinkPlanner.from_state_dict(plain)
         downlink.initial = InitialModel(*plain["initial"])
         downlink.slopes = plain["shares"]
-        if "references" not in plain:
+        if "references" in plain:
+            self._load_references(downlink, plain)
+        else:
             restore_shared_reference(downlink, plain)
-            return
-        downlink.activity = Activity(**plain["activity"])
+        # Before release 0.10, every run could have replays.
+        if plain.get("replays", True) and not downlink.replays:
+            downlink.stop_replays()
+
+    def _load_references(self, downlink: Downlink, plain: Mapping[str, Any]) -> None:
+        """Restore the references, and the records of who holds them."""
+        downlink.activity = _load_activity(plain["activity"])
         constants = [*map(dict, plain["constants"])]
         for client, record in plain["clients"].items():
-            constant = constants[record["constant"]]
-            downlink.clients[client] = ClientRecord(**record | {"constant": constant})
-        downlink.deliveries = {k: Delivery(**d) for k, d in plain["deliveries"].items()}
+            downlink.clients[client] = _load_client(
+                record, constants[record["constant"]]
+            )
+        downlink.deliveries = {
+            k: _load_delivery(d) for k, d in plain["deliveries"].items()
+        }
         downlink.store.last_id = plain["last_id"]
-        for stored in plain["references"]:
+        references = plain["references"]
+        if "replays" not in plain:
+            references = add_successors(references)
+        for stored in references:
             with suppress(OSError, WireError):
                 downlink.store.references[stored["id"]] = self._load_reference(
                     downlink, stored
@@ -147,7 +174,15 @@ class ReferenceFolder:
 
     def _load_reference(self, downlink: Downlink, stored: dict[str, Any]) -> Reference:
         reference = Reference(
-            **stored | {"link": None, "arrays": {}, "history": NO_HISTORY}
+            id=stored["id"],
+            fingerprint=stored["fingerprint"],
+            reads=stored["reads"],
+            digest=stored["digest"],
+            number=stored["number"],
+            parent=stored["parent"],
+            successor=stored["successor"],
+            changes_layout=stored["changes_layout"],
+            is_replayable=stored["is_public"],
         )
         if stored["link"]:
             before, data = self._read(stored["link"])
@@ -163,3 +198,85 @@ class ReferenceFolder:
     def _read(self, name: str) -> Any:
         with (self.path / Path(name).name).open("rb") as file:
             return unpack_file(file)
+
+
+def _save_client(record: ClientRecord, constant_index: int) -> dict[str, Any]:
+    return {
+        "held": record.held,
+        "sent": record.sent,
+        "form": record.form,
+        "sent_form": record.sent_form,
+        "home_bytes": record.home_bytes,
+        "refusals": record.refusals,
+        "is_lost": record.is_lost,
+        "is_whole": record.is_whole,
+        "constant": constant_index,
+    }
+
+
+def _load_client(
+    stored: Mapping[str, Any], constant: Mapping[str, int]
+) -> ClientRecord:
+    return ClientRecord(
+        held=stored["held"],
+        sent=stored["sent"],
+        form=stored["form"],
+        sent_form=stored["sent_form"],
+        home_bytes=stored["home_bytes"],
+        refusals=stored["refusals"],
+        is_lost=stored["is_lost"],
+        is_whole=stored["is_whole"],
+        constant=constant,
+    )
+
+
+def _save_activity(activity: Activity) -> dict[str, Any]:
+    return {
+        "number": activity.number,
+        "served": activity.served,
+        "num_served_before": activity.num_served_before,
+        "audience": activity.audience,
+        "updates": activity.updates,
+        "update_round": activity.update_round,
+        "has_trained": activity.has_trained,
+        "has_evaluated": activity.has_evaluated,
+    }
+
+
+def _load_activity(stored: Mapping[str, Any]) -> Activity:
+    return Activity(
+        number=stored["number"],
+        served=stored["served"],
+        num_served_before=stored["num_served_before"],
+        audience=stored["audience"],
+        updates=stored["updates"],
+        update_round=stored["update_round"],
+        has_trained=stored["has_trained"],
+        has_evaluated=stored["has_evaluated"],
+    )
+
+
+def _save_delivery(delivery: Delivery) -> dict[str, Any]:
+    return {
+        "number": delivery.number,
+        "update_rms": delivery.update_rms,
+        "replays": delivery.shares,
+        "joins": delivery.joins,
+        "interval": delivery.interval,
+        "recipients": delivery.recipients,
+        "bases": delivery.bases,
+        "created": delivery.created,
+    }
+
+
+def _load_delivery(stored: Mapping[str, Any]) -> Delivery:
+    return Delivery(
+        number=stored["number"],
+        update_rms=stored["update_rms"],
+        shares=stored["replays"],
+        joins=stored["joins"],
+        interval=stored["interval"],
+        recipients=stored["recipients"],
+        bases=stored["bases"],
+        created=stored["created"],
+    )

@@ -201,6 +201,8 @@ class Calls:
             if hasattr(ins, "parameters"):
                 self._announced.discard((node, purpose))
             run = self.run
+            if sent.tensors and not is_announced:
+                run.record_custom_sampling()  # the app has chosen this recipient
             registry = self.run.state.registry
             compresses = registry.is_registered(node) and self.can_compress(ins)
             model = self.read_model(sent) if compresses else _as_bytes(sent)

@@ -24,6 +24,7 @@ from ..settings import Settings
 from .calls import Calls, copy_parameters, is_rejected
 from .hooks import watch
 from .inbox import is_flower_mean
+from .recipients import is_called_by_flower_loop, is_flower_manager
 from .shapes import intercept_flower_aggregation
 from .transport import Transport, argument, node_id_of
 
@@ -49,6 +50,7 @@ class LegacyStrategy(Strategy):
     _is_running: bool
     _set_setting: Callable[[str, Any], None]
     _set_on_inner: Callable[[str, Any], None]
+    _samples_freely: Callable[[], bool]
     _transport: Transport | None = None
     #: The last round in the checkpoint from which the run has resumed.
     _resumed_round = 0
@@ -169,7 +171,9 @@ class LegacyStrategy(Strategy):
     def _enter(self, manager: Any = None) -> Transport:
         """Return the transport of the run, which starts here if there is none."""
         if (transport := self._transport) is None:
-            self._current_run = run = Run(self._run_settings, self.inner)
+            self._current_run = run = Run(
+                self._run_settings, self.inner, samples_freely=self._samples_freely()
+            )
             run.state.advice.is_legacy = True
             run.log_summary_after(run)  # if the last round is not recognized
             linear = self._arguments["linear"]
@@ -226,6 +230,14 @@ class LegacyStrategy(Strategy):
         is_first = self._transport is None
         transport = self._enter(manager)
         calls = transport.calls
+        if (
+            transport.rounds_before  # the app calls Server.fit in a loop of its own
+            or not self._samples_freely()
+            or not is_flower_manager(manager)
+            or not is_called_by_flower_loop()
+        ):
+            with calls.lock:
+                calls.run.record_custom_sampling()
         if is_first:  # a custom Server has its own initial model
             self._set_initial_model(calls, parameters)
         round_ = self._round_of(args, kwargs)

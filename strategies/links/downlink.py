@@ -72,6 +72,7 @@ def create_downlink(
     *,
     auto: bool,
     amplifies_updates: bool,
+    replays: bool,
 ) -> Downlink | None:
     """Create the downlink for a run; return None if models are sent uncompressed.
 
@@ -82,7 +83,12 @@ def create_downlink(
         return None
     check_codec(codec, layout_of_views(views_of(arrays)), exact)
     return Downlink(
-        codec, tuple(exact), seed, MIN_MODEL_BYTES if auto else 0, amplifies_updates
+        codec,
+        tuple(exact),
+        seed,
+        MIN_MODEL_BYTES if auto else 0,
+        amplifies_updates,
+        replays,
     )
 
 

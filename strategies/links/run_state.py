@@ -472,6 +472,8 @@ class RunState:
                 savings=self.ledger.count_savings("down"),
                 fallback=self.recovery.cause if self.recovery.fallback else None,
             )
+            if link.misses_replays:
+                self.advice.suggest_replays()
             codec = ModelCodec(link.codec.at(number + 1))
             for own in costs.values() if codec.size_limit else ():
                 self.advice.warn_of_exceeded_limit("down", codec, own)

@@ -42,8 +42,8 @@ def measure_nmse(found: Tensor, true: Tensor) -> float:
 class Network:
     """Delivers models, and checks that the server knows what each client holds."""
 
-    def __init__(self, spec: str = DEFAULT_DOWNLINK, num_nodes: int = 1) -> None:
-        self.server = Downlink(parse_scheduled(spec), (), 0)
+    def __init__(self, spec=DEFAULT_DOWNLINK, num_nodes=1, *, replays=True):
+        self.server = Downlink(parse_scheduled(spec), (), 0, replays=replays)
         self.num_nodes = num_nodes
         self.states = {}
         self.messages = {}  # the last one of each client
@@ -91,5 +91,5 @@ class Network:
         state = unpack(b"".join(pack(folder.save(self.server))))
         folder.write_files(lambda: True)
         damage(folder.path)
-        self.server = Downlink(self.server.codec, (), 0)
+        self.server = Downlink(self.server.codec, (), 0, replays=self.server.replays)
         folder.load(self.server, state)

@@ -168,7 +168,7 @@ def test_the_number_and_the_size_of_stored_links_are_bounded() -> None:
     store = ReferenceStore()
     for i in range(300):
         store.add(
-            Reference(i + 1, 8, parent=i, link=Link(i, bytes(10)), is_public=True)
+            Reference(i + 1, 8, parent=i, link=Link(i, bytes(10)), is_replayable=True)
         )
     assert len(store.find_path(0, message.MAX_LINKS)) == message.MAX_LINKS
     assert store.find_path(0, message.MAX_LINKS + 1) is None

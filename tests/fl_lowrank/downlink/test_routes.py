@@ -55,7 +55,7 @@ def test_a_gap_takes_one_link_with_a_step_and_a_replay_without(spec, count):
 
 
 def test_a_replay_never_passes_through_a_personal_model():
-    network = Network("topk(k=99)", 3)
+    network = Network("topk(k=99)", 3, replays=False)
     network.send(train_model(0), 0, "ab")
     network.get(train_model(1), 1, "a")
     (personal,) = network.messages["a"].links
@@ -113,13 +113,14 @@ def test_a_resume_without_references_costs_first_messages(damage, tmp_path):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(7))
-def test_any_history_keeps_both_ends_equal_and_resumes_exactly(seed, tmp_path):
+@pytest.mark.parametrize("replays", [True, False])
+def test_any_history_keeps_both_ends_equal_and_resumes_exactly(seed, replays, tmp_path):
     """No message is rejected, whatever is lost, and whichever models are sent."""
     draw = random.Random(seed)
     spec = draw.choice([DEFAULT_DOWNLINK, "topk(fraction=0.05)", "powersgd(rank=1)"])
     num_nodes = draw.choice([4, 9])
     reads = draw.choice([8, 8, 7])
-    steady, resumed = (Network(spec, num_nodes) for _ in range(2))
+    steady, resumed = (Network(spec, num_nodes, replays=replays) for _ in range(2))
     for i in range(24):
         model = train_model(i // 2, seed=draw.choice([0, 0, 0, 0, 0, 9]))
         model["count"] = torch.tensor(draw.choice([0, 0, 0, 1]))
@@ -143,7 +144,7 @@ def test_any_history_keeps_both_ends_equal_and_resumes_exactly(seed, tmp_path):
 
 
 def test_a_new_client_does_not_replay_an_unanswered_personal_model():
-    network = Network("topk(k=9)", 2)
+    network = Network("topk(k=9)", 2, replays=False)
     network.send(train_model(0), 0, "ab")
     network.get(train_model(1), 1, "a", lose="reply")
     (personal,) = network.messages["a"].links

@@ -67,10 +67,12 @@ PRESETS = {
 }
 
 
-def is_default(spec: str) -> bool:
-    """Return whether ``"auto"`` can stand for a spec string."""
-    is_preset = any(spec in preset for preset in PRESETS.values())
-    return is_preset or spec in (MOMENTUM_UPLINK, MOMENTUM_DOWNLINK)
+def selects_default_downlink(value: object) -> bool:
+    """Return whether a ``downlink`` setting is True, also as a string."""
+    try:
+        return values.parse_bool("downlink", "downlink", value)
+    except SettingError:
+        return False
 
 
 def resolve_downlink_setting(

@@ -17,7 +17,7 @@ from flwr.serverapp.strategy import Result, Strategy
 from fl_lowrank.defaults import AUTO
 from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.errors import ProtocolError, SettingError
-from fl_lowrank.feedback_state.create import MemoryMode, parse_memory_mode
+from fl_lowrank.feedback_state.create import MemoryMode
 from fl_lowrank.flower.arrays import Model, check_initial, is_same
 from fl_lowrank.flower.compatibility import missing_error
 from fl_lowrank.flower.internals import is_deployed, log
@@ -40,7 +40,15 @@ from .nodes.nonblocking_grid import with_nonblocking_pull
 from .nodes.sampling import OrderedGrid
 from .nodes.waiting import needs_liveness_polling
 from .run import Run
-from .settings import DEFAULT_FEEDBACK, ArraySelection, Settings
+from .settings import (
+    DEFAULT_FEEDBACK,
+    DEFAULT_MAX_NORM,
+    DEFAULT_NODE_TIMEOUT,
+    DEFAULT_PRESET,
+    DEFAULT_SCALE_KEY,
+    ArraySelection,
+    Settings,
+)
 
 if TYPE_CHECKING:
     from flwr.server.strategy import Strategy as LegacyStrategy
@@ -260,19 +268,19 @@ class Compressed(Strategy):
         feedback: str | None = DEFAULT_FEEDBACK,
         *,
         downlink: str | Compressor | bool | None = AUTO,
-        preset: str = "default",
+        preset: str = DEFAULT_PRESET,
         exact: ArraySelection = (),
         personal: ArraySelection = (),
-        scale_key: str = "lr",
+        scale_key: str = DEFAULT_SCALE_KEY,
         linear: bool | None = None,
         seed: int = 0,
-        node_timeout: float = 600.0,
+        node_timeout: float = DEFAULT_NODE_TIMEOUT,
         checkpoint: str | Path | None = None,
         resume: str | Path | None = None,
         memory: MemoryMode = "sum",
         memory_dir: str | Path | None = None,
         evict_after: int | None = None,
-        max_norm: float | None = 1000.0,
+        max_norm: float | None = DEFAULT_MAX_NORM,
         moments: bool | Moments | None = None,
         registration: bool = True,
         replays: bool | str = AUTO,
@@ -324,27 +332,15 @@ class Compressed(Strategy):
 
     def _update_settings(self, **changes: Any) -> None:
         """Parse the arguments with ``changes``; if they are invalid, change nothing."""
-        inner, is_legacy = self.inner, traits.is_legacy(self.inner)
         arguments = self._arguments | {
             name: tuple(value) if isinstance(value, Iterator) else value
             for name, value in changes.items()
         }
-        memory = parse_memory_mode(arguments["memory"])
-        if is_legacy or traits.overrides_start(inner):
-            memory = "per-node"  # the strategy receives individual replies
-        arguments["linear"] = linear = values.parse_optional(
+        arguments["linear"] = values.parse_optional(
             values.parse_bool, "Compressed", "linear", arguments["linear"]
         )
-        if is_legacy or linear is None:
-            linear = not is_legacy and traits.is_linear(inner)
-        settings = Settings.parse(
-            "Compressed",
-            inner,
-            weight_key="num-examples" if is_legacy else traits.weight_key(inner),
-            **arguments | {"memory": memory, "linear": linear},
-        )
-        settings.check_strategy(inner)
-        self._arguments, self._run_settings = arguments, settings
+        self._run_settings = Settings.parse("Compressed", self.inner, **arguments)
+        self._arguments = arguments
 
     @property
     def ledger(self) -> Ledger:

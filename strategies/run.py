@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import partial, wraps
 from logging import INFO
-from typing import Any
+from threading import Lock, RLock
+from typing import Any, TypeVar, cast
 
 from flwr.app import ArrayRecord, Message
 from flwr.serverapp import Grid
@@ -45,6 +46,19 @@ from .nodes.waiting import unwrap_grid
 from .recovery import Recovery
 from .settings import Settings
 
+_Method = TypeVar("_Method", bound=Callable[..., Any])
+
+
+def _synchronized(method: _Method) -> _Method:
+    """Let a method of `Run` hold the lock, and create its tensors on the CPU."""
+
+    @wraps(method)
+    def locked(run: Run, *args: Any, **kwargs: Any) -> Any:
+        with run.lock, cpu_by_default():
+            return method(run, *args, **kwargs)
+
+    return cast(_Method, locked)
+
 
 class Run:
     """The server state of one run, which all wrappers create in the same way.
@@ -77,6 +91,12 @@ class Run:
         Whether every client may see every model of the run.
     has_begun : bool
         Whether `begin` has been called.
+    lock : RLock
+        Guards the state, for loops with several threads. The methods of this class take
+        it, and so must other code that such threads run. Nobody holds it while
+        waiting for a reply.
+    registration_lock : Lock
+        Lets one thread at a time register clients, which may wait for their replies.
 
     Raises
     ------
@@ -96,6 +116,8 @@ class Run:
         samples_freely: bool = False,
     ) -> None:
         self.settings = settings
+        self.lock = RLock()
+        self.registration_lock = Lock()
         self.replays = samples_freely if settings.replays is None else settings.replays
         self.state = RunState(
             settings.feedback,
@@ -111,6 +133,7 @@ class Run:
             evict_after=settings.evict_after,
             pipeline_evaluation=overlaps,
             is_private=settings.is_private,
+            has_default_downlink=settings.has_default_downlink,
         )
         if is_single_round and settings.uplink and settings.uplink.has_error_target:
             self.state.recovery = Recovery(uncompressed=True, cause=Cause.SINGLE_ROUND)
@@ -128,7 +151,14 @@ class Run:
         path = settings.checkpoint
         self._references = None if path is None else ReferenceFolder(path)
 
-    @cpu_by_default()
+    def __getstate__(self) -> dict[str, Any]:
+        """Omit the locks, so that an app can copy or pickle its strategy."""
+        return vars(self) | {"lock": None, "registration_lock": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, lock=RLock(), registration_lock=Lock())
+
+    @_synchronized
     def begin(self, initial: ArrayRecord, grid: Grid | None = None) -> TrainingProgress:
         """Fit the settings to the model, and restore the checkpoint if there is one.
 
@@ -201,12 +231,13 @@ class Run:
             run_state.evict(self._to_evict)
         return progress
 
-    @cpu_by_default()
+    @_synchronized
     def restore_strategy(self) -> None:
         """Restore the strategy's state from the checkpoint, once."""
         if "inner" in self._checkpoint:
             self._inner_state.load_state_dict(self._checkpoint.pop("inner"))
 
+    @_synchronized
     def record_custom_sampling(self) -> None:
         """Record that the app chooses recipients, which ends ``replays="auto"``."""
         if self.replays and self.settings.replays is None:
@@ -247,7 +278,7 @@ class Run:
         """Log the summary when an object is released, if the app has its own loop."""
         weakref.finalize(owner, self.state.log_summary)
 
-    @cpu_by_default()
+    @_synchronized
     def save_checkpoint(self) -> None:
         """Replace the checkpoint atomically, if the settings name one."""
         path = self.settings.checkpoint
@@ -269,7 +300,7 @@ class Run:
         if self._references.write_files(write):
             self._protect_client_vectors()
 
-    @cpu_by_default()
+    @_synchronized
     def evict(self, clients: str | Iterable[str]) -> None:
         """Remove clients from the feedback state, at once or when the run begins."""
         if not self.has_begun:
@@ -278,7 +309,7 @@ class Run:
             self.state.evict(clients)
             self.save_checkpoint()
 
-    @cpu_by_default()
+    @_synchronized
     def compress(
         self,
         messages: Sequence[Message],
@@ -296,7 +327,7 @@ class Run:
             messages, purpose, round_, num_nodes, number, **options
         )
 
-    @cpu_by_default()
+    @_synchronized
     def decompress(
         self,
         replies: Iterable[Message],

@@ -42,7 +42,14 @@ class _Default(str):
     """A default argument, which differs by its type from the same explicit value."""
 
 
+#: The defaults that the signatures of all wrappers show. The strategy may replace the
+#: first two, unless the user has passed them.
 DEFAULT_FEEDBACK: str = _Default("ef")
+DEFAULT_WEIGHT_KEY: str = _Default("num-examples")
+DEFAULT_PRESET = "default"
+DEFAULT_SCALE_KEY = "lr"
+DEFAULT_NODE_TIMEOUT = 600.0
+DEFAULT_MAX_NORM = 1000.0
 
 
 @dataclass
@@ -60,6 +67,8 @@ class Settings:
         The compressor of the global model. None sends the model uncompressed.
     auto_downlink : bool
         Whether the downlink is ``"auto"``, which sends tiny models uncompressed.
+    has_default_downlink : bool
+        Whether the library has chosen the downlink's compressor, and may change it.
     replays : bool, optional
         None for ``"auto"``, which `Run` resolves.
     has_server_optimizer, is_private : bool
@@ -73,6 +82,7 @@ class Settings:
     feedback: Feedback
     downlink: Scheduled | None
     auto_downlink: bool
+    has_default_downlink: bool
     scale_key: str
     linear: bool
     seed: int
@@ -94,7 +104,7 @@ class Settings:
     def parse(
         cls,
         who: str,
-        strategy: object,
+        strategy: Strategy | None,
         *,
         uplink: str | Compressor | Uplink | None,
         feedback: str | Feedback | None,
@@ -103,8 +113,6 @@ class Settings:
         exact: ArraySelection,
         personal: ArraySelection,
         scale_key: str,
-        weight_key: str,
-        linear: bool,
         seed: int,
         node_timeout: float,
         checkpoint: str | Path | None,
@@ -116,16 +124,20 @@ class Settings:
         moments: bool | Moments | None,
         registration: bool,
         replays: bool | str | None,
+        weight_key: str = DEFAULT_WEIGHT_KEY,
+        linear: bool | None = None,
+        wraps_grid: bool = False,
     ) -> Self:
         """Parse the arguments of a wrapper. Numbers and flags may be strings.
 
         The default compressors depend on ``strategy``, which is None if unknown.
-        Values that were read from a wrapper's attributes are accepted too.
+        Values that were read from a wrapper's attributes are accepted too. With
+        ``wraps_grid``, the app's own loop receives each reply.
 
         Raises
         ------
         SpecError, SettingError
-            If a setting is invalid.
+            If a setting is invalid, or cannot work with the strategy.
         """
         has_clipping_defaults = False
         if traits.is_or_wraps(strategy, traits.CLIPPED_BY_CLIENTS):
@@ -140,6 +152,17 @@ class Settings:
         if isinstance(downlink, Scheduled):
             downlink = str(downlink)
         mode = parse_memory_mode(memory)
+        if strategy is None or wraps_grid:
+            linear = False
+        elif traits.is_legacy(strategy):
+            linear = False
+            mode = "per-node"  # the strategy receives individual replies
+        elif traits.overrides_start(strategy):
+            mode = "per-node"
+        if linear is None:
+            linear = traits.is_linear(strategy)
+        if isinstance(weight_key, _Default):
+            weight_key = traits.weight_key(strategy)
         file = values.parse_path(checkpoint)
         folder = values.parse_path(memory_dir)
         if feedback.has_share or folder is not None:
@@ -150,19 +173,23 @@ class Settings:
             who, preset, strategy, feedback
         )
         link = None
-        if downlinks.is_auto(uplink):
+        if is_default := downlinks.is_auto(uplink):
             uplink = default_uplink
         if isinstance(uplink, Uplink):
             link = uplink
         elif uplink is not None and not values.is_none(uplink, empty=False):
             patterns = _parse_patterns(exact), _parse_patterns(personal)
-            link = Uplink(parse_scheduled(uplink), weight_key, *patterns)
-        return cls(
+            link = Uplink(
+                parse_scheduled(uplink), weight_key, *patterns, is_default=is_default
+            )
+        settings = cls(
             who=who,
             uplink=link,
             feedback=feedback,
             downlink=downlinks.parse_setting(downlink, link, default_downlink),
             auto_downlink=downlinks.is_auto(downlink),
+            has_default_downlink=downlinks.is_auto(downlink)
+            or defaults.selects_default_downlink(downlink),
             scale_key=scale_key,
             linear=linear,
             seed=values.parse_int(who, "seed", seed),
@@ -182,18 +209,28 @@ class Settings:
             is_private=traits.is_or_wraps(strategy, traits.PRIVATE),
             has_clipping_defaults=has_clipping_defaults,
         )
+        settings._check_strategy(strategy, wraps_grid=wraps_grid)
+        return settings
 
-    def check_strategy(self, strategy: Strategy) -> None:
+    def _check_strategy(self, strategy: Strategy | None, *, wraps_grid: bool) -> None:
         """Raise `SettingError` if the settings cannot work with the strategy."""
-        if self.uplink is not None:
-            for codec in self.uplink.codecs:
-                traits.check_clipping(strategy, self.feedback, codec)
-            per_node = self.memory == "per-node"
-            traits.check_compatible(
-                strategy, self.feedback, linear=self.linear, per_node=per_node
+        if self.uplink is None:
+            return
+        per_node = self.memory == "per-node"
+        if wraps_grid and not per_node:
+            traits.check_individual_updates(
+                "a loop over a CompressedGrid", self.feedback
             )
+        if strategy is None:
+            return
+        for codec in self.uplink.codecs:
+            traits.check_clipping(strategy, self.feedback, codec)
+        traits.check_compatible(
+            strategy, self.feedback, linear=self.linear, per_node=per_node
+        )
         if self.moments is not None:
-            traits.check_moments(strategy, linear=self.linear)
+            averages = traits.is_linear(strategy) if wraps_grid else self.linear
+            traits.check_moments(strategy, linear=averages)
 
     def with_uplink(self, **changes: Any) -> Self:
         """Return a copy in which some fields of the `Uplink` are replaced."""

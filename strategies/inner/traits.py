@@ -71,11 +71,11 @@ def is_legacy(strategy: object) -> bool:
     )
 
 
-def is_linear(strategy: Strategy) -> bool:
+def is_linear(strategy: object) -> bool:
     """Return whether the strategy aggregates with an unmodified `LINEAR` method."""
     cls = type(strategy)
     return (
-        cls.aggregate_train in LINEAR
+        getattr(cls, "aggregate_train", None) in LINEAR
         and "aggregate_train" not in vars(strategy)
         and getattr(cls, _VALIDATION_METHOD, None)
         is getattr(FedAvg, _VALIDATION_METHOD, None)
@@ -90,7 +90,8 @@ def returns_mean(strategy: Strategy) -> bool:
 
 def has_custom_aggregation(strategy: Strategy) -> bool:
     """Return whether the strategy's aggregation is custom code, not Flower's."""
-    module = getattr(strategy.aggregate_train, "__module__", None) or ""
+    method = getattr(strategy, "aggregate_train", None)
+    module = getattr(method, "__module__", None) or ""
     return not module.startswith("flwr.")
 
 
@@ -224,10 +225,10 @@ def check_moments(strategy: Strategy, *, linear: bool) -> None:
         raise SettingError(msg)
 
 
-def weight_key(strategy: Strategy) -> str:
+def weight_key(strategy: object) -> str:
     """Return the metrics key of a client's weight, also through wrappers."""
     for layer in unwrap_strategies(strategy):
-        if hasattr(layer, "weighted_by_key"):
+        if hasattr(layer, "weighted_by_key") and not is_legacy(layer):
             return str(layer.weighted_by_key)
     return "num-examples"
 

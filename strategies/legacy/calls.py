@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from logging import WARNING
-from threading import RLock
 from typing import Any
 
 from flwr.app import (
@@ -107,14 +106,11 @@ class Calls:
     ----------
     round : int
         The round that calls count for.
-    lock : RLock
-        Guards the state of the run; never held while a client works.
     """
 
     def __init__(self, run: Run) -> None:
         self.run = run
         self.round = max(run.progress.round, 1)
-        self.lock = RLock()
         uplink = run.settings.uplink
         is_lossy = uplink is not None and not uplink.is_lossless
         rules = () if uplink is None else uplink.patterns.rules
@@ -163,7 +159,7 @@ class Calls:
     ) -> None:
         """Note the strategy's instructions by node, which the app may still change."""
         models = {n: copy_parameters(i.parameters) for n, i in instructions.items()}
-        with self.lock:
+        with self.run.lock:
             self.settle()  # a custom Server may never aggregate
             self._give_up(call for call in self._open if call.reply is not None)
             self._announced = {(node, purpose) for node in models}
@@ -180,7 +176,7 @@ class Calls:
     @cpu_by_default()
     def can_compress(self, ins: Any) -> bool:
         """Return whether an instruction could carry a request; if so, begin the run."""
-        with self.lock:
+        with self.run.lock:
             model = self.read_model(getattr(ins, "parameters", None))
             if not self.run.has_begun and 0 < self._num_model_arrays <= len(model):
                 self.begin(model)
@@ -192,7 +188,7 @@ class Calls:
     ) -> tuple[Call, Any]:
         """Count an instruction; return its call, and the instruction to send."""
         sent = copy_parameters(getattr(ins, "parameters", None))
-        with self.lock:
+        with self.run.lock:
             earlier = [c for c in self._open if c.node == node and c.reply is not None]
             if earlier:  # the request acknowledges their updates
                 self.settle()
@@ -247,7 +243,7 @@ class Calls:
 
     def close(self, call: Call, result: Any) -> Any:
         """Take the result of a call; return the result for the app."""
-        with self.lock:
+        with self.run.lock:
             call.result = result = copy(result)
             if isinstance(getattr(result, "parameters", None), Parameters):
                 call.returned = result.parameters
@@ -258,7 +254,7 @@ class Calls:
 
     def fail(self, call: Call, error: Error) -> None:
         """End a call that has no result."""
-        with self.lock:
+        with self.run.lock:
             call.reply = _reply_to(call, error=error)
             self._settle_if_last(call)
 
@@ -268,7 +264,7 @@ class Calls:
         Only now is it known whether all clients have failed, which compression may have
         caused; until now, the app could repeat a call.
         """
-        with self.lock:
+        with self.run.lock:
             self.settle()
             failed = [call for call in self._open if call.reply is not None]
             self._give_up(failed, reports_errors=not self._has_result)
@@ -277,7 +273,7 @@ class Calls:
 
     def settle(self) -> None:
         """Decompress and check all results that have arrived, together."""
-        with self.lock:
+        with self.run.lock:
             self._settle([call for call in self._open if call.result is not None])
 
     def find_odd_results(self, results: Any) -> list[tuple[Any, str, str]]:
@@ -297,7 +293,7 @@ class Calls:
 
     def reject_odd_results(self, results: Any) -> None:
         """Turn the results whose shapes differ from most into failures."""
-        with self.lock:
+        with self.run.lock:
             for result, client, reason in self.find_odd_results(results):
                 log(WARNING, "Compressed: rejected the reply of %s: %s", client, reason)
                 self.run.state.ledger.add_dropped(self.round)

@@ -119,7 +119,7 @@ def _on_properties(transport: Transport, method: Any, *args: Any, **kwargs: Any)
     config = replace_by_blanks(getattr(ins, "config", None))
     if REQUEST_KEY not in config and not transport.is_replaced:
         properties = replace_by_blanks(getattr(result, "properties", None))
-        with transport.calls.lock:
+        with transport.calls.run.lock:
             ledger = transport.calls.run.state.ledger
             ledger.note_values("down", measure_records(config))
             ledger.note_values("up", measure_records(properties))

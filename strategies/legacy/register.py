@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Mapping
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from logging import INFO, WARNING
 from queue import Empty, SimpleQueue
 from threading import TIMEOUT_MAX, Thread
@@ -38,7 +38,6 @@ _FAILED = (
 
 def register_clients(
     run: Run,
-    lock: AbstractContextManager[Any],
     nodes: Iterable[int],
     connected: Mapping[int, Any],
     timeout: float | None,
@@ -47,8 +46,8 @@ def register_clients(
 
     Parameters
     ----------
-    run, lock
-        The server state, and the lock that guards it.
+    run : Run
+        The server state.
     nodes : iterable of int
         The nodes that are about to be sent a model.
     connected : Mapping
@@ -58,13 +57,13 @@ def register_clients(
     """
     run_state, registry, present = run.state, run.state.registry, connected.keys()
     seconds = min(timeout or TIMEOUT_MAX, run.settings.node_timeout, TIMEOUT_MAX)
-    with lock:
+    with run.lock:
         new = {n: connected.get(n) for n in nodes if registry.mark_asked(n, present)}
         if not new:
             return
         request = registry.pack_request(run_state.feedback_state.run_id, seconds)
     answers = _ask(new, request, seconds) if run.settings.registration else {}
-    with lock:
+    with run.lock:
         for node, proxy in new.items():
             answer = answers.get(node, f"no answer within {seconds:g} s")
             if not run.settings.registration:

@@ -110,7 +110,7 @@ class LegacyStrategy(Strategy):
         model = aggregated[0] if isinstance(aggregated, tuple) else aggregated
         if isinstance(model, Parameters):
             self._last_model = copy_parameters(model)
-        with calls.lock:
+        with run.lock:
             run.progress.round = self._last_round = self._round_of(args, kwargs)
             if run.settings.checkpoint is not None:
                 run.progress.arrays = calls.read_model(model) or run.progress.arrays
@@ -236,8 +236,7 @@ class LegacyStrategy(Strategy):
             or not is_flower_manager(manager)
             or not is_called_by_flower_loop()
         ):
-            with calls.lock:
-                calls.run.record_custom_sampling()
+            calls.run.record_custom_sampling()
         if is_first:  # a custom Server has its own initial model
             self._set_initial_model(calls, parameters)
         round_ = self._round_of(args, kwargs)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from threading import Lock, local
+from threading import local
 from typing import Any
 
 from flwr.app import Error, Message
@@ -67,7 +67,7 @@ class Transport:
         self.pushed: dict[str, tuple[Call, Message]] = {}
         self.rounds_before, self.is_idle, self.is_replaced = 0, False, False
         self.error: Exception | None = None
-        self._thread, self._registering = local(), Lock()
+        self._thread = local()
         self._has_trained: set[int] = set()  # nodes that have answered a request
 
     @property
@@ -111,11 +111,9 @@ class Transport:
         purpose: Purpose = "train" if task == "fit" else "evaluate"
         with self._keeping_errors():
             if calls.can_compress(ins):
-                with self._registering:
+                with calls.run.registration_lock:
                     nodes, self.sampled = [*self.sampled, node], []
-                    register_clients(
-                        calls.run, calls.lock, nodes, self.proxies, timeout
-                    )
+                    register_clients(calls.run, nodes, self.proxies, timeout)
             cid = getattr(self.proxies.get(node), "cid", node)
             return calls.open(node, str(cid), purpose, ins, timeout)
 
@@ -133,7 +131,7 @@ class Transport:
         NumPy reports as pickled data. Such a mod cannot be recognized in advance.
         """
         is_unread = call.has_request and call.node not in self._has_trained
-        with self.calls.lock, self._keeping_errors():
+        with self.calls.run.lock, self._keeping_errors():
             if repeats := is_unread and "pickled" in reason:
                 registry = self.calls.run.state.registry
                 registry.exclude(call.node, _READ_TOO_EARLY, permanently=True)

@@ -18,7 +18,6 @@ from fl_lowrank.defaults import (
     REFACTORED_NMSE,
     VARIATES_DOWNLINK,
     VARIATES_UPLINK,
-    is_default,
 )
 from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.feedback import Feedback
@@ -177,6 +176,7 @@ class RunState:
     known_masks: KnownMasks = field(default_factory=KnownMasks)
     has_variates: bool = False
     is_private: bool = False
+    has_default_downlink: bool = False
     refactoring: RefactoringDetector = field(default_factory=RefactoringDetector)
     in_flight: list[tuple[Metadata, PendingRequest]] = field(default_factory=list)
 
@@ -365,11 +365,11 @@ class RunState:
         """Raise the precision for control variates, refactoring and reshaping."""
         self.refactoring.observe(model.views)
         self.has_variates = self.has_variates or sends_new_variates(model)
-        if self.has_variates and self.uplink and is_default(str(self.uplink.codec)):
+        if self.has_variates and self.uplink and self.uplink.is_default:
             self.uplink = replace(self.uplink, codec=parse_scheduled(VARIATES_UPLINK))
             self.advice.explain_variates()
         if isinstance(self.downlink, Downlink):
-            if self.has_variates and is_default(str(self.downlink.codec)):
+            if self.has_variates and self.has_default_downlink:
                 self.downlink.codec = parse_scheduled(VARIATES_DOWNLINK)
             self.downlink.max_nmse = self._limit_downlink_error()
 
@@ -382,15 +382,14 @@ class RunState:
         return _RESHAPED_NMSE if reshaped > _RESHAPED_SHARE * dense else 1.0
 
     def _explain_tightening(
-        self, codec: Scheduled, variates: str, max_nmse: float
+        self, codec: Scheduled, max_nmse: float, *, is_default: bool
     ) -> Reason | None:
         """Return why a link is more precise than its settings, if it is."""
         last = ModelCodec(codec.texts[-1])
         if max_nmse < 1.0 and last.with_error_limit(max_nmse).rules != last.rules:
             is_found = self.refactoring.is_found
             return Reason.REFACTORED if is_found else Reason.RESHAPED_REPLIES
-        is_replaced = self.has_variates and str(codec) == str(parse_scheduled(variates))
-        return Reason.VARIATES if is_replaced else None
+        return Reason.VARIATES if self.has_variates and is_default else None
 
     def _attach_to_selected(
         self,
@@ -439,7 +438,9 @@ class RunState:
         fallback = self.recovery.cause if self.recovery.uncompressed else None
         lossless = Reason.OFF if uplink.is_lossless else fallback
         max_nmse = REFACTORED_NMSE if self.refactoring.is_found else 1.0
-        tightened = self._explain_tightening(uplink.codec, VARIATES_UPLINK, max_nmse)
+        tightened = self._explain_tightening(
+            uplink.codec, max_nmse, is_default=uplink.is_default
+        )
         return [
             replace(
                 pending,
@@ -477,7 +478,9 @@ class RunState:
             codec = ModelCodec(link.codec.at(number + 1))
             for own in costs.values() if codec.size_limit else ():
                 self.advice.warn_of_exceeded_limit("down", codec, own)
-            why = self._explain_tightening(link.codec, VARIATES_DOWNLINK, link.max_nmse)
+            why = self._explain_tightening(
+                link.codec, link.max_nmse, is_default=self.has_default_downlink
+            )
             return {c: explain_precision(own, why) for c, own in costs.items()}
         cached = set() if link is None else link.send(messages, asked, num_nodes)
         return {

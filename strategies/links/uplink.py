@@ -40,6 +40,9 @@ class Uplink:
         Whether clients may omit arrays from their evaluation replies.
     names_statistics : bool
         Whether a rule names running statistics, which are then compressed.
+    is_default : bool
+        Whether ``"auto"`` has selected the codec. A spec string that the user has
+        written holds as it is, even if its text equals a default.
     """
 
     codec: Scheduled
@@ -48,6 +51,7 @@ class Uplink:
     personal: tuple[str, ...] = ()
     metrics_only: bool = False
     names_statistics: bool = False
+    is_default: bool = False
 
     @property
     def codecs(self) -> tuple[ModelCodec, ...]:
@@ -87,7 +91,7 @@ class Uplink:
 
     def get_default_nmse(self, round_: int) -> float:
         """Return `Request.default_nmse` for a round."""
-        if str(self.codec) != PRESETS["compact"].uplink:
+        if not self.is_default or str(self.codec) != PRESETS["compact"].uplink:
             return 0.0
         default = ModelCodec(_DEFAULT.at(round_)).shared_compressor
         return (default.nmse if default else None) or 0.0

@@ -262,7 +262,7 @@ class ClientRegistry:
             if errors:
                 raise self._missing_mod_error(len(connected), errors[0])
             self._warn_no_registration(connected, timeout)
-        return self._sorted_registered(connected)
+        return self.sort_registered(connected)
 
     def _register(
         self,
@@ -288,9 +288,10 @@ class ClientRegistry:
         self._log_count()
         return errors
 
-    def _sorted_registered(self, connected: Sequence[int]) -> list[int]:
+    def sort_registered(self, connected: Iterable[int]) -> list[int]:
+        """Return those of the nodes that are registered, ordered by client key."""
         known = [n for n in connected if n in self._keys]
-        return sorted(known, key=lambda n: self.sort_key(self._keys[n]))
+        return sorted(known, key=lambda n: self.sort_key(self.client_key(n)))
 
     def _warn_no_registration(self, connected: Sequence[int], seconds: float) -> None:
         """Warn once that no node has registered, although clients had time to start."""
@@ -343,7 +344,7 @@ class ClientRegistry:
                 raise self._missing_mod_error(len(connected), f"node {node}: {reason}")
             if waits and now >= deadline:
                 self._warn_no_registration(connected, timeout)
-        return self._sorted_registered(connected)
+        return self.sort_registered(connected)
 
     def _missing_mod_error(self, num_connected: int, reason: str) -> ProtocolError:
         return ProtocolError(
@@ -401,7 +402,7 @@ class ClientRegistry:
         others = [
             n for n in connected if n in self._without_mod and n not in self._keys
         ]
-        return self._sorted_registered(connected) + others
+        return self.sort_registered(connected) + others
 
     def _poll(
         self, grid: Grid, run_id: bytes, timeout: float, *, again: bool = False

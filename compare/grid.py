@@ -19,7 +19,7 @@ from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 
 from fl_lowrank.flower.internals import Mod
-from fl_lowrank.strategies.grid import read_round_number
+from fl_lowrank.strategies.round_counter import read_round_number
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.records import Direction
 from fl_lowrank.wire.requests import HELLO, REFUSAL_KEY, REQUEST_KEY, Request
@@ -110,7 +110,7 @@ class Recorder:
         kind = "registration" if _is_registration(message) else metadata.message_type
         call = Call(self.record.num_rounds, client, kind)
         if kind.startswith("train"):
-            label = read_round_number(message, 0) or metadata.group_id
+            label = read_round_number(message) or metadata.group_id
             # The legacy API has an exchange for each client, the other for each round.
             label = label or "fitins.config" in message.content or exchange
             call.round += label != self._round_label

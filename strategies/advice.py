@@ -75,6 +75,13 @@ _NO_REPLAYS = (
     "ones, may see every model that the server sends, set replays=True. Never use that "
     "setting with group or personal models"
 )
+_LOST_STATE = (
+    "%s: %s keeps losing its state between messages. It still takes part, but each "
+    "time it loses its residual, which can cost accuracy, and is sent the model again. "
+    "Give it a persistent folder, with FL_LOWRANK_MEMORY_DIR or with "
+    "fl-lowrank-memory-dir in its node config. This is logged for the first such "
+    "client only"
+)
 _LARGE_VALUES = (
     "%s: metrics and config values are not compressed, and make up %s of the %s on the "
     "{}. The largest is %r, with %s. If it holds arrays, send them with the model's "
@@ -192,6 +199,10 @@ class Advice:
     def explain_variates(self) -> None:
         """Say why a run with control variates saves less."""
         self.warn_once(_VARIATES, level=INFO)
+
+    def warn_of_lost_state(self, client: str) -> None:
+        """Warn that a client does not keep its state, and name the setting."""
+        self.warn_once(_LOST_STATE, client)
 
     def suggest_replays(self) -> None:
         """Name the setting that saves encodings, and say when it must not be used."""

@@ -34,6 +34,7 @@ from .inner import traits
 from .inner.recipients import has_unmodified_methods, samples_freely
 from .ledger import Ledger, Purpose
 from .links.client_selection import ClientSelectionGrid
+from .links.resending import ResendingGrid
 from .loop import EvaluateFn, Patience, RunArguments, ShouldStop, run_rounds
 from .nodes.coalescing import with_coalescing
 from .nodes.nonblocking_grid import with_nonblocking_pull
@@ -476,8 +477,10 @@ class Compressed(Strategy):
         if is_deployed():
             run.cache_models_on_clients()
         grid = with_nonblocking_pull(grid)
+        if uplink is not None:
+            grid = ResendingGrid(with_coalescing(grid, run_state.registry), run)
         plan = RunArguments(
-            grid if uplink is None else with_coalescing(grid, run_state.registry),
+            grid,
             num_rounds,
             timeout,
             ConfigRecord() if train_config is None else train_config,
@@ -495,7 +498,9 @@ class Compressed(Strategy):
         run.save_checkpoint()  # so that no request ID is ever used twice
         with device_of_app(), self._running():  # subclasses may override methods
             arguments = self, plan, run.progress, run.save_checkpoint
-            result = run_rounds(*arguments, overlaps=run_state.can_overlap_evaluation)
+            result = run_rounds(
+                *arguments, overlaps=run_state.in_flight.can_overlap_evaluation
+            )
         run_state.log_summary()
         return result
 
@@ -724,9 +729,9 @@ class Compressed(Strategy):
         messages = seen.configure_messages(
             configure, stream(settings.seed, purpose, round_)
         )
-        asked = run_state.attach_requests(
-            messages, purpose, round_, seen.num_nodes, number
-        )
+        if messages:  # a strategy may know its nodes without listing them
+            run_state.record_connected(seen.nodes or list(grid.get_node_ids()))
+        asked = run_state.attach_requests(messages, purpose, round_, number)
         if settings.memory == "sum" and any(
             pending.needs_individual_update for pending in asked
         ):

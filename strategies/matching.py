@@ -5,18 +5,20 @@ The module `replies` parses the contents of a compressed reply.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from logging import WARNING
 from typing import TypeAlias
 
-from flwr.app import Error, Message, MessageType
+from flwr.app import Error, Message, MessageType, Metadata, RecordDict
 
 from fl_lowrank.errors import WireError
 from fl_lowrank.flower.arrays import SentModel
 from fl_lowrank.flower.internals import ErrorCode, log, make_message
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.rules import Reason
+from fl_lowrank.types import Tensors
 from fl_lowrank.wire.requests import REFUSAL_KEY, STYPE, TRAIN, Request
 
 from .ledger import MessageContext, Purpose
@@ -28,6 +30,8 @@ INCONSISTENT_KEYS = (
     "the keys of its records or metrics differ from those of most replies; return the "
     "same keys from all clients"
 )
+#: A message that expires on its way to the SuperLink would end the run.
+_MIN_TTL_SECONDS = 0.5
 
 #: Flower's error codes when no ClientApp replied: the message or its reply was lost,
 #: the node disconnected, or the app's process died (``UNKNOWN`` in a simulation).
@@ -58,6 +62,12 @@ class PendingRequest(MessageContext):
         The masks that the reply may refer to; see `KnownMasks`.
     tightened : Reason, optional
         Why the request asks for more precision than the settings do, if it does.
+    is_overtaken : bool
+        Whether the client has been sent a newer request, at which it rolls this update
+        back. The reply can still be decoded, but must not change the protocol's state.
+    client_copy : Mapping, optional
+        If the request is overtaken, the client's part of an aggregated feedback state
+        as it was before.
     """
 
     sent: SentModel
@@ -66,6 +76,13 @@ class PendingRequest(MessageContext):
     bypass: Reason | Cause | None = None
     known_masks: Mapping[str, bytes] = field(default_factory=dict)
     tightened: Reason | None = None
+    is_overtaken: bool = False
+    client_copy: Tensors | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the message has a request, and its client has no newer one."""
+        return self.request is not NO_REQUEST and not self.is_overtaken
 
 
 #: A request with its reply.
@@ -141,6 +158,43 @@ def refusal_to_error(reply: Message) -> Message:
         if isinstance(reason := record.get(REFUSAL_KEY), str):
             return error_reply(reply, reason)
     return reply
+
+
+def read_refusal_reason(reply: Message) -> str | None:
+    """Return why a mod has refused a request; None for any other reply."""
+    reply = refusal_to_error(reply)
+    if reply.has_error() and reply.error.code == ErrorCode.MOD_FAILED_PRECONDITION:
+        return str(reply.error.reason)
+    return None
+
+
+def redirect_reply(reply: Message, message_id: str) -> Message:
+    """Return a reply as the answer to another message."""
+    own = reply.metadata
+    metadata = Metadata(
+        run_id=own.run_id,
+        message_id=own.message_id,
+        src_node_id=own.src_node_id,
+        dst_node_id=own.dst_node_id,
+        reply_to_message_id=message_id,
+        group_id=own.group_id,
+        created_at=own.created_at,
+        ttl=own.ttl,
+        message_type=own.message_type,
+    )
+    if reply.has_error():
+        return make_message(metadata=metadata, error=reply.error)
+    return make_message(metadata=metadata, content=reply.content)
+
+
+def renew_message(first: Metadata, content: RecordDict) -> Message | None:
+    """Return a new message that expires with an earlier one; None if too late."""
+    ttl = first.created_at + first.ttl - time.time()
+    if ttl < _MIN_TTL_SECONDS:
+        return None
+    return Message(
+        content, first.dst_node_id, first.message_type, ttl=ttl, group_id=first.group_id
+    )
 
 
 def error_reply(reply: Message, reason: str) -> Message:

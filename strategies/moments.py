@@ -258,7 +258,9 @@ class MomentAverage:
         records = reply.content.array_records
         record = records.get(KEY, ArrayRecord())
         if REQUEST_KEY in record and len(records) > 1:
-            data = self._received[pending.client] = record[REQUEST_KEY].data
+            data = record[REQUEST_KEY].data
+            if not pending.is_overtaken:
+                self._received[pending.client] = data
             ledger.add_moments(pending.round, "up", len(data))
             del reply.content[KEY]
 

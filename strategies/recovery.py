@@ -11,25 +11,21 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from functools import partial
 from logging import WARNING
-from typing import Any, SupportsBytes, TypeAlias
+from typing import Any
 
 import torch
-from flwr.app import Array, ArrayRecord, Message
+from flwr.app import ArrayRecord, Message
 
 from fl_lowrank.feedback import Feedback
 from fl_lowrank.flower.arrays import Model
 from fl_lowrank.flower.internals import ErrorCode, log
-from fl_lowrank.model.lazy import TensorStore
+from fl_lowrank.flower.stored_arrays import store_arrays
 from fl_lowrank.model.shards import exceeds_shard
 from fl_lowrank.plan.causes import Cause
 
 from .advice import format_array_names
 from .matching import is_unanswered
-
-#: The dtype, shape and serialization type of an array, and its stored bytes.
-_StoredArray: TypeAlias = tuple[str, tuple[int, ...], str, SupportsBytes]
 
 _FAILED = (
     "%s: all %s responding clients failed on a model that compression had changed "
@@ -126,7 +122,7 @@ class Recovery:
         """Restore the state; a new ``exact`` pattern gives compression another try."""
         self.lossy = plain["lossy"]
         if plain["model"] is not None:
-            self.last_good_model = _store_model(plain["model"])
+            self.last_good_model = store_arrays(plain["model"])
         if not set(exact) <= set(plain["exact"]):
             return
         self._set_fallback(max(self.fallback, Fallback(plain["fallback"])))
@@ -157,7 +153,7 @@ class Recovery:
         self.last_good_model = None
         self.lossy = lossy
         if sent is not None and lossy:
-            self.last_good_model = _store_model(sent)
+            self.last_good_model = store_arrays(sent)
             self._is_large = exceeds_shard(Model({"": sent}).layout)
         self._set_fallback(self._permanent)
 
@@ -221,22 +217,3 @@ class Recovery:
             raised[-1].reason,
         )
         return model
-
-
-def _store_model(model: ArrayRecord) -> Callable[[], ArrayRecord]:
-    """Store a model, on disk if it is large, and return a function that reads it."""
-    store = TensorStore(Model({"": model}).layout)
-    stored = {
-        name: (a.dtype, a.shape, a.stype, store.add_bytes(a.data))
-        for name, a in model.items()
-    }
-    return partial(_read_model, stored)
-
-
-def _read_model(stored: Mapping[str, _StoredArray]) -> ArrayRecord:
-    return ArrayRecord(
-        {
-            name: Array(d, shape, s, bytes(data))
-            for name, (d, shape, s, data) in stored.items()
-        }
-    )

@@ -11,7 +11,7 @@ from logging import INFO
 from threading import Lock, RLock
 from typing import Any, TypeVar, cast
 
-from flwr.app import ArrayRecord, Message
+from flwr.app import ArrayRecord, Message, RecordDict
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
@@ -38,6 +38,7 @@ from .checkpoint.references import ReferenceFolder
 from .inner.state import InnerState
 from .ledger import Purpose
 from .links import downlink as downlinks
+from .links.in_flight import InFlight, SentMessage
 from .links.model_cache import ClientModelCache
 from .links.run_state import RunState
 from .loop import TrainingProgress
@@ -131,7 +132,7 @@ class Run:
             moments=settings.moments,
             linear=settings.linear,
             evict_after=settings.evict_after,
-            pipeline_evaluation=overlaps,
+            in_flight=InFlight(overlaps_evaluation=overlaps),
             is_private=settings.is_private,
             has_default_downlink=settings.has_default_downlink,
         )
@@ -149,7 +150,7 @@ class Run:
             )
         self._to_evict: tuple[str, ...] = ()
         path = settings.checkpoint
-        self._references = None if path is None else ReferenceFolder(path)
+        self._references = None if path is None else ReferenceFolder(path, settings.who)
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the locks, so that an app can copy or pickle its strategy."""
@@ -224,7 +225,9 @@ class Run:
         run_state.begin(state)
         if isinstance(run_state.downlink, Downlink) and state.get("downlink"):
             assert settings.resume is not None
-            ReferenceFolder(settings.resume).load(run_state.downlink, state["downlink"])
+            ReferenceFolder(settings.resume, settings.who).load(
+                run_state.downlink, state["downlink"]
+            )
         self.has_begun = True
         self._checkpoint = {}
         if self._to_evict:
@@ -315,7 +318,6 @@ class Run:
         messages: Sequence[Message],
         purpose: Purpose,
         round_: int,
-        num_nodes: int,
         **options: Any,
     ) -> None:
         """Attach requests, and compress the models.
@@ -323,9 +325,14 @@ class Run:
         See `RunState.attach_requests` for the ``options``.
         """
         number = round_ - (purpose == "train")
-        self.state.attach_requests(
-            messages, purpose, round_, num_nodes, number, **options
-        )
+        self.state.attach_requests(messages, purpose, round_, number, **options)
+
+    @_synchronized
+    def rebuild_refused(
+        self, replies: Sequence[Message]
+    ) -> list[tuple[SentMessage, RecordDict]]:
+        """Return the requests to send again; see `RunState.rebuild_refused`."""
+        return self.state.rebuild_refused(replies)
 
     @_synchronized
     def decompress(
@@ -341,11 +348,12 @@ class Run:
         ``inbox`` replaces the one for custom loops.
         """
         replies, run_state = list(replies), self.state
+        run_state.in_flight.restore(m.metadata.reply_to_message_id for m in replies)
         inbox = inbox or Inbox(run_state)
         if run_state.uplink is not None:
             return inbox.decompress_replies(replies, given_up, round_)
         # Without requests, the replies' bytes are only counted.
-        known = {m.message_id for m, _ in run_state.in_flight}
+        known = run_state.in_flight.list_pending()
         ours = [m for m in replies if m.metadata.reply_to_message_id in known]
         inbox.match_replies(ours, given_up, round_)
         for reply in replies:

@@ -41,6 +41,16 @@ def read_versions(registration: Mapping[str, object]) -> tuple[str, int, bool]:
     return release, level, coalesces
 
 
+def may_lack_model(protocol_version: int, reason: str) -> bool:
+    """Return whether a refusal without a kind may be about the model.
+
+    Clients before release 0.10 name no kind. Without registration, only their wording
+    shows their age.
+    """
+    is_old = protocol_version < protocol_versions.RESENDS
+    return is_old or reason.endswith("the whole model next time")
+
+
 def moments_for(level: int, settings: Moments) -> Moments | None:
     """Return moment settings that a client supports, or None if there are none."""
     if level < protocol_versions.MOMENTS:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
+from ..downlink.client_record import ClientRecord
 from ..downlink.delta import split_delta
 from ..downlink.message import Link
 from ..downlink.precision import MIN_MODEL_BYTES
 from ..downlink.reference_model import ZERO_MODEL, fingerprint, split_link
-from ..downlink.routes import ClientRecord
 from ..downlink.server import Activity, Downlink
 from ..downlink.store import ZEROS, History, Reference
 from ..downlink.target import project_array
@@ -34,10 +34,20 @@ def restore_link(before: int, data: bytes) -> Link | None:
     return Link(before, store.add_bytes(data))
 
 
-def add_successors(references: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Return the stored references of release 0.9, each with its successor."""
+def upgrade_references(plain: Mapping[str, Any]) -> dict[str, Any]:
+    """Add to the downlink's state of release 0.9 the keys of release 0.10."""
+    references = plain["references"]
     successors = {r["parent"]: r["id"] for r in references if r["is_public"]}
-    return [{**r, "successor": successors.get(r["id"])} for r in references]
+    counters = {"losses": 0, "successes": 0}
+    return {
+        **plain,
+        "references": [r | {"successor": successors.get(r["id"])} for r in references],
+        "clients": {
+            client: record | counters | {"pause": record["refusals"]}
+            for client, record in plain["clients"].items()
+        },
+        "max_connected": len(plain["clients"]),
+    }
 
 
 def restore_shared_reference(downlink: Downlink, plain: Mapping[str, Any]) -> None:
@@ -79,4 +89,6 @@ def restore_shared_reference(downlink: Downlink, plain: Mapping[str, Any]) -> No
             home_bytes=plain.get("home_bytes") or size,
         )
     for client, refusals in plain["refusals"].items():
-        downlink.clients.setdefault(client, ClientRecord()).refusals = refusals
+        record = downlink.clients.setdefault(client, ClientRecord())
+        record.refusals = record.pause = refusals
+    downlink.max_connected = len(downlink.clients)

@@ -21,6 +21,7 @@ from ..model.exact_arrays import decode_exact, split_lossy_and_exact
 from ..model.lazy import from_sources, merge, provide_zeros, select, sources_of
 from ..types import State, Tensors
 from ..wire.protocol_versions import NEWEST
+from ..wire.refusals import Refusal
 from ..wire.requests import Request
 from .delta import apply_delta
 from .initial import fingerprint_content
@@ -69,7 +70,7 @@ def apply_broadcast(
     ------
     ProtocolError
         If the message does not apply to the client's reference. The server then sends
-        the whole model.
+        the model again.
     WireError
         If the message is corrupted.
     """
@@ -186,8 +187,8 @@ def _advance_reference(
     """Advance the stored reference to the server's."""
     if not before.base and (sent.continues or not sent.manifest.new):
         msg = (
-            "this client has no reference model for this run, or has lost it; the "
-            "server will send the whole model next time"
+            f"{Refusal.MISSING}: this client has no reference model for this run, or "
+            "has lost it; the server will send the model again"
         )
         raise ProtocolError(msg)
     layout = layout_of(_with_exact_arrays(before))

@@ -77,6 +77,15 @@ class Delivery:
     plans: Plans = field(default_factory=dict)
     encodings: dict[object, Encoding | None] = field(default_factory=dict)
 
+    def forget_references(self, released: Collection[int]) -> None:
+        """Forget the results that are no longer stored."""
+        self.created = [id_ for id_ in self.created if id_ not in released]
+        self.encodings = {
+            key: encoding
+            for key, encoding in self.encodings.items()
+            if encoding is None or encoding.reference.id not in released
+        }
+
 
 @dataclass
 class Sender:
@@ -173,10 +182,12 @@ class Sender:
             return Encoding(base)
         if not is_first and (known := self._find_result(base.id)):
             return known
+        if base.id != ZEROS and not base.arrays:
+            return None
         bases = self.delivery.bases
         if base.id != ZEROS and not (is_first or base.id in bases):
             is_costly = self.target.num_bytes >= MIN_MODEL_BYTES
-            if (is_costly and len(bases) >= MAX_ENCODINGS) or not base.arrays:
+            if is_costly and len(bases) >= MAX_ENCODINGS:
                 return None
             bases.append(base.id)
         return self._encode(base, self.store.read(base), is_first=is_first)

@@ -31,6 +31,7 @@ from ..wire.framing import checksum, prefix_with_length, split_by_length
 from ..wire.manifest import Manifest
 from ..wire.payloads import Layout, layout_of
 from ..wire.protocol_versions import CORRECTIONS, FIRST
+from ..wire.refusals import Refusal
 from .delta import apply_delta, encode_losslessly, working_layout
 from .message import Link
 
@@ -149,9 +150,9 @@ def apply_links(
     chain = [*(link.before for link in links), end]
     if held not in chain:
         msg = (
-            f"expected one of the {len(chain)} reference models to which this message "
-            f"applies, found {held:016x}; the server will send the whole model "
-            "next time"
+            f"{Refusal.MISSING}: expected one of the {len(chain)} reference models to "
+            f"which this message applies, found {held:016x}; the server will send the "
+            "model again"
         )
         raise ProtocolError(msg)
     start = len(chain) - 1 - chain[::-1].index(held)
@@ -162,10 +163,10 @@ def apply_links(
     verifies = not is_approximate and (start < len(links) or whole is not None)
     if verifies and (computed := match_fingerprint(tensors, end)) != end:
         msg = (
-            f"expected fingerprint {end:016x} after applying the deltas, found "
-            f"{computed:016x}; either this machine's arithmetic differs from the "
-            "server's, or the stored reference is corrupted; the server will send the "
-            "whole model next time"
+            f"{Refusal.DIFFERENT}: expected fingerprint {end:016x} after applying the "
+            f"deltas, found {computed:016x}; either this machine's arithmetic differs "
+            "from the server's, or the stored reference is corrupted; the server will "
+            "send the model uncompressed"
         )
         raise ProtocolError(msg)
     return tensors

@@ -7,12 +7,12 @@ clients, and both ask `_may_replay`.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from ..plan.rules import Reason
 from ..wire.protocol_versions import CORRECTIONS, MANIFESTS, ZERO_MODEL
+from .client_record import ClientRecord
 from .delivery import Encoding, Sender
 from .initial import OwnArrays
 from .precision import MIN_MODEL_BYTES, START_RATIO, follows_updates
@@ -22,49 +22,6 @@ from .store import ZEROS, Reference, count_link_bytes
 _MAX_REPLAY = 1.5
 #: A client starts again with a model that has grown more, to store it elsewhere.
 _MAX_GROWTH = 4
-#: A client that rejects this many messages in a row only gets uncompressed models.
-MAX_REFUSALS = 3
-
-
-@dataclass
-class ClientRecord:
-    """What a client has confirmed, and what it has been sent since.
-
-    Replies need not identify the reference, because a client can only reply after it
-    has applied the message. Until then it may hold any reference from ``held`` to
-    ``sent``, so the next message repeats all links between them.
-
-    Attributes
-    ----------
-    held, sent : int
-        The IDs of the references of the last answered message, and of the last message.
-    form, sent_form : int
-        The layout that the client is sure to know, or 0; and that of the last message.
-    constant : Mapping
-        The fingerprints of the exact arrays that were the same in all messages since
-        the client was last told the layout. They need not be sent.
-    home_bytes : int
-        The size of its first model, by which the client has chosen where to store it.
-    refusals : int
-        Number of consecutive messages that the client could not apply.
-    is_lost : bool
-        Whether the client has lost its reference, or may have. It then gets the same
-        reference again, so that its restart does not change the run.
-    is_awaited, is_whole : bool
-        Whether the next reply answers the last message, and whether that message held
-        the uncompressed reference.
-    """
-
-    held: int = ZEROS
-    sent: int = ZEROS
-    form: int | None = 0
-    sent_form: int = 0
-    constant: Mapping[str, int] = field(default_factory=dict)
-    home_bytes: int = 0
-    refusals: int = 0
-    is_lost: bool = False
-    is_awaited: bool = False
-    is_whole: bool = False
 
 
 class Route(NamedTuple):
@@ -104,11 +61,7 @@ class Route(NamedTuple):
 def find_route(sender: Sender, record: ClientRecord, own: OwnArrays | None) -> Route:
     """Return a client's route, and record that it was sent."""
     target = sender.target
-    route = (
-        _route_returning(sender, record)
-        or (own and _route_from_initial(sender, record, own))
-        or _route_from_zeros(sender, record, _encode_first(sender))
-    )
+    route = _choose_route(sender, record, own)
     exact = target.exact_fingerprints
     continues = not route.begins and record.form not in (target.form, None)
     unchanged = frozenset[str]()
@@ -120,15 +73,27 @@ def find_route(sender: Sender, record: ClientRecord, own: OwnArrays | None) -> R
         unchanged = frozenset(record.constant if target.reads >= MANIFESTS else ())
     reason = Reason.NO_REFERENCE if route.begins else Reason.ALTERNATING
     if record.sent_form != target.form:
-        reason = Reason.NEW_LAYOUT if record.sent else Reason.INITIAL
+        reason = Reason.NEW_LAYOUT if record.sent_form else Reason.INITIAL
     if route.begins:
         record.held = ZEROS
         record.home_bytes = target.num_bytes
     record.sent = route.encoding.reference.id
     record.sent_form = target.form
+    record.pause = max(record.pause - 1, 0)
     record.is_awaited = True
     record.is_whole = route.start is None
     return Route(*route[:3], continues, unchanged, record.home_bytes, reason)
+
+
+def _choose_route(sender: Sender, record: ClientRecord, own: OwnArrays | None) -> Route:
+    """Start from the client's reference, or its initial arrays, or else from zeros."""
+    if record.pause:
+        return Route(sender.copy_target(), None)
+    route = _route_returning(sender, record)
+    # A client that has failed to decode may not have the arrays that it has announced.
+    if route is None and own is not None and not record.refusals:
+        route = _route_from_initial(sender, own)
+    return route or _route_from_zeros(sender)
 
 
 def _route_returning(sender: Sender, record: ClientRecord) -> Route | None:
@@ -137,9 +102,6 @@ def _route_returning(sender: Sender, record: ClientRecord) -> Route | None:
     last = sender.store.references.get(record.sent)
     if last is None or last.reads > target.reads:
         return None
-    if record.is_lost or record.refusals >= MAX_REFUSALS:
-        encoding = _encode_after_replay(sender, last, [])
-        return _route_from_zeros(sender, record, encoding) if encoding else None
     unanswered = sender.store.find_path(record.held, record.sent)
     if (
         record.held == ZEROS
@@ -151,20 +113,16 @@ def _route_returning(sender: Sender, record: ClientRecord) -> Route | None:
         return None
     path = sender.store.find_path(record.held, encoding.reference.id)
     if path is None or count_link_bytes(path) > target.num_bytes:
-        return _route_from_zeros(sender, record, encoding)
+        return _route_uncompressed(sender, encoding)
     return Route(encoding, record.held)
 
 
-def _route_from_initial(
-    sender: Sender, record: ClientRecord, own: OwnArrays
-) -> Route | None:
+def _route_from_initial(sender: Sender, own: OwnArrays) -> Route | None:
     """Return the route from a client's own initial arrays, if they are of use."""
     target = sender.target
     initial = sender.store.references.get(own.reference)
     if initial is None or initial.reads > target.reads:
         return None
-    if record.refusals:  # the client may not have the arrays that it has announced
-        own = own._replace(missing=frozenset(target.lossy), known=())
     is_initial = initial.digest == target.digest
     if not is_initial and initial.number == sender.delivery.number:
         # A personal initial model: the client lacks the arrays that differ.
@@ -191,15 +149,17 @@ def _route_from_initial(
     return Route(encoding, start, own) if has_arrays else None
 
 
-def _route_from_zeros(sender: Sender, record: ClientRecord, to: Encoding) -> Route:
-    """Return the route of a client that holds nothing: all links, or the reference."""
-    reference = to.reference
-    if not (reference.arrays or reference.parent == ZEROS):
-        to = _encode_first(sender)
-    decodes = sender.target.reads >= ZERO_MODEL and record.refusals < MAX_REFUSALS
-    if decodes and _can_begin(sender, ZEROS, to.reference):
-        return Route(to, ZEROS)
-    return Route(to if to.reference.arrays else sender.copy_target(), None)
+def _route_from_zeros(sender: Sender) -> Route:
+    """Return the route of a client that holds nothing."""
+    encoding = _encode_first(sender)
+    if _can_begin(sender, ZEROS, encoding.reference):
+        return Route(encoding, ZEROS)
+    return _route_uncompressed(sender, encoding)
+
+
+def _route_uncompressed(sender: Sender, encoding: Encoding) -> Route:
+    """Send the reference of an encoding as plain arrays, or else the target itself."""
+    return Route(encoding if encoding.reference.arrays else sender.copy_target(), None)
 
 
 def _can_begin(sender: Sender, start: int, end: Reference) -> bool:

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
-from logging import INFO
 from statistics import median
 
 from ..compat.compressors import downgrade_downlink_spec
 from ..defaults import EVALUATION_FACTOR
-from ..errors import log
 from ..flower.arrays import Model
 from ..model.codec import Layout, ModelCodec
 from ..parsing.scheduled import Scheduled
@@ -19,10 +17,12 @@ from ..plan.downlink import DownlinkPlanner
 from ..plan.facts import Patterns
 from ..rng import stream
 from ..wire.protocol_versions import CORRECTIONS
+from ..wire.refusals import Refusal
+from .client_record import ClientRecord
 from .delivery import MAX_ENCODINGS, Delivery, Sender
 from .initial import InitialModel
 from .precision import follows_updates
-from .routes import ClientRecord, Route, find_route
+from .routes import Route, find_entry, find_route
 from .store import ZEROS, ReferenceStore
 from .target import Target
 
@@ -33,6 +33,11 @@ CATCH_UP_RATIO = 0.5
 _MAX_DELIVERIES = 64
 #: The links that are kept for replays, as a multiple of the model's size.
 _LINK_BUDGET = 2
+#: Within a round, unused references are released whenever the store has grown by this
+#: fraction. A release visits all clients, and each may have a model of its own.
+_RELEASE_GROWTH = 1 / 32
+#: A client that has lost its reference so often in a row seems never to keep its state.
+_MANY_LOSSES = 2
 #: So many encodings of one model are worth a hint that replays would save them.
 _MANY_ENCODINGS = MAX_ENCODINGS // 2
 
@@ -97,7 +102,9 @@ class Downlink:
     misses_replays : bool
         Whether replays would have saved many encodings of a model.
     clients : dict
-        What each client holds, by client key.
+        What each client holds, by client key. The longest disconnected come first.
+    max_connected : int
+        The largest number of clients that were connected at once.
     deliveries : dict
         The models of the present round, and what has been encoded of them.
     max_nmse : float
@@ -116,6 +123,7 @@ class Downlink:
     misses_replays: bool = False
     store: ReferenceStore = field(default_factory=ReferenceStore)
     clients: dict[str, ClientRecord] = field(default_factory=dict)
+    max_connected: int = 0
     planner: DownlinkPlanner = field(default_factory=DownlinkPlanner)
     initial: InitialModel = field(default_factory=InitialModel)
     activity: Activity = field(default_factory=Activity)
@@ -123,6 +131,7 @@ class Downlink:
     max_nmse: float = 1.0
     slopes: Mapping[str, float] = field(default_factory=dict)
     _lossy: Layout = field(default_factory=dict)  # of the last model
+    _released_at: int = ZEROS  # the newest reference at the last release
 
     def begin(self, number: int, clients: Collection[str], *, trains: bool) -> None:
         """Announce messages with models that ``number`` rounds have produced."""
@@ -202,10 +211,9 @@ class Downlink:
                 unconfirmed.update(r.id for r in path)
             else:
                 record.held = record.sent = ZEROS
-        needed = {self.initial.reference, *(r.sent for r in self.clients.values())}
+        needed = self._list_needed()
         unconfirmed.update(*own.values())
-        references = self.store.references.values()
-        self.store.release_arrays(r for r in references if r.id not in needed)
+        self._release_arrays(needed)
         self.store.release_links(needed, unconfirmed, max_bytes=0)
 
     def list_lossy_arrays(self) -> list[str]:
@@ -215,23 +223,58 @@ class Downlink:
 
     def record_reply(self, client: str) -> None:
         """Record that a client holds what it was last sent."""
-        if (record := self.clients.get(client)) and record.is_awaited:
-            record.held = record.sent
-            record.form = record.sent_form
-            record.is_awaited = record.is_lost = False
-            if not record.is_whole:
-                record.refusals = 0
+        if client in self.clients:
+            self.clients[client].record_reply()
 
-    def record_rejection(self, client: str) -> bool:
-        """Record a rejected message; return whether the whole model will help."""
-        record = self.clients.get(client, ClientRecord())
-        if helps := record.is_awaited and not record.is_whole:
-            record.refusals += 1
-            log(INFO, "Compressed: %s will be sent the whole model", client)
-        record.is_lost |= record.held != ZEROS
-        record.held = ZEROS
-        record.is_awaited = False
-        return helps
+    def record_refusal(self, client: str, refusal: Refusal) -> bool:
+        """Record that a client has no model; return whether a new message can help."""
+        record = self.clients.setdefault(client, ClientRecord())
+        record.record_refusal(refusal)
+        return not record.is_whole
+
+    def keeps_losing_state(self, client: str) -> bool:
+        """Return whether a client has lost its reference again and again."""
+        return client in self.clients and self.clients[client].losses >= _MANY_LOSSES
+
+    def record_connected(self, connected: Collection[str]) -> list[str]:
+        """Record who is connected; return the other clients that should be forgotten.
+
+        Disconnected clients keep as many references as clients were ever connected at
+        once, so an outage of all costs nothing. A user's limit on bytes replaces that.
+        """
+        self.max_connected = max(self.max_connected, len(connected))
+        present = {c: self.clients.pop(c) for c in connected if c in self.clients}
+        in_use = {record.sent for record in present.values()}
+        kept = set[int]()
+        departed = []
+        for client, record in reversed(self.clients.items()):
+            if record.sent in in_use or record.sent in kept:
+                continue
+            has_room = self.store.has_user_limit or len(kept) < self.max_connected
+            if has_room and self.store.can_continue(record.sent):
+                kept.add(record.sent)
+            else:
+                departed.append(client)
+        self.clients |= present
+        return departed
+
+    def forget_clients(self, clients: Iterable[str]) -> None:
+        """Free the references of clients, who get a first message if they return."""
+        known = [client for client in clients if client in self.clients]
+        for client in known:
+            self.clients.pop(client, None)
+        if known:
+            self._release_arrays(self._list_needed())
+
+    def finish(self, sender: Sender) -> None:
+        """Release the references that the messages of a sender have replaced."""
+        num_new = self.store.last_id - self._released_at
+        if num_new > _RELEASE_GROWTH * len(self.clients):
+            needed = self._list_needed()
+            # New clients may still be sent this model, one at a time.
+            if entry := find_entry(sender):
+                needed.add(entry.id)
+            self._release_unused(needed, sender.target.num_bytes)
 
     def withdraw_message(self, client: str) -> None:
         """Record that a client's next reply says nothing about what it holds."""
@@ -248,7 +291,8 @@ class Downlink:
             if len(self.deliveries) == _MAX_DELIVERIES:
                 self.deliveries = {}
             if not self.deliveries or not self.store.has_room(target.num_bytes):
-                self._release_unused(target.num_bytes)
+                self._release_unused(self._list_needed(), target.num_bytes)
+                self._make_room(target.num_bytes)
             self.deliveries[key] = self._plan_delivery(target, codec, count, num_nodes)
         delivery = self.deliveries[key]
         patterns = Patterns(self.exact, rules=ModelCodec(self.codec.texts[-1]).patterns)
@@ -326,18 +370,35 @@ class Downlink:
         served = max(len(self.activity.served), self.activity.num_served_before)
         return (num_nodes - served) / (CATCH_UP_RATIO * served)
 
-    def _release_unused(self, size: int) -> None:
-        """Drop what no client needs, and evict old references to make room for one."""
+    def _list_needed(self) -> set[int]:
+        """Return the IDs of the references from which a next message may start."""
+        return {self.initial.reference, *(r.sent for r in self.clients.values())}
+
+    def _release_unused(self, needed: set[int], model_bytes: int) -> None:
+        """Drop the arrays and the links that no client needs."""
         store = self.store
-        pairs = {(record.held, record.sent) for record in self.clients.values()}
-        needed = {self.initial.reference, *(sent for _, sent in pairs)}
+        self._released_at = store.last_id
+        self._release_arrays(needed)
+        unconfirmed = set[int]()
+        for held, sent in {(r.held, r.sent) for r in self.clients.values()}:
+            if held != ZEROS:  # a first message is not repeated, but replaced
+                unconfirmed.update(r.id for r in store.find_path(held, sent) or ())
+        for delivery in self.deliveries.values():
+            unconfirmed.update(delivery.created)
+        store.release_links(needed, unconfirmed, _LINK_BUDGET * model_bytes)
+
+    def _release_arrays(self, needed: set[int]) -> None:
+        references = self.store.references
+        unused = {i for i, r in references.items() if r.arrays and i not in needed}
+        self.store.release_arrays(references[i] for i in unused)
+        for delivery in self.deliveries.values():
+            delivery.forget_references(unused)
+
+    def _make_room(self, size: int) -> None:
+        """Evict the oldest references until a further one stays within the limit."""
+        store = self.store
         stored = [r for r in store.references.values() if r.arrays]
-        store.release_arrays(r for r in stored if r.id not in needed)
-        # Evicting recent references would only make room for their own successors.
         for reference in stored[:-1]:
+            # Evicting recent references would only make room for their own successors.
             if not store.has_room(size) and reference.number < self.activity.number - 1:
                 store.release_arrays([reference])
-        paths = (store.find_path(held, sent) or () for held, sent in pairs if held)
-        unanswered = {r.id for path in paths for r in path}
-        unanswered.update(*(delivery.created for delivery in self.deliveries.values()))
-        store.release_links(needed, unanswered, _LINK_BUDGET * size)

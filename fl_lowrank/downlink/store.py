@@ -7,6 +7,7 @@ later reference is its parent plus one link.
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -113,6 +114,7 @@ class ReferenceStore:
 
     def __post_init__(self) -> None:
         self.max_bytes = read_size_variable(MAX_BYTES_VARIABLE, DEFAULT_MAX_BYTES)
+        self.has_user_limit = bool(os.environ.get(MAX_BYTES_VARIABLE, "").strip())
 
     def add(self, reference: Reference) -> Reference:
         """Give a new reference its ID."""
@@ -125,6 +127,13 @@ class ReferenceStore:
     def read(self, reference: Reference) -> Tensors:
         """Return the arrays of a reference."""
         return from_sources({n: self.arrays[k] for n, k in reference.arrays.items()})
+
+    def can_continue(self, id_: int) -> bool:
+        """Return whether a reference still has its arrays, or a link to replay."""
+        reference = self.references.get(id_)
+        if reference is None:
+            return False
+        return bool(reference.arrays) or reference.successor in self.references
 
     def has_room(self, size: int) -> bool:
         """Return whether a further reference of this size stays within the limit."""

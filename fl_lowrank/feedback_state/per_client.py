@@ -10,6 +10,8 @@ import torch
 from torch import Tensor
 
 from ..errors import ProtocolError, log
+from ..model.lazy import TensorStore, from_sources
+from ..types import Tensors
 from ..wire.requests import Request
 from .server import (
     REQUEST_TEMPLATE,
@@ -118,6 +120,17 @@ class PerClientFeedbackState(ServerFeedbackState):
         if joins:
             _add(self._gone, old)
         return {k: before[k].to(torch.float64) + v for k, v in sent.items()}
+
+    def keep_client_copy(self, client: str, applied: int) -> Tensors | None:
+        """Return a client's vectors in a temporary file; None if there are none."""
+        if not self.files.has(client, applied):
+            return None
+        try:
+            vectors = self.files.read(client, applied)
+        except ProtocolError:
+            return None
+        store = TensorStore({}, to_disk=True)
+        return from_sources({name: store.add(x) for name, x in vectors.items()})
 
     def record_num_examples(self, examples: Mapping[str, float]) -> None:
         """Record the clients' numbers of examples; this mode never needs a reset."""

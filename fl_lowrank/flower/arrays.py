@@ -119,6 +119,19 @@ class Model:
                 delattr(other, name)
         return other
 
+    def without_arrays(self) -> Self:
+        """Return a copy that holds no data, until `with_arrays` puts them back."""
+        other = self.with_arrays({})
+        other.arrays = {}
+        return other
+
+    def build_records(self) -> dict[str, ArrayRecord]:
+        """Return the ArrayRecords of the message, as they were at the snapshot."""
+        return {
+            r.key: ArrayRecord({name: self.arrays[r.prefix + name] for name in r.names})
+            for r in self.records
+        }
+
     @cached_property
     def has_opaque_arrays(self) -> bool:
         """Whether an array holds text, or bytes in the app's own serialization."""

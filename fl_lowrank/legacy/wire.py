@@ -20,11 +20,12 @@ from ..errors import WireError
 from ..flower import coalescing
 from ..flower.internals import NUMPY
 from ..flower.npy import read_array
+from ..wire.refusals import LEGACY_PREFIX
 from ..wire.requests import Reply, Request
 
 #: The ``tensor_type`` of a request.
 REQUEST_TYPE = "fl-lowrank-request/1"
-REJECTED = "fl-lowrank rejected the request: "
+REJECTED = LEGACY_PREFIX
 
 _LENGTHS = struct.Struct("<HH")
 _NUMERIC = "bool", "int", "uint", "float", "complex"

@@ -32,12 +32,16 @@ class KnownMasks:
 
     def record_reply(self, client: str, masks: Iterable[bytes]) -> None:
         """Replace a client's masks, as far as there is room."""
-        self._num_bytes -= _count_bytes(self.by_client.pop(client, {}))
+        self.forget(client)
         largest = sorted(masks, key=len, reverse=True)[:_MAX_PER_CLIENT]
         own = {compute_digest(x): x for x in largest if len(x) >= _MIN_BYTES}
         if own and self._num_bytes + _count_bytes(own) <= _MAX_TOTAL_BYTES:
             self.by_client[client] = own
             self._num_bytes += _count_bytes(own)
+
+    def forget(self, client: str) -> None:
+        """Free a client's masks; it sends them again if it needs them."""
+        self._num_bytes -= _count_bytes(self.by_client.pop(client, {}))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""

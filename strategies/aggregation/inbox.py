@@ -13,9 +13,9 @@ import torch
 from flwr.app import ArrayRecord, Message
 from torch import Tensor
 
-from fl_lowrank.compat.clients import check_zero_step
+from fl_lowrank.compat.clients import check_zero_step, may_lack_model
 from fl_lowrank.downlink.server import Downlink
-from fl_lowrank.errors import CompressionError, WireError
+from fl_lowrank.errors import CompressionError, ProtocolError, WireError
 from fl_lowrank.feedback import named
 from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
 from fl_lowrank.feedback_state.update_statistics import (
@@ -24,7 +24,7 @@ from fl_lowrank.feedback_state.update_statistics import (
     decode_and_check_norms,
 )
 from fl_lowrank.flower.arrays import Model
-from fl_lowrank.flower.internals import ErrorCode, log
+from fl_lowrank.flower.internals import log
 from fl_lowrank.flower.lazy_record import build_unread_arrays
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.compressed_sum import ParsedUpdate, UpdateSum
@@ -34,6 +34,7 @@ from fl_lowrank.plan.costs import list_uncompressed
 from fl_lowrank.runtime.parallel import map_in_threads
 from fl_lowrank.types import Tensors
 from fl_lowrank.wire.payloads import num_bytes
+from fl_lowrank.wire.refusals import Refusal, read_refusal
 from fl_lowrank.wire.requests import GRADIENTS_KEY, OMITTED_KEY
 
 from ..ledger import Purpose
@@ -47,6 +48,7 @@ from ..matching import (
     is_compressed,
     is_from_mod,
     match_by_request_id,
+    read_refusal_reason,
 )
 from ..replies import ParsedReply, ReceivedReply, restore_evaluation_reply
 from .checks import find_diverged
@@ -84,12 +86,15 @@ class Inbox:
         Adds up the accepted updates, if they are not needed individually.
     total : Mapping
         The result of ``sums``, once all replies have been accepted or rejected.
+    has_lost_references : bool
+        Whether a client has refused a model that its next message will replace.
     """
 
     run_state: RunState
     rejected: list[Message] = field(default_factory=list, init=False)
     sums: UpdateSum | None = field(default=None, init=False)
     total: Tensors = field(default_factory=dict, init=False)
+    has_lost_references: bool = field(default=False, init=False)
 
     def match_replies(
         self,
@@ -116,11 +121,7 @@ class Inbox:
             The task of the replies, if clients have open requests for both tasks.
         """
         run_state = self.run_state
-        asked = {
-            m.message_id: pending
-            for m, pending in run_state.in_flight
-            if purpose in (None, pending.purpose)
-        }
+        asked = run_state.in_flight.list_pending(purpose)
         if round_ is not None:
             asked = {i: replace(pending, round=round_) for i, pending in asked.items()}
         replies = list(replies)
@@ -128,33 +129,39 @@ class Inbox:
         for reply in replies:
             if reply.metadata.reply_to_message_id not in valid:
                 run_state.count_other_message(reply, "up", round_)
-        over = asked if given_up is None else {*valid, *errors, *given_up}
-        run_state.in_flight = [
-            pair for pair in run_state.in_flight if pair[0].message_id not in over
-        ]
+        run_state.in_flight.close(
+            valid, asked if given_up is None else {*errors, *given_up}
+        )
         matched = [(asked[request], reply) for request, reply in valid.items()]
         matched.sort(key=lambda pair: run_state.registry.sort_key(pair[0].client))
         for pending, reply in matched:
-            if pending.request is not NO_REQUEST and run_state.downlink is not None:
+            if pending.is_open and run_state.downlink is not None:
                 run_state.downlink.record_reply(pending.client)
-            run_state.app_evaluates |= pending.purpose == "evaluate"
+            if pending.purpose == "evaluate":
+                run_state.in_flight.app_evaluates = True
             self._count_reply(pending, reply)
             if run_state.moment_average is not None:
                 run_state.moment_average.extract_moments(
                     pending, reply, run_state.ledger
                 )
-        if run_state.downlink is not None:
-            refused = [
-                asked[request].client
-                for request, reply in errors.items()
-                if reply.error.code == ErrorCode.MOD_FAILED_PRECONDITION
-            ]
-            run_state.num_behind = sum(
-                map(run_state.downlink.record_rejection, refused)
-            )
-            if refused and purpose == "train":  # it may have overtaken an evaluation
-                run_state.pipeline_evaluation = False
+        for request, error in errors.items():
+            self._record_error(asked[request], error)
         return matched, list(errors.values())
+
+    def _record_error(self, pending: PendingRequest, error: Message) -> None:
+        """Tell the downlink if an error says that the client has no model."""
+        reason = read_refusal_reason(error)
+        if reason is None or not pending.is_open:
+            return
+        refusal = read_refusal(reason)
+        if refusal is None and may_lack_model(pending.reads.protocol_version, reason):
+            refusal = Refusal.UNREADABLE
+        if refusal is None:  # the app's update was not finite, for example
+            return
+        if self.run_state.record_refusal(pending.client, refusal):
+            self.has_lost_references = True
+        if pending.purpose == "train":  # the message may have passed an evaluation
+            self.run_state.in_flight.overlaps_evaluation = False
 
     def _count_reply(self, asked: PendingRequest, reply: Message) -> None:
         """Count a reply; the arrays of a compressed one count once it is valid."""
@@ -299,6 +306,10 @@ class Inbox:
         zero_step = answer.asked.request.zero_step
         if zero_step:
             check_zero_step(answer.reply)
+        if answer.asked.is_overtaken:
+            assert not isinstance(update, ParsedUpdate)  # only custom loops overtake
+            answer.update = _complete_overtaken_update(answer, update)
+            return
         feedback_state.close_request(answer.asked.client, answer.reply)
         if isinstance(update, ParsedUpdate):
             return
@@ -344,7 +355,7 @@ class Inbox:
                 run_state.rate_controller.record_reply(answer)
             if reply.manifest.nmse:
                 run_state.ledger.add_error(round_, reply.manifest.nmse)
-        if run_state.moment_average is not None:
+        if run_state.moment_average is not None and not answer.asked.is_overtaken:
             run_state.moment_average.accept_moments(answer, run_state.ledger)
 
     def decompress_replies(
@@ -357,35 +368,46 @@ class Inbox:
         arguments.
         """
         run_state = self.run_state
+        known = run_state.in_flight.list_pending()
         ours = list[Message]()
-        restored = list[Message]()
-        known = {m.message_id: asked for m, asked in run_state.in_flight}
+        others = list[Message]()
         for reply in replies:
-            is_known = reply.metadata.reply_to_message_id in known
-            (ours if is_known or is_from_mod(reply) else restored).append(reply)
-        for reply in restored:
-            run_state.count_other_message(reply, "up", round_)
-        matched, errors = self.match_replies(ours, given_up, round_)
-        if given_up and errors and not matched:  # the loop has waited for all replies
-            failed = (known[error.metadata.reply_to_message_id] for error in errors)
-            first = next((a for a in failed if a.request is not NO_REQUEST), None)
-            if first is not None and first.purpose == "train":
-                self.fall_back(errors)
-        restored = restored + errors
-        trained = list[MatchedReply]()
-        for asked, message in matched:
-            if asked.purpose == "train":
-                trained.append((asked, message))
+            if reply.metadata.reply_to_message_id in known or is_from_mod(reply):
+                ours.append(reply)
             else:
-                restored += self.restore_evaluation_replies([(asked, message)])
+                run_state.count_other_message(reply, "up", round_)
+                others.append(reply)
+        matched, errors = self.match_replies(ours, given_up, round_)
+        trained = [pair for pair in matched if pair[0].purpose == "train"]
+        evaluated = [pair for pair in matched if pair[0].purpose != "train"]
+
+        # If every client of an exchange has failed, compression may be the cause.
+        training = {i for i, p in known.items() if p.is_open and p.purpose == "train"}
+        failed = [e for e in errors if e.metadata.reply_to_message_id in training]
+        failures = run_state.in_flight.record_training(failed, has_update=bool(trained))
+        if failures:
+            self.fall_back(failures)
+
+        evaluations = self.restore_evaluation_replies(evaluated)
+        models = self._restore_training_replies(trained, round_)
+        if matched:
+            run_state.advice.warn_of_low_ratios(run_state.ledger, round_)
+        return others + errors + evaluations + models + self.rejected
+
+    def _restore_training_replies(
+        self, matched: Sequence[MatchedReply], round_: int
+    ) -> list[Message]:
+        """Return the usable replies with full models, and commit their updates."""
+        run_state = self.run_state
         begin = time.perf_counter()
+        restored = []
         staged = []
         last = None
-        for answer in self.accept_replies(trained):
+        for answer in self.accept_replies(matched):
             restored.append(message := answer.reconstruct_message())
             if not isinstance(answer, ParsedReply):
                 continue
-            if not answer.asked.request.zero_step:
+            if answer.asked.is_open and not answer.asked.request.zero_step:
                 staged.append(answer.staged_update)
             self.record_accepted(answer)
             build_unread_arrays(message.content.array_records)
@@ -396,12 +418,10 @@ class Inbox:
             run_state.recovery.record_success(None, last.lossy_names)
         if staged:  # in one call, because each call lists all clients' files
             run_state.feedback_state.apply_updates(staged, round_)
-        if any(is_compressed(message) for _, message in trained):
+        if any(is_compressed(message) for _, message in matched):
             seconds = time.perf_counter() - begin
             run_state.ledger.add_seconds(round_, "decode", seconds)
-        if matched:
-            run_state.advice.warn_of_low_ratios(run_state.ledger, round_)
-        return restored + self.rejected
+        return restored
 
     def fall_back(self, errors: Sequence[Message]) -> ArrayRecord | None:
         """Handle the failure of all clients; see `Recovery`."""
@@ -480,6 +500,25 @@ class Inbox:
             return map(_decode_or_error, answers)  # the shards take the threads
         largest = max((num_bytes(a.parts.lossy) for a in answers), default=0)
         return map_in_threads(_decode_or_error, answers, largest)
+
+
+def _complete_overtaken_update(answer: ParsedReply, update: Update) -> Update:
+    """Return the update of an overtaken request, without changing the server's state.
+
+    Raises
+    ------
+    ProtocolError
+        If the reply belongs to another request, or builds on an unknown state.
+    """
+    request, reply = answer.asked.request, answer.reply
+    if (reply.run_id, reply.request_id) != (request.run_id, request.request_id):
+        raise ProtocolError("it answers another request than its message holds")
+    if request.zero_step or not named(request.feedback).has_share or reply.base == 0:
+        return update
+    before = answer.asked.client_copy
+    if before is None or reply.base != request.applied:
+        raise ProtocolError("it builds on a feedback state that the server lacks")
+    return {n: before[n].double() + x if n in before else x for n, x in update.items()}
 
 
 def _compute_norm(update: Update) -> float:

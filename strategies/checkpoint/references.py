@@ -17,13 +17,13 @@ from typing import Any
 import numpy as np
 
 from fl_lowrank.compat.downlink import (
-    add_successors,
     restore_link,
     restore_shared_reference,
+    upgrade_references,
 )
+from fl_lowrank.downlink.client_record import ClientRecord
 from fl_lowrank.downlink.delivery import Delivery
 from fl_lowrank.downlink.initial import InitialModel
-from fl_lowrank.downlink.routes import ClientRecord
 from fl_lowrank.downlink.server import Activity, Downlink
 from fl_lowrank.downlink.store import History, Reference
 from fl_lowrank.errors import WireError
@@ -32,13 +32,24 @@ from fl_lowrank.plan.downlink import DownlinkPlanner
 from fl_lowrank.plan.facts import IMPLIED_PATTERNS
 from fl_lowrank.runtime.files import remove_leftovers, write_atomically
 
+from ..advice import Advice
+
 _HASH_PATTERN = "[0-9a-f]" * 64
+_UNWRITABLE = (
+    "%s: cannot write the clients' references to %s (%s). Training continues, but a "
+    "resume will cost more bytes; make room, or change checkpoint="
+)
+_UNREADABLE = (
+    "%s: cannot read the clients' references in %s (%s), so these clients are sent the "
+    "model again. Keep that folder together with its checkpoint"
+)
 
 
 class ReferenceFolder:
     """The folder ``<checkpoint>.references``."""
 
-    def __init__(self, checkpoint: Path) -> None:
+    def __init__(self, checkpoint: Path, who: str = "Compressed") -> None:
+        self._advice = Advice(who)
         self.path = checkpoint.parent / f"{checkpoint.name}.references"
         self._written = set[str]()
         self._used = dict[str, Callable[[], Any]]()  # returns the content of each file
@@ -61,6 +72,7 @@ class ReferenceFolder:
             ],
             "last_id": downlink.store.last_id,
             "clients": clients,
+            "max_connected": downlink.max_connected,
             "constants": list(constants),
             "activity": _save_activity(downlink.activity),
             "deliveries": {
@@ -118,15 +130,19 @@ class ReferenceFolder:
         earlier = {path.name for path in self.path.glob(_HASH_PATTERN)}
         self._written &= earlier
         remove_leftovers(self.path)
-        with suppress(OSError):
+        try:
             for name in used.keys() - self._written:
                 self.path.mkdir(0o700, parents=True, exist_ok=True)
                 write_atomically(self.path / name, Packed(used[name]()), durable=False)
                 self._written.add(name)
+        except OSError as error:
+            self._advice.warn_once(_UNWRITABLE, self.path, error)
         is_written = write_checkpoint()
         if not is_written and (new := used.keys() - earlier):
             self._remove(new)
             is_written = write_checkpoint()
+            if is_written:
+                self._advice.warn_once(_UNWRITABLE, self.path, "the disk is full")
         if is_written:
             self._remove(earlier - used.keys())
         return is_written
@@ -143,8 +159,10 @@ class ReferenceFolder:
         downlink.planner = DownlinkPlanner.from_state_dict(plain)
         downlink.initial = InitialModel(*plain["initial"])
         downlink.slopes = plain["shares"]
-        if "references" in plain:
+        if "max_connected" in plain:
             self._load_references(downlink, plain)
+        elif "references" in plain:
+            self._load_references(downlink, upgrade_references(plain))
         else:
             restore_shared_reference(downlink, plain)
         # Before release 0.10, every run could have replays.
@@ -163,14 +181,14 @@ class ReferenceFolder:
             k: _load_delivery(d) for k, d in plain["deliveries"].items()
         }
         downlink.store.last_id = plain["last_id"]
-        references = plain["references"]
-        if "replays" not in plain:
-            references = add_successors(references)
-        for stored in references:
-            with suppress(OSError, WireError):
-                downlink.store.references[stored["id"]] = self._load_reference(
-                    downlink, stored
-                )
+        downlink.max_connected = plain["max_connected"]
+        for stored in plain["references"]:
+            try:
+                reference = self._load_reference(downlink, stored)
+            except (OSError, WireError) as error:
+                self._advice.warn_once(_UNREADABLE, self.path, error)
+            else:
+                downlink.store.references[reference.id] = reference
 
     def _load_reference(self, downlink: Downlink, stored: dict[str, Any]) -> Reference:
         reference = Reference(
@@ -208,7 +226,9 @@ def _save_client(record: ClientRecord, constant_index: int) -> dict[str, Any]:
         "sent_form": record.sent_form,
         "home_bytes": record.home_bytes,
         "refusals": record.refusals,
-        "is_lost": record.is_lost,
+        "losses": record.losses,
+        "successes": record.successes,
+        "pause": record.pause,
         "is_whole": record.is_whole,
         "constant": constant_index,
     }
@@ -224,7 +244,9 @@ def _load_client(
         sent_form=stored["sent_form"],
         home_bytes=stored["home_bytes"],
         refusals=stored["refusals"],
-        is_lost=stored["is_lost"],
+        losses=stored["losses"],
+        successes=stored["successes"],
+        pause=stored["pause"],
         is_whole=stored["is_whole"],
         constant=constant,
     )

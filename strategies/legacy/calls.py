@@ -121,7 +121,6 @@ class Calls:
         self._last_read = Parameters([], ""), ArrayRecord()
         #: The instructions that have yet to be sent.
         self._announced = set[tuple[int, Purpose]]()
-        self._num_nodes = 0
         self._open: list[Call] = []
         self._has_result = False  # whether a client has trained in this round
         self._ids = count(1)
@@ -154,16 +153,13 @@ class Calls:
         self.run.log_settings()
 
     @cpu_by_default()
-    def announce(
-        self, purpose: Purpose, instructions: Mapping[int, Any], num_nodes: int
-    ) -> None:
+    def announce(self, purpose: Purpose, instructions: Mapping[int, Any]) -> None:
         """Note the strategy's instructions by node, which the app may still change."""
         models = {n: copy_parameters(i.parameters) for n, i in instructions.items()}
         with self.run.lock:
             self.settle()  # a custom Server may never aggregate
             self._give_up(call for call in self._open if call.reply is not None)
             self._announced = {(node, purpose) for node in models}
-            self._num_nodes = num_nodes
             self._trained = {}
             self._has_result = False
             if not self.run.has_begun and (
@@ -215,22 +211,34 @@ class Calls:
                 counts_as="train" if sent.tensors and not is_announced else None,
             )
             if not compresses:
-                send(0, bypass=self._explain_plain_call(ins))
+                send(bypass=self._explain_plain_call(ins))
                 return call, ins
             # The transport enforces shorter timeouts, whatever the client's clock says.
             run.set_timeout(max(timeout or 0.0, DEFAULT_TIMEOUT))
-            send(self._num_nodes)
+            send()
             content = call.message.content
-            request = content.config_records["config"].get(REQUEST_KEY)
-            if not isinstance(request, bytes):  # the client is busy with another call
-                return call, ins
-            packed = wire.pack_model(content.array_records["arrays"])
-            tensors = wire.pack_request(registry.client_key(node), request, packed)
+            if not isinstance(content.config_records["config"].get(REQUEST_KEY), bytes):
+                return call, ins  # the client is busy with another call
             call.has_request = True
             call.message.content = RecordDict()
             ins = copy(ins)
-            ins.parameters = Parameters(tensors, wire.REQUEST_TYPE)
+            ins.parameters = self._pack_request(call, content)
             return call, ins
+
+    def rebuild_refused(self, call: Call, result: Any) -> Parameters | None:
+        """Return the parameters to send again, if the client lacks its reference."""
+        if (refusal := _read_refusal(call, result)) is None:
+            return None
+        for _, content in self.run.rebuild_refused([refusal]):
+            return self._pack_request(call, content)
+        return None
+
+    def _pack_request(self, call: Call, content: RecordDict) -> Parameters:
+        request = content.config_records["config"][REQUEST_KEY]
+        assert isinstance(request, bytes)
+        client = self.run.state.registry.client_key(call.node)
+        model = wire.pack_model(content.array_records["arrays"])
+        return Parameters(wire.pack_request(client, request, model), wire.REQUEST_TYPE)
 
     def _explain_plain_call(self, ins: Any) -> Reason | Cause:
         """Return why an instruction carries no request."""
@@ -397,14 +405,22 @@ def _as_bytes(parameters: Parameters) -> ArrayRecord:
     return ArrayRecord({str(i): array for i, array in enumerate(arrays)})
 
 
+def _read_refusal(call: Call, result: Any) -> Message | None:
+    """Return a result as an error reply, if the client's mod has refused the call."""
+    status = result.status
+    if status.code == Code.OK or not status.message.startswith(wire.REJECTED):
+        return None
+    error = Error(ErrorCode.MOD_FAILED_PRECONDITION, status.message)
+    return _reply_to(call, error=error)
+
+
 def _to_reply(call: Call) -> Message:
     """Return the result of a call as a reply."""
     status = call.result.status
     returned = call.returned
-    if status.code != Code.OK and status.message.startswith(wire.REJECTED):
+    if (refusal := _read_refusal(call, call.result)) is not None:
         log(WARNING, "Compressed: client %s: %.1000s", call.cid, status.message)
-        error = Error(ErrorCode.MOD_FAILED_PRECONDITION, status.message)
-        return _reply_to(call, error=error)
+        return refusal
     examples = float(getattr(call.result, "num_examples", 0))
     content = RecordDict({"metrics": MetricRecord({"num-examples": examples})})
     if values := replace_by_blanks(getattr(call.result, "metrics", None)):

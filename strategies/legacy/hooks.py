@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable
+from copy import copy
 from functools import partial, update_wrapper
 from logging import WARNING
 from typing import Any
@@ -72,6 +73,7 @@ def watch(transport: Transport, manager: Any, others: Iterable[Any] = ()) -> Non
     proxies = list(others)
     if hasattr(manager, "all"):
         _hook(transport, manager, "register", _on_register)
+        _hook(transport, manager, "unregister", _on_unregister)
         proxies = [*manager.all().values(), *proxies]
         transport.proxies = {node_id_of(proxy): proxy for proxy in proxies}
     ended = max((_watch_proxy(transport, proxy) for proxy in proxies), default=0)
@@ -112,6 +114,12 @@ def _on_register(transport: Transport, method: Any, *args: Any, **kwargs: Any) -
     return method(*args, **kwargs)
 
 
+def _on_unregister(transport: Transport, method: Any, *args: Any, **kwargs: Any) -> Any:
+    """Note that a client has disconnected."""
+    transport.proxies.pop(node_id_of(argument(args, kwargs, 0, "client")), None)
+    return method(*args, **kwargs)
+
+
 def _on_properties(transport: Transport, method: Any, *args: Any, **kwargs: Any) -> Any:
     """Count a call of ``get_properties``, unless it is a registration."""
     result = method(*args, **kwargs)
@@ -135,12 +143,25 @@ def _on_call(
     if not transport.accepts(task, ins, argument(args, kwargs, 2, "group_id")):
         return method(*args, **kwargs)
     kwargs.pop("ins", None)
+
+    def send(instruction: Any, seconds: float | None) -> Any:
+        """Call the method with the app's other arguments, in their own form."""
+        rest = [seconds, *args[2:]] if len(args) > 1 else []
+        named = kwargs | {"timeout": seconds} if "timeout" in kwargs else kwargs
+        with transport.sending():
+            return method(instruction, *rest, **named)
+
     while True:
         call, sent = transport.open(node, task, ins, timeout)
         begin = time.monotonic()
         try:
-            with transport.sending():
-                result = method(sent, *args[1:], **kwargs)
+            result = send(sent, timeout)
+            left = timeout - (time.monotonic() - begin) if timeout else None
+            has_time = left is None or left > 0.0
+            if has_time and (parameters := transport.rebuild_refused(call, result)):
+                second = copy(sent)
+                second.parameters = parameters
+                result = send(second, left)
         except BaseException as error:
             code = ErrorCode.CLIENT_APP_RAISED_EXCEPTION
             if timeout and time.monotonic() - begin >= timeout:

@@ -18,6 +18,7 @@ from flwr.common import GetPropertiesIns
 
 from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.flower.internals import log
+from fl_lowrank.wire.protocol_versions import RESENDS
 from fl_lowrank.wire.requests import REFUSAL_KEY, REQUEST_KEY
 
 from ..run import Run
@@ -72,10 +73,11 @@ def register_clients(
                 log(WARNING, _FAILED, getattr(proxy, "cid", node), answer)
             elif not registry.record_answer(node, answer, present):
                 registry.exclude(node, str(answer.get(REFUSAL_KEY, _NOT_WRAPPED)))
-            # A client that reconnects may have restarted and lost its reference model.
-            # It would reject the request, and strategies often fail on an empty round.
-            if isinstance(run_state.downlink, Downlink):
-                run_state.downlink.record_rejection(registry.client_key(node))
+            # A client that reconnects may have lost its reference. Before release 0.10
+            # it cannot ask for the request again, and would miss the round.
+            is_old = registry.capabilities(node).protocol_version < RESENDS
+            if is_old and isinstance(run_state.downlink, Downlink):
+                run_state.downlink.forget_clients([registry.client_key(node)])
     if count := sum(map(registry.is_registered, new)):
         run_state.advice.warn_once(_REGISTERED, count, level=INFO)
 

@@ -255,7 +255,7 @@ class LegacyStrategy(Strategy):
         watch(transport, manager, (proxy for proxy, _ in instructions))
         by_node = {node_id_of(proxy): ins for proxy, ins in instructions}
         transport.sampled = list(by_node)
-        calls.announce(purpose, by_node, len(transport.proxies))
+        calls.announce(purpose, by_node)
         if calls.run.settings.checkpoint is not None:  # for a round without a result
             calls.run.progress.arrays = calls.read_model(parameters)
         return instructions

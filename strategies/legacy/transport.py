@@ -9,6 +9,7 @@ from threading import local
 from typing import Any
 
 from flwr.app import Error, Message
+from flwr.common import Parameters
 
 from fl_lowrank.legacy import wire
 
@@ -68,6 +69,7 @@ class Transport:
         self.rounds_before, self.is_idle, self.is_replaced = 0, False, False
         self.error: Exception | None = None
         self._thread = local()
+        self._recorded: tuple[int, list[int]] | None = None  # a round and its nodes
         self._has_trained: set[int] = set()  # nodes that have answered a request
 
     @property
@@ -114,8 +116,22 @@ class Transport:
                 with calls.run.registration_lock:
                     nodes, self.sampled = [*self.sampled, node], []
                     register_clients(calls.run, nodes, self.proxies, timeout)
+                    self._record_connected()
             cid = getattr(self.proxies.get(node), "cid", node)
             return calls.open(node, str(cid), purpose, ins, timeout)
+
+    def _record_connected(self) -> None:
+        """Tell the run who is connected, once in a round and after each change."""
+        state = self.calls.round, list(self.proxies)
+        if state != self._recorded:
+            self._recorded = state
+            with self.calls.run.lock:
+                self.calls.run.state.record_connected(state[1])
+
+    def rebuild_refused(self, call: Call, result: Any) -> Parameters | None:
+        """See `Calls.rebuild_refused`."""
+        with self._keeping_errors():
+            return self.calls.rebuild_refused(call, result)
 
     def close(self, call: Call, result: Any) -> Any:
         """End a call with a result; return the result for the app."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from copy import copy
 from functools import partial
@@ -14,7 +15,7 @@ from flwr.compat.common import recorddict_compat as records
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.internals import ErrorCode, log, make_message
 
-from ..matching import is_compressed
+from ..matching import is_compressed, redirect_reply, renew_message
 from .calls import Call
 from .transport import Transport
 
@@ -77,11 +78,56 @@ def _on_send_and_receive(
         wait = max(message.metadata.ttl for message in messages) + _GRACE_SECONDS
     while True:
         send = partial(method, timeout=wait)
+        begin = time.monotonic()
         arrived, ids = _send(transport, send, messages, timeout)
+        left = None if wait is None else wait - (time.monotonic() - begin)
+        if ids and (left is None or left > 0.0):
+            arrived = _resend_refused(transport, partial(method, timeout=left), arrived)
         arrived, messages = _receive(transport, arrived, ids)
         replies += arrived
         if not messages:
             return replies
+
+
+def _resend_refused(
+    transport: Transport, send: Any, replies: list[Message]
+) -> list[Message]:
+    """Replace each refusal for a missing reference by the reply to a second message."""
+    again = dict[str, Message]()
+    for reply in replies:
+        if message := _rebuild_message(transport, reply):
+            again[reply.metadata.reply_to_message_id] = message
+    if not again:
+        return replies
+    with transport.sending():
+        arrived = list(send(list(again.values())))
+    first_ids = {message.metadata.message_id: id_ for id_, message in again.items()}
+    final = []
+    for reply in replies + arrived:
+        id_ = reply.metadata.reply_to_message_id
+        if id_ in first_ids:
+            final.append(redirect_reply(reply, first_ids[id_]))
+        elif id_ not in again:
+            final.append(reply)
+    return final
+
+
+def _rebuild_message(transport: Transport, reply: Message) -> Message | None:
+    """Return the message to send again after a reply, if there is one."""
+    call, first = transport.pushed.get(
+        reply.metadata.reply_to_message_id, (None, reply)
+    )
+    if call is None or reply.has_error() or (task := _find_task(first)) is None:
+        return None
+    try:
+        result = task.read_result(reply.content)
+    except (KeyError, TypeError, ValueError):
+        return None  # `_receive` reports it
+    if (parameters := transport.rebuild_refused(call, result)) is None:
+        return None
+    record = records.parameters_to_arrayrecord(parameters, keep_input=True)
+    content = RecordDict({**first.content, f"{task.name}ins.parameters": record})
+    return renew_message(first.metadata, content)
 
 
 def _on_push(

@@ -70,9 +70,9 @@ class ClientSelectionGrid(ForwardingGrid):
         self._count((m for m in messages if not purpose_of(m)), "down")
         asked = [copy(m) if purpose_of(m) else m for m in messages]
         ours = [m for m in asked if purpose_of(m)]
-        num_nodes = len(list(self.get_node_ids()))
+        run_state.record_connected(list(self.get_node_ids()))
         run_state.attach_requests(
-            ours, "evaluate", self._round, num_nodes, self._number, reads_replies=True
+            ours, "evaluate", self._round, self._number, reads_replies=True
         )
         replies = super().send_and_receive(asked, timeout=timeout)
         ids = {m.metadata.message_id for m in ours}

@@ -124,7 +124,6 @@ def compress_messages(
     downlink: Downlink,
     messages: Mapping[str, Message],
     asked: Mapping[str, PendingRequest],
-    number: int,
     num_nodes: int,
     *,
     savings: int,
@@ -146,8 +145,8 @@ def compress_messages(
         need more bytes than the model has, and gets them only out of these savings.
     fallback : Cause, optional
         Why all clients must get their models exactly, if they must.
-    number, num_nodes
-        See `Downlink.begin` and `Downlink.send`.
+    num_nodes : int
+        See `Downlink.send`.
     """
     costs = dict[str, Sequence[ArrayCost]]()
     groups = dict[tuple[Model, int], dict[str, Collection[int]]]()
@@ -162,13 +161,11 @@ def compress_messages(
             costs[client] = _list_exact_costs(downlink, model)
         else:
             groups.setdefault((model, version), {})[client] = request.reads.initial
-    if asked:
-        trains = any(request.purpose == "train" for request in asked.values())
-        downlink.begin(max(number, 0), asked, trains=trains)
     encoded = dict[str, ModelMessage]()
     for (model, version), own_arrays in groups.items():
         sender, routes = downlink.send(model, version, own_arrays, num_nodes, fallback)
         encoded |= build_messages(sender, routes)
+        downlink.finish(sender)
     # The smallest messages come first, since their savings may pay for the others.
     for client, sent in sorted(encoded.items(), key=lambda pair: pair[1].excess):
         if sent.excess > max(savings, 0):

@@ -22,6 +22,7 @@ from fl_lowrank.model.exact_arrays import encode_exact
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.protocol_versions import FIRST
+from fl_lowrank.wire.refusals import Refusal
 
 from ..matching import PendingRequest
 from .downlink import replace_model
@@ -78,11 +79,12 @@ class ClientModelCache:
         if client in self._unanswered:
             self.held[client] = self._unanswered.pop(client)
 
-    def record_rejection(self, client: str) -> bool:
+    def record_refusal(self, client: str, refusal: Refusal) -> bool:
         """Record that a client rejected its message; return whether it had a cache.
 
         The client's next message contains the full model.
         """
+        del refusal
         self._unanswered.pop(client, None)
         return self.held.pop(client, None) is not None
 

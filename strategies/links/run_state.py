@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
-from logging import WARNING
+from logging import INFO, WARNING
 from typing import TYPE_CHECKING, Any
 
-from flwr.app import ArrayRecord, ConfigRecord, Message, Metadata, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 
 from fl_lowrank.compat.model_interpolation import interpolate_to_client_model
 from fl_lowrank.compat.specs import strip_ahead_setting
@@ -21,10 +22,11 @@ from fl_lowrank.defaults import (
 )
 from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.feedback import Feedback
+from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
 from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE, ServerFeedbackState
 from fl_lowrank.feedback_state.update_statistics import NormLimit
 from fl_lowrank.flower.arrays import Model, SentModel, record_of_views
-from fl_lowrank.flower.internals import log
+from fl_lowrank.flower.internals import log, make_message
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.known_masks import KnownMasks
 from fl_lowrank.model.step_controller import StepController
@@ -35,6 +37,7 @@ from fl_lowrank.plan.facts import Patterns
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.rng import stream
 from fl_lowrank.wire import protocol_versions
+from fl_lowrank.wire.refusals import Refusal, read_refusal
 from fl_lowrank.wire.requests import (
     EVALUATE,
     REQUEST_KEY,
@@ -45,12 +48,13 @@ from fl_lowrank.wire.requests import (
 from ..advice import Advice
 from ..aggregation.clipping import ClippingBound
 from ..ledger import Direction, Ledger, MessageContext, Purpose
-from ..matching import NO_REQUEST, PendingRequest
+from ..matching import NO_REQUEST, PendingRequest, read_refusal_reason
 from ..nodes.client_names import resolve_client_names
 from ..nodes.registry import ClientRegistry
 from ..recovery import Recovery
 from ..value_sizes import measure_content
 from . import downlink
+from .in_flight import InFlight, SentMessage
 from .model_cache import ClientModelCache
 from .rate_control import RateController
 from .refactoring import RefactoringDetector
@@ -69,6 +73,7 @@ _NUM_ROUND_SEEDS = 1 << 32
 #: This error target applies if such arrays make up a share of the uncompressed uplink.
 _RESHAPED_NMSE = 0.01
 _RESHAPED_SHARE = 0.1
+_RESENT = "%s: sending %s its request again (%s)"
 _REMOVED = "%s: removed %s from the feedback state"
 
 
@@ -119,19 +124,10 @@ class RunState:
     averages_statistics : bool
         Whether running statistics are averaged directly, bypassing the server
         optimizer. False for runs that an older release started.
-    num_behind : int
-        The number of clients that could not apply the last model delta, and will
-        receive the full model.
     recovery : Recovery
         Decides when updates and models must be sent losslessly.
     evict_after : int, optional
         Rounds without an accepted update after which a client is evicted.
-    pipeline_evaluation : bool
-        Whether each client processes its messages in order, as a SuperNode does. It can
-        then be sent a train message while it is still evaluating.
-    app_evaluates : bool
-        Whether a client has answered an evaluation, which shows that the app supports
-        it.
     refactoring : RefactoringDetector
         Tells whether the server factors its model again in every round.
     known_masks : KnownMasks
@@ -143,10 +139,10 @@ class RunState:
         then depend on single updates, since other clients learn it.
     is_averaged : bool
         Whether Flower's own strategy averages the individual replies; see `Request`.
-    in_flight : list of (metadata, request)
-        The messages that await a reply; the metadata get their IDs when they are sent.
-        A loop may never pull some replies, so the model that was sent is kept only for
-        messages with a request.
+    in_flight : InFlight
+        The messages that await a reply.
+    num_nodes : int
+        The number of connected nodes; the downlink plans for those not sampled.
     """
 
     feedback: Feedback
@@ -166,11 +162,8 @@ class RunState:
     last_nonzero_lr: float = 1.0
     linear: bool = False
     averages_statistics: bool = True
-    num_behind: int = 0
     recovery: Recovery = field(default_factory=Recovery)
     evict_after: int | None = None
-    pipeline_evaluation: bool = False
-    app_evaluates: bool = False
     clipping: ClippingBound = field(default_factory=ClippingBound)
     is_averaged: bool = False
     known_masks: KnownMasks = field(default_factory=KnownMasks)
@@ -178,15 +171,8 @@ class RunState:
     is_private: bool = False
     has_default_downlink: bool = False
     refactoring: RefactoringDetector = field(default_factory=RefactoringDetector)
-    in_flight: list[tuple[Metadata, PendingRequest]] = field(default_factory=list)
-
-    def can_overlap_evaluation(self) -> bool:
-        """Return whether the next round may be sent before the evaluation has finished.
-
-        A client without an evaluate function does not store the evaluated model, which
-        the next train message builds on.
-        """
-        return self.pipeline_evaluation and self.app_evaluates
+    in_flight: InFlight = field(default_factory=InFlight)
+    num_nodes: int = 0
 
     def log_summary(self) -> None:
         """Log the run's traffic, unless there was none since the last summary."""
@@ -218,7 +204,7 @@ class RunState:
         return [*self.uplink.exact] if self.uplink else []
 
     def _average_moments(self) -> None:
-        if self.moment_average is not None and not self.in_flight:
+        if self.moment_average is not None and not self.in_flight.awaited:
             self.moment_average.average(self.ledger)  # the round has ended
 
     def mean_moments(self) -> ArrayRecord:
@@ -266,7 +252,6 @@ class RunState:
         messages: Sequence[Message],
         purpose: Purpose,
         round_: int,
-        num_nodes: int = 0,
         number: int = 0,
         *,
         reads_replies: bool = False,
@@ -287,8 +272,6 @@ class RunState:
             ``"train"`` or ``"evaluate"``.
         round_ : int
             The round number.
-        num_nodes : int
-            The number of nodes, sampled or not; the downlink plans for absent ones.
         number : int
             The number of rounds that have produced the models.
         reads_replies : bool
@@ -311,26 +294,106 @@ class RunState:
             single = {a.client: message for message, a in pairs if not a.bypass}
             by_client = {a.client: a for a in asked if not a.bypass}
             self._tighten_links(asked[0].sent)
-            costs = self._send_models(single, by_client, num_nodes, number)
+            self._overtake_requests(single)
+            if single and isinstance(self.downlink, Downlink):
+                self.downlink.begin(max(number, 0), single, trains=trains)
+            costs = self._send_models(single, by_client)
             asked = self._attach_to_selected(
                 messages, asked, single, reads_replies=reads_replies
             )
         else:
             asked = [replace(pending, bypass=bypass) for pending in asked]
         for message, pending in zip(messages, asked, strict=True):
-            counted = replace(pending, purpose=counts_as) if counts_as else pending
+            sent = SentMessage(message.metadata, pending, counts_as or purpose)
+            counted = replace(pending, purpose=sent.counts_as)
             self.ledger.note(message, "down", counted, pending.sent.num_bytes)
             if pending.request is NO_REQUEST:
                 assert pending.bypass is not None
-                own: Sequence[ArrayCost] = list_uncompressed(
-                    pending.sent.sizes, pending.bypass
-                )
-                pending = replace(pending, sent=_NO_MODEL)
+                plain = list_uncompressed(pending.sent.sizes, pending.bypass)
+                self.ledger.add_arrays("down", plain)
+                # The reply needs no model, and a loop may never pull it.
+                sent.pending = replace(pending, sent=_NO_MODEL)
             else:
-                own = costs[pending.client]
-            self.ledger.add_arrays("down", own)
-            self.in_flight.append((message.metadata, pending))
+                self.ledger.add_arrays("down", costs[pending.client])
+                sent.other_records = _copy_other_records(message, pending.sent)
+            self.in_flight.awaited.append(sent)
         return asked
+
+    def rebuild_refused(
+        self, replies: Sequence[Message]
+    ) -> list[tuple[SentMessage, RecordDict]]:
+        """Return the requests to send again, oldest first, each with its new content.
+
+        These are the open requests that were sent once, and whose replies all say that
+        the client's reference is missing or different.
+        """
+        refusals = dict[str, Refusal]()
+        answered = set[str]()
+        for reply in replies:
+            refusal = read_refusal(read_refusal_reason(reply) or "")
+            if refusal is Refusal.MISSING or refusal is Refusal.DIFFERENT:
+                refusals[reply.metadata.reply_to_message_id] = refusal
+            else:
+                answered.add(reply.metadata.reply_to_message_id)
+        refused = refusals.keys() - answered
+        if not refused:
+            return []
+        return [
+            (sent, self._rebuild_content(sent, refusals[sent.id]))
+            for sent in self.in_flight.select_resendable(refused)
+        ]
+
+    def _rebuild_content(self, sent: SentMessage, refusal: Refusal) -> RecordDict:
+        """Return a message's content with a model that needs no reference."""
+        pending = sent.pending
+        client = pending.client
+        log(INFO, _RESENT, self.advice.who, client, refusal)
+        self.record_refusal(client, refusal)
+        content = RecordDict({**pending.sent.build_records()})
+        message = make_message(metadata=sent.metadata, content=content)
+        costs: Sequence[ArrayCost] = list_uncompressed(pending.sent.sizes, Reason.OFF)
+        if isinstance(self.downlink, Downlink):
+            costs = self._send_models({client: message}, {client: pending})[client]
+        message.content.update(sent.other_records or {})
+        sent.other_records = None
+        # Plain Flower sends the model once, so the uncompressed size counts once.
+        self.ledger.note(message, "down", replace(pending, purpose=sent.counts_as), 0)
+        self.ledger.add_arrays("down", [cost._replace(dense_bytes=0) for cost in costs])
+        return message.content
+
+    def record_refusal(self, client: str, refusal: Refusal) -> bool:
+        """Record that a client has no model; return whether a new message can help."""
+        link = self.downlink
+        helps = link is not None and link.record_refusal(client, refusal)
+        if isinstance(link, Downlink) and link.keeps_losing_state(client):
+            self.advice.warn_of_lost_state(client)
+        return helps
+
+    def record_connected(self, nodes: Collection[int]) -> None:
+        """Record which nodes are connected, and free what departed clients held."""
+        self.num_nodes = len(nodes)
+        if isinstance(self.downlink, Downlink):
+            # Sorted, since node IDs differ between runs.
+            connected = sorted(map(self.registry.client_key, nodes))
+            self._forget_clients(self.downlink.record_connected(connected))
+
+    def _forget_clients(self, clients: Collection[str]) -> None:
+        for client in clients:
+            self.known_masks.forget(client)
+        if isinstance(self.downlink, Downlink):
+            self.downlink.forget_clients(clients)
+
+    def _overtake_requests(self, clients: Collection[str]) -> None:
+        """Before new requests, keep the replies decodable that these clients owe."""
+        for sent in self.in_flight.aside.values():
+            pending = sent.pending
+            if pending.client not in clients or pending.is_overtaken:
+                continue
+            copy = None
+            if isinstance(self.feedback_state, PerClientFeedbackState):
+                applied = pending.request.applied
+                copy = self.feedback_state.keep_client_copy(pending.client, applied)
+            sent.pending = replace(pending, is_overtaken=True, client_copy=copy)
 
     def count_other_message(
         self, message: Message, direction: Direction, round_: int | None = None
@@ -458,8 +521,6 @@ class RunState:
         self,
         messages: Mapping[str, Message],
         asked: Mapping[str, PendingRequest],
-        num_nodes: int,
-        number: int,
     ) -> Mapping[str, Sequence[ArrayCost]]:
         """Compress the models in the messages, and return the costs of their arrays."""
         link = self.downlink
@@ -468,21 +529,20 @@ class RunState:
                 link,
                 messages,
                 asked,
-                number,
-                num_nodes,
+                self.num_nodes,
                 savings=self.ledger.count_savings("down"),
                 fallback=self.recovery.cause if self.recovery.fallback else None,
             )
             if link.misses_replays:
                 self.advice.suggest_replays()
-            codec = ModelCodec(link.codec.at(number + 1))
+            codec = ModelCodec(link.codec.at(max(link.activity.number, 0) + 1))
             for own in costs.values() if codec.size_limit else ():
                 self.advice.warn_of_exceeded_limit("down", codec, own)
             why = self._explain_tightening(
                 link.codec, link.max_nmse, is_default=self.has_default_downlink
             )
             return {c: explain_precision(own, why) for c, own in costs.items()}
-        cached = set() if link is None else link.send(messages, asked, num_nodes)
+        cached = set() if link is None else link.send(messages, asked, self.num_nodes)
         return {
             client: [
                 cost._replace(size_bytes=0) if client in cached else cost
@@ -499,22 +559,14 @@ class RunState:
         trains: bool,
     ) -> list[PendingRequest]:
         """Return ``asked``, with a reason for each message that gets no request."""
-        now = time.time()
-        clients = {pending.client for pending in asked}
-        self.in_flight = [  # drop the expired requests of these clients
-            pair
-            for pair in self.in_flight
-            if pair[1].client not in clients
-            or pair[1].request is NO_REQUEST
-            or pair[1].request.deadline > now
-        ]
-        waiting = [a.client for _, a in self.in_flight if a.request.deadline > now]
-        if self.pipeline_evaluation and trains:
-            if self.downlink is not None:  # they will have the evaluated model
-                for client in clients.intersection(waiting):
-                    self.downlink.record_reply(client)
-            waiting = []
-        counts = Counter(waiting + [pending.client for pending in asked])
+        counts = Counter(pending.client for pending in asked)
+        self.in_flight.drop_expired(counts)
+        busy = self.in_flight.list_busy_clients() & counts.keys()
+        if not (self.in_flight.overlaps_evaluation and trains):
+            counts.update(busy)
+        elif self.downlink is not None:
+            for client in busy:  # it will have the evaluated model
+                self.downlink.record_reply(client)
         silent = self.registry.pending_nodes()
         selected = []
         for message, pending in zip(messages, asked, strict=True):
@@ -645,6 +697,7 @@ class RunState:
         for client in clients:
             log(WARNING, _REMOVED, self.advice.who, client)
         self.feedback_state.evict(clients)
+        self._forget_clients(clients)
         if self.moment_average is not None:
             self.moment_average.feedback_state.evict(clients)
 
@@ -652,6 +705,12 @@ class RunState:
         """Evict the clients without an accepted update in ``evict_after`` rounds."""
         if self.evict_after is not None and self.feedback_state.feedback.has_share:
             self.evict(self.feedback_state.inactive_since(round_ - self.evict_after))
+
+
+def _copy_other_records(message: Message, model: Model) -> dict[str, Any]:
+    """Return a copy of the records beside the model, which the app may yet change."""
+    of_model = {record.key for record in model.records}
+    return deepcopy({k: r for k, r in message.content.items() if k not in of_model})
 
 
 def _attach_request(message: Message, request: Request) -> None:

@@ -12,7 +12,7 @@ from flwr.serverapp import Grid
 from fl_lowrank.flower.arriving import UploadingReply, find_replies
 from fl_lowrank.flower.internals import is_http_grid_method
 
-from .waiting import ForwardingGrid
+from .waiting import ForwardingGrid, read_message_ids
 
 #: Seconds to wait for a newly found reply. Small replies complete within this time.
 _SMALL_REPLY_SECONDS = 1.0
@@ -41,9 +41,8 @@ class NonBlockingGrid(ForwardingGrid):
         self, message_ids: Iterable[str] | None = None, **others: Any
     ) -> Iterable[Message]:
         """Return the replies whose upload is complete."""
-        # From 1.43 on the argument has another name, and is optional.
-        given = next(iter(others.values()), message_ids)
-        requests = () if given is None else (list(given),)
+        given = read_message_ids(message_ids, others)
+        requests = () if given is None else (given,)
         if hasattr(self._grid, "pull_whole"):
             return list(self._grid.pull_whole(*requests))
         # Up to 1.42 the SuperLink deletes a request once it has listed the reply.

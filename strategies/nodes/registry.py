@@ -38,7 +38,7 @@ from fl_lowrank.wire.requests import CONTENTS_KEY, HELLO, INITIAL_KEY, REQUEST_K
 from ..matching import is_unanswered, match_by_request_id
 from .capabilities import ClientCapabilities
 from .simulated import nodes_by_partition, select_representatives
-from .waiting import needs_liveness_polling, send_and_receive
+from .waiting import can_poll, needs_liveness_polling, send_and_receive
 
 #: Seconds before an unanswered registration request is repeated; doubles each time.
 RETRY_SECONDS = 30.0
@@ -240,13 +240,9 @@ class ClientRegistry:
             Silent nodes raise no error, because they may be dead or still starting.
         """
         connected = list(grid.get_node_ids())
-        if message_type and message_type != self._message_type and not self._keys:
-            self._message_type = message_type
-            self._asked_at.clear()
-            self._tries.clear()
-            self._without_mod.clear()
+        self._select_message_type(message_type)
         if needs_liveness_polling(grid):
-            return self._refresh_deployed(grid, run_id, timeout)
+            return self._refresh_by_polling(grid, run_id, timeout)
         timeout = min(timeout, round_timeout or timeout)
         self._collect_late_replies(grid, connected)
         new = self._nodes_to_ask(grid, connected)
@@ -263,6 +259,14 @@ class ClientRegistry:
                 raise self._missing_mod_error(len(connected), errors[0])
             self._warn_no_registration(connected, timeout)
         return self.sort_registered(connected)
+
+    def _select_message_type(self, message_type: str | None) -> None:
+        """Ask all nodes again with another type, unless one has registered."""
+        if message_type and message_type != self._message_type and not self._keys:
+            self._message_type = message_type
+            self._asked_at.clear()
+            self._tries.clear()
+            self._without_mod.clear()
 
     def _register(
         self,
@@ -317,8 +321,10 @@ class ClientRegistry:
             "logs of these SuperNodes to see why their ClientApps do not start"
         )
 
-    def _refresh_deployed(self, grid: Grid, run_id: bytes, timeout: float) -> list[int]:
-        """Register a deployment's new nodes; wait only if none is registered yet.
+    def _refresh_by_polling(
+        self, grid: Grid, run_id: bytes, timeout: float
+    ) -> list[int]:
+        """Register new nodes; wait only if none is registered yet.
 
         The nodes that are connected at the start of a run launch their apps at the same
         time. After the first reply, the other nodes therefore get the same time again,
@@ -366,13 +372,17 @@ class ClientRegistry:
     ) -> None:
         """Wait until one node has registered, which shows that clients run the mod.
 
-        Other idle nodes may register at the same time; busy nodes are not awaited.
+        Nodes that start at the same time get a grace period; busy ones are not awaited.
 
         Raises
         ------
         ProtocolError
             If no node registers, and some send another kind of reply; see `refresh`.
         """
+        if can_poll(grid):
+            self._select_message_type(message_type)
+            self._refresh_by_polling(grid, run_id, timeout)
+            return
         deadline = time.monotonic() + timeout
         while not self._keys:
             with suppress(ProtocolError):  # others may still be starting

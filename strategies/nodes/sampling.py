@@ -50,8 +50,8 @@ class OrderedGrid(ForwardingGrid):
 
     Attributes
     ----------
-    num_nodes : int
-        Number of nodes in the last listing.
+    nodes : list of int
+        The nodes of the last listing.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class OrderedGrid(ForwardingGrid):
         self._deadline = time.monotonic() + wait
         #: Set if no node has registered. All connected nodes are then listed.
         self._registration_error: ProtocolError | None = None
-        self.num_nodes = 0
+        self.nodes: list[int] = []
 
     def get_node_ids(self) -> Iterable[int]:
         """Return the registered nodes, ordered by client key."""
@@ -104,7 +104,7 @@ class OrderedGrid(ForwardingGrid):
                     f"{len(nodes)} have answered. {silent}"
                 )
             raise ProtocolError(msg)
-        self.num_nodes = len(nodes)
+        self.nodes = list(nodes)
         return nodes
 
     def configure_messages(
@@ -136,7 +136,7 @@ class OrderedGrid(ForwardingGrid):
                 messages = list(configure(self))
         if self._registration_error is not None:
             raise self._registration_error
-        if not self.num_nodes:
+        if not self.nodes:
             self._register_recipients(messages)
         return messages
 

@@ -79,6 +79,23 @@ def needs_liveness_polling(grid: Grid) -> bool:
     return is_http and hasattr(grid, "get_nodes")  # added in Flower 1.38
 
 
+def can_poll(grid: Grid) -> bool:
+    """Return whether a grid is Flower's own, whose waiting is only a loop of pulls."""
+    method = unwrap_grid(grid).send_and_receive
+    return getattr(method, "__module__", "").startswith("flwr.")
+
+
+def read_message_ids(
+    message_ids: Iterable[str] | None, others: Mapping[str, Any]
+) -> list[str] | None:
+    """Return the argument of ``pull_messages``; None stands for all messages.
+
+    From Flower 1.43 on the argument has another name, and is optional.
+    """
+    given = next(iter(others.values()), message_ids)
+    return None if given is None else list(given)
+
+
 def await_delivery(grid: Grid, messages: Iterable[Message]) -> None:
     """Wait until deployed nodes have received messages whose replies are not needed.
 
@@ -105,8 +122,9 @@ def await_delivery(grid: Grid, messages: Iterable[Message]) -> None:
 class InFlightMessages:
     """Sent messages that await their replies.
 
-    Only the waiting loop of ``HttpGrid`` is replaced. Other grids keep their own loop,
-    and are passed the messages when `receive` is called.
+    Flower's grids are pushed to and polled, so that the wrappers see each reply as it
+    arrives. Other grids, such as those of tests, may have a clock of their own. They
+    keep their own loop, and are passed the messages when `receive` is called.
 
     Parameters
     ----------
@@ -119,6 +137,10 @@ class InFlightMessages:
         self._attendance = (
             LivenessMonitor(grid) if needs_liveness_polling(grid) else None
         )
+        self._polls = self._attendance is not None or can_poll(grid)
+        self._poll_seconds = _POLL_SECONDS
+        if self._attendance is None:
+            self._poll_seconds = getattr(grid, "pull_interval", _POLL_SECONDS)
         self._unsent: Iterable[Message] = ()
         self._waiting: dict[str, Message] = {}
         self._rejected: list[Message] = []
@@ -126,15 +148,15 @@ class InFlightMessages:
 
     def send(self, messages: Iterable[Message]) -> None:
         """Send messages; a SuperNode handles its messages one at a time."""
-        if self._attendance is None:
+        if not self._polls:
             self._unsent = messages
             return
         self._num_tasks += 1
         messages = list(messages)
-        pairs = zip(self._grid.push_messages(messages), messages, strict=False)
-        for id_, message in pairs:
-            if id_:
-                self._waiting[id_] = message
+        taken = set(filter(None, self._grid.push_messages(messages)))
+        for message in messages:
+            if message.metadata.message_id in taken:
+                self._waiting[message.metadata.message_id] = message
             else:  # Flower rejects messages to disconnected nodes
                 self._rejected.append(unavailable_reply(message))
 
@@ -144,7 +166,7 @@ class InFlightMessages:
         Each call of `send` since the last `receive` has queued one more task on the
         clients, and so extends the wait by one ``timeout``.
         """
-        if self._attendance is None:
+        if not self._polls:
             return self._grid.send_and_receive(self._unsent, timeout=timeout)
         replies, waiting = self._rejected, self._waiting
         self._rejected, self._waiting = [], {}
@@ -153,7 +175,7 @@ class InFlightMessages:
         while waiting and time.monotonic() < deadline:
             replies += poll_replies(self._grid, waiting, self._attendance)
             if waiting:
-                time.sleep(_POLL_SECONDS)
+                time.sleep(self._poll_seconds)
         return replies
 
 
@@ -203,6 +225,10 @@ class LivenessMonitor:
 
     def find_unanswerable(self, waiting: Mapping[str, Message]) -> list[str]:
         """Return the IDs of the messages that their nodes will no longer answer."""
+        # A second message stands behind all that its node was sent in the meantime.
+        second_ids = _list_second_ids(self._grid)
+        first_ids = {second_ids.get(id_, id_): id_ for id_ in waiting}
+        waiting = {id_: waiting[first] for id_, first in first_ids.items()}
         now = time.monotonic()
         listed = activation_times(self._grid)
         for id_ in self._lost.find_lost(waiting, now):
@@ -215,7 +241,13 @@ class LivenessMonitor:
         for known in (self._started, self._missing):
             for id_ in known.keys() - waiting.keys():
                 del known[id_]
-        return [i for i, at in self._missing.items() if now - at >= _LAST_SECONDS]
+        return [
+            first_ids[i] for i, at in self._missing.items() if now - at >= _LAST_SECONDS
+        ]
+
+
+def _list_second_ids(grid: Grid) -> dict[str, str]:
+    return grid.list_second_ids() if isinstance(grid, ForwardingGrid) else {}
 
 
 def _has_mod(grid: Grid, node_id: int) -> bool:
@@ -285,6 +317,10 @@ class ForwardingGrid(Grid):
         """Notify the inner wrappers that these replies are no longer awaited."""
         if isinstance(self._grid, ForwardingGrid):
             self._grid.give_up(message_ids)
+
+    def list_second_ids(self) -> dict[str, str]:
+        """Return the new ID of each message that was sent again, by its first ID."""
+        return _list_second_ids(self._grid)
 
     def has_mod(self, node_id: int) -> bool:
         """Return whether the node is known to run `CompressionMod`."""

@@ -57,7 +57,9 @@ class Network:
         own = dict.fromkeys(clients, ())
         sender, routes = server.send(to_model(model), reads, own, self.num_nodes)
         found = {}
-        for client, sent in build_messages(sender, routes).items():
+        built = build_messages(sender, routes)
+        server.finish(sender)
+        for client, sent in built.items():
             whole = dict(sent.record)
             self.messages[client] = Broadcast.unpack(whole.pop(REQUEST_KEY).data)
             self.costs[client] = {cost.name: cost for cost in sent.costs}

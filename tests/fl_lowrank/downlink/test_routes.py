@@ -11,6 +11,7 @@ import torch
 from fl_lowrank.defaults import DEFAULT_DOWNLINK
 from fl_lowrank.downlink.delivery import MAX_ENCODINGS
 from fl_lowrank.downlink.store import MAX_BYTES_VARIABLE
+from fl_lowrank.wire.refusals import Refusal
 from tests.fl_lowrank.downlink.network import Network, measure_nmse, normal, train_model
 
 MODEL_BYTES = train_model(0)["w"].nbytes
@@ -129,10 +130,9 @@ def test_any_history_keeps_both_ends_equal_and_resumes_exactly(seed, replays, tm
         clients = draw.sample("abcd", draw.randint(1, 4))
         lose = draw.choice(["", "", "", "request", "reply"])
         for network in steady, resumed:
-            if i % 7 == 6:  # a client restarts, and registers again
+            if i % 7 == 6:  # a client restarts without its state
                 network.states.pop(clients[0], None)
-                network.server.withdraw_message(clients[0])
-                network.server.record_rejection(clients[0])
+                network.server.record_refusal(clients[0], Refusal.MISSING)
             for found in network.send(
                 model, i // 2, clients, reads=reads, lose=lose
             ).values():

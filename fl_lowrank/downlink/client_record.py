@@ -1,0 +1,88 @@
+"""What the server knows about the reference of one client."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from ..wire.refusals import Refusal
+from .store import ZEROS
+
+#: After so many compressed messages in a row, a client's earlier refusals are
+#: forgotten. Fewer prove nothing, since some need no reference or hold no link.
+_RECOVERY_MESSAGES = 4
+
+
+@dataclass
+class ClientRecord:
+    """What a client has confirmed, and what it has been sent since.
+
+    Replies need not identify the reference, because a client can only reply after it
+    has applied the message. Until then it may hold any reference from ``held`` to
+    ``sent``, so the next message repeats all links between them.
+
+    Attributes
+    ----------
+    held, sent : int
+        The IDs of the references of the last answered message, and of the last message.
+    form, sent_form : int
+        The layout that the client is sure to know, or 0; and that of the last message.
+    constant : Mapping
+        The fingerprints of the exact arrays that were the same in all messages since
+        the client was last told the layout. They need not be sent.
+    home_bytes : int
+        The size of its first model, by which the client has chosen where to store it.
+    refusals, losses : int
+        How often the client has recently failed to decode a message, and how often it
+        has lacked its reference.
+    successes : int
+        Number of compressed messages that it has applied since its last refusal.
+    pause : int
+        Number of uncompressed messages until compression is tried again. It doubles
+        with each failure to decode.
+    is_awaited, is_whole : bool
+        Whether the next reply answers the last message, and whether that message held
+        the uncompressed reference.
+    """
+
+    held: int = ZEROS
+    sent: int = ZEROS
+    form: int | None = 0
+    sent_form: int = 0
+    constant: Mapping[str, int] = field(default_factory=dict)
+    home_bytes: int = 0
+    refusals: int = 0
+    losses: int = 0
+    successes: int = 0
+    pause: int = 0
+    is_awaited: bool = False
+    is_whole: bool = False
+
+    def record_reply(self) -> None:
+        """Record that the client holds what it was last sent."""
+        if not self.is_awaited:
+            return
+        self.held = self.sent
+        self.form = self.sent_form
+        self.is_awaited = False
+        if not self.is_whole:
+            self.successes += 1
+        if self.successes >= _RECOVERY_MESSAGES:
+            self.refusals = 0
+            self.losses = 0
+
+    def record_refusal(self, refusal: Refusal) -> None:
+        """Record that the client could not restore a model, and must start again."""
+        if refusal is Refusal.MISSING:
+            # Two queued messages that both miss the reference show only one loss.
+            if self.held != ZEROS:
+                self.losses += 1
+        elif not self.is_whole:
+            self.pause = 2**self.refusals
+            self.refusals += 1
+        if self.refusals:
+            # A request is sent again only once, so the next message must not fail.
+            self.pause = max(self.pause, 1)
+        self.successes = 0
+        self.held = self.sent = ZEROS
+        self.is_awaited = False

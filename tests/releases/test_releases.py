@@ -29,6 +29,7 @@ RELEASES = {
     "1d53238": ["message", "legacy"],
     "ae123ea": ["message", "legacy"],
     "01fa5a9": ["message", "legacy"],
+    "7f7c0e3": ["message", "legacy"],
 }
 NUM_ROUNDS = 4
 OTHER_VERSION = " runs fl-lowrank "
@@ -135,6 +136,8 @@ def test_old_and_new_releases_train_together(
         ("ae123ea", "legacy", 50_000),
         ("ae123ea", "message", 50_000),
         ("01fa5a9", "message", 50_000),
+        ("7f7c0e3", "legacy", None),
+        ("7f7c0e3", "message", 50_000),
     ],
     indirect=["old"],
 )

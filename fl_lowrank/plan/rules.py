@@ -352,8 +352,8 @@ class Reason(StrEnum):
     DECAYED = Rule(
         "decayed",
         Mode.COMPRESSED,
-        "has many small entries only because weight decay shrinks unused weights, and "
-        "so is not uneven",
+        "has many small entries only because unused weights collapse under Adam's "
+        "weight decay, and so is not uneven",
         up=lambda a: a.has_error_target and a.takes_kept and _has_decayed(a),
         is_shared=True,
         is_expected=True,

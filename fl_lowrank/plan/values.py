@@ -236,9 +236,12 @@ def has_small_weights(a: ArrayFacts) -> bool:
 def has_dead_weights(a: UplinkFacts, *, was_uneven: bool, was_dead: bool) -> bool:
     """Return whether weight decay, and no gradient, moves an array's smaller half.
 
-    With SGD or AdamW, such weights all shrink by one factor. With Adam, they collapse
-    and change their signs at random. Training also shrinks a harmful compression error,
-    so a collapse counts only if it has gone on under relative precision.
+    With Adam, such weights collapse and change their signs at random. Training also
+    shrinks a harmful compression error, so a collapse counts only if it has gone on
+    under relative precision.
+
+    Entries that all shrink by one factor, as with SGD or AdamW, do not count. The
+    moving averages of a codebook shrink in the same way, and their quotient matters.
     """
     if not (was_dead or has_small_weights(a)):
         return False
@@ -248,9 +251,6 @@ def has_dead_weights(a: UplinkFacts, *, was_uneven: bool, was_dead: bool) -> boo
     if np.count_nonzero(is_small) < _MIN_DEAD:
         return False
     factors = new[is_small] / old[is_small]
-    usual = np.median(factors)
-    if usual and np.median(abs(factors - usual)) < _ROUNDING * abs(1.0 - usual):
-        return True
     is_deep = np.quantile(abs(new), 0.25) < _DEAD * np.sqrt(np.mean(new**2))
     is_new = was_uneven and is_deep and np.mean(factors < 0.0) > 0.25
     return bool((was_dead or is_new) and np.median(abs(factors)) < 0.5)

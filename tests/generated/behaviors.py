@@ -67,6 +67,7 @@ BEHAVIORS: dict[str, Callable[[Step], np.ndarray]] = {
     "sparse": lambda s: np.where(s.noise > 0.0, s.y, s.x),
     "sparse delta": lambda s: np.where(s.noise > 0.0, s.y - s.x, 0.0),
     "decayed": lambda s: np.where(_spread(s.x) < 1.0, 0.5 * s.x, s.y),
+    "collapsed": lambda s: np.where(_spread(s.x) < 1.0, 0.2 * s.noise * s.x, s.y),
     "columns": lambda s: _pack(s.y.T, 0.5 * np.abs(s.x.T) + 1e-5).T,
     "recomputed": lambda s: s.target + 0.002 * s.noise,
     "clamped": lambda s: s.y.clip(-0.0625, 0.0625),
@@ -98,6 +99,7 @@ _STARTS: dict[str, Callable[[np.ndarray], np.ndarray]] = {
     "probabilities": _normalize,
     "uneven": lambda x: x * _spread(x),
     "decayed": lambda x: x * _spread(x),
+    "collapsed": lambda x: x * _spread(x),
     "columns": lambda x: _pack(x.T, x.T**2).T,
     "moments": np.zeros_like,
 }

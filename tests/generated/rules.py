@@ -60,7 +60,7 @@ APPS_BY_RULE: dict[str, SearchStrategy[App]] = {
     "probabilities": _draw_with(_DOWNLINK, shape=(4, 9), behavior="probabilities"),
     "one-sign": _draw_with(_LOSSY, shape=(200,), behavior="variances"),
     "from-zero": _draw_with(_LOSSY, behavior="uneven", start="zeros"),
-    "decayed": _draw_with(_LOSSY, shape=(72, 64), behavior="decayed"),
+    "decayed": _draw_with(_LOSSY, shape=(72, 64), behavior="collapsed"),
     "uneven": _draw_with(_LOSSY, shape=(72, 64), behavior="uneven"),
     "large-update": _draw_with(
         {"uplink": "waterfill(ratio=0.03, nmse=0.3)"}, shape=(72, 64), behavior="noisy"

@@ -165,7 +165,7 @@ def test_the_ledger_names_control_variates(api):
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "adam", "none"])
-def test_only_small_weights_that_are_trained_are_uneven(api, optimizer):
+def test_small_weights_are_uneven_unless_they_collapse(api, optimizer):
     is_large = normal(WEIGHTS.shape, 10) > 0.5
 
     def train(model, client, round_):
@@ -177,7 +177,7 @@ def test_only_small_weights_that_are_trained_are_uneven(api, optimizer):
     found = ListApp([initial], train, average, 4, 2).run(api, {})
     for link in ("up", "down"):
         reasons = found.list_reasons(link)["0"]
-        assert ("decayed" in reasons) == (optimizer != "none")
+        assert ("decayed" in reasons) == (optimizer == "adam")
         assert reasons & {"decayed", "uneven"}
 
 

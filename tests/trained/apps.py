@@ -49,6 +49,7 @@ class Form:
 FORMS = {
     "everyone": Form(),
     "weights": Form(num_rounds=20),
+    "long": Form(num_rounds=30),
     "deltas": Form(Deltas, num_rounds=20),
     "monitored": Form(num_evaluations=12),
     "sampled": Form(num_clients=6, num_sampled=2),
@@ -89,6 +90,7 @@ _APPS = [
     *_cross(_ALL, "evaluation", "pretrained"),
     *_cross(_SENSITIVE, "everyone, sampled, late, personal", "pretrained"),
     *_cross("classifier, batchnorm, embedding", "sampled, personal", "pretrained"),
+    *_cross("codebook", "long", "untrained"),
     *_cross("fedsgd", "weights, deltas", "untrained", "message, legacy"),
     *_cross("skewed", "monitored, momentum, submodels", "untrained"),
     *_cross("autoencoder", "monitored, momentum, submodels", "pretrained"),

@@ -10,7 +10,7 @@ from itertools import pairwise
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy, mse_loss
+from torch.nn.functional import cross_entropy, mse_loss, one_hot
 
 from simulations.data.digits import load_digits
 
@@ -176,6 +176,45 @@ def create_autoencoder() -> Task:
     return Task(_stack_layers(64, 64, 24, 64), readings, readings, mse_loss)
 
 
+class _QuantizedAutoencoder(nn.Module):
+    """A VQ-VAE, whose codes are the quotients of two moving averages."""
+
+    def __init__(self, num_codes: int = 64, width: int = 8) -> None:
+        super().__init__()
+        self.encoder = _stack_layers(64, 64, 4 * width)
+        self.decoder = _stack_layers(4 * width, 64, 64)
+        self.register_buffer("codes", 0.3 * torch.randn(num_codes, width))
+        self.register_buffer("sums", self.codes.clone())
+        self.register_buffer("counts", torch.ones(num_codes))
+
+    def forward(self, x: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the reconstruction, and the encoder's distance from its codes."""
+        latent = self.encoder(x)
+        vectors = latent.detach().view(-1, self.codes.shape[1])
+        nearest = torch.cdist(vectors, self.codes).argmin(1)
+        quantized = self.codes[nearest].view_as(latent)
+        if self.training:
+            members = one_hot(nearest, len(self.codes)).float()
+            self.counts.lerp_(members.sum(0), 0.05)
+            self.sums.lerp_(members.T @ vectors, 0.05)
+            self.codes.copy_(self.sums / (self.counts[:, None] + 1e-5))
+        straight_through = latent + (quantized - latent).detach()
+        return self.decoder(straight_through), mse_loss(latent, quantized)
+
+
+def create_codebook() -> Task:
+    """Create a VQ-VAE. The averages of its unused codes shrink like decayed weights."""
+
+    def compute_loss(outputs: tuple[Tensor, Tensor], images: Tensor) -> Tensor:
+        reconstruction, commitment = outputs
+        return mse_loss(reconstruction, images) + 0.25 * commitment
+
+    images = create_skewed().inputs.flatten(1)
+    images = (images - images.min()) / (images.max() - images.min())
+    task = Task(_QuantizedAutoencoder(), images, images, compute_loss, rate=0.002)
+    return replace(task, num_steps=12, batch_size=128)
+
+
 TASKS = {
     "classifier": create_classifier,
     "skewed": create_skewed,
@@ -187,6 +226,7 @@ TASKS = {
     "scaler": create_scaler,
     "raw": create_raw,
     "autoencoder": create_autoencoder,
+    "codebook": create_codebook,
 }
 
 

@@ -24,6 +24,7 @@ SLOW = [
     "backbone late untrained message default",
     "batchnorm sampled untrained legacy default",
     "classifier everyone untrained message compact",
+    "codebook long untrained message default",
     "fedsgd deltas untrained legacy default",
     "fedsgd weights untrained message default",
     "raw everyone untrained message default",

@@ -24,7 +24,12 @@ from tests.generated.app import App
 from tests.generated.checking import Tally, check_app
 from tests.generated.drawing import draw_apps
 from tests.generated.properties.compare import Violation
-from tests.generated.rules import APPS_BY_CHECK, APPS_BY_RULE, APPS_OUT_OF_STEP
+from tests.generated.rules import (
+    APPS_BY_CHECK,
+    APPS_BY_RULE,
+    APPS_OF_FLEETS,
+    APPS_OUT_OF_STEP,
+)
 from tests.generated.sampling import check_sample
 
 _BATCH_SIZE = 20
@@ -42,8 +47,9 @@ def _parse_arguments() -> argparse.Namespace:
 
 def _list_strategies() -> Iterator[SearchStrategy[App]]:
     """Alternate between unrestricted apps and those for a guarantee or a rule."""
+    samples = APPS_BY_CHECK | APPS_OF_FLEETS | APPS_OUT_OF_STEP | APPS_BY_RULE
     while True:
-        for apps in (APPS_BY_CHECK | APPS_OUT_OF_STEP | APPS_BY_RULE).values():
+        for apps in samples.values():
             yield draw_apps()
             yield apps
 

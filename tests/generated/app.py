@@ -18,7 +18,14 @@ SHARE_RATES = {
 OPTIMIZERS = ("FedAvgM", "FedAdam")
 #: The mishaps after which the server has no reply in time.
 LOSSES = ("lost reply", "late reply", "lost request", "crash")
-MISHAPS = (*LOSSES, "restart", "repeated reply", "crash after reply", "eviction")
+CRASHES = ("crash", "crash after reply")
+MISHAPS = (
+    *LOSSES,
+    *("restart", "restart before evaluation", "reconnection", "divergence"),
+    *("repeated reply", "crash after reply", "eviction"),
+)
+#: The values of `App.own_models` with which no client can guess another model.
+SECRET_MODELS = ("secret head", "groups", "turns")
 #: The norm of clipped updates; less than that of any ordinary update of a matrix.
 CLIPPING_NORM = 0.02
 
@@ -85,7 +92,8 @@ class Mishap(Literal):
     """A fault in one round of a client; with FedBuff, in its job of that number.
 
     ``kind`` is one of `MISHAPS`. A client that crashes has trained, but does not save
-    its Context. A restart precedes the round, and an eviction follows it.
+    its Context, and one that diverges returns NaN. A restart precedes the round, and
+    an eviction follows it. A legacy client that reconnects keeps its state.
     """
 
     kind: str
@@ -103,14 +111,21 @@ class App(Literal):
         ``Compressed``, ``CompressedGrid``, ``legacy`` or ``FedBuff``.
     strategy : str
         A strategy of Flower, or ``custom``. FedBuff ignores it.
+    polls : bool
+        Whether the loop over a CompressedGrid pushes and pulls its messages.
     storage : str
         Where clients keep their state: ``context``, which a restart erases, or
         ``file``.
     absent : tuple of int
         The rounds in which the last client neither trains nor evaluates.
+    num_connected : int, optional
+        The number of clients that are connected at a time, if not all are. After each
+        round, the next client replaces the one that has been connected longest.
     own_models : str
         Who gets a personal model: ``nobody``, ``all``, or the ``first`` client. With
-        ``head``, only the last array differs between clients.
+        ``head``, only the last array differs between clients. These are multiples of
+        the global model, whereas a ``secret head`` differs at random. So do the models
+        of two ``groups``, the even and the odd clients, which may also take ``turns``.
     initial_arrays : str
         Who has the initial model: ``nobody``, ``all``, or the ``odd`` clients. With
         ``body``, all lack its last array.
@@ -121,6 +136,8 @@ class App(Literal):
         Whether clients clip their updates to `CLIPPING_NORM`.
     edit : str
         What the server does to the model after even rounds; see `behaviors.EDITS`.
+    has_checkpoint : bool
+        Whether the server writes a checkpoint even if it never resumes.
     resume_after : int
         The round after which the server resumes from its checkpoint; 0 for none.
     is_killed : bool
@@ -135,6 +152,8 @@ class App(Literal):
     uplink: str = "auto"
     downlink: str | bool | None = None
     preset: str = "default"
+    replays: str | bool = "auto"
+    polls: bool = False
     feedback: str = "ef"
     memory: str = "sum"
     has_memory_dir: bool = False
@@ -146,6 +165,7 @@ class App(Literal):
     num_rounds: int = 3
     is_sampled: bool = False
     absent: tuple[int, ...] = ()
+    num_connected: int | None = None
     own_models: str = "nobody"
     initial_arrays: str = "nobody"
     evaluates: bool = False
@@ -154,6 +174,7 @@ class App(Literal):
     examples_vary: bool = False
     edit: str = "none"
     mishaps: tuple[Mishap, ...] = ()
+    has_checkpoint: bool = False
     resume_after: int = 0
     is_killed: bool = False
     seed: int = 0
@@ -185,7 +206,15 @@ class App(Literal):
         """Whether all clients receive the same models, and miss none."""
         misses = self.is_sampled or self.absent or self.mishaps or self.resume_after
         is_shared = self.own_models == "nobody" and self.front_end != "FedBuff"
-        return is_shared and not misses
+        return is_shared and not misses and self.num_connected is None
+
+    @property
+    def allows_replays(self) -> bool:
+        """Whether every client may see every model.
+
+        All generated strategies choose their own recipients, so "auto" forbids that.
+        """
+        return self.replays is True
 
     @property
     def is_single_round(self) -> bool:
@@ -200,8 +229,18 @@ class App(Literal):
     def select_arrays(self, role: str) -> list[int]:
         return [i for i, spec in enumerate(self.arrays) if spec.role == role]
 
-    def list_present_clients(self, round_: int) -> range:
-        return range(self.num_clients - (round_ in self.absent))
+    def list_connected_clients(self, round_: int) -> list[int]:
+        if self.num_connected is None:
+            return list(range(self.num_clients))
+        return [(round_ - 1 + i) % self.num_clients for i in range(self.num_connected)]
+
+    def list_present_clients(self, round_: int) -> list[int]:
+        clients = self.list_connected_clients(round_)
+        if round_ in self.absent:
+            clients.pop()
+        if self.own_models == "turns":
+            return [client for client in clients if client % 2 == round_ % 2]
+        return clients
 
     def sample_clients(self, round_: int) -> list[int]:
         present = self.list_present_clients(round_)

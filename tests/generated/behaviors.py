@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from tests.generated.app import CLIPPING_NORM, App, ArraySpec
+from tests.generated.app import CLIPPING_NORM, SECRET_MODELS, App, ArraySpec
 
 #: The arrays of a model, by their index in `App.arrays`.
 Model = dict[int, np.ndarray]
@@ -163,13 +163,25 @@ def select_initial_arrays(app: App, client: int) -> Model:
 
 def personalize_model(app: App, model: Model, client: int) -> Model:
     """Return the model that the server sends to a client."""
-    own = {"all": model, "head": list(model)[-1:], "first": () if client else model}
-    factor = 1.0 + 0.02 * (client + 1) * (-1) ** client
+    if app.own_models == "nobody" or (app.own_models == "first" and client > 0):
+        return dict(model)
+    indices = list(model)[-1:] if app.own_models.endswith("head") else list(model)
     return model | {
-        index: _from_real(factor * to_real(model[index]), model[index].dtype)
-        for index in own.get(app.own_models, ())
+        index: _personalize_array(app, model[index], index, client)
+        for index in indices
         if app.arrays[index].is_float
     }
+
+
+def _personalize_array(app: App, x: np.ndarray, index: int, client: int) -> np.ndarray:
+    """Scale the entries of an array, which keeps its zeros and signs."""
+    real = to_real(x)
+    if app.own_models in SECRET_MODELS:
+        owner = client if app.own_models == "secret head" else client % 2
+        factor = 1.0 + 0.3 * np.tanh(_draw_normal(app, real.shape, index, 5, owner))
+    else:
+        factor = 1.0 + 0.02 * (client + 1) * (-1) ** client
+    return _from_real(factor * real, x.dtype)
 
 
 def train_model(app: App, received: Model, client: int, round_: int) -> Model:

@@ -13,9 +13,10 @@ import numpy as np
 
 from tests.generated.app import App
 from tests.generated.process import observe_app
-from tests.generated.properties import guarantees, targets
+from tests.generated.properties import guarantees, restarts, targets
 from tests.generated.properties.conservation import check_conservation
 from tests.generated.properties.every_client import check_every_client
+from tests.generated.properties.isolation import check_isolation
 from tests.generated.properties.lossless import check_lossless
 from tests.generated.properties.nothing_left import check_leftovers
 from tests.generated.properties.one_mean import check_one_mean
@@ -23,10 +24,16 @@ from tests.generated.properties.one_model import check_one_model
 from tests.generated.properties.true_ledger import check_ledger
 
 PROPERTIES = {
+    "isolation": check_isolation,
+    "healthy clients train": restarts.check_participation,
+    "savings return": restarts.check_savings,
+    "polling changes nothing": restarts.check_polling,
+    "storage follows the fleet": restarts.check_storage,
     "one model": check_one_model,
     "every client": check_every_client,
     "uplink targets": targets.check_uplink_targets,
     "downlink targets": targets.check_downlink_targets,
+    "default downlink": targets.check_default_downlink,
     "conservation": check_conservation,
     "one mean": check_one_mean,
     "lossless is plain": check_lossless,

@@ -22,9 +22,10 @@ from fl_lowrank.clients import (
 )
 from fl_lowrank.clients.storage import Home
 from fl_lowrank.feedback_state.client import unpack_pending
-from tests.generated.app import App
+from fl_lowrank.wire.requests import REQUEST_KEY
+from tests.generated.app import CRASHES, App
 from tests.generated.behaviors import Model, select_initial_arrays, train_model
-from tests.generated.record import Call, Record, read_index
+from tests.generated.record import Arrival, Call, Job, Record, read_index
 
 
 def to_record(app: App, model: Model) -> ArrayRecord:
@@ -77,12 +78,10 @@ class Clients:
     ----------
     select_model : callable
         Returns the model that the strategy is sending to a client.
-    request_bytes : dict
-        By client, the size of its last request, as the transport has counted it.
+    jobs : dict
+        By client, the job of the last message that was sent to it.
     restarted : set of int
         The clients that have lost their state since their last call.
-    crashing : set of int
-        The clients that crash in their current training job.
     """
 
     def __init__(
@@ -96,33 +95,41 @@ class Clients:
         self.record, self.app = record, record.app
         self.select_model = select_model
         self.compresses = compresses
-        self.request_bytes: dict[int, int] = {}
+        self.jobs: dict[int, Job] = {}
         self.restarted: set[int] = set()
-        self.crashing: set[int] = set()
         in_files = self.app.storage == "file"
         self.home = WatchedHome(
             FileHome(folder / "clients", durable=False) if in_files else ContextHome()
         )
 
-    def prepare_job(self, client: int, context: Context, mishaps: set[str]) -> None:
-        self.crashing.discard(client)
-        if mishaps & {"crash", "crash after reply"}:
-            self.crashing.add(client)
-        if "restart" in mishaps:
+    def begin_job(self, job: Job, round_: int, number: int, context: Context) -> None:
+        """Prepare a job's first message; ``number`` is the round of its mishaps."""
+        self.record.sent_jobs.append(job)
+        job.round = round_
+        job.model = self.select_model(job.client)
+        mishaps = self.app.find_mishaps(job.client, number)
+        if job.purpose == "train":
+            job.mishaps = mishaps - {"restart before evaluation"}
+        elif "restart before evaluation" in mishaps:
+            job.mishaps = {"restart"}
+        if "restart" in job.mishaps:
             context.state = RecordDict()
             if self.app.storage == "context":
-                self.restarted.add(client)
+                self.restarted.add(job.client)
 
     def answer(
         self, client: int, received: Model, round_: int, *, trains: bool
     ) -> tuple[Model, dict[str, int]]:
         """Train or evaluate; the metric ``call`` identifies the reply."""
+        job = self.jobs[client]
+        job.num_runs += 1
+        if "divergence" in job.mishaps:
+            return {i: np.nan * x for i, x in received.items()}, {"num-examples": 1}
         trained = train_model(self.app, received, client, round_) if trains else {}
-        sent = self.select_model(client)
-        call = Call(client, round_, sent, received, received, trained)
-        call.bytes_down = self.request_bytes[client]
+        call = job.call = Call(client, round_, job.model, received, received, trained)
+        call.bytes_down = job.sizes[-1]
         call.unit = self.app.compute_unit(client, round_)
-        call.is_saved = self.app.storage == "file" or client not in self.crashing
+        call.is_saved = self.app.storage == "file" or job.mishaps.isdisjoint(CRASHES)
         if trains and client in self.restarted:
             call.has_restarted = True
             self.restarted.remove(client)
@@ -136,14 +143,21 @@ class Clients:
         restore_model = compression.restore_model
         restored: Model = {}
 
-        def watch_model(home, message, *arguments):
+        def watch_model(home, message, context, request, *arguments):
+            job = self.jobs[client]
+            for arrays in message.content.array_records.values():
+                if REQUEST_KEY in arrays:
+                    data = arrays[REQUEST_KEY].data
+                    whole = {n: arrays[n].numpy() for n in arrays if n != REQUEST_KEY}
+                    job.arrivals.append(Arrival(data, whole, request.exact))
             try:
-                restore_model(home, message, *arguments)
+                result = restore_model(home, message, context, request, *arguments)
             except Exception:
-                self.record.refusals.append(client)
+                job.num_refusals += 1
                 raise
             for arrays in message.content.array_records.values():
                 restored.update(to_model(arrays))
+            return result
 
         self.home.opened.clear()
         num_calls = len(self.record.calls)

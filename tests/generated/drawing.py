@@ -8,7 +8,16 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from tests.generated.app import MISHAPS, OPTIMIZERS, SHARE_RATES, App, ArraySpec, Mishap
+from tests.generated.app import (
+    LOSSES,
+    MISHAPS,
+    OPTIMIZERS,
+    SECRET_MODELS,
+    SHARE_RATES,
+    App,
+    ArraySpec,
+    Mishap,
+)
 from tests.generated.behaviors import BEHAVIORS, EDITS, FOLLOWERS
 
 
@@ -56,6 +65,8 @@ _APPS = st.builds(
     ),
     downlink=_choose(None, True, True, "auto", "f16()", "topk(fraction=0.3)", weight=2),
     preset=_choose("default", "compact", weight=2),
+    replays=_choose("auto", True, True, False, weight=2),
+    polls=st.booleans(),
     feedback=_choose(
         *("ef", "ef(ahead=0)", "ef(ahead=1)", "ef(decay=0.5)", "plain"),
         *("ef(precision=bfloat16)", "ef21", *SHARE_RATES),
@@ -71,13 +82,14 @@ _APPS = st.builds(
     num_rounds=_choose(1, 2, 3, 3, 4, 4, 4, 5, 5),
     is_sampled=_choose(False, True, weight=2),
     absent=_choose((), (1,), (1, 2), (2, 3), weight=9),
-    own_models=_choose("nobody", "all", "head", "first", weight=9),
+    own_models=_choose("nobody", "all", "head", "first", *SECRET_MODELS, weight=14),
     initial_arrays=_choose("nobody", "all", "body", "odd", weight=6),
     evaluates=_choose(False, True, weight=3),
     rates=_choose("constant", "decaying", "decaying", "paused", "by client", weight=2),
     examples_vary=st.booleans(),
     edit=_choose(*EDITS, weight=5),
     mishaps=st.lists(_MISHAPS, max_size=4).map(tuple),
+    has_checkpoint=_choose(False, True, weight=5),
     resume_after=_choose(0, 1, 2, 3, weight=6),
     is_killed=st.booleans(),
     seed=st.integers(0, 999),
@@ -123,13 +135,19 @@ def make_valid(app: App) -> App:
     """Change what Flower or the manual does not allow, and what has no effect."""
     if app.front_end == "FedBuff":
         # A version has no moment at which all of its clients have trained.
-        app = replace(app, strategy="FedAvg", is_killed=False, own_models="nobody")
+        app = replace(app, strategy="FedAvg", is_killed=False)
+        if app.own_models != "nobody":  # a queued evaluation gets the global model
+            app = replace(app, evaluates=False)
         if app.rates == "by client":  # `App.compute_unit` needs rounds
             app = replace(app, rates="decaying")
     if app.own_models != "nobody" and app.gets_mean:
         app = replace(app, strategy="custom")  # a personal model needs its own reply
-    if app.own_models != "nobody" and app.front_end == "CompressedGrid":
-        app = replace(app, resume_after=0)  # it saves only a model that all have got
+    if app.front_end != "CompressedGrid":
+        app = replace(app, polls=False)
+    if app.own_models == "turns":  # two of each group, and one that may be absent
+        app = replace(app, num_clients=max(app.num_clients, 5), num_connected=None)
+    if app.num_connected is not None:  # clients leave before the evaluation
+        app = replace(app, evaluates=False, absent=())
     if app.num_clients == 2:  # Flower waits for two clients
         app = replace(app, absent=())
     if app.feedback.startswith(("diana", "dasha")) and app.uplink != "identity()":
@@ -143,12 +161,11 @@ def make_valid(app: App) -> App:
     mishaps = {
         replace(mishap, client=mishap.client % app.num_clients): None
         for mishap in app.mishaps
-        if mishap.round <= app.num_rounds
-        and (mishap.kind != "eviction" or app.front_end.startswith("Compressed"))
+        if mishap.round <= app.num_rounds and _can_happen(app, mishap.kind)
     }
-    if app.front_end == "legacy" or any(m.kind == "crash" for m in mishaps):
-        # If all calls of a round fail, the server turns compression off.
-        mishaps = [m for m in mishaps if m.client != app.sample_clients(m.round)[0]]
+    raises = any(m.kind in ("crash", "divergence") for m in mishaps)
+    if app.front_end == "legacy" or raises:
+        mishaps = _spare_one_client(app, list(mishaps))
     arrays = [_make_array_valid(app, spec, i) for i, spec in enumerate(app.arrays)]
     has_rule = any(spec.role in ("uplink rule", "lossless rule") for spec in arrays)
     if has_rule and app.uplink.startswith("budget"):
@@ -157,6 +174,29 @@ def make_valid(app: App) -> App:
     if any("masked" in (spec.behavior, spec.other) for spec in arrays):
         app = replace(app, max_norm=None)  # a mask may exceed the norm limit
     return replace(app, arrays=tuple(arrays), mishaps=tuple(mishaps))
+
+
+def _spare_one_client(app: App, mishaps: list[Mishap]) -> list[Mishap]:
+    """Leave one reply in each round: if all fail, the server turns compression off."""
+    failing = {
+        (m.round, m.client) for m in mishaps if m.kind in (*LOSSES, "divergence")
+    }
+    spared = set()
+    for round_, _ in failing:
+        sampled = [(round_, client) for client in app.sample_clients(round_)]
+        if failing.issuperset(sampled):
+            spared.add(sampled[0])
+    return [m for m in mishaps if (m.round, m.client) not in spared]
+
+
+def _can_happen(app: App, kind: str) -> bool:
+    return {
+        "eviction": app.front_end.startswith("Compressed"),
+        "reconnection": app.front_end == "legacy",
+        "restart before evaluation": app.evaluates,
+        # A lossless run is compared with plain Flower, which averages the NaN.
+        "divergence": app.has_ordinary_weights and app.uplink != "identity()",
+    }.get(kind, True)
 
 
 def _make_array_valid(app: App, spec: ArraySpec, index: int) -> ArraySpec:

@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from flwr.app import ConfigRecord
+from flwr.app import ConfigRecord, Message
 from flwr.server import Server as LegacyServer
 from flwr.server import SimpleClientManager
 
@@ -18,9 +18,9 @@ from tests.generated.clients import Clients, to_record
 from tests.generated.record import Record
 from tests.generated.strategies import Server, create_legacy_strategy, create_strategy
 from tests.generated.transport import (
+    LegacyNetwork,
     ServerKilled,
     WatchedGrid,
-    WatchedProxy,
     WatchedTimedGrid,
 )
 
@@ -47,7 +47,7 @@ def list_settings(app: App) -> dict[str, Any]:
     if app.downlink is not None:
         downlink_rules["lossless rule"] = "identity()"
     default = PRESETS["default"]
-    return {
+    settings = {
         "uplink": _add_rules(app, app.uplink, default.uplink, uplink_rules),
         "downlink": _add_rules(app, app.downlink, default.downlink, downlink_rules),
         "preset": app.preset,
@@ -57,27 +57,35 @@ def list_settings(app: App) -> dict[str, Any]:
         "exact": [app.name_array(i) for i in app.select_arrays("exact")],
         "personal": [app.name_array(i) for i in app.select_arrays("personal")],
     }
+    if app.replays != "auto":  # so that the other apps also run on release 0.9
+        settings["replays"] = app.replays
+    return settings
 
 
 def run_app(app: App, folder: Path, *, compresses: bool) -> Record:
     """Run an app. Plain Flower cannot resume, so its server is not interrupted."""
     record = Record(app)
-    server = Server(record)
+    server = Server(record, folder / "run.ckpt")
     clients = Clients(record, folder, server.select_model, compresses=compresses)
     if app.front_end == "legacy":
-        network = [WatchedProxy(clients, i) for i in range(app.num_clients)]
+        network = LegacyNetwork(clients)
     else:
         is_timed = app.front_end == "FedBuff"
         network = (WatchedTimedGrid if is_timed else WatchedGrid)(clients)
+    server.network = network
+    network.connect_clients(1)
     run = _RUNNERS[app.front_end]
     settings = list_settings(app) if compresses else {}
     if compresses and app.has_memory_dir:
         settings["memory_dir"] = folder / "vectors"
+    if compresses and (app.has_checkpoint or app.resume_after):
+        settings["checkpoint"] = server.checkpoint
     if compresses and app.resume_after:
-        settings["checkpoint"] = folder / "run.ckpt"
         last_round = app.resume_after + app.is_killed
         with suppress(ServerKilled):
             run(server, network, settings, last_round, last_round * app.is_killed)
+        for job in record.sent_jobs:
+            job.is_abandoned = app.is_killed and job.round == last_round
         if app.is_killed or app.front_end == "legacy":
             _forget_unsaved_transfers(record)
         settings["resume"] = settings["checkpoint"]
@@ -102,6 +110,8 @@ def _forget_unsaved_transfers(record: Record) -> None:
             for transfer in record.transfers
             if transfer.round <= last.get(transfer.purpose, app.resume_after)
         ]
+        for job in record.sent_jobs:
+            job.is_forgotten = job.round > last.get(job.purpose, app.resume_after)
 
 
 def _run_strategy(
@@ -122,6 +132,23 @@ def _run_strategy(
     )
 
 
+def _exchange_messages(app: App, grid: Any, messages: list[Message]) -> list[Message]:
+    """Return the replies of a synchronous loop, in either style."""
+    if not app.polls:
+        return list(grid.send_and_receive(messages))
+    pending = dict(zip(grid.push_messages(messages), messages, strict=True))
+    replies = []
+    for _ in range(3):  # stands for the timeout
+        online = set(grid.get_node_ids())
+        for reply in grid.pull_messages(list(pending)):
+            pending.pop(reply.metadata.reply_to_message_id, None)
+            replies.append(reply)
+        pending = {i: m for i, m in pending.items() if m.metadata.dst_node_id in online}
+        if not pending:
+            break
+    return replies
+
+
 def _run_custom_loop(
     server: Server, grid: Any, settings: dict, num_rounds: int, fatal_round: int
 ) -> None:
@@ -132,27 +159,35 @@ def _run_custom_loop(
         grid = server.wrapper = CompressedGrid(grid, strategy=strategy, **settings)
     if "resume" in settings:
         arrays, first_round = grid.last_model, app.resume_after + 1
+        if app.own_models != "nobody":  # the grid saves only a model that all have got
+            arrays = to_record(app, server.model)
     for round_ in range(first_round, num_rounds + 1):
         messages = strategy.configure_train(round_, arrays, ConfigRecord(), grid)
-        replies = list(grid.send_and_receive(messages))
+        replies = _exchange_messages(app, grid, messages)
+        if app.strategy not in ("custom", "FedMedian"):  # these match the replies
+            server.match_replies(replies)
         arrays = strategy.aggregate_train(round_, replies)[0] or arrays
         server.end_round(round_, arrays)
         messages = strategy.configure_evaluate(round_, arrays, ConfigRecord(), grid)
-        grid.send_and_receive(messages)
+        strategy.aggregate_evaluate(round_, _exchange_messages(app, grid, messages))
     if settings:
         grid.save(arrays)
 
 
 def _run_legacy_server(
-    server: Server, proxies: list, settings: dict, num_rounds: int, fatal_round: int
+    server: Server,
+    network: LegacyNetwork,
+    settings: dict,
+    num_rounds: int,
+    fatal_round: int,
 ) -> None:
     strategy = create_legacy_strategy(server, fatal_round)
     if settings:
         strategy = server.wrapper = Compressed(strategy, **settings)
-    manager = SimpleClientManager()
-    for proxy in proxies:  # a new server has new connections
-        manager.register(proxy.connect_again())
-    flower_server = LegacyServer(client_manager=manager, strategy=strategy)
+    if "resume" in settings:  # a new server has new connections
+        network.manager = SimpleClientManager()
+        network.connect_clients(server.app.resume_after + 1)
+    flower_server = LegacyServer(client_manager=network.manager, strategy=strategy)
     flower_server.set_max_workers(1)
     flower_server.fit(num_rounds, timeout=None)
 

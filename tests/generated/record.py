@@ -6,6 +6,8 @@ import re
 from dataclasses import dataclass, field
 from typing import Any
 
+import numpy as np
+
 from tests.generated.app import App
 from tests.generated.behaviors import Model
 
@@ -65,6 +67,77 @@ class Call:
 
 
 @dataclass(frozen=True)
+class Arrival:
+    """A compressed model as it has reached a client.
+
+    Attributes
+    ----------
+    data : bytes
+        The packed broadcast.
+    whole : dict
+        The uncompressed arrays beside the broadcast, by name.
+    exact : tuple of str
+        The patterns of the arrays that no link holds.
+    """
+
+    data: bytes
+    whole: dict[str, np.ndarray]
+    exact: tuple[str, ...]
+
+
+@dataclass(eq=False)
+class Job:
+    """One request of the app, which the library may send more than once.
+
+    The config key ``job`` holds its index in `Record.jobs`.
+
+    Attributes
+    ----------
+    metadata : Metadata, optional
+        Of the app's message; None in the legacy API.
+    round, model, mishaps
+        As they were when the first message left the server.
+    sizes, configs, deadlines : list
+        The bytes of the arrays, the app's config and the expiry of each message.
+    arrivals : list of Arrival
+        The messages with a compressed model that have reached the client.
+    num_refusals, num_runs : int
+        How often the client could not decode the model, and has run the app's function.
+    call : Call, optional
+        The last run, unless it has diverged.
+    is_answered : bool
+        Whether the server has fetched the client's answer to the last message.
+    replies : list of bool
+        For each reply that the app has seen, whether it was a result and not an error.
+    is_abandoned : bool
+        Whether the server was killed before it could aggregate the reply.
+    is_forgotten : bool
+        Whether the server has resumed from a checkpoint from before this job.
+    """
+
+    client: int
+    purpose: str
+    metadata: Any = None
+    round: int = 0
+    model: Model = field(default_factory=dict)
+    mishaps: set[str] = field(default_factory=set)
+    sizes: list[int] = field(default_factory=list)
+    configs: list[dict[str, Any]] = field(default_factory=list)
+    deadlines: list[float] = field(default_factory=list)
+    arrivals: list[Arrival] = field(default_factory=list)
+    num_refusals: int = 0
+    num_runs: int = 0
+    call: Call | None = None
+    is_answered: bool = False
+    replies: list[bool] = field(default_factory=list)
+    is_abandoned: bool = False
+    is_forgotten: bool = False
+
+    def __str__(self) -> str:
+        return f"round {self.round}, client {self.client}, {self.purpose}"
+
+
+@dataclass(frozen=True)
 class Transfer:
     """One message with arrays; ``purpose`` is train, evaluate or late."""
 
@@ -83,8 +156,10 @@ class Record:
     ----------
     calls, transfers : list
         In order. The transfers omit what a killed server has not checkpointed.
-    refusals : list of int
-        The client of each model that has arrived, but could not be decoded.
+    jobs, sent_jobs : list of Job
+        In the order in which the app has created them, and in which they were sent.
+    stored : dict
+        By round, the size of each file of the checkpoint's references.
     means : dict
         By round, the mean that the strategy has received instead of the replies.
     models : dict
@@ -100,7 +175,9 @@ class Record:
     app: App
     calls: list[Call] = field(default_factory=list)
     transfers: list[Transfer] = field(default_factory=list)
-    refusals: list[int] = field(default_factory=list)
+    jobs: list[Job] = field(default_factory=list)
+    sent_jobs: list[Job] = field(default_factory=list)
+    stored: dict[int, list[int]] = field(default_factory=dict)
     means: dict[int, Model] = field(default_factory=dict)
     models: dict[int, Model] = field(default_factory=dict)
     ledger: Any = None

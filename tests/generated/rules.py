@@ -78,6 +78,13 @@ APPS_BY_CHECK: dict[str, SearchStrategy[App]] = {
     "initial arrays": draw_ordinary_apps(
         downlink=[True], initial_arrays=["all", "body", "odd"], num_rounds=[2, 3]
     ),
+    # Large enough that the smallest size of a message does not decide its precision.
+    "default step": draw_ordinary_apps(
+        arrays=[(ArraySpec((160, 128)),)],
+        downlink=[True, "auto"],
+        feedback=["ef", "plain"],
+        num_rounds=[3, 4],
+    ),
     "scaled update": draw_clipping_apps(),
     "estimate": draw_apps(  # only this mean reads a sum that has lost a client
         ArraySpec(),
@@ -137,4 +144,73 @@ APPS_OUT_OF_STEP: dict[str, SearchStrategy[App]] = {
         },
         shape=(72, 64),
     ),
+}
+
+
+def _repeat_mishap(kind: str, rounds: range) -> tuple[Mishap, ...]:
+    return tuple(Mishap(kind, round_, 1) for round_ in rounds)
+
+
+_COMPRESSED = {
+    "downlink": [True, "waterfill(nmse=0.02)", "topk(fraction=0.3)"],
+    "shard_bytes": [None],
+}
+_PRIVATE = _COMPRESSED | {"replays": ["auto", False], "absent": [(1,), (1, 2), (2, 3)]}
+#: The choices of `draw_ordinary_apps` for isolation and restarts, by a label of the
+#: checks to be reached. Each suits every front end.
+FLEET_CHOICES: dict[str, dict[str, list[Any]]] = {
+    "other group": _PRIVATE
+    | {"own_models": ["turns", "groups"], "num_clients": [5], "num_rounds": [4, 5]},
+    "missed round": _PRIVATE
+    | {"own_models": ["nobody"], "num_clients": [3, 4], "num_rounds": [5]},
+    "other client": _PRIVATE
+    | {
+        "arrays": [(ArraySpec((72, 64)), ArraySpec((9, 40)))],
+        "own_models": ["secret head"],
+        "initial_arrays": ["body", "all"],
+        "num_clients": [3],
+        "num_rounds": [4],
+    },
+    "second message": _COMPRESSED
+    | {
+        "mishaps": [
+            _repeat_mishap("restart", range(1, 5)),
+            _repeat_mishap("restart before evaluation", range(1, 5))
+            + _repeat_mishap("crash after reply", range(1, 4)),
+            (
+                *_repeat_mishap("restart", range(2, 5)),
+                Mishap("repeated reply", 2, 1),
+                Mishap("late reply", 3, 1),
+            ),
+            tuple(Mishap("restart", 3, client) for client in range(3)),
+        ],
+        "storage": ["context"],
+        "evaluates": [True, False],
+        "resume_after": [0, 2],
+        "num_clients": [3],
+        "num_rounds": [4],
+    },
+    "savings": _COMPRESSED
+    | {
+        "mishaps": [
+            _repeat_mishap("restart", range(2, 8)),
+            _repeat_mishap("divergence", range(2, 6)),
+            (Mishap("late reply", 2, 1), *_repeat_mishap("reconnection", range(6, 9))),
+        ],
+        "own_models": ["nobody"],
+        "evaluates": [False],
+        "num_clients": [2],
+        "num_rounds": [10],
+    },
+    "departed clients": _COMPRESSED
+    | {
+        "own_models": ["nobody", "all"],
+        "has_checkpoint": [True],
+        "num_connected": [2, 3],
+        "num_clients": [12, 8],
+        "num_rounds": [10],
+    },
+}
+APPS_OF_FLEETS = {
+    label: draw_ordinary_apps(**choices) for label, choices in FLEET_CHOICES.items()
 }

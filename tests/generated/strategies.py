@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import numpy as np
-from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
-from flwr.common import (
-    EvaluateIns,
-    FitIns,
-    ndarrays_to_parameters,
-    parameters_to_ndarrays,
-)
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.server import strategy as legacy
 from flwr.serverapp import strategy as flower
 
 from fl_lowrank.strategies import FedBuff
 from tests.generated.behaviors import Model, create_model, edit_model, personalize_model
 from tests.generated.clients import to_model, to_record
-from tests.generated.record import Record
+from tests.generated.record import Job, Record
 from tests.generated.transport import ServerKilled
 
 _OPTIONS: dict[str, dict[str, float]] = {
@@ -37,12 +34,46 @@ class Server:
         The global model that is being sent.
     wrapper : Compressed or CompressedGrid, optional
         The current wrapper.
+    network : WatchedGrid or LegacyNetwork
+        The connections to the clients.
     """
 
-    def __init__(self, record: Record) -> None:
+    def __init__(self, record: Record, checkpoint: Path) -> None:
         self.record, self.app = record, record.app
         self.model: Model = {}
         self.wrapper: Any = None
+        self.network: Any = None
+        self.checkpoint = checkpoint
+
+    def create_job(
+        self, client: int, purpose: str, round_: int, metadata: Any = None
+    ) -> dict[str, float]:
+        """Record a request, and return what its config gains."""
+        config = {"job": len(self.record.jobs)}
+        if purpose == "train":
+            config["lr"] = self.app.compute_rate(client, round_)
+        self.record.jobs.append(Job(client, purpose, metadata))
+        return config
+
+    def match_replies(self, replies: Sequence[Message]) -> None:
+        """Assign replies to jobs as an app does, by the IDs of its own messages."""
+        jobs = {job.metadata.message_id: job for job in self.record.sent_jobs}
+        for reply in replies:
+            request = reply.metadata.reply_to_message_id
+            assert request in jobs, "the app gets a reply to an unknown message"
+            jobs[request].replies.append(reply.has_content())
+
+    def match_results(self, results: Sequence[tuple]) -> None:
+        """Assign legacy results to the last jobs of their clients."""
+        jobs = {job.client: job for job in self.record.sent_jobs}
+        for proxy, _ in results:
+            jobs[proxy.index].replies.append(True)
+
+    def prepare_round(self, round_: int) -> None:
+        """Measure what the server has stored, and let clients come and go."""
+        files = Path(f"{self.checkpoint}.references").glob("*")
+        self.record.stored[round_ - 1] = [path.stat().st_size for path in files]
+        self.network.connect_clients(round_)
 
     def select_model(self, client: int) -> Model:
         return personalize_model(self.app, self.model, client)
@@ -64,6 +95,7 @@ class Server:
         self.model = model | edits
         if self.wrapper is not None:
             self._evict_clients(round_)
+        self.prepare_round(round_ + 1)
 
     def _evict_clients(self, round_: int) -> None:
         calls = self.record.trainings
@@ -106,11 +138,15 @@ def create_strategy(server: Server, node_ids: Sequence[int]) -> flower.Strategy:
                 server.note_reply(content)
         return MetricRecord()
 
-    def personalize(messages):
-        for message in messages if app.own_models != "nobody" else ():
-            model = server.select_model(node_ids.index(message.metadata.dst_node_id))
-            own = to_record(app, model)
-            message.content = RecordDict({**message.content, "arrays": own})
+    def personalize(messages, round_):
+        for message in messages:  # they share one content
+            metadata, content = message.metadata, RecordDict(dict(message.content))
+            client = node_ids.index(metadata.dst_node_id)
+            own = server.create_job(client, metadata.message_type, round_, metadata)
+            content["config"] = ConfigRecord({**content["config"], **own})
+            if app.own_models != "nobody":
+                content["arrays"] = to_record(app, server.select_model(client))
+            message.content = content
         return messages
 
     is_buffered = app.front_end == "FedBuff"
@@ -122,11 +158,7 @@ def create_strategy(server: Server, node_ids: Sequence[int]) -> flower.Strategy:
             nodes = [node_ids[client] for client in app.sample_clients(server_round)]
             sampled = _SampledNodes(grid, nodes)
             messages = super().configure_train(server_round, arrays, config, sampled)
-            for message in personalize(messages):  # they share one content
-                client = node_ids.index(message.metadata.dst_node_id)
-                own = ConfigRecord(dict(message.content["config"]))
-                own["lr"] = app.compute_rate(client, server_round)
-                message.content = RecordDict({**message.content, "config": own})
+            messages = personalize(messages, server_round)
             return sorted(messages, key=lambda m: nodes.index(m.metadata.dst_node_id))
 
         def configure_evaluate(self, server_round, arrays, config, grid):
@@ -134,12 +166,16 @@ def create_strategy(server: Server, node_ids: Sequence[int]) -> flower.Strategy:
             nodes = [node_ids[c] for c in app.list_present_clients(server_round)]
             present = _SampledNodes(grid, nodes)
             messages = super().configure_evaluate(server_round, arrays, config, present)
-            return personalize(messages)
+            return personalize(messages, server_round)
+
+        def aggregate_evaluate(self, server_round, replies):
+            server.match_replies(replies)
 
     class Individual(Sampling):
         """For strategies that do not pass the arrays to the metrics function."""
 
         def aggregate_train(self, server_round, replies):
+            server.match_replies(replies)
             note_replies([m.content for m in replies if m.has_content()], "")
             return super().aggregate_train(server_round, replies)
 
@@ -155,6 +191,7 @@ def create_strategy(server: Server, node_ids: Sequence[int]) -> flower.Strategy:
 
     class Custom(Sampling):
         def aggregate_train(self, server_round, replies):
+            server.match_replies(replies)
             contents = [m.content for m in replies if m.has_content()]
             if not contents:
                 return None, None
@@ -184,29 +221,36 @@ def create_legacy_strategy(server: Server, fatal_round: int) -> legacy.Strategy:
     def write_model(model: Model):
         return ndarrays_to_parameters(list(model.values()))
 
-    def personalize(parameters, client: int):
-        is_shared = app.own_models == "nobody"
-        return parameters if is_shared else write_model(server.select_model(client))
+    def personalize(pairs, clients: list[int], purpose: str, round_: int):
+        by_client = {proxy.index: (proxy, ins) for proxy, ins in pairs}
+        for client in clients:
+            proxy, ins = by_client[client]
+            config = ins.config | server.create_job(client, purpose, round_)
+            ins = replace(ins, config=config)
+            if app.own_models != "nobody":
+                ins.parameters = write_model(server.select_model(client))
+            yield proxy, ins
 
     class Watched(getattr(legacy, app.strategy, legacy.FedAvg)):
         def configure_fit(self, server_round, parameters, client_manager):
             server.model = read_model(parameters)
             pairs = super().configure_fit(server_round, parameters, client_manager)
-            by_client = {}
-            for proxy, ins in pairs:
-                own = ins.config | {"lr": app.compute_rate(proxy.index, server_round)}
-                model = personalize(ins.parameters, proxy.index)
-                by_client[proxy.index] = proxy, FitIns(model, own)
-            return [by_client[client] for client in app.sample_clients(server_round)]
+            clients = app.sample_clients(server_round)
+            return list(personalize(pairs, clients, "train", server_round))
 
         def configure_evaluate(self, server_round, parameters, client_manager):
             server.model = read_model(parameters)
             pairs = super().configure_evaluate(server_round, parameters, client_manager)
-            return [
-                (proxy, EvaluateIns(personalize(parameters, proxy.index), ins.config))
-                for proxy, ins in sorted(pairs, key=lambda pair: pair[0].index)
-                if proxy.index in app.list_present_clients(server_round)
-            ]
+            clients = app.list_present_clients(server_round) if pairs else []
+            return list(personalize(pairs, clients, "evaluate", server_round))
+
+        def evaluate(self, server_round, parameters):
+            if server_round > 0:  # a resumed server also begins with 0
+                server.prepare_round(server_round + 1)
+
+        def aggregate_evaluate(self, server_round, results, failures):
+            server.match_results(results)
+            return None, {}
 
         def aggregate_fit(self, server_round, results, failures):
             for failure in failures:  # Flower hides the exceptions of clients here
@@ -217,6 +261,7 @@ def create_legacy_strategy(server: Server, fatal_round: int) -> legacy.Strategy:
                 for _, result in results:
                     record.calls[result.metrics["call"]].has_arrived = False
                 raise ServerKilled
+            server.match_results(results)
             if not results:
                 return None, {}
             results = sorted(results, key=lambda pair: pair[0].index)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from copy import deepcopy
 
 from flwr.app import Array, Context, Message, RecordDict
+from flwr.server import SimpleClientManager
 
 from fl_lowrank.legacy.wire import REQUEST_TYPE, unpack_request
 from fl_lowrank.tools.testing import (
@@ -17,12 +18,11 @@ from fl_lowrank.tools.testing import (
     Faults,
     LoopbackGrid,
     TimedGrid,
-    late,
 )
-from tests.generated.app import LOSSES, App
+from tests.generated.app import CRASHES, LOSSES, App
 from tests.generated.behaviors import Model
 from tests.generated.clients import Clients
-from tests.generated.record import Call, Transfer
+from tests.generated.record import Call, Job, Transfer
 from tests.legacy.federation import LocalProxy
 
 
@@ -62,6 +62,18 @@ def _count_dense_reply(app: App, call: Call) -> int:
     )
 
 
+def _count_request(
+    clients: Clients, job: Job, config: Mapping, size: int, dense: int
+) -> None:
+    """Record a message of a job. Plain Flower would have sent only the first."""
+    transfer = Transfer(job.round, "down", job.purpose, size, 0 if job.sizes else dense)
+    clients.record.transfers.append(transfer)
+    clients.jobs[job.client] = job
+    job.sizes.append(size)
+    job.configs.append({key: config.get(key) for key in ("server-round", "lr")})
+    job.is_answered = False
+
+
 class _Network(Faults):
     """The faults of the current exchange, by client, and the order of arrivals."""
 
@@ -98,9 +110,14 @@ class WatchedGrid(LoopbackGrid):
         self.fatal_round = 0
         self.round = 0
         self.on_reply = self._count_reply
+        self._jobs: dict[str, Job] = {}  # by the ID of their last message
 
-    def number_job(self, client: int) -> int:
-        """Return the number by which a `Mishap` refers to a training job."""
+    def connect_clients(self, round_: int) -> None:
+        connected = self.record.app.list_connected_clients(round_)
+        self.offline = set(self.node_ids) - {self.node_ids[c] for c in connected}
+
+    def number_job(self, job: Job) -> int:
+        """Return the number by which a `Mishap` refers to a job."""
         return self.round
 
     def select_fault(self, mishaps: set[str]) -> Fault:
@@ -114,7 +131,7 @@ class WatchedGrid(LoopbackGrid):
         app = self.record.app
         is_last = self.round == app.resume_after + app.is_killed
         if "late reply" in mishaps and self.clients.compresses and not is_last:
-            return Fault(reply=late(1), crash=crash)
+            return Fault(crash=crash)  # `collect` holds the reply back
         if mishaps.intersection(LOSSES):
             return Fault(reply=LOST, crash=crash)
         if "repeated reply" in mishaps and self.clients.compresses:
@@ -123,23 +140,26 @@ class WatchedGrid(LoopbackGrid):
 
     def dispatch(self, requests):
         self.faults.faults.clear()
-        for message in requests:
-            if message.content.array_records:
-                self._prepare_request(message)
-        return super().dispatch(requests)
+        with_models = [m for m in requests if m.content.array_records]
+        jobs = [self._prepare_request(message) for message in with_models]
+        message_ids = super().dispatch(requests)
+        self._jobs = {key: job for key, job in self._jobs.items() if job not in jobs}
+        for message, job in zip(with_models, jobs, strict=True):
+            self._jobs[message.metadata.message_id] = job
+        return message_ids
 
-    def _prepare_request(self, message: Message) -> None:
-        node, purpose = message.metadata.dst_node_id, message.metadata.message_type
-        self.round = message.content["config"]["server-round"]
+    def _prepare_request(self, message: Message) -> Job:
+        config, metadata = message.content["config"], message.metadata
+        job = self.record.jobs[config["job"]]
+        if not job.sizes:
+            self.round = config["server-round"]
+            context = self.contexts[metadata.dst_node_id]
+            self.clients.begin_job(job, self.round, self.number_job(job), context)
         size = _count_bytes(message.content["arrays"].values())
-        client = self.node_ids.index(node)
-        self.clients.request_bytes[client] = size
-        dense = _count_dense_bytes(self.clients.select_model(client))
-        self.record.transfers.append(Transfer(self.round, "down", purpose, size, dense))
-        if purpose == "train":
-            mishaps = self.record.app.find_mishaps(client, self.number_job(client))
-            self.faults.faults[client] = self.select_fault(mishaps)
-            self.clients.prepare_job(client, self.contexts[node], mishaps)
+        _count_request(self.clients, job, config, size, _count_dense_bytes(job.model))
+        job.deadlines.append(metadata.created_at + metadata.ttl)
+        self.faults.faults[job.client] = self.select_fault(job.mishaps)
+        return job
 
     def is_awaited(self, call_number: int) -> bool:
         call = self.record.calls[call_number]
@@ -154,9 +174,21 @@ class WatchedGrid(LoopbackGrid):
             super().collect(wanted, message_ids)
             self.on_reply = self._count_reply
             raise ServerKilled
-        return super().collect(wanted, message_ids)
+
+        def has_arrived(request) -> bool:
+            job = self._jobs.get(request.message_id)
+            if job is None or "late reply" not in job.mishaps:
+                return wanted(request)
+            # A loop that polls never asks for the replies of an earlier round.
+            is_asked = wanted(request) and not self.record.app.polls
+            return is_asked and job.round != self.round
+
+        return super().collect(has_arrived, message_ids)
 
     def _count_reply(self, reply: Message) -> None:
+        job = self._jobs.get(reply.metadata.reply_to_message_id)
+        if job and reply.metadata.src_node_id == self.node_ids[job.client]:
+            job.is_answered = True
         if reply.has_error() or not reply.content.array_records:
             return
         number = reply.content["metrics"]["call"]
@@ -180,9 +212,10 @@ class WatchedTimedGrid(WatchedGrid, TimedGrid):
         super().__init__(clients, seconds=lambda client: 700.0 * (client + 1.1) ** 0.5)
         self.num_jobs: Counter[int] = Counter()
 
-    def number_job(self, client: int) -> int:
-        self.num_jobs[client] += 1
-        return self.num_jobs[client]
+    def number_job(self, job: Job) -> int:
+        if job.purpose == "train":
+            self.num_jobs[job.client] += 1
+        return self.num_jobs[job.client]
 
     def select_fault(self, mishaps: set[str]) -> Fault:
         # A reply after the timeout has expired, and is lost.
@@ -206,41 +239,42 @@ class WatchedProxy(LocalProxy):
         """Return a new connection to the same client."""
         proxy = WatchedProxy(self.clients, self.index)
         proxy.context = self.context
+        proxy.cid = f"{self.cid}+"
         return proxy
 
-    def _count_instruction(self, ins, purpose: str) -> None:
+    def _count_instruction(self, ins) -> Job:
+        job = self.record.jobs[ins.config["job"]]
+        if not job.sizes:
+            round_ = ins.config["server-round"]
+            self.clients.begin_job(job, round_, round_, self.context)
         tensors = ins.parameters.tensors
         size = sum(map(len, set(tensors)))
         if ins.parameters.tensor_type == REQUEST_TYPE:
             size = _count_bytes(unpack_request(tensors)[1].values())
-        self.clients.request_bytes[self.index] = size
         app = self.record.app
-        model = self.clients.select_model(self.index)
+        model = job.model
         if app.uplink != "identity()" or app.select_arrays("uplink rule"):
             # With a lossy uplink, floats are sent in their initial dtypes.
             floats = (i for i in model if app.arrays[i].dtype.startswith("float"))
             floats = [i for i in floats if app.arrays[i].is_float]
             model = model | {i: model[i].astype(app.arrays[i].dtype) for i in floats}
-        dense = _count_dense_bytes(model)
-        round_ = ins.config["server-round"]
-        self.record.transfers.append(Transfer(round_, "down", purpose, size, dense))
+        _count_request(self.clients, job, ins.config, size, _count_dense_bytes(model))
+        return job
 
     def evaluate(self, ins, timeout, group_id):
-        self._count_instruction(ins, "evaluate")
+        self._count_instruction(ins)
         with self.clients.watch_state(self.index):
             return super().evaluate(ins, timeout, group_id)
 
     def fit(self, ins, timeout, group_id):
-        self._count_instruction(ins, "train")
-        round_ = ins.config["server-round"]
-        mishaps = self.record.app.find_mishaps(self.index, round_)
-        self.clients.prepare_job(self.index, self.context, mishaps)
+        job = self._count_instruction(ins)
+        round_, mishaps = job.round, job.mishaps
         saved = deepcopy(self.context.state)
         if "lost request" in mishaps:
             raise TimeoutError
         with self.clients.watch_state(self.index):
             result = super().fit(ins, timeout, group_id)
-        if self.index in self.clients.crashing:
+        if mishaps.intersection(CRASHES):
             self.context.state = saved
         if mishaps.intersection(LOSSES):
             raise TimeoutError
@@ -251,3 +285,22 @@ class WatchedProxy(LocalProxy):
             dense = _count_dense_reply(self.record.app, call)
             self.record.transfers.append(Transfer(round_, "up", "train", size, dense))
         return result
+
+
+class LegacyNetwork:
+    """The connections of all legacy clients, and the manager of the present server."""
+
+    def __init__(self, clients: Clients) -> None:
+        self.app = clients.app
+        self.proxies = [WatchedProxy(clients, i) for i in range(self.app.num_clients)]
+        self.manager = SimpleClientManager()
+
+    def connect_clients(self, round_: int) -> None:
+        connected = self.app.list_connected_clients(round_)
+        for client, proxy in enumerate(self.proxies):
+            reconnects = "reconnection" in self.app.find_mishaps(client, round_)
+            if reconnects or client not in connected:
+                self.manager.unregister(proxy)
+            if client in connected and proxy.cid not in self.manager.all():
+                self.proxies[client] = proxy.connect_again()
+                self.manager.register(self.proxies[client])

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from tests.generated.app import App
+from tests.generated.app import CRASHES, App
 from tests.generated.behaviors import to_real
 from tests.generated.properties.compare import (
     compute_rounding,
@@ -31,17 +31,30 @@ _AHEAD = {"ef(ahead=0)": 0.0, "ef(ahead=1)": 1.0, "plain": 0.0}
 def check_one_model(record: Record) -> Iterator[str]:
     app = record.app
     turns = {turn.call: turn for turn in list_turns(record)}
-    forgetful = {
-        m.client for m in app.mishaps if m.kind.startswith(("crash", "restart"))
-    }
-    # A fingerprint makes a client refuse a delta to another reference than its own.
-    is_excused = set(record.refusals) <= forgetful or app.resume_after
-    require(is_excused, "references differ", f"clients {record.refusals}")
+    _check_refusals(record)
     for call in record.calls:
         require(list(call.received) == list(call.sent), "other arrays", call)
         for index in call.sent:
             yield from _check_restored(app, call, index)
             yield from _check_received(app, call, turns.get(call), index)
+
+
+def _check_refusals(record: Record) -> None:
+    """Check that both ends hold the same reference, unless one of them has lost it.
+
+    A fingerprint makes a client refuse a delta to another reference than its own.
+    """
+    in_context = record.app.storage == "context"
+    out_of_step = set()
+    for job in record.sent_jobs:
+        if in_context and "restart" in job.mishaps:
+            out_of_step.add(job.client)
+        if job.num_refusals:
+            require(job.client in out_of_step, "references differ", job)
+        if job.is_forgotten or (in_context and job.mishaps.intersection(CRASHES)):
+            out_of_step.add(job.client)
+        elif job.num_runs:
+            out_of_step.discard(job.client)
 
 
 def _check_restored(app: App, call: Call, index: int) -> Iterator[str]:

@@ -12,13 +12,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fl_lowrank.defaults import MOMENTUM_UPLINK, PRESETS
+from fl_lowrank.defaults import MOMENTUM_DOWNLINK, MOMENTUM_UPLINK, PRESETS
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from tests.generated.app import OPTIMIZERS, App
 from tests.generated.behaviors import Model, to_real
 from tests.generated.properties.compare import FRAMING_BYTES, require
 from tests.generated.properties.conservation import read_state
-from tests.generated.properties.history import list_turns
+from tests.generated.properties.history import Turn, list_turns
 from tests.generated.record import Call, Record
 
 #: A sender that searches for its step comes at least this close to the error target.
@@ -93,22 +93,28 @@ def _find_uplink_target(app: App, round_: int) -> Target:
     return Target(**{name: float(value) for name, value in pairs})
 
 
+def _compute_exact_reply(app: App, turn: Turn) -> Model:
+    """Return the reply that a lossless compressor would give, with the residual."""
+    call, exact = turn.call, {}
+    decay = 0.5 if "decay" in app.feedback else 1.0
+    for i, trained in call.trained.items():
+        residual = decay * call.unit * read_state(turn.last, i)
+        exact[i] = to_real(call.sent[i]) + trained - call.received[i] + residual
+    return exact
+
+
 def check_uplink_targets(record: Record) -> Iterator[str]:
     """Each reply of round 1 meets the targets, and the whole run does on average."""
     app = record.app
     has_target = app.uplink in ("auto", *TARGETS) and not app.is_single_round
     if not (app.has_ordinary_weights and has_target) or app.has_share:
         return
-    decay = 0.5 if "decay" in app.feedback else 1.0
     messages = []
     for turn in list_turns(record):
         call = turn.call
         if call.decoded is None:
             continue
-        exact = {}  # the reply that a lossless compressor would give
-        for i, trained in call.trained.items():
-            residual = decay * call.unit * read_state(turn.last, i)
-            exact[i] = to_real(call.sent[i]) + trained - call.received[i] + residual
+        exact = _compute_exact_reply(app, turn)
         error = compute_distance(exact, call.decoded)
         nmse = error / compute_distance(exact, call.sent)
         target = _find_uplink_target(app, call.round)
@@ -143,3 +149,49 @@ def check_downlink_targets(record: Record) -> Iterator[str]:
         size = target.compute_size(call.restored)
         message = Measurement(nmse, target.nmse, call.bytes_down, size)
         yield from _check_messages([message], "downlink", call)
+
+
+def _compute_rms(a: Model, b: Model) -> float:
+    return (compute_distance(a, b) / sum(x.size for x in a.values())) ** 0.5
+
+
+def _find_default_step(
+    app: App, call: Call, updates: dict[Call, float]
+) -> float | None:
+    """Return the largest step that the manual allows; None before the first update."""
+    version = call.round if call.trained else call.round + 1
+    rounds = [other.round for other in updates if other.round < version]
+    if not rounds:
+        return None
+    if app.front_end == "FedBuff":  # any job that was in flight may be the last
+        typical = max(list(updates.values())[-3 * app.num_clients :])
+    else:
+        typical = np.median([x for c, x in updates.items() if c.round == rounds[-1]])
+    is_strict = app.downlink == "auto" and app.strategy in OPTIMIZERS
+    spec = MOMENTUM_DOWNLINK if is_strict else PRESETS[app.preset].downlink
+    (factor,) = re.findall(r"updates=([^,)]+)", parse_scheduled(spec).at(version))
+    return float(factor) * typical
+
+
+def check_default_downlink(record: Record) -> Iterator[str]:
+    """Every client's model is within half a step, which follows the clients' updates.
+
+    This bounds the root mean square of the error, whichever rounds a client has missed.
+    """
+    app = record.app
+    if not (app.has_ordinary_weights and app.downlink in (True, "auto")):
+        return
+    if app.has_share:  # such clients compress the difference to their shared vector
+        return
+    turns = {turn.call: turn for turn in list_turns(record)}
+    updates: dict[Call, float] = {}
+    for call in record.calls:
+        step = _find_default_step(app, call, updates)
+        if step is not None:
+            error = _compute_rms(call.sent, call.restored)
+            where = f"{call}: {error / step:.3g} steps"
+            require(error <= step / 2.0, "the default downlink is coarse", where)
+            yield "default step"
+        if call.decoded is not None:
+            exact = _compute_exact_reply(app, turns[call])
+            updates[call] = _compute_rms(exact, call.sent)

@@ -1,0 +1,146 @@
+"""Restarts cost bytes, never rounds: the statements of docs/fault-tolerance.md."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from tests.generated.app import LOSSES, OPTIMIZERS, App
+from tests.generated.process import observe_app
+from tests.generated.properties.compare import FRAMING_BYTES, require
+from tests.generated.properties.history import list_turns
+from tests.generated.record import Job, Record
+
+#: Faults change the models, so later messages may be larger by this factor.
+_SIZE_SLACK = 1.5
+
+
+def check_participation(record: Record) -> Iterator[str]:
+    """A client that could train or evaluate with plain Flower does so, and once."""
+    app = record.app
+    # A summed feedback state cannot take the update of a client that has lost its part.
+    rejected = {
+        t.call for t in list_turns(record) if t.call.has_arrived and not t.is_accepted
+    }
+    for job in record.sent_jobs:
+        require(job.num_runs <= 1, "the app runs twice for one request", job)
+        require(sum(job.replies) <= 1, "the app gets a result twice", job)
+        if len(job.sizes) > 1:
+            _check_second_message(job)
+            yield "second message"
+        # FedBuff ends with jobs in flight, and its clients may leave during a job.
+        is_unfinished = app.front_end == "FedBuff" and not job.is_answered
+        if job.mishaps.intersection(LOSSES) or job.is_abandoned or is_unfinished:
+            continue
+        require(job.num_runs == 1, "a healthy client misses a round", job)
+        if job.call is not None and job.call not in rejected:
+            _check_reply(app, job)
+        yield job.purpose
+
+
+def _check_second_message(job: Job) -> None:
+    require(len(job.sizes) == 2, "a request is sent more than twice", job)
+    is_refused = job.num_refusals and job.mishaps.isdisjoint(LOSSES)
+    require(is_refused, "a request is sent again without a refusal", job)
+    require(job.configs[0] == job.configs[1], "the config has changed", job)
+    if job.deadlines:  # the legacy API has none
+        first, second = job.deadlines
+        where = f"{job}: by {second - first:.0f} s"
+        require(abs(second - first) < 1.0, "the deadline has moved", where)
+
+
+def _check_reply(app: App, job: Job) -> None:
+    """Check that the app sees the result under its own message's ID, and no error."""
+    if job.purpose == "train" and app.gets_mean:
+        require(job.call.decoded is not None, "the mean lacks an update", job)
+        return
+    if job.purpose == "train" and app.front_end == "FedBuff" and not job.replies:
+        return  # FedBuff drops the replies after its last version
+    replies = job.replies[:1] if "repeated reply" in job.mishaps else job.replies
+    require(replies == [True], "the app does not get one result", f"{job}: {replies}")
+
+
+def _list_settled_jobs(record: Record) -> list[Job]:
+    """Return the jobs of clients that have replied since the run's last fault.
+
+    A reconnection loses nothing, and so is no such fault.
+    """
+    app = record.app
+    settled, recovered = [], set()
+    for job in record.sent_jobs:
+        is_before_resume = job.round <= app.resume_after or job.is_abandoned
+        if job.mishaps - {"reconnection"} or is_before_resume:
+            settled, recovered = [], set()
+        elif job.client in recovered:
+            settled.append(job)
+        elif job.call is not None and job.call.has_arrived:
+            recovered.add(job.client)
+    return settled
+
+
+def check_savings(record: Record) -> Iterator[str]:
+    """When faults stop, messages are about as small as in a run without faults."""
+    app = record.app
+    if not (app.has_ordinary_weights and (app.mishaps or app.resume_after)):
+        return
+    if not (settled := _list_settled_jobs(record)):
+        return
+    healthy = replace(app, mishaps=(), resume_after=0, is_killed=False)
+    if not (usual := _list_settled_jobs(observe_app(healthy))):
+        return
+    if app.strategy in OPTIMIZERS:  # they widen the arrays, which are then sent anew
+        usual = [job for job in usual if job.round >= settled[0].round] or usual
+    for link, measure in {
+        "downlink": lambda job: sum(job.sizes),
+        "uplink": lambda job: job.call.bytes_up if job.call else 0,
+    }.items():
+        largest = max(map(measure, usual))
+        for job in settled:
+            is_small = measure(job) <= _SIZE_SLACK * largest + FRAMING_BYTES
+            where = f"{job}: {measure(job)} bytes instead of {largest}"
+            require(is_small or not largest, f"the {link} stays large", where)
+            yield "savings"
+
+
+def check_polling(record: Record) -> Iterator[str]:
+    """A loop that pushes and pulls has the rounds and the bytes of one that waits."""
+    if not record.app.polls:
+        return
+    runs = record, observe_app(replace(record.app, polls=False))
+    found, expected = (
+        [(row["round"], row["num_replies"]) for row in run.ledger.rounds()]
+        for run in runs
+    )
+    require(found == expected, "polling changes the rounds", f"{found}, {expected}")
+    found, expected = (
+        sum(t.num_bytes for t in run.transfers if t.purpose != "late") for run in runs
+    )
+    where = f"{found} bytes instead of {expected}"
+    require(found <= 1.1 * expected + FRAMING_BYTES, "polling costs bytes", where)
+    yield "polling"
+
+
+def check_storage(record: Record) -> Iterator[str]:
+    """The server keeps a model for each connected client, and as many for the others.
+
+    The checkpoint's folder has a file for each array, so the large files count models.
+    """
+    app = record.app
+    if not app.has_ordinary_weights:
+        return
+    limit = min(2 * len(app.list_connected_clients(1)), app.num_clients)
+    if app.initial_arrays != "nobody":
+        limit += 1  # the model that new clients hold
+    sizes = [[x.nbytes for x in job.model.values()] for job in record.sent_jobs]
+    array_bytes, model_bytes = max(map(max, sizes)), max(map(sum, sizes))
+    for round_, files in record.stored.items():
+        if not files:
+            continue
+        count = sum(size >= array_bytes for size in files)
+        where = f"round {round_}: {count} instead of {limit}"
+        require(count <= limit, "the server keeps too many models", where)
+        # Unconfirmed links are smaller than their model, and replays take two models.
+        total = 2 * limit + (2 if app.allows_replays else 0)
+        where = f"round {round_}: {sum(files) / model_bytes:.1f} models"
+        require(sum(files) <= total * model_bytes, "the server keeps old links", where)
+        yield "stored models" if app.num_connected is None else "departed clients"

@@ -36,7 +36,7 @@ def divide_group_sizes(
     """Divide the bytes of jointly coded arrays in proportion to their dense sizes."""
     sizes = Counter[str]()
     for names, size in groups:
-        total = sum(dense[name] for name in names) or 1
+        total = max(sum(dense[name] for name in names), 1)  # arrays may be empty
         for name in names:
             sizes[name] += size * dense[name] // total
     return sizes

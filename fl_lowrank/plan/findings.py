@@ -80,8 +80,10 @@ def is_same_array(identity: int | None, other: int) -> bool:
     """
     if identity is None:
         return False
-    ours, theirs = (divmod(x, 1 << _HALF_BITS) for x in (identity, other))
-    return ours[1] == theirs[1] or ours[0] == theirs[0] != 0
+    high, low = divmod(identity, 1 << _HALF_BITS)
+    other_high, other_low = divmod(other, 1 << _HALF_BITS)
+    is_in_list = high != 0  # the identity of a named array has no high half
+    return low == other_low or (is_in_list and high == other_high)
 
 
 def select_valid(
@@ -150,15 +152,15 @@ def find_recomputed(received: Samples, returned: Samples, last: Findings) -> set
     with np.errstate(over="ignore", invalid="ignore"):
         moves = new - last_new, old - last_old, last_new - last_old
         slopes, errors = _fit_slopes(*moves, sizes)
-    return {
-        name
-        for name, slope, error in zip(names, slopes, errors, strict=True)
-        if (
-            slope + error < _MIN_SLOPE
-            if error <= _MIN_SLOPE
-            else last[name].is_recomputed
-        )
-    }
+    recomputed = set[str]()
+    for name, slope, error in zip(names, slopes, errors, strict=True):
+        if error <= _MIN_SLOPE:
+            is_recomputed = slope + error < _MIN_SLOPE
+        else:
+            is_recomputed = last[name].is_recomputed
+        if is_recomputed:
+            recomputed.add(name)
+    return recomputed
 
 
 def _fit_slopes(
@@ -175,7 +177,7 @@ def _fit_slopes(
     y, x, u = (np.where(known, part, 0.0) for part in (y, x, z))
     count, xx, xu, uu, xy, uy = (
         np.add.reduceat(part, begins)
-        for part in (known * 1.0, x * x, x * u, u * u, x * y, u * y)
+        for part in (known.astype(np.float64), x * x, x * u, u * u, x * y, u * y)
     )
     determinant = xx * uu - xu * xu
     is_known = (count >= _MIN_MOVED) & (determinant > _MIN_INDEPENDENCE * xx * uu)

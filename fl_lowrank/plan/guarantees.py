@@ -74,8 +74,9 @@ def _find_runs(flags: NDArray[np.bool_], length: int) -> NDArray[np.bool_]:
 
 def _find_positive_rows(matrix: NDArray[Any]) -> NDArray[np.bool_]:
     """Return which rows are positive and long enough; their starts rule out most."""
+    if matrix.shape[1] < _MIN_LINE:
+        return np.zeros(len(matrix), np.bool_)
     rows = np.asarray((matrix[:, : 4 * _MIN_RUN] > 0.0).all(1))
-    rows &= matrix.shape[1] >= _MIN_LINE
     rows[rows] = (matrix[rows] > 0.0).all(1)
     return rows
 
@@ -96,7 +97,9 @@ def find_flipped(values: NDArray[Any], changed: NDArray[Any]) -> NDArray[np.int6
     if not (values == 0.0).any():
         return np.empty(0, np.int64)
     runs = find_positive_runs(np.asarray(values >= 0.0))
-    return np.flatnonzero(runs is not None and runs & (values > 0.0) & (changed < 0.0))
+    if runs is None:
+        return np.empty(0, np.int64)
+    return np.flatnonzero(runs & (values > 0.0) & (changed < 0.0))
 
 
 def find_endangered(

@@ -126,8 +126,10 @@ def find_predictors(held: Arrays, wanted: Arrays) -> dict[str, str]:
             n: _square(sample.entries - old[n].entries)
             for n in others[:_MAX_SAME_SHAPE]
         }
-        best = min(errors, key=errors.__getitem__, default="")
-        if errors and errors[best] < _square(sample.entries) and np.isfinite(x).all():
+        if not errors:
+            continue
+        best = min(errors, key=errors.__getitem__)
+        if errors[best] < _square(sample.entries) and np.isfinite(x).all():
             found[name] = best
     return found
 
@@ -220,21 +222,27 @@ def find_deltas(
     """
     deltas = set[str]()
     unclear = set[str]()
-    size = 0
+    num_delta_entries = 0
     for name, new in returned.items():
         to_own, to_zero = _measure_distances(received[name], new)
         # Weights that shrink are somewhat nearer to zero too, but keep their direction.
         old = received[name].entries[new.entries != 0.0]
         is_likely = are_likely and to_own - to_zero > _square(old) / 3.0
-        margin = _SOMEWHAT_NEARER if is_likely else _NEARER
-        factor = 1.0 / _NEARER if name in added else margin
-        size += new.size * (factor * to_zero < to_own)
+        if name in added:
+            margin = 1.0 / _NEARER
+        elif is_likely:
+            margin = _SOMEWHAT_NEARER
+        else:
+            margin = _NEARER
+        if margin * to_zero < to_own:
+            num_delta_entries += new.size
         if _NEARER * to_zero < to_own:
             deltas.add(name)
-        elif to_zero < _NEARER * to_own or not to_zero:
+        elif to_zero < _NEARER * to_own or to_zero == 0.0:
             unclear.add(name)
-    is_majority = 2 * size > sum(sample.size for sample in returned.values())
-    return deltas | unclear if is_majority else deltas
+    if 2 * num_delta_entries > sum(sample.size for sample in returned.values()):
+        return deltas | unclear
+    return deltas
 
 
 def find_masked(received: Samples, returned: Samples) -> set[str]:

@@ -23,7 +23,8 @@ _TINY_MODEL = 1000  # entries
 def is_small(shape: tuple[int, ...]) -> bool:
     """Return whether an array is exact in its first message."""
     size = math.prod(shape)
-    return size < (_SMALL_VECTOR if size in shape else _SMALL_ARRAY)
+    is_vector = size in shape  # all other dimensions are 1
+    return size < (_SMALL_VECTOR if is_vector else _SMALL_ARRAY)
 
 
 def is_tiny(model: Arrays) -> bool:

@@ -246,7 +246,9 @@ def has_dead_weights(a: UplinkFacts, *, was_uneven: bool, was_dead: bool) -> boo
     if not (was_dead or has_small_weights(a)):
         return False
     old = sample_entries(a.received)
-    new = sample_entries(a.values) + a.is_delta * old
+    new = sample_entries(a.values)
+    if a.is_delta:
+        new = old + new
     is_small = (abs(new) <= np.median(abs(new))) & (old != 0.0)
     if np.count_nonzero(is_small) < _MIN_DEAD:
         return False

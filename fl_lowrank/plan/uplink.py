@@ -94,6 +94,21 @@ class UplinkSettings:
     allows_renaming: bool = True
 
 
+@dataclass(frozen=True)
+class _Roles:
+    """The names of the arrays that are no ordinary weights; see `UplinkFacts`."""
+
+    deltas: set[str]
+    squares: set[str]
+    moments: set[str]
+    companions: set[str]
+    recomputed: set[str]
+
+
+def _omit_samples(samples: relations.Samples, names: set[str]) -> relations.Samples:
+    return {name: sample for name, sample in samples.items() if name not in names}
+
+
 class UplinkPlanner:
     """Plans the arrays of one reply.
 
@@ -117,67 +132,107 @@ class UplinkPlanner:
     ) -> None:
         self._arrays = arrays
         self.settings = settings
-        patterns = settings.patterns
         self._expected = {
-            name: plan_by_name(NameFacts(name, x.dtype.kind == "f", patterns))
+            name: plan_by_name(NameFacts(name, x.dtype.kind == "f", settings.patterns))
             for name, x in arrays.after.items()
         }
+
+        # Only arrays that can be sent as updates are compared with each other.
         names = [
             name
             for name, plan in self._expected.items()
             if name in arrays.matched and plan.mode is not Mode.EXACT
         ]
-        self._old, self._new = old, new = [
-            relations.sample_floats({name: side[name] for name in names})
-            for side in (arrays.before, arrays.after)
-        ]
+        self._old = relations.sample_floats({n: arrays.before[n] for n in names})
+        self._new = relations.sample_floats({n: arrays.after[n] for n in names})
+        roles = self._find_roles(last)
+
+        self._facts = self._collect_facts(roles, last)
+        self._first_reasons = dict[str, Reason]()
+        self.plans = {name: self._plan(facts) for name, facts in self._facts.items()}
+
+    def _find_roles(self, last: Findings) -> _Roles:
+        """Compare the sampled arrays; each test skips what earlier tests explain."""
+        arrays, settings = self._arrays, self.settings
+        old, new = self._old, self._new
+        never_deltas = {*arrays.copies, *arrays.masked}
+
         deltas = set[str]()
         if settings.allows_deltas:
             deltas = relations.find_deltas(
                 old, new, find_added(old, last), are_likely=settings.shows_replies
             )
-        deltas.difference_update(arrays.copies, arrays.masked)
-        others = {name: sample for name, sample in new.items() if name not in deltas}
+            deltas -= never_deltas
+
+        squares = relations.find_squares(_omit_samples(new, deltas))
+
+        # The user's rule for an array takes precedence over the next two guesses.
+        named = set(filter(settings.patterns.is_named, new))
+        unexplained = _omit_samples(new, deltas | squares | named)
         known = [n for n, finding in last.items() if finding.reason is Reason.MOMENTS]
-        squares = relations.find_squares(others)
-        free = {
-            n: x
-            for n, x in others.items()
-            if not (n in squares or patterns.is_named(n))
-        }
-        moments = relations.find_moments(old, free, known)
+        moments = relations.find_moments(old, unexplained, known)
+
         companions = relations.find_companions(
             {name: x.shape for name, x in arrays.after.items()}
         )
+        if settings.allows_deltas:
+            candidates = unexplained.keys() - moments - never_deltas
+            deltas |= self._find_variate_deltas(companions, candidates)
+
+        recomputed = find_recomputed(old, _omit_samples(new, deltas), last)
+        return _Roles(deltas, squares, moments, companions, recomputed)
+
+    def _find_variate_deltas(
+        self, companions: set[str], candidates: set[str]
+    ) -> set[str]:
+        """Return the candidates that may be deltas of control variates.
+
+        A server may add these up. If one were coded against the received array, the sum
+        would also collect the errors of the downlink.
+        """
+        old, new = self._old, self._new
         weights = {x.entries.tobytes() for n, x in new.items() if n not in companions}
-        # A server may add up a control variate's deltas. If one were coded against the
-        # received array, the sum would also collect the errors of the downlink.
-        deltas |= {
+        return {
             name
-            for name in companions & free.keys() - moments
-            if settings.allows_deltas
-            and new[name].entries.tobytes() not in weights  # as a tied weight is
+            for name in companions & candidates
+            if new[name].entries.tobytes() not in weights  # as a tied weight is
             and not relations.is_derived(old[name], new[name])
             and not values.has_one_sign(new[name].entries)
-        }.difference(arrays.copies, arrays.masked)
-        others = {name: sample for name, sample in others.items() if name not in deltas}
-        recomputed = find_recomputed(old, others, last)
-        # A finding about values says nothing about a delta, and the reverse.
-        previous = {n: f.reason for n, f in last.items() if f.is_delta == (n in deltas)}
-        changed = {
-            name: x
-            for name, x in arrays.after.items()
-            if name in new
-            and (
-                x.any()
-                if name in deltas
-                else not values.is_equal(x, arrays.before[name])
-            )
         }
-        size = settings.target_bytes(sum(x.nbytes for x in changed.values()))
-        smallest = select_smallest(changed, size * settings.has_error_target)
-        compresses_short = is_tiny(arrays.received) and not settings.has_error_target
-        self._facts = {
+
+    def _select_changed(self, deltas: Collection[str]) -> Arrays:
+        """Return the sampled arrays that training has changed."""
+        changed = {}
+        for name in self._new:
+            x = self._arrays.after[name]
+            if name in deltas:
+                is_changed = bool(x.any())
+            else:
+                is_changed = not values.is_equal(x, self._arrays.before[name])
+            if is_changed:
+                changed[name] = x
+        return changed
+
+    def _collect_facts(self, roles: _Roles, last: Findings) -> dict[str, UplinkFacts]:
+        """Return all that the rules may know about each array before it is encoded."""
+        arrays, settings = self._arrays, self.settings
+        patterns = settings.patterns
+        # A finding about values says nothing about a delta, and the reverse.
+        previous = {
+            name: finding.reason
+            for name, finding in last.items()
+            if finding.is_delta == (name in roles.deltas)
+        }
+        changed = self._select_changed(roles.deltas)
+        # Exact arrays enlarge a message, which only an error target allows.
+        if settings.has_error_target:
+            size = settings.target_bytes(sum(x.nbytes for x in changed.values()))
+            smallest = select_smallest(changed, size)
+            compresses_short = False
+        else:
+            smallest = set()
+            compresses_short = is_tiny(arrays.received)
+        return {
             name: UplinkFacts(
                 name,
                 x.dtype.kind == "f",
@@ -186,29 +241,27 @@ class UplinkPlanner:
                 received=arrays.before[name],
                 is_named=patterns.is_named(name),
                 previous=previous.get(name),
-                is_companion=name in companions,
+                is_companion=name in roles.companions,
                 is_new=name not in arrays.received,
                 is_reshaped=name in arrays.received and name not in arrays.matched,
                 is_auxiliary=name in arrays.auxiliary,
-                is_delta=name in deltas,
+                is_delta=name in roles.deltas,
                 is_copy=name in arrays.copies,
                 is_masked=name in arrays.masked,
-                is_moment=name in moments,
-                is_square=name in squares,
-                is_unchanged=name in new and name not in changed,
+                is_moment=name in roles.moments,
+                is_square=name in roles.squares,
+                is_unchanged=name in self._new and name not in changed,
                 is_smallest=name in smallest,
                 compresses_short=compresses_short,
                 is_visible=settings.shows_replies,
                 is_summed=settings.is_summed,
-                is_recomputed=name in recomputed,
+                is_recomputed=name in roles.recomputed,
                 takes_corrections=settings.takes_corrections,
                 takes_kept=settings.takes_kept,
                 has_error_target=settings.has_error_target,
             )
             for name, x in arrays.after.items()
         }
-        self._first_reasons = dict[str, Reason]()
-        self.plans = {name: self._plan(facts) for name, facts in self._facts.items()}
 
     def _plan(self, facts: UplinkFacts) -> ArrayPlan:
         """Apply the rules, and fall back to an update where the server needs one."""
@@ -217,16 +270,16 @@ class UplinkPlanner:
         settings, expected = self.settings, self._expected[facts.name]
         if plan.mode is not Mode.EXACT or expected.mode is Mode.EXACT:
             return plan
-        is_recomputed = plan.reason is Reason.RECOMPUTED
         # The server would add the client's vector to an exact array.
         is_shared = (
             facts.is_summed
             and facts.name in self._new
             and facts.name in settings.shared
         )
-        if (is_shared and plan.reason is not Reason.INFINITE) or (
-            is_recomputed and (settings.keeps_updates or not settings.allows_exact)
-        ):
+        if is_shared and plan.reason is not Reason.INFINITE:  # which has no update
+            return ArrayPlan(Mode.LOSSLESS, plan.reason, facts.name)
+        needs_update = settings.keeps_updates or not settings.allows_exact
+        if needs_update and plan.reason is Reason.RECOMPUTED:
             return ArrayPlan(Mode.LOSSLESS, plan.reason, facts.name)
         return plan if settings.allows_exact else expected
 

@@ -7,13 +7,30 @@ from functools import partial
 import pytest
 
 from fl_lowrank.plan.rules import Reason
+from tests.generated.app import App, ArraySpec, Mishap
 from tests.generated.checking import PROPERTIES, Tally, check_app
-from tests.generated.drawing import draw_apps
+from tests.generated.drawing import draw_apps, draw_ordinary_apps
 from tests.generated.faults import FAULTS, insert_fault
-from tests.generated.rules import APPS_BY_CHECK, APPS_BY_RULE, APPS_OUT_OF_STEP
+from tests.generated.rules import (
+    APPS_BY_CHECK,
+    APPS_BY_RULE,
+    APPS_OUT_OF_STEP,
+    FLEET_CHOICES,
+)
 from tests.generated.sampling import check_sample
 
 FRONT_ENDS = ("Compressed", "CompressedGrid", "legacy", "FedBuff")
+#: Reaches the properties of isolation and restarts, which a small sample may miss.
+RESTARTING_GROUPS = App(
+    arrays=(ArraySpec((72, 64)),),
+    front_end="CompressedGrid",
+    downlink=True,
+    polls=True,
+    num_rounds=4,
+    own_models="groups",
+    mishaps=(Mishap("restart", 2, 1),),
+    has_checkpoint=True,
+)
 
 
 def test_a_small_sample_has_all_properties() -> None:
@@ -23,6 +40,7 @@ def test_a_small_sample_has_all_properties() -> None:
     for label, apps in APPS_BY_CHECK.items():
         check_sample(check, apps, 2, label)
     check_sample(check, draw_apps(uplink="identity()", downlink=None), 3, "lossless")
+    check(RESTARTING_GROUPS)
     assert [name for name in PROPERTIES if not tally.checks[name]] == []
     labels = {label for counts in tally.checks.values() for label in counts}
     assert labels >= {"residual", "shared vector", "mean", "delta", "step-ahead"}
@@ -72,6 +90,16 @@ def test_clients_that_are_out_of_step_have_all_properties(name: str) -> None:
     tally = Tally()
     check_sample(partial(check_app, tally=tally), APPS_OUT_OF_STEP[name], 6, name)
     assert tally.checks["every client"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("front_end", FRONT_ENDS)
+@pytest.mark.parametrize("label", FLEET_CHOICES)
+def test_fleets_that_change_have_all_properties(label: str, front_end: str) -> None:
+    tally = Tally()
+    apps = draw_ordinary_apps(front_end=[front_end], **FLEET_CHOICES[label])
+    check_sample(partial(check_app, tally=tally), apps, 2, f"{label}/{front_end}")
+    assert any(counts[label] for counts in tally.checks.values())
 
 
 def test_the_inserted_faults_still_fit_the_code() -> None:

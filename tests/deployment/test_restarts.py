@@ -1,0 +1,138 @@
+"""Restarts of real processes cost bytes, never rounds. ``pytest -s`` shows both."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+
+import psutil
+import pytest
+
+from simulations.runner.local import free_port
+from simulations.runner.superlink import CONNECTION
+from tests.deployment import restarting
+from tests.deployment.federation import REPOSITORY, Federation
+from tests.deployment.node import TIMEOUT_SECONDS, wait_for
+from tests.deployment.restarting import NUM_CLIENTS, NUM_ROUNDS
+from tests.legacy.test_entry_points import started
+
+pytestmark = pytest.mark.timeout(1800)
+
+#: The first rounds after client 0 has lost its state, client 1 has restarted with its
+#: state, and the server has resumed.
+DELETED, RESTARTED, RESUMED = 3, 5, 6
+PROJECT = """
+[project]
+name = "restarting"
+version = "1.0.0"
+
+[tool.flwr.app]
+publisher = "fl-lowrank"
+components = {{ serverapp = "app:server_app", clientapp = "app:client_app" }}
+config = {{ folder = "{folder}" }}
+"""
+
+
+def run_with_restarts(
+    folder: Path,
+    start_server: Callable[[], subprocess.Popen],
+    state_folder: Path,
+    restart_client: Callable[[], None],
+) -> None:
+    """Delete a state, restart a client, and kill the server before a checkpoint."""
+    faults = {
+        folder / f"pause-{DELETED - 1}": lambda pid: shutil.rmtree(state_folder),
+        folder / f"pause-{RESTARTED - 1}": lambda pid: restart_client(),
+        folder / f"pause-{RESUMED}": lambda pid: psutil.Process(pid).kill(),
+    }
+    for pause in faults:
+        pause.touch()
+    server = start_server()
+    for pause, inject_fault in faults.items():
+        inject_fault(wait_for_pause(server, pause))
+        pause.unlink()
+    server.kill()  # `flwr run` outlives its ServerApp
+    server.wait()
+    assert start_server().wait(TIMEOUT_SECONDS) == 0
+
+
+def wait_for_pause(server: subprocess.Popen, pause: Path) -> int:
+    """Return the process ID of the server once it has paused."""
+    reached = pause.with_suffix(".reached")
+    wait_for(lambda: reached.exists() or server.poll() is not None, pause.name)
+    assert reached.exists(), f"the server has ended; see the logs in {pause.parent}"
+    return int(reached.read_text())
+
+
+def check_rounds(folder: Path) -> None:
+    rows = json.loads((folder / "rounds.json").read_text())
+    rounds = {row["round"]: row for row in rows if row["round"] > 0}
+    line = "round {round}: {num_replies} replies, {bytes_down} B down, {bytes_up} B up"
+    print("", *map(line.format_map, rounds.values()), sep="\n")
+    assert [r["num_replies"] for r in rounds.values()] == [NUM_CLIENTS] * NUM_ROUNDS
+    assert not any(row["dropped"] for row in rows)
+    for client in range(NUM_CLIENTS):
+        calls = list(map(int, (folder / f"calls-{client}").read_text().split()))
+        # The resumed server repeats the round in which it was killed.
+        assert calls == sorted([*rounds, RESUMED])
+    usual = rounds[DELETED - 1]["bytes_down"]
+    assert usual < rounds[DELETED - 1]["bytes_down_dense"] / 10
+    assert rounds[DELETED]["bytes_down"] > 1.5 * usual
+    for round_ in DELETED + 1, RESTARTED, RESUMED + 1:
+        assert rounds[round_]["bytes_down"] < 1.5 * usual, round_
+
+
+@pytest.mark.slow(minutes=2)
+def test_restarts_cost_no_round_with_a_superlink(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(REPOSITORY))
+    app = tmp_path / "app"
+    app.mkdir()
+    (app / "pyproject.toml").write_text(PROJECT.format(folder=tmp_path.as_posix()))
+    shutil.copy(restarting.__file__, app / "app.py")
+    with Federation(tmp_path, NUM_CLIENTS, preload=[restarting.__name__]) as federation:
+        forgetful, returning = federation.nodes
+
+        def start_server() -> subprocess.Popen:
+            arguments = "run", str(app), CONNECTION, "--stream"
+            return federation.link.start_flwr(*arguments, log_path=federation.log_path)
+
+        def restart_client() -> None:
+            returning.kill(permanently=False)
+            returning.wait_until_connected(times=2)
+
+        federation.start_nodes()
+        run_with_restarts(
+            tmp_path, start_server, forgetful.state_folder, restart_client
+        )
+    check_rounds(tmp_path)
+
+
+@pytest.mark.slow(minutes=1)
+def test_restarts_cost_no_round_over_legacy_grpc(tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    with ExitStack() as stack:
+
+        def start(function: str, *arguments: int) -> subprocess.Popen:
+            command = "-m", restarting.__name__, function, address, tmp_path, *arguments
+            return stack.enter_context(started(tmp_path / f"{function}.txt", *command))
+
+        def restart_client() -> None:
+            clients[1].kill()
+            clients[1].wait()
+            (tmp_path / "started-1").unlink()
+            start("join", 1)
+            # Meanwhile the server notices that the old connection has closed.
+            wait_for((tmp_path / "started-1").exists, "the client has started")
+
+        clients = [start("join", index) for index in range(NUM_CLIENTS)]
+        state_folder = tmp_path / "memory-0"
+        run_with_restarts(
+            tmp_path, lambda: start("serve"), state_folder, restart_client
+        )
+    check_rounds(tmp_path)

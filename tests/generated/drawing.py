@@ -216,6 +216,8 @@ def _make_array_valid(app: App, spec: ArraySpec, index: int) -> ArraySpec:
         spec = replace(spec, role="weight")
     if spec.who == "nobody":
         spec = replace(spec, other="trained", when="always")
+    if spec.other == "collapsed":  # a known fault; see `test_regressions`
+        spec = replace(spec, other="decayed")
     if any("copied" in (s.behavior, s.other) for s in app.arrays[1:index]):
         # Two copies may swap their names, by which the properties find their residuals.
         keys = [key for key in ("behavior", "other") if getattr(spec, key) == "copied"]

@@ -71,7 +71,7 @@ def test_the_server_estimates_the_mean(feedback: str, memory: str) -> None:
 @pytest.mark.parametrize("rule", APPS_BY_RULE)
 def test_a_sample_reaches_the_rule_and_has_all_properties(rule: str) -> None:
     tally = Tally()
-    count = 8 if rule in ("harmful-rule", "from-zero") else 6  # few apps reach these
+    count = 14 if rule in ("harmful-rule", "from-zero") else 6  # few apps reach these
     check_sample(partial(check_app, tally=tally), APPS_BY_RULE[rule], count, rule)
     assert tally.reasons[rule]
 
@@ -80,7 +80,8 @@ def test_a_sample_reaches_the_rule_and_has_all_properties(rule: str) -> None:
 @pytest.mark.parametrize("label", APPS_BY_CHECK)
 def test_a_sample_tries_the_guarantee_and_has_all_properties(label: str) -> None:
     tally = Tally()
-    check_sample(partial(check_app, tally=tally), APPS_BY_CHECK[label], 7, label)
+    count = 14 if label == "scaled update" else 7  # few apps reach this
+    check_sample(partial(check_app, tally=tally), APPS_BY_CHECK[label], count, label)
     assert any(counts[label] for counts in tally.checks.values())
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from tests.generated.app import App, ArraySpec, Mishap
 from tests.generated.checking import Tally, check_app
+from tests.generated.properties.compare import Violation
 
 REGRESSIONS = {
     "a straggler keeps old integers if a new chain has the same reference": App(
@@ -138,6 +139,26 @@ REGRESSIONS = {
         rates="decaying",
         seed=5,
     ),
+    "a restarted client joins the same old reference in every round": App(
+        arrays=(ArraySpec((72, 64)),),
+        downlink="waterfill(nmse=0.02)",
+        replays=True,
+        num_rounds=10,
+        mishaps=tuple(Mishap("restart", round_, 1) for round_ in range(2, 8)),
+    ),
+    "a departed client's reference is not counted while another client holds it": App(
+        arrays=(ArraySpec((24, 20, 3, 3)), ArraySpec((9, 40))),
+        downlink="waterfill(nmse=0.02)",
+        num_clients=7,
+        num_rounds=5,
+        num_connected=2,
+        initial_arrays="body",
+        mishaps=(Mishap("late reply", 3, 3), Mishap("lost request", 4, 3)),
+        has_checkpoint=True,
+    ),
+    "a second message outlives the first one on a virtual clock": App(
+        front_end="FedBuff", downlink=True, mishaps=(Mishap("restart", 2, 0),)
+    ),
 }
 
 
@@ -146,3 +167,9 @@ def test_the_app_has_all_properties(name: str) -> None:
     tally = Tally()
     check_app(REGRESSIONS[name], tally)
     assert tally.checks["conservation"]
+
+
+@pytest.mark.xfail(strict=True, raises=Violation, reason="they are taken for a delta")
+def test_weights_that_collapse_at_once_keep_their_unchanged_entries() -> None:
+    array = ArraySpec((6, 4, 3, 3), other="collapsed", who="others")
+    check_app(App((array,), strategy="custom", uplink="sign()", rates="by client"))

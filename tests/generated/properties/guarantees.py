@@ -79,7 +79,8 @@ def check_unchanged(record: Record) -> Iterator[str]:
         same = _find_unchanged(app, call, index)
         # Part of an array may arrive as the client's copy, if all of it is exact.
         origins = [call.sent[index]] + [trained] * (not same.all())
-        if "clamped" in (app.arrays[index].behavior, app.arrays[index].other):
+        spec = app.arrays[index]
+        if trained.size and "clamped" in (spec.behavior, spec.other):
             # The client would have clamped the server's value, unlike its own copy.
             origins.append(call.sent[index].clip(trained.min(), trained.max()))
         decoded = call.decoded[index][same]
@@ -240,7 +241,8 @@ def check_no_warning(record: Record) -> Iterator[str]:
     has_cause = app.mishaps or app.resume_after or app.clips
     if is_ordinary and has_defaults and not has_cause:
         warnings = record.warnings
-        if app.initial_arrays == "body":  # the manual promises this one
+        # The manual promises this one if a client lacks a part of its first model.
+        if app.initial_arrays == "body" or app.own_models != "nobody":
             warnings = [w for w in warnings if "different initial arrays" not in w]
         require(not warnings, "an ordinary app gets a warning", warnings)
         yield "ordinary app"

@@ -72,8 +72,9 @@ class _CuriousClient:
         self, sent: Broadcast, arrival: Arrival, *, is_zero: bool
     ) -> Tensors:
         """Return the client's initial arrays that a message names, and zeros."""
-        lossy, _ = split_lossy_and_exact(sent.manifest.new, arrival.exact)
-        base = {n: torch.zeros(t.shape, dtype=t.dtype) for n, t in lossy.items()}
+        layout = sent.manifest.new
+        lossy, _ = split_lossy_and_exact(layout, arrival.exact)
+        base = {n: torch.zeros(layout[n].shape, dtype=layout[n].dtype) for n in lossy}
         for name in base.keys() & sent.manifest.renamed.keys():
             if not is_zero and read_index(name) in self.initial:
                 own = _to_tensor(self.initial[read_index(name)])

@@ -60,7 +60,7 @@ APPS_BY_RULE: dict[str, SearchStrategy[App]] = {
     "probabilities": _draw_with(_DOWNLINK, shape=(4, 9), behavior="probabilities"),
     "one-sign": _draw_with(_LOSSY, shape=(200,), behavior="variances"),
     "from-zero": _draw_with(_LOSSY, behavior="uneven", start="zeros"),
-    "decayed": _draw_with(_LOSSY, shape=(72, 64), behavior="decayed"),
+    "decayed": _draw_with(_LOSSY, shape=(72, 64), behavior="collapsed"),
     "uneven": _draw_with(_LOSSY, shape=(72, 64), behavior="uneven"),
     "large-update": _draw_with(
         {"uplink": "waterfill(ratio=0.03, nmse=0.3)"}, shape=(72, 64), behavior="noisy"
@@ -77,6 +77,13 @@ APPS_BY_CHECK: dict[str, SearchStrategy[App]] = {
     "uplink size": draw_ordinary_apps(uplink=_BY_SIZE, downlink=_BY_ERROR, **_IN_STEP),
     "initial arrays": draw_ordinary_apps(
         downlink=[True], initial_arrays=["all", "body", "odd"], num_rounds=[2, 3]
+    ),
+    # Large enough that the smallest size of a message does not decide its precision.
+    "default step": draw_ordinary_apps(
+        arrays=[(ArraySpec((160, 128)),)],
+        downlink=[True, "auto"],
+        feedback=["ef", "plain"],
+        num_rounds=[3, 4],
     ),
     "scaled update": draw_clipping_apps(),
     "estimate": draw_apps(  # only this mean reads a sum that has lost a client
@@ -137,4 +144,73 @@ APPS_OUT_OF_STEP: dict[str, SearchStrategy[App]] = {
         },
         shape=(72, 64),
     ),
+}
+
+
+def _repeat_mishap(kind: str, rounds: range) -> tuple[Mishap, ...]:
+    return tuple(Mishap(kind, round_, 1) for round_ in rounds)
+
+
+_COMPRESSED = {
+    "downlink": [True, "waterfill(nmse=0.02)", "topk(fraction=0.3)"],
+    "shard_bytes": [None],
+}
+_PRIVATE = _COMPRESSED | {"replays": ["auto", False], "absent": [(1,), (1, 2), (2, 3)]}
+#: The choices of `draw_ordinary_apps` for isolation and restarts, by a label of the
+#: checks to be reached. Each suits every front end.
+FLEET_CHOICES: dict[str, dict[str, list[Any]]] = {
+    "other group": _PRIVATE
+    | {"own_models": ["turns", "groups"], "num_clients": [5], "num_rounds": [4, 5]},
+    "missed round": _PRIVATE
+    | {"own_models": ["nobody"], "num_clients": [3, 4], "num_rounds": [5]},
+    "other client": _PRIVATE
+    | {
+        "arrays": [(ArraySpec((72, 64)), ArraySpec((9, 40)))],
+        "own_models": ["secret head"],
+        "initial_arrays": ["body", "all"],
+        "num_clients": [3],
+        "num_rounds": [4],
+    },
+    "second message": _COMPRESSED
+    | {
+        "mishaps": [
+            _repeat_mishap("restart", range(1, 5)),
+            _repeat_mishap("restart before evaluation", range(1, 5))
+            + _repeat_mishap("crash after reply", range(1, 4)),
+            (
+                *_repeat_mishap("restart", range(2, 5)),
+                Mishap("repeated reply", 2, 1),
+                Mishap("late reply", 3, 1),
+            ),
+            tuple(Mishap("restart", 3, client) for client in range(3)),
+        ],
+        "storage": ["context"],
+        "evaluates": [True, False],
+        "resume_after": [0, 2],
+        "num_clients": [3],
+        "num_rounds": [4],
+    },
+    "savings": _COMPRESSED
+    | {
+        "mishaps": [
+            _repeat_mishap("restart", range(2, 8)),
+            _repeat_mishap("divergence", range(2, 6)),
+            (Mishap("late reply", 2, 1), *_repeat_mishap("reconnection", range(6, 9))),
+        ],
+        "own_models": ["nobody"],
+        "evaluates": [False],
+        "num_clients": [2],
+        "num_rounds": [10],
+    },
+    "departed clients": _COMPRESSED
+    | {
+        "own_models": ["nobody", "all"],
+        "has_checkpoint": [True],
+        "num_connected": [2, 3],
+        "num_clients": [12, 8],
+        "num_rounds": [10],
+    },
+}
+APPS_OF_FLEETS = {
+    label: draw_ordinary_apps(**choices) for label, choices in FLEET_CHOICES.items()
 }

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from .effect import Effect
     from .record import AppError, RunRecord
     from .runs import compare_app
+    from .verdict import Verdict
 else:
     __getattr__ = import_on_use(
         __name__,
@@ -27,8 +28,9 @@ else:
             "Comparison": ".comparison:Comparison",
             "Effect": ".effect:Effect",
             "RunRecord": ".record:RunRecord",
+            "Verdict": ".verdict:Verdict",
             "compare_app": ".runs:compare_app",
         },
     )
 
-__all__ = ["AppError", "Comparison", "Effect", "RunRecord", "compare_app"]
+__all__ = ["AppError", "Comparison", "Effect", "RunRecord", "Verdict", "compare_app"]

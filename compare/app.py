@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import io
+import pickle
 import re
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from pkgutil import resolve_name
-from typing import Any
+from typing import Any, TypeVar
 
 import cloudpickle
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
+from .configs import flatten, read_federation_size
 from .record import AppError
+from .workspace import Relocation, is_absolute_path
+
+_Component = TypeVar("_Component")
 
 DEFAULT_CLIENTS = 10
 _COUNT_KEY = re.compile(r"(.*\.)?num[-_](clients|partitions|supernodes)")
@@ -28,22 +34,49 @@ class App:
     """
 
     folder: Path
-    components: tuple[str, str] | bytes
+    components: tuple[str, str] | tuple[bytes, bytes]
     run_config: dict[str, Any]
     num_clients: int = DEFAULT_CLIENTS
+    node_configs: list[dict[str, Any]] | None = None
+    has_client_app: bool = True
 
-    def load(self) -> tuple[ServerApp, ClientApp]:
-        """Import or unpickle the components."""
-        if isinstance(self.components, bytes):
-            server, client = cloudpickle.loads(self.components)
+    def load(self, kind: type[_Component], relocation: Relocation) -> _Component:
+        """Import or unpickle the ServerApp or the ClientApp."""
+        source = self.components[0 if kind is ServerApp else 1]
+        if isinstance(source, bytes):
+            component = _PathUnpickler(source, relocation).load()
         else:
-            server, client = map(resolve_name, self.components)
-        if not (isinstance(server, ServerApp) and isinstance(client, ClientApp)):
+            component = resolve_name(source)
+        if not isinstance(component, kind):
             raise AppError(
-                f"expected a ServerApp and a ClientApp, found a {type(server).__name__}"
-                f" and a {type(client).__name__}; check [tool.flwr.app.components]"
+                f"expected a {kind.__name__}, found a {type(component).__name__}; "
+                "check [tool.flwr.app.components]"
             )
-        return server, client
+        return component
+
+
+class _PathPickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
+    """Marks absolute paths, such as ``__file__``, for `_PathUnpickler`."""
+
+    def persistent_id(self, value: object) -> bytes | None:
+        return pickle.dumps(value) if is_absolute_path(value) else None
+
+
+class _PathUnpickler(pickle.Unpickler):
+    """Lets the marked paths lead into a run's copy of the folder."""
+
+    def __init__(self, data: bytes, relocation: Relocation) -> None:
+        super().__init__(io.BytesIO(data))
+        self._relocation = relocation
+
+    def persistent_load(self, pid: bytes) -> Any:
+        return self._relocation.move(pickle.loads(pid))
+
+
+def _pickle(component: object) -> bytes:
+    file = io.BytesIO()
+    _PathPickler(file).dump(component)
+    return file.getvalue()
 
 
 def read_app(folder: Path, overrides: Mapping[str, Any]) -> App:
@@ -60,8 +93,7 @@ def read_app(folder: Path, overrides: Mapping[str, Any]) -> App:
         raise AppError(
             "expected a Flower app, with serverapp and clientapp under "
             f"[tool.flwr.app.components] in {path}, found no {missing}. Pass the "
-            "folder that you pass to `flwr run`; in a script, call "
-            "fl_lowrank.compare.compare_app"
+            "folder that you pass to `flwr run`, or the script that starts Flower"
         ) from None
     config = flatten(flower["app"].get("config", {}))
     if unknown := sorted(overrides.keys() - config.keys()):
@@ -69,10 +101,9 @@ def read_app(folder: Path, overrides: Mapping[str, Any]) -> App:
             f"expected keys of the app's run config ({', '.join(config)}), found "
             f"{', '.join(unknown)}; add new keys to [tool.flwr.app.config] first"
         )
-    federations = flatten(flower.get("federations", {}))
     counts = [
         *(value for key, value in overrides.items() if _COUNT_KEY.fullmatch(key)),
-        federations.get(f"{federations.get('default')}.options.num-supernodes"),
+        read_federation_size(flower.get("federations", {})),
         *(value for key, value in config.items() if _COUNT_KEY.fullmatch(key)),
     ]
     count = next((n for n in counts if isinstance(n, int) and n > 0), DEFAULT_CLIENTS)
@@ -95,23 +126,14 @@ def pack_app(
         if num_rounds is None:
             raise AppError("expected num_rounds= with a legacy strategy, found none")
         server = create_server_app(server, num_rounds)
-    if not isinstance(client, ClientApp):
+    has_client_app = isinstance(client, ClientApp)
+    if not has_client_app:
         client = ClientApp(client_fn=client)
     try:
-        return App(Path.cwd(), cloudpickle.dumps((server, client)), run_config)
+        components = _pickle(server), _pickle(client)
     except Exception as error:  # objects choose their own exceptions
         raise AppError(
             f"expected an app that can be sent to another process, found: {error}. "
             "Create that object inside the function that uses it"
         ) from error
-
-
-def flatten(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Join the keys of nested tables with dots, as Flower does."""
-    flat = {}
-    for key, value in table.items():
-        if isinstance(value, Mapping):
-            flat.update(flatten(value, f"{prefix}{key}."))
-        else:
-            flat[prefix + key] = value
-    return flat
+    return App(Path.cwd(), components, run_config, has_client_app=has_client_app)

@@ -3,36 +3,29 @@
 from __future__ import annotations
 
 import argparse
-import re
+import os
 import signal
 import sys
-import tomllib
 from collections import ChainMap
 from collections.abc import Sequence
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
-from fl_lowrank.errors import CompressionError
+from fl_lowrank.defaults import PRESETS
+from fl_lowrank.errors import CompressionError, SettingError
 from fl_lowrank.parsing.command import normalize_flags, parse_float, parse_int
+from fl_lowrank.runtime.system import STOP_SIGNALS
 
-from .app import flatten
+from .configs import read_config
 from .runs import compare_app
-
-_ASSIGNMENT = re.compile(r"""(?:'[^']*'|"[^"]*"|\S)+""")
 
 
 def parse_config(text: str) -> dict[str, Any]:
-    """Parse ``key=value`` pairs or a TOML file, as ``flwr run`` does."""
+    """Parse ``key=value`` pairs or a TOML file; for use as an `argparse` type."""
     try:
-        if text.endswith(".toml"):
-            return flatten(tomllib.loads(Path(text).expanduser().read_text("utf-8")))
-        return flatten(tomllib.loads("\n".join(_ASSIGNMENT.findall(text))))
-    except (OSError, ValueError) as error:
-        raise argparse.ArgumentTypeError(
-            "expected a TOML file, or pairs with quoted strings such as "
-            f"\"rounds=5 model='cnn'\", found {text!r}: {error}"
-        ) from None
+        return read_config(text)
+    except SettingError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
 
 
 def _parse_tolerance(text: str) -> tuple[str, float]:
@@ -48,6 +41,7 @@ def _parse_tolerance(text: str) -> tuple[str, float]:
 def _create_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="fl-lowrank compare",
+        usage="%(prog)s [options] [app] [-- arguments of the script]",
         description="Run an unchanged Flower app with and without compression, and "
         "show what it saves and what it loses.",
         epilog="Options marked with * can be repeated. Exit codes: 1 if a tolerance is "
@@ -60,16 +54,24 @@ def _create_parser() -> argparse.ArgumentParser:
         add(*flags, action="append", default=[], help=f"* {help}", **options)
 
     # fmt: off
-    add("app", nargs="?", default=".",
-        help="the folder of the app's pyproject.toml (default: .)")
+    add("app", nargs="?",
+        help="the folder of the app's pyproject.toml (default: .), or a script")
+    add("-m", dest="module", help="run this module as the script, like python -m")
+    add_list("--client", dest="client_commands", metavar="COMMAND",
+        help="for start_server: the command of all clients or of the next one, "
+        "e.g. 'client.py --id {id}'")
+    add_list("--node-config", dest="node_configs", metavar="CONFIG",
+        help="the node config of all clients or of the next one; {id} counts from 0")
     add_list("-c", "--run-config", type=parse_config, metavar="CONFIG",
         help="as for flwr run: 'key1=1 key2=2', or a TOML file")
     add("--clients", "--num-supernodes", dest="num_clients", type=parse_int,
-        metavar="N", help="number of clients (default: from pyproject.toml, or 10)")
-    add("--federation-config", type=parse_config, default={}, metavar="CONFIG",
+        metavar="N", help="number of clients (default: as in the federation, or 10)")
+    add_list("--federation-config", type=parse_config, metavar="CONFIG",
         help="as for flwr run; only num-supernodes has an effect")
     add("--seeds", type=parse_int, default=1, metavar="N",
         help="runs with each setting; a standard error needs 2 or more (default: 1)")
+    add("--no-control", dest="control", action="store_false",
+        help="skip the noise control, a run per seed that only rounds the updates")
     add("--presets", nargs="*", default=["default", "compact"], metavar="NAME",
         help="the presets to try, perhaps none (default: default compact)")
     add_list("--uplink", dest="uplinks", metavar="SPEC",
@@ -89,18 +91,42 @@ def _create_parser() -> argparse.ArgumentParser:
     return parser
 
 
-def main(arguments: Sequence[str]) -> int:
-    """Print the comparison, and return the exit code."""
-    options = vars(_create_parser().parse_args(normalize_flags(arguments)))
-    prints_json = options.pop("json")
-    federation = options.pop("federation_config")
+def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
+    """Return the arguments of `compare_app`, and ``json``."""
+    parser = _create_parser()
+    end = arguments.index("--") if "--" in arguments else len(arguments)
+    options = vars(parser.parse_args(normalize_flags(arguments[:end])))
+    options["arguments"] = rest = list(arguments[end + 1 :])
+    presets = options["presets"]
+    if module := options.pop("module"):
+        if options["app"] is not None:
+            parser.error("expected an app or -m, found both")
+        options["app"] = f"-m {module}"
+    elif options["app"] is None:
+        # --presets takes all words that follow it.
+        if presets and presets[-1] not in PRESETS and os.path.exists(presets[-1]):
+            options["app"] = presets.pop()
+        else:
+            options["app"] = rest.pop(0) if rest else "."
+    federation = ChainMap(*reversed(options.pop("federation_config")))
     if options["num_clients"] is None:
         counts = (x for key, x in federation.items() if key.endswith("supernodes"))
         options["num_clients"] = next(counts, None)
     options["run_config"] = dict(ChainMap(*reversed(options["run_config"])))
     options["tolerances"] = dict(options["tolerances"])
+    return options
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Print the comparison, and return the exit code."""
+    options = _parse_options(arguments)
+    prints_json = options.pop("json")
     # A canceled CI job must also end the running app, and remove its copy.
-    handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    handlers = {
+        number: signal.signal(number, signal.default_int_handler)
+        for number in STOP_SIGNALS
+        if signal.getsignal(number) != signal.SIG_IGN  # as under nohup
+    }
     try:
         comparison = compare_app(**options)
     except (CompressionError, OSError) as error:
@@ -109,7 +135,8 @@ def main(arguments: Sequence[str]) -> int:
     except KeyboardInterrupt:
         return 130
     finally:
-        signal.signal(signal.SIGTERM, handler)
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
     print(file=sys.stderr)
     with suppress(BrokenPipeError):  # the reader, such as ``head``, has exited
         print(comparison.to_json() if prints_json else comparison, flush=True)

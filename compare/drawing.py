@@ -29,8 +29,8 @@ class Curve:
     """The points of a curve, with optional error bars or a band.
 
     ``pale`` holds the y values of a faint curve drawn behind this one, ``deviation``
-    the length of each point's error bar, and ``band`` the minimum and maximum x of each
-    point.
+    the length of each point's error bar, ``band`` the minimum and maximum x of each
+    point, and ``spread`` its minimum and maximum y.
     """
 
     x: ArrayLike
@@ -38,6 +38,7 @@ class Curve:
     pale: ArrayLike | None = None
     deviation: ArrayLike | None = None
     band: tuple[ArrayLike, ArrayLike] | None = None
+    spread: tuple[ArrayLike, ArrayLike] | None = None
 
 
 @dataclass(frozen=True)
@@ -110,6 +111,8 @@ def _draw(
     if curve.band is not None:
         low, high = curve.band
         axes.fill_betweenx(curve.y, low, high, color=look["color"], alpha=0.15)
+    if curve.spread is not None:
+        axes.fill_between(curve.x, *curve.spread, color=look["color"], alpha=0.15)
     if curve.deviation is None:
         axes.plot(curve.x, curve.y, **look, markevery=places)
         return

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import math
-import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from statistics import stdev
+from typing import TypeAlias
 
+from .direction import measure_harm
 from .record import SOURCES, RunRecord
 
-_LOWER_IS_BETTER = re.compile(
-    r"loss|error|perplexity|\b(err|r?mse|ma[ep]e?|nll|ppl|[wc]er|fid)\b"
-)
-_HIGHER_IS_BETTER = re.compile(
-    r"accuracy|precision|recall|rouge|bleu|dice|reward"
-    r"|\b(acc\d*|auc|auroc|f1|m?iou|map|r2|psnr|ssim|ndcg|top\d)\b"
-)
+#: A plain run, and a compressed one with the same seed.
+Pair: TypeAlias = tuple[RunRecord, RunRecord]
 
 
 @dataclass(frozen=True)
@@ -35,7 +32,8 @@ class Effect:
     Attributes
     ----------
     metrics, differences : dict
-        The last value of each metric, and its difference.
+        Each metric in the last round in which plain Flower reports it, and its
+        difference. The difference is NaN if it has not been measured.
     worst_client : dict
         The difference for the client whose last value has suffered most.
     ratio, ratio_up, ratio_down, ratio_last_rounds : float
@@ -67,26 +65,30 @@ class Effect:
 
 
 def compute_effect(
-    pairs: Sequence[tuple[RunRecord, RunRecord]],
+    pairs: Sequence[Pair],
     links: Mapping[str, tuple[float, float]],
+    *,
+    has_fixed_seed: bool = False,
 ) -> Effect:
-    """Summarize pairs of a plain and a compressed run."""
+    """Summarize pairs of runs; repetitions of one seed have no standard error."""
 
     def average(measure: Callable[[RunRecord], float]) -> tuple[float, float]:
         plain, compressed = zip(*pairs, strict=True)
-        return _mean(map(measure, plain)), _mean(map(measure, compressed))
+        return compute_mean(map(measure, plain)), compute_mean(map(measure, compressed))
 
     def subtract(measure: Callable[[RunRecord], float]) -> float:
         before, after = average(measure)
         return after - before
 
-    finals = [(read_last_values(plain), read_last_values(run)) for plain, run in pairs]
-    values = {  # a metric that only plain Flower reports counts as NaN
-        name: [
-            (old[name], new.get(name, math.nan)) for old, new in finals if name in old
-        ]
-        for name in finals[0][0]
-    }
+    def summarize(name: str, gaps: Sequence[float]) -> Difference:
+        if is_before_training(pairs[0][0], name):
+            return Difference(math.nan, None)
+        has_error = len(gaps) > 1 and not has_fixed_seed
+        return Difference(
+            compute_mean(gaps), compute_standard_error(gaps) if has_error else None
+        )
+
+    values = {x: pair_last_values(pairs, x) for x in read_last_values(pairs[0][0])}
     worst = {
         name: [max(x, key=partial(measure_harm, name)) for x in gaps if x]
         for name in values
@@ -103,12 +105,12 @@ def compute_effect(
     bits_down = -8 * subtract(lambda run: run.sum_slowest("bytes_down"))
     return Effect(
         num_seeds=len(pairs),
-        metrics={name: _mean(new for _, new in x) for name, x in values.items()},
+        metrics={name: compute_mean(new for _, new in x) for name, x in values.items()},
         differences={
-            name: _summarize([new - old for old, new in x])
+            name: summarize(name, [new - old for old, new in x])
             for name, x in values.items()
         },
-        worst_client={name: _summarize(x) for name, x in worst.items()},
+        worst_client={name: summarize(name, x) for name, x in worst.items()},
         bytes_up=up,
         bytes_down=down,
         bytes_last_rounds=last,
@@ -116,9 +118,11 @@ def compute_effect(
         ratio_up=plain_up / up,
         ratio_down=plain_down / down,
         ratio_last_rounds=plain_last / last,
-        cpu_seconds=_mean(sum(run.seconds.values()) for _, run in pairs),
+        cpu_seconds=compute_mean(sum(run.seconds.values()) for _, run in pairs),
         added_cpu_seconds=server_seconds + subtract(lambda run: run.seconds["mod"]),
-        failed_replies=_mean(len(run.failures) + run.num_rejected for _, run in pairs),
+        failed_replies=compute_mean(
+            len(run.failures) + run.num_rejected for _, run in pairs
+        ),
         break_even=max(0.0, bits_up + bits_down) / max(delay, 1e-3),
         saved_seconds={
             name: bits_up / speed_up + bits_down / speed_down - delay
@@ -134,25 +138,64 @@ def count_last_rounds(run: RunRecord) -> int:
 
 def read_last_values(run: RunRecord) -> dict[str, float]:
     """Return the last value of each metric, ordered by source and name."""
-    curves = run.compute_curves()
+    curves = run.curves
     names = sorted(curves, key=lambda name: (SOURCES.index(name.split()[0]), name))
     return {name: curves[name][max(curves[name])] for name in names}
 
 
-def find_direction(metric: str) -> int:
-    """Return 1 if a metric's name says that higher is better, -1 if lower, else 0."""
-    words = metric.lower().replace("_", " ")
-    if _LOWER_IS_BETTER.search(words):
-        return -1
-    return 1 if _HIGHER_IS_BETTER.search(words) else 0
+def pair_last_values(pairs: Sequence[Pair], metric: str) -> list[tuple[float, float]]:
+    """Return plain Flower's last values, each with its pair's value of that round.
+
+    A value that the compressed run lacks is NaN.
+    """
+    values = []
+    for plain, run in pairs:
+        if curve := plain.curves.get(metric):
+            last = max(curve)
+            values.append((curve[last], run.curves.get(metric, {}).get(last, math.nan)))
+    return values
 
 
-def measure_harm(metric: str, difference: float) -> float:
-    """Return by how much a metric got worse; without a direction, any change counts."""
-    if math.isnan(difference):
-        return math.inf
-    direction = find_direction(metric)
-    return -direction * difference if direction else abs(difference)
+def is_before_training(run: RunRecord, metric: str) -> bool:
+    """Return whether a metric's last value precedes the first aggregation."""
+    first_round = 2 if metric.startswith("train ") else 1
+    return run.num_rounds > 0 and max(run.curves[metric]) < first_round
+
+
+def explain_missing_value(pairs: Sequence[Pair], metric: str) -> str | None:
+    """Return why the effect on a metric has not been measured, or None if it has."""
+    if metric not in pairs[0][0].curves:
+        return f"{metric} is not reported with every seed"
+    for plain, run in pairs:
+        if metric not in plain.curves:
+            continue
+        if is_before_training(plain, metric):
+            return f"{metric} is only reported before the global model is trained"
+        if (last := max(plain.curves[metric])) not in run.curves.get(metric, {}):
+            return f"{metric} is missing in round {last}, where plain Flower reports it"
+    return None
+
+
+def count_lost_replies(pairs: Sequence[Pair]) -> int:
+    """Count the replies that only compressed runs lose, over all seeds.
+
+    A request that fails, is sent again and is then answered has lost nothing.
+    """
+    count = 0
+    for plain, run in pairs:
+        expected, excused = _count_outcomes(plain)
+        answered, failed = _count_outcomes(run)
+        lost = (failed & (expected - answered)).total()
+        # If the runs sample different clients, only the totals can be compared.
+        added = (failed - answered).total() - excused.total()
+        count += max(lost, added) + max(run.num_rejected - plain.num_rejected, 0)
+    return count
+
+
+def _count_outcomes(run: RunRecord) -> tuple[Counter[object], Counter[object]]:
+    """Count the answered and the failed calls, by round, client and kind."""
+    answered = Counter[object](call.key for call in run.calls if not call.failure)
+    return answered, Counter(call.key for call in run.calls if call.failure)
 
 
 def compute_standard_error(values: Sequence[float]) -> float:
@@ -163,19 +206,15 @@ def compute_standard_error(values: Sequence[float]) -> float:
 
 
 def _subtract_by_client(name: str, *pair: RunRecord) -> list[float]:
+    """Return each client's difference in the last round that has both its values."""
     old, new = (
-        {call.client: call.metrics[name] for call in run.calls if name in call.metrics}
+        {(x.round, x.client): x.metrics[name] for x in run.calls if name in x.metrics}
         for run in pair
     )
-    return [new[client] - old[client] for client in old if client in new]
+    return list({key[1]: new[key] - old[key] for key in old if key in new}.values())
 
 
-def _summarize(values: Sequence[float]) -> Difference:
-    error = compute_standard_error(values) if len(values) > 1 else None
-    return Difference(_mean(values), error)
-
-
-def _mean(values: Iterable[float]) -> float:
+def compute_mean(values: Iterable[float]) -> float:
     """Return the mean; unlike ``fmean``, also of opposite infinities."""
     numbers = list(values)
     return sum(numbers) / len(numbers)

@@ -1,12 +1,12 @@
-"""The part of `Pairing` that concerns Flower's legacy API."""
+"""The parts of a paired run that concern Flower's legacy API."""
 
 from __future__ import annotations
 
 import concurrent.futures
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from inspect import getattr_static, isfunction
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from flwr.app import Context
 from flwr.server import (
@@ -17,13 +17,14 @@ from flwr.server import (
     ServerConfig,
     SimpleClientManager,
 )
+from flwr.server.compat.grid_client_proxy import GridClientProxy
+from flwr.server.server import init_defaults, run_fl
 from flwr.serverapp import ServerApp
 
-from .grid import TOO_FEW_CLIENTS
+from .grid import TOO_FEW_CLIENTS, PairedGrid
+from .patches import Patches
 from .record import AppError
-
-if TYPE_CHECKING:
-    from .pairing import Pairing
+from .recorder import Recorder
 
 _HISTORY_SOURCES = {
     "add_loss_centralized": "server",
@@ -50,10 +51,23 @@ def create_server_app(build_strategy: Callable[[], Any], num_rounds: int) -> Ser
     return ServerApp(server_fn=server_fn)
 
 
-def pair_legacy_api(pairing: Pairing) -> None:
+def run_server(grid: PairedGrid, arguments: Mapping[str, Any]) -> History:
+    """Run the server that a script passes to `start_server` or `start_simulation`."""
+    names = "server", "config", "strategy", "client_manager"
+    server, config = init_defaults(**{name: arguments.get(name) for name in names})
+    for index, node in enumerate(grid.node_ids):
+        proxy = GridClientProxy(node, grid, grid.run.run_id)
+        vars(proxy)["partition_id"] = index  # as the proxies of a simulation have
+        server.client_manager().register(proxy)
+    return run_fl(server, config)
+
+
+def pair_legacy_api(
+    patches: Patches, recorder: Recorder, wrap_strategy: Callable[[Any], Any]
+) -> None:
     """Wrap the strategy of every server and workflow, and call clients in order."""
     wrappers: dict[int, Any] = {}
-    record = pairing.record
+    record = recorder.record
 
     def get_strategy(owner: object) -> Any:
         if "strategy" not in vars(owner):
@@ -61,22 +75,22 @@ def pair_legacy_api(pairing: Pairing) -> None:
         if not hasattr(strategy := vars(owner)["strategy"], "aggregate_fit"):
             return strategy
         if id(strategy) not in wrappers:
-            wrapper = pairing.wrap_strategy(strategy)
+            wrapper = wrap_strategy(strategy)
             wrappers[id(strategy)] = wrappers[id(wrapper)] = wrapper
             for handler in (configure_fit, evaluate):
                 if isfunction(getattr_static(type(wrapper), handler.__name__, None)):
-                    pairing.intercept(type(wrapper), handler.__name__, handler)
+                    patches.intercept(type(wrapper), handler.__name__, handler)
         return wrappers[id(strategy)]
 
     def set_strategy(owner: object, strategy: object) -> None:
         vars(owner)["strategy"] = strategy
 
     def configure_fit(method: Any, /, *args: Any, **kwargs: Any) -> Any:
-        pairing.recorder.end_round()
+        recorder.end_round()
         return method(*args, **kwargs)
 
     def evaluate(method: Any, /, *args: Any, **kwargs: Any) -> Any:
-        with pairing.recorder.charge("app"):
+        with recorder.charge("app"):
             result = method(*args, **kwargs)
         match result:  # a custom server may keep no History
             case (loss, dict(metrics)):
@@ -91,12 +105,12 @@ def pair_legacy_api(pairing: Pairing) -> None:
 
     # Properties also cover subclasses that set these attributes themselves.
     for owner in (Server, LegacyContext):
-        pairing.replace(owner, "strategy", property(get_strategy, set_strategy))
-    pairing.replace(Server, "max_workers", property(lambda _: 1, lambda *_: None))
+        patches.replace(owner, "strategy", property(get_strategy, set_strategy))
+    patches.replace(Server, "max_workers", property(lambda _: 1, lambda *_: None))
     for name, source in _HISTORY_SOURCES.items():
-        pairing.intercept(History, name, partial(add_to_history, source))
-    pairing.intercept(SimpleClientManager, "wait_for", _check_num_clients)
-    pairing.intercept(concurrent.futures, "wait", _sort_results)
+        patches.intercept(History, name, partial(add_to_history, source))
+    patches.intercept(SimpleClientManager, "wait_for", _check_num_clients)
+    patches.intercept(concurrent.futures, "wait", _sort_results)
 
 
 def _check_num_clients(

@@ -7,10 +7,9 @@ it therefore replaces a few attributes of Flower's classes and of our own.
 from __future__ import annotations
 
 import inspect
-import random
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack, nullcontext, suppress
-from functools import partial, wraps
+from collections.abc import Mapping
+from contextlib import nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Self
 from unittest.mock import patch
@@ -22,14 +21,19 @@ from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import Result, Strategy
 
 from fl_lowrank.clients import CompressionMod
+from fl_lowrank.flower.internals import ClientAppCallable
 from fl_lowrank.parsing.values import parse_path
 from fl_lowrank.strategies import Compressed, CompressedGrid, Ledger
 from fl_lowrank.strategies.decentralised.base import Decentralised
 from fl_lowrank.strategies.run import Run
 from fl_lowrank.strategies.settings import Settings
 
-from .grid import PairedGrid, Recorder, seed_temporarily
+from .client import PairedClients
+from .grid import PairedGrid
+from .patches import Patches
 from .record import AppError
+from .recorder import Recorder
+from .seeds import entropy, seed_temporarily
 
 #: The settings that select compressors, with their defaults.
 DEFAULTS = {"uplink": "auto", "downlink": "auto", "preset": "default"}
@@ -38,7 +42,7 @@ _PLAIN = {"uplink": None, "downlink": None, "moments": None, "feedback": "ef"}
 _LEDGER_KEYS = frozenset(Ledger().round(0))
 
 
-class Pairing(ExitStack):
+class Pairing(Patches):
     """A context in which every strategy runs with the given compression and seed.
 
     Runs with the same seed have the same initial model, sample the same clients, and
@@ -77,7 +81,10 @@ class Pairing(ExitStack):
     def __enter__(self) -> Self:
         self.enter_context(seed_temporarily(self.seed))
         # NumPy draws the seed of ``default_rng()`` from this function.
-        self.replace(np.random.bit_generator, "randbits", random.getrandbits)
+        self.replace(np.random.bit_generator, "randbits", entropy.getrandbits)
+        # A request waits for its turn; `PairedGrid` applies the timeout instead.
+        check = "fl_lowrank.clients.request_mod.check_deadline"
+        self.enter_context(patch(check, lambda request: None))
         for module in ("nodes.sampling", "grid"):  # sample as plain Flower does
             name = f"fl_lowrank.strategies.{module}.seed_global_random"
             self.enter_context(patch(name, nullcontext))
@@ -90,7 +97,7 @@ class Pairing(ExitStack):
         with suppress(ImportError):  # Flower may have dropped the legacy API
             from .legacy import pair_legacy_api
 
-            pair_legacy_api(self)
+            pair_legacy_api(self, self.recorder, self.wrap_strategy)
         self.callback(self._complete_record)
         return self
 
@@ -98,8 +105,17 @@ class Pairing(ExitStack):
         self, app: ClientApp, num_clients: int, *, adds_mod: bool = True, **options: Any
     ) -> PairedGrid:
         """Return a grid of clients; ``options`` go to `LoopbackGrid`."""
+        clients = self.wrap_clients(app, adds_mod=adds_mod)
+        return PairedGrid(clients, num_clients, self.recorder, **options)
+
+    def wrap_clients(
+        self, app: ClientAppCallable, *, adds_mod: bool, seeds_calls: bool = True
+    ) -> PairedClients:
+        """Return the clients of an app, with the compression of this run."""
         mod = self._mod if adds_mod and self.settings is not None else None
-        return PairedGrid(app, num_clients, mod, self.recorder, self.seed, **options)
+        return PairedClients(
+            app, mod, self.recorder, self.seed if seeds_calls else None
+        )
 
     def wrap_loop(self, app: ServerApp) -> ServerApp:
         """Return a ServerApp that runs another one over a `CompressedGrid`."""
@@ -119,20 +135,6 @@ class Pairing(ExitStack):
         elif self.settings is not None and not self._has_compressed_grid:
             return Compressed(strategy, **self.settings)
         return strategy
-
-    def replace(self, owner: object, name: str, value: object) -> None:
-        """Set an attribute until the context ends."""
-        self.enter_context(patch.object(owner, name, value, create=True))
-
-    def intercept(self, owner: object, name: str, handler: Callable[..., Any]) -> None:
-        """Replace a function by ``handler(function, ...)`` until the context ends."""
-        function = getattr(owner, name)
-
-        @wraps(function)
-        def call(*args: Any, **kwargs: Any) -> Any:
-            return handler(function, *args, **kwargs)
-
-        self.replace(owner, name, call)
 
     def _get_attribute(self, get: Any, strategy: Strategy, name: str) -> Any:
         value = get(strategy, name)
@@ -188,16 +190,24 @@ class Pairing(ExitStack):
             self.record.has_mod = True
             mod.memory = "auto"
             # Its ``initial_arrays`` may build a model, but only with compression.
-            call_next = seed_temporarily(random.getrandbits(31))(call_next)
+            call_next = partial(_call_with_new_seed, call_next)
         with self.recorder.charge("mod"):
             return call(mod, message, context, self.recorder.charge("app")(call_next))
 
     def _complete_record(self) -> None:
         self.recorder.switch_account("app")
         self.record.has_own_loop = self._num_starts > 1 or not self._has_strategy
+        self.record.has_wrapper = bool(self._ledgers)
         for ledger in self._ledgers:
             self.record.arrays += ledger.arrays()
             self.record.num_rejected += sum(ledger.dropped.values())
+
+
+def _call_with_new_seed(
+    app: ClientAppCallable, message: Message, context: Context
+) -> Message:
+    with seed_temporarily(entropy.getrandbits(31)):
+        return app(message, context)
 
 
 def _refuse_decentralised(strategy: object, *args: Any, **kwargs: Any) -> None:

@@ -1,186 +1,257 @@
-"""One run of an app in a process of its own, which talks to its parent by files."""
+"""Starts, watches and ends the processes of one run, which report by files."""
 
 from __future__ import annotations
 
-import gc
-import logging
 import os
 import pickle
+import shutil
 import subprocess
 import sys
 import tempfile
-import traceback
+import time
+from collections import deque
 from collections.abc import Callable, Mapping
-from contextlib import suppress
-from dataclasses import dataclass
+from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any
+
+import psutil
 
 from fl_lowrank.clients.storage.base import VARIABLE
-from fl_lowrank.errors import CompressionError
-from fl_lowrank.tools.testing.node import logger as node_logger
+from fl_lowrank.runtime.system import kill_process_group
 
+from . import guard
 from .app import App
-from .grid import seed_temporarily
-from .pairing import Pairing
-from .record import Call, RunRecord
-from .workspace import Workspace
+from .connection import WAITING
+from .job import Job
+from .progress import Progress
+from .record import RunRecord
+from .scripts import Scripts
+from .server_process import ServerProcess
+from .workspace import Relocation, Workspace
 
-#: The environment variable with the temporary folder of a run.
-RUN_VARIABLE = "FL_LOWRANK_COMPARE_RUN"
-_CHILD = "from fl_lowrank.compare.process import serve_job; serve_job()"
+_CHILD = "from fl_lowrank.compare.child import serve_job; serve_job()"
+#: By default, idle threads of PyTorch and NumPy spin. On busy cores they displace the
+#: threads that they wait for, which multiplies the duration and the CPU time.
+_SLEEPING_THREADS = {
+    "OMP_WAIT_POLICY": "PASSIVE",
+    "KMP_BLOCKTIME": "0",
+    "OPENBLAS_THREAD_TIMEOUT": "4",
+}
 _POLL_SECONDS = 0.2
 #: How long the threads and exit handlers of a finished app may take.
 _EXIT_SECONDS = 10.0
+_STACK_SECONDS = 2.0
+#: After this time without progress, the command shows where the app is.
+_STALL_SECONDS = 60.0
 _NUM_LOG_LINES = 15
 
 
-@dataclass(frozen=True)
-class Job:
-    """One run: the arguments of its `Pairing`, and what the app lacks to compress."""
+class _Process:
+    """A process of a run, with the processes that it starts."""
 
-    app: App
-    settings: Mapping[str, Any] | None
-    seed: int
-    adds_mod: bool = False
-    wraps_loop: bool = False
-
-
-def run_job(
-    job: Job, workspace: Workspace, show: Callable[[str], None], log: Path | None
-) -> RunRecord:
-    """Run a job in a new process; pass its status to ``show`` now and then."""
-    scratch = tempfile.TemporaryDirectory("", "fl-lowrank-", ignore_cleanup_errors=True)
-    with scratch:
-        folder = Path(scratch.name).resolve()
-        log = log or folder / "log"
-        copy = workspace.copy_to(folder / "app")
-        paths = [str(copy), *(_move_path(p, job.app.folder, copy) for p in sys.path)]
-        (folder / "job").write_bytes(pickle.dumps((job, paths)))
-        (folder / "status").write_text("starting")
-        environment = os.environ | {
-            RUN_VARIABLE: str(folder),
-            VARIABLE: str(folder / "clients"),
-            "FLWR_TELEMETRY_ENABLED": "0",
-            "MPLBACKEND": "agg",  # a window would block the run
-            "PWD": str(copy),
-            "PYTHONHASHSEED": "0",
-            "PYTHONIOENCODING": "utf-8",
-            "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path)),
-        }
+    def __init__(
+        self, name: str, directory: Path, environment: Mapping[str, str], log: Path
+    ) -> None:
+        self.name = name
+        self._log = log
         with log.open("wb") as output:
-            process = subprocess.Popen(
-                [sys.executable, "-u", "-P", "-c", _CHILD],
-                cwd=copy,
+            self._popen = subprocess.Popen(
+                [sys.executable, "-u", "-P", "-c", _CHILD, name],
+                cwd=directory,
                 env=environment,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
+                start_new_session=True,
             )
-        try:
-            while not (
-                _has_ended(process, _POLL_SECONDS) or (folder / "done").exists()
-            ):
-                show((folder / "status").read_text())
-            _has_ended(process, _EXIT_SECONDS)
-        finally:
-            process.kill()
-            process.wait()
-        if (folder / "done").exists():
-            record: RunRecord = pickle.loads((folder / "record").read_bytes())
-        else:
-            lines = log.read_text("utf-8", "replace").splitlines()[-_NUM_LOG_LINES:]
-            ending = f"the process ended with code {process.returncode}"
-            record = RunRecord(error="\n".join([*lines, ending]))
-        record.error = record.error.replace(str(copy), str(job.app.folder))
-        return record
+        self._descendants: set[psutil.Process] = set()
+
+    def poll(self) -> int | None:
+        """Return the exit code, or None while the process runs."""
+        return self._popen.poll()
+
+    def note_descendants(self) -> None:
+        """Remember the descendants, since some leave the process group."""
+        if self.poll() is None:
+            with suppress(psutil.Error):
+                found = psutil.Process(self._popen.pid).children(recursive=True)
+                self._descendants.update(found)
+
+    def kill(self) -> None:
+        """End the process and its descendants."""
+        self.note_descendants()
+        kill_process_group(self._popen.pid)
+        self._popen.kill()
+        for descendant in self._descendants:
+            with suppress(psutil.Error):
+                descendant.kill()
+        self._popen.wait()
+
+    def read_output(self) -> str:
+        """Return the last lines of the log under a heading, if there are any."""
+        with self._log.open(encoding="utf-8", errors="replace") as file:
+            lines = "".join(f"  {line}" for line in deque(file, _NUM_LOG_LINES))
+        heading = f"Last output ({self.name}; --out keeps the full log):"
+        return f"{heading}\n{lines.rstrip()}\n" if lines else ""
 
 
-def _move_path(entry: str, folder: Path, copy: Path) -> str:
-    """Let an import path inside the app's folder refer to the copy."""
-    path = Path(entry).resolve()
-    if path.is_relative_to(folder) and (copy / path.relative_to(folder)).exists():
-        path = copy / path.relative_to(folder)
-    return str(path)
-
-
-def _has_ended(process: subprocess.Popen[bytes], seconds: float) -> bool:
-    with suppress(subprocess.TimeoutExpired):
-        process.wait(seconds)
-    return process.returncode is not None
-
-
-def serve_job() -> None:
-    """Run the job that the parent process has written."""
-    folder = Path(os.environ[RUN_VARIABLE])
-    job, sys.path[:] = pickle.loads((folder / "job").read_bytes())
-    (folder / "record").write_bytes(pickle.dumps(run_here(job, folder)))
-    (folder / "done").touch()
-
-
-def run_here(job: Job, folder: Path) -> RunRecord:
-    """Run a job in this process; an exception becomes the record's error."""
-    app = job.app
-    pairing = Pairing(job.settings, job.seed, folder)
-    record = pairing.record
-    client_errors: list[str] = []
-
-    def write_status(call: Call) -> None:
-        (folder / "status").write_text(f"round {call.round}, client {call.client}")
-
-    def read_log(entry: logging.LogRecord) -> bool:
-        if entry.name != "flwr" and entry.exc_info and entry.exc_info[1]:
-            client_errors.append(_describe_error(entry.exc_info[1]))
-        elif entry.levelno == logging.WARNING and "Compress" in entry.getMessage():
-            record.warnings.append(entry.getMessage())
-        return True
-
-    pairing.recorder.on_call = write_status
-    try:
-        with pairing:
-            for logger in (logging.getLogger("flwr"), node_logger):
-                logger.addFilter(read_log)
-                pairing.callback(logger.removeFilter, read_log)
-            server, client = app.load()
-            gc.freeze()  # collections over all modules would distort the CPU times
-            grid = pairing.connect(
-                client,
-                app.num_clients,
-                adds_mod=job.adds_mod,
-                run_config=app.run_config,
+def run_job(
+    job: Job, workspace: Workspace, progress: Progress, log: Path | None
+) -> RunRecord:
+    """Run a job in new processes. The clients' logs are written next to ``log``."""
+    scratch = tempfile.TemporaryDirectory("", "fl-lowrank-", ignore_cleanup_errors=True)
+    with scratch, ExitStack() as stack:
+        folder = Path(scratch.name).resolve()
+        copy = workspace.copy_to(folder / "app")
+        relocation = Relocation(workspace.folder, copy, frozenset(workspace.skipped))
+        environment = _prepare_folder(folder, job, relocation)
+        log = log or folder / "run.log"
+        processes = []
+        for name in ("server", *job.name_client_processes()):
+            stem = log.stem if name == "server" else f"{log.stem}-{name}"
+            process = _Process(
+                name, copy, environment, log.with_stem(stem.replace(" ", "-"))
             )
-            grid.on_request = grid.on_reply = pairing.recorder.add_checksum
-            with seed_temporarily(job.seed, "server"):  # also what the app has imported
-                grid.run_app(pairing.wrap_loop(server) if job.wraps_loop else server)
-    except (Exception, SystemExit) as error:
-        if not (isinstance(error, SystemExit) and not error.code):
-            traceback.print_exc()
-            record.error = _describe_error(error)
-    # Flower's strategies carry on even if no client ever succeeds.
-    calls = [c for c in record.calls if c.kind.startswith("train")] or record.calls
-    if calls and all(call.failure for call in calls):
-        reason = client_errors[0] if client_errors else calls[0].failure
-        record.error = f"every client failed:\n{reason}"
-    elif record.error and client_errors:
-        record.error += f"\nBefore that, a client failed:\n{client_errors[-1]}"
-    elif not (calls or record.error):
-        record.error = "expected the server to send messages to its clients, found none"
+            stack.callback(process.kill)
+            processes.append(process)
+        record = _Watcher(folder, processes, relocation, progress).wait()
+    if record.error:
+        with suppress(FileNotFoundError), log.open("a", encoding="utf-8") as file:
+            print(record.error, file=file)
     return record
 
 
-def _describe_error(error: BaseException) -> str:
-    """Return the app's part of a traceback, and a remedy if one is known."""
-    if isinstance(error, CompressionError):
-        return str(error)
-    frames = traceback.extract_tb(error.__traceback__)
-    own = [frame for frame in frames if Path(frame.filename).is_relative_to(Path.cwd())]
-    lines = traceback.format_list((own or frames)[-3:])
-    lines += traceback.format_exception_only(error)
-    if isinstance(error, ImportError) and (error.name or "").split(".")[0] == "flwr":
-        lines.append('Flower has moved this name; see "Moved imports" in the manual.')
-    elif isinstance(error, ModuleNotFoundError):
-        lines.append(
-            "Install the app's dependencies next to fl-lowrank, for example with "
-            f"`{sys.executable} -m pip install -e .` in the app's folder."
-        )
-    return "".join(lines).rstrip()
+def run_here(job: Job, folder: Path) -> RunRecord:
+    """Run a job without a copy or new processes, which saves tests their imports."""
+    assert isinstance(job.app, App), "scripts need their own processes"
+    relocation = Relocation(job.app.folder, job.app.folder)
+    return ServerProcess(job, folder, relocation).run_with_clients(job.app)
+
+
+def _prepare_folder(folder: Path, job: Job, relocation: Relocation) -> dict[str, str]:
+    """Write the files that the processes read, and return their environment."""
+    startup = folder / "startup"
+    startup.mkdir()
+    if isinstance(job.app, Scripts):
+        shutil.copy(guard.__file__, startup / "sitecustomize.py")
+    paths = [os.path.abspath(entry) for entry in sys.path]
+    moved = [str(startup), str(relocation.copy), *map(relocation.move, paths)]
+    (folder / "job").write_bytes(pickle.dumps((job, relocation, moved, os.getpid())))
+    (folder / "status").write_text("starting")
+    return {
+        **_SLEEPING_THREADS,
+        **os.environ,
+        guard.RUN_VARIABLE: str(folder),
+        VARIABLE: str(folder / "clients"),
+        "FLWR_TELEMETRY_ENABLED": "0",
+        "HYDRA_FULL_ERROR": "1",
+        "MPLBACKEND": "agg",  # a window would block the run
+        "PWD": str(relocation.copy),
+        "PYTHONHASHSEED": "0",
+        "PYTHONIOENCODING": "utf-8",
+        "PYTHONPATH": os.pathsep.join([str(startup), *paths]),
+    }
+
+
+class _Watcher:
+    """Waits for the record of a run, or for the first process that fails."""
+
+    def __init__(
+        self,
+        folder: Path,
+        processes: list[_Process],
+        relocation: Relocation,
+        progress: Progress,
+    ) -> None:
+        self._folder = folder
+        self._processes = processes
+        self._server, *self._clients = processes
+        self._relocation = relocation
+        self._progress = progress
+        self._status = "starting"
+
+    def wait(self) -> RunRecord:
+        """Return the record. If the command is interrupted, show where the app was."""
+        try:
+            record = self._wait_for_record()
+        except KeyboardInterrupt:
+            self._progress.show_notice(f"Stopped at: {self._describe_position()}")
+            raise
+        if not record.error:
+            self._wait_until(self._have_ended, _EXIT_SECONDS)
+            record.error = self._find_failure()
+        record.error = self._restore_paths(record.error)
+        record.client_errors = list(map(self._restore_paths, record.client_errors))
+        return record
+
+    def _wait_for_record(self) -> RunRecord:
+        path = self._folder / "record"
+        patience = _STALL_SECONDS
+        since = time.monotonic()
+        while not path.exists():
+            time.sleep(_POLL_SECONDS)
+            status = (self._folder / "status").read_text()
+            if status and status != self._status:  # it is empty while it is written
+                self._status = status
+                since = time.monotonic()
+            elif time.monotonic() - since > patience:
+                position = self._describe_position()
+                self._progress.show_notice(f"For {patience:.0f} s at: {position}")
+                patience *= 4  # the app may just be slow
+            self._progress.show_status(self._status)
+            self._find_active_process().note_descendants()
+            if failure := self._find_failure():
+                return RunRecord(error=failure)
+        for process in self._processes:
+            process.note_descendants()
+        record: RunRecord = pickle.loads(path.read_bytes())
+        if record.error and not record.client_errors:
+            record.error = self._server.read_output() + record.error
+        return record
+
+    def _have_ended(self) -> bool:
+        return all(process.poll() is not None for process in self._processes)
+
+    def _find_failure(self) -> str:
+        """Describe the process that has failed or ended too early, if any has."""
+        if (self._folder / "error").exists():
+            return (self._folder / "error").read_text("utf-8")
+        for process in self._processes:
+            if (code := process.poll()) is None:
+                continue
+            ending = f"{process.name}: the process ended with code {code}"
+            if process is self._server:
+                if not (self._folder / "record").exists():
+                    return process.read_output() + ending
+            elif code:
+                path = self._folder / f"{process.name}.traceback"
+                cause = f"\n{path.read_text('utf-8')}" if path.exists() else ""
+                return process.read_output() + ending + cause
+            elif (self._folder / "status").read_text() == WAITING.format(process.name):
+                return f"{process.read_output()}{ending} before it called start_client"
+        return ""
+
+    def _find_active_process(self) -> _Process:
+        if "client" not in self._status:
+            return self._server
+        named = (x for x in self._clients if self._status.endswith(x.name))
+        return next(named, self._clients[0])
+
+    def _describe_position(self) -> str:
+        """Return the status, and the stack and output of the process that works."""
+        process = self._find_active_process()
+        path = self._folder / f"{process.name}.stack"
+        path.unlink(missing_ok=True)
+        path.with_suffix(".question").touch()
+        self._wait_until(path.exists, _STACK_SECONDS)
+        stack = path.read_text("utf-8") if path.exists() else ""
+        return self._restore_paths(f"{self._status}\n{stack}{process.read_output()}")
+
+    def _restore_paths(self, text: str) -> str:
+        return text.replace(str(self._relocation.copy), str(self._relocation.folder))
+
+    @staticmethod
+    def _wait_until(condition: Callable[[], bool], seconds: float) -> None:
+        deadline = time.monotonic() + seconds
+        while not condition() and time.monotonic() < deadline:
+            time.sleep(_POLL_SECONDS)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from numbers import Real
 from typing import Any
 
@@ -12,6 +13,8 @@ from fl_lowrank.errors import CompressionError
 
 #: The name of the runs without compression.
 PLAIN = "plain Flower"
+#: The name of the runs that differ from plain Flower only by rounding.
+CONTROL = "noise control"
 #: Where a metric is computed; the first word of its name.
 SOURCES = ("server", "evaluate", "train")
 
@@ -25,7 +28,8 @@ class Call:
     """A message and its reply.
 
     ``seconds`` is the CPU time of the client's compression, and ``weight`` its number
-    of examples. ``kind`` is the message type, or ``"registration"``.
+    of examples. ``kind`` is the message type, or ``"registration"``. ``duration`` is
+    the time in seconds that the client's app has taken.
     """
 
     round: int
@@ -37,6 +41,12 @@ class Call:
     weight: float = 1.0
     metrics: dict[str, float] = field(default_factory=dict)
     failure: str = ""
+    duration: float = 0.0
+
+    @property
+    def key(self) -> tuple[int, int, str]:
+        """The round, client and kind, which find this call in a paired run."""
+        return self.round, self.client, self.kind
 
 
 @dataclass
@@ -63,6 +73,13 @@ class RunRecord:
         Whether the app needs ``CompressedGrid``, since no single strategy runs it.
     error : str
         Why the run has ended early, if it has.
+    client_errors : list
+        The tracebacks of the exceptions that clients have raised.
+    num_clients, num_federations : int
+        The number of clients, and how often the app has started a server with them.
+    has_client_app, has_wrapper : bool
+        Whether a ClientApp exists that can take a mod, and whether the server has run
+        ``Compressed`` or ``CompressedGrid``.
     """
 
     calls: list[Call] = field(default_factory=list, repr=False)
@@ -76,6 +93,11 @@ class RunRecord:
     own_settings: dict[str, str] = field(default_factory=dict)
     has_own_loop: bool = False
     error: str = ""
+    client_errors: list[str] = field(default_factory=list, repr=False)
+    num_clients: int = 0
+    num_federations: int = 0
+    has_client_app: bool = True
+    has_wrapper: bool = False
 
     @property
     def num_rounds(self) -> int:
@@ -86,6 +108,11 @@ class RunRecord:
     def failures(self) -> list[str]:
         """The reason of each reply that reports an error."""
         return [call.failure for call in self.calls if call.failure]
+
+    @cached_property
+    def curves(self) -> dict[str, dict[int, float]]:
+        """The result of `compute_curves` for a finished run."""
+        return self.compute_curves()
 
     def report(self, source: str, round_: int, metrics: Mapping[str, Any]) -> None:
         """Record metrics of the server."""
@@ -124,7 +151,7 @@ class RunRecord:
     def list_participants(self) -> set[tuple[int, int, str]]:
         """Return the round, client and type of each message of the app."""
         calls = (call for call in self.calls if call.kind != "registration")
-        return {(call.round, call.client, call.kind) for call in calls}
+        return {call.key for call in calls}
 
 
 def select_numbers(source: str, metrics: Mapping[str, Any]) -> dict[str, float]:

@@ -5,9 +5,6 @@ from __future__ import annotations
 import itertools
 import os
 import re
-import shutil
-import sys
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -24,15 +21,21 @@ from fl_lowrank.runtime import extras
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.strategies.ledger import format_size
 
-from .app import App, flatten, pack_app, read_app
+from .app import App, pack_app, read_app
 from .comparison import Comparison
+from .configs import read_config, read_node_configs
+from .guard import RUN_VARIABLE
+from .job import Job
 from .pairing import DEFAULTS
-from .process import RUN_VARIABLE, Job, run_job
-from .record import PLAIN, AppError, RunRecord
+from .process import run_job
+from .progress import Progress, show
+from .record import CONTROL, PLAIN, AppError, RunRecord
+from .scripts import Scripts, is_script, read_scripts
+from .text import describe_changes
 from .workspace import Workspace
 
 _LARGE_FOLDER = 10**9
-_STATUS_WIDTH = 30
+_CONTROL_SETTINGS = {"uplink": "f16()", "downlink": None}
 
 
 def compare_app(
@@ -41,8 +44,12 @@ def compare_app(
     *,
     num_clients: int | None = None,
     num_rounds: int | None = None,
-    run_config: Mapping[str, Any] | None = None,
+    run_config: str | Mapping[str, Any] | None = None,
+    node_configs: Sequence[str | Mapping[str, Any]] = (),
+    arguments: Sequence[str] = (),
+    client_commands: Sequence[str] = (),
     seeds: int = 1,
+    control: bool = True,
     presets: Sequence[str] = ("default", "compact"),
     uplinks: Sequence[str] = (),
     downlinks: Sequence[str] = (),
@@ -53,25 +60,35 @@ def compare_app(
 ) -> Comparison:
     """Run an unchanged app with plain Flower and with compression, in paired runs.
 
-    Each run has a new process, and a temporary copy of the app's folder; for an app
+    Each run has new processes, and a temporary copy of the app's folder; for an app
     that is passed as objects, of the working directory. After Ctrl-C, the finished runs
     are returned. Print the result to see its table.
 
     Parameters
     ----------
     app : path, ServerApp or callable
-        The folder of the app's ``pyproject.toml``, a ServerApp, or a function without
-        arguments that builds a legacy strategy.
+        The folder of the app's ``pyproject.toml``, a script (``"main.py"`` or
+        ``"-m app.main"``), a ServerApp, or a function without arguments that builds a
+        legacy strategy.
     client : ClientApp or callable, optional
-        The ClientApp or ``client_fn``, unless ``app`` is a folder.
+        The ClientApp or ``client_fn``, unless ``app`` is a folder or script.
     num_clients : int, optional
-        By default the number in ``pyproject.toml``, or else 10.
+        By default the size of the app's federation, or else 10.
     num_rounds : int, optional
         The number of rounds of a legacy strategy. A ServerApp chooses its own.
-    run_config : mapping, optional
-        Overrides the run config.
+    run_config : mapping or str, optional
+        Overrides the run config; a text is read as by ``flwr run``.
+    node_configs : sequence of mapping or str
+        The node config of each client, or one for all. ``{id}`` counts from 0.
+    arguments : sequence of str
+        The arguments of a script.
+    client_commands : sequence of str
+        For a script that calls ``start_server``: the command of each client, or one
+        for all, such as ``"client.py --id {id}"``.
     seeds : int
         The number of runs with each setting. A standard error needs at least two.
+    control : bool
+        Whether to add the noise control, which only rounds the updates to 16 bits.
     presets, uplinks, downlinks : sequence of str
         The values of ``preset``, ``uplink`` and ``downlink`` of ``Compressed`` to try,
         each on its own. An app that compresses already also runs as it is.
@@ -92,36 +109,62 @@ def compare_app(
     SettingError, SpecError
         If an argument is invalid.
     """
-    loaded = _load_app(app, client, num_rounds, flatten(run_config or {}))
+    if RUN_VARIABLE in os.environ:
+        raise AppError(
+            "the app calls compare_app when it is imported; put that call under "
+            'if __name__ == "__main__"'
+        )
     if num_clients is not None:
-        count = parse_int("compare", "clients", num_clients, least=1)
-        loaded = replace(loaded, num_clients=count)
+        num_clients = parse_int("compare", "clients", num_clients, least=1)
+    loaded: App | Scripts
+    if isinstance(app, str | os.PathLike) and is_script(os.fspath(app)):
+        if run_config or node_configs or num_rounds or client:
+            raise SettingError(
+                "expected only arguments and client commands for a script, found a "
+                "config, num_rounds or a client; pass the script's arguments after --"
+            )
+        commands = _to_list(client_commands)
+        loaded = read_scripts(
+            os.fspath(app), _to_list(arguments), commands, num_clients
+        )
+    elif arguments or client_commands:
+        raise SettingError(
+            "expected --client and arguments after -- only with a script such as "
+            "server.py, found another kind of app; use --run-config and --clients"
+        )
+    else:
+        loaded = _load_app(app, client, num_rounds, read_config(run_config or {}))
+        loaded = _configure_clients(loaded, num_clients, node_configs)
     seeds = parse_int("compare", "seeds", seeds, least=1)
     settings = {
         **{name: {"preset": name} for name in _to_list(presets)},
         **{spec: {"uplink": spec} for spec in _to_list(uplinks)},
         **{f"downlink {spec}": {"downlink": spec} for spec in _to_list(downlinks)},
     }
-    for arguments in settings.values():  # report mistakes before the first run
-        Compressed(FedAvg(), **dict[str, Any](arguments))
+    for setting in settings.values():  # report mistakes before the first run
+        Compressed(FedAvg(), **dict[str, Any](setting))
     links = {text: _parse_link(text) for text in _to_list(bandwidths)}
-    comparison = Comparison(loaded.num_clients, settings, links, dict(tolerances or {}))
-    workspace = Workspace(loaded.folder, _to_list(share))
-    if workspace.size > _LARGE_FOLDER:
-        size = format_size(workspace.size)
-        _show(f"Each run copies {size}; pass large inputs to --share to save time.\n")
+    # The first run tells the number of clients, since a script chooses its own.
+    comparison = Comparison(0, settings, links, dict(tolerances or {}))
     logs = None
     if out is not None:
         extras.load("matplotlib", "plots", "--out")
-        logs = Path(out, "logs")
+        logs = Path(out, "logs").resolve()
         logs.mkdir(parents=True, exist_ok=True)
+    workspace = Workspace(loaded.folder, _to_list(share))
+    if workspace.size > _LARGE_FOLDER:
+        size = format_size(workspace.size)
+        show(f"Each run copies {size}; pass large inputs to --share to save time.\n")
     try:
-        _run_all(comparison, loaded, seeds, workspace, logs)
+        _run_all(comparison, loaded, seeds, workspace, logs, control=control)
     except KeyboardInterrupt:
-        _show("interrupted\n")
+        show("interrupted\n")
         if not comparison.runs:
             raise
         comparison.is_interrupted = True
+    finally:
+        if comparison.changed_files and len(comparison.runs) < 2:  # perhaps no report
+            show(f"{describe_changes(comparison.changed_files)}\n")
     if out is not None:
         comparison.save(out)
     return comparison
@@ -130,11 +173,6 @@ def compare_app(
 def _load_app(
     app: object, client: object, num_rounds: int | None, run_config: dict[str, Any]
 ) -> App:
-    if RUN_VARIABLE in os.environ:
-        raise AppError(
-            "the app calls compare_app when it is imported; put that call under "
-            'if __name__ == "__main__"'
-        )
     if num_rounds is not None and isinstance(app, str | os.PathLike | ServerApp):
         raise SettingError(
             "expected num_rounds only with a legacy strategy, found an app that "
@@ -145,68 +183,68 @@ def _load_app(
     return pack_app(app, client, num_rounds, run_config)
 
 
+def _configure_clients(
+    app: App, num_clients: int | None, configs: Sequence[str | Mapping[str, Any]]
+) -> App:
+    configs = [configs] if isinstance(configs, str | Mapping) else configs
+    count = num_clients or (len(configs) if len(configs) > 1 else app.num_clients)
+    tables = read_node_configs(configs, count) if configs else None
+    return replace(app, num_clients=count, node_configs=tables)
+
+
 def _run_all(
     comparison: Comparison,
-    app: App,
+    app: App | Scripts,
     seeds: int,
     workspace: Workspace,
     logs: Path | None,
+    *,
+    control: bool,
 ) -> None:
     """Add runs to a comparison. The first one shows what the app lacks to compress."""
     numbers = itertools.count(1)
 
     def run(name: str, job: Job) -> RunRecord:
         number = next(numbers)
-        total = seeds * (len(comparison.settings) + 1) + 1
+        total = seeds * (len(comparison.settings) + (2 if control else 1)) + 1
         title = f"Run {number} of {total}, {name}, seed {job.seed}: "
         stem = re.sub(r"\W+", "-", f"{number} {name:.40} seed {job.seed}")
-        return _run_with_progress(job, workspace, title, logs and logs / f"{stem}.log")
+        progress = Progress(title)
+        try:
+            record = run_job(job, workspace, progress, logs and logs / f"{stem}.log")
+        finally:
+            changed = {*comparison.changed_files, *workspace.list_changes(logs)}
+            comparison.changed_files = sorted(changed)
+        progress.finish(has_failed=bool(record.error))
+        return record
+
+    def run_compressed(name: str, arguments: Mapping[str, Any], seed: int) -> RunRecord:
+        settings = {**(arguments and DEFAULTS), **arguments, "seed": seed}
+        wraps_loop = plain.has_own_loop and not plain.own_settings
+        return run(name, Job(app, settings, seed, not plain.has_mod, wraps_loop))
 
     plain = run(PLAIN, Job(app, None, 0))
     if plain.error:
         raise AppError(f"the app fails with plain Flower:\n{plain.error}")
     comparison.runs[PLAIN] = [plain]
-    comparison.list_violations()  # report an unknown metric now
+    comparison.num_clients = plain.num_clients
+    comparison.match_tolerances()  # report an unknown metric now
     tried = [DEFAULTS | arguments for arguments in comparison.settings.values()]
     if plain.own_settings and plain.own_settings not in tried:
         comparison.settings = {"your settings": {}} | comparison.settings
     if not comparison.settings:
         raise SettingError("expected a preset or a spec string to try, found none")
-    wraps_loop = plain.has_own_loop and not plain.own_settings
     for seed in range(seeds):
         if seed:
             comparison.runs[PLAIN].append(run(PLAIN, Job(app, None, seed)))
         for name, arguments in comparison.settings.items():
-            settings = {**(arguments and DEFAULTS), **arguments, "seed": seed}
-            record = run(name, Job(app, settings, seed, not plain.has_mod, wraps_loop))
+            record = run_compressed(name, arguments, seed)
             comparison.runs.setdefault(name, []).append(record)
+        if control:
+            record = run_compressed(CONTROL, _CONTROL_SETTINGS, seed)
+            comparison.control_runs.append(record)
         if not seed:
             comparison.repetition = run(f"{PLAIN} again", Job(app, None, 0))
-
-
-def _run_with_progress(
-    job: Job, workspace: Workspace, title: str, log: Path | None
-) -> RunRecord:
-    """Run a job with one line of progress, which terminals and notebooks update."""
-    is_live = sys.stderr.isatty() or "ipykernel" in sys.modules
-    start = f"\r{title}" if is_live else ""
-
-    def show_status(status: str) -> None:
-        if is_live and status:
-            line = f"{start}{status:{_STATUS_WIDTH}}"
-            _show(line[: shutil.get_terminal_size().columns])
-
-    begin = time.monotonic()
-    _show(title)
-    record = run_job(job, workspace, show_status, log)
-    show_status(" ")
-    outcome = "failed" if record.error else f"{time.monotonic() - begin:.0f} s"
-    _show(f"{start}{outcome}\n")
-    return record
-
-
-def _show(text: str) -> None:
-    print(text, end="", file=sys.stderr, flush=True)
 
 
 def _to_list(texts: Iterable[str]) -> list[str]:

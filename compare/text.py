@@ -4,37 +4,24 @@ from __future__ import annotations
 
 import math
 import textwrap
-from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import zip_longest
 
-from fl_lowrank.strategies.advice import format_array_table
 from fl_lowrank.strategies.ledger import format_size
 
-from .effect import (
-    Difference,
-    Effect,
-    count_last_rounds,
-    find_direction,
-    read_last_values,
-)
-from .record import PLAIN, RunRecord
+from .direction import find_direction
+from .effect import Difference, Effect, count_last_rounds, is_before_training
+from .measurements import Measurements
+from .next_steps import WIDTH, list_next_steps
+from .record import CONTROL, PLAIN
+from .verdict import judge_setting, list_violations
 
-if TYPE_CHECKING:
-    from .comparison import Comparison
-
-_WIDTH = 88
 _MAX_METRICS = 10
 _MAX_WARNINGS = 3
-#: A lower compression ratio is explained by the costliest arrays.
-_GOOD_RATIO = 10.0
-#: A lower one is not worth a change to the app.
-_USEFUL_RATIO = 1.2
-_NUM_ARRAYS = 4
-#: Flower's own overhead exceeds messages of up to this size.
-_TINY_BYTES = 2000
+_MAX_FILES = 10
 
 
-def format_report(comparison: Comparison) -> str:
+def format_report(comparison: Measurements) -> str:
     """Return all that the command prints."""
     effects = comparison.effects
     plain = comparison.runs[PLAIN][0]
@@ -44,24 +31,58 @@ def format_report(comparison: Comparison) -> str:
         f"{_count(effects[PLAIN].num_seeds, 'seed')}. Final metrics, as differences to "
         "plain Flower:"
     )
-    rows = list(_list_rows(effects, plain))
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    rows = list(_list_rows(comparison, effects))
+    widths = [max(map(len, column)) for column in zip_longest(*rows, fillvalue="")]
     lines = (
         "   ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:])])
         for row in rows
     )
+    verdicts = (judge_setting(comparison, x) for x in comparison.runs if x != PLAIN)
     parts = [
+        _fill(list_alerts(comparison)),
         title,
         "\n".join(line.rstrip() for line in lines),
-        "\n".join(textwrap.fill(note, _WIDTH) for note in list_notes(comparison)),
-        *_list_next_steps(comparison, effects),
-        "\n".join(comparison.list_violations()),
+        _fill(list_notes(comparison)),
+        _describe_first_exception(comparison),
+        *list_next_steps(comparison, effects),
+        "\n".join(list_violations(comparison)),
+        "\n".join(_escape(verdict.sentence) for verdict in verdicts),
     ]
     return "\n\n".join(filter(None, parts))
 
 
-def _list_rows(effects: Mapping[str, Effect], run: RunRecord) -> Iterator[list[str]]:
+def _select_rows(comparison: Measurements, effects: Mapping[str, Effect]) -> list[str]:
+    """Return the metrics that have a tolerance, and those that have moved most."""
+    metrics = effects[PLAIN].metrics
+
+    def measure_change(name: str) -> float:
+        if math.isnan(effects[PLAIN].differences[name].mean):
+            return -1.0  # there is nothing to compare with
+        gaps = [
+            abs(x.differences[name].mean)
+            for x in effects.values()
+            if name in x.differences
+        ]
+        if not all(map(math.isfinite, gaps)):
+            return math.inf
+        return max(gaps) / (abs(metrics[name]) + max(gaps)) if any(gaps) else 0.0
+
+    limited = comparison.match_tolerances()
+    names = sorted(metrics, key=lambda x: not find_direction(x))
+    moved = sorted(names, key=measure_change, reverse=True)[:_MAX_METRICS]
+    return [name for name in names if name in limited or name in moved]
+
+
+def _list_rows(
+    comparison: Measurements, effects: Mapping[str, Effect]
+) -> Iterator[list[str]]:
+    """Yield the cells of the table. The control has only those of the metrics."""
     plain, *others = effects.values()
+    run = comparison.runs[PLAIN][0]
+    columns = dict(effects)
+    if control := comparison.control:
+        columns[CONTROL] = control
+    _, *compared = columns.values()
 
     def format_row(name: str, first: str, cell: Callable[[Effect], str]) -> list[str]:
         return [name, first, *map(cell, others)]
@@ -75,15 +96,17 @@ def _list_rows(effects: Mapping[str, Effect], run: RunRecord) -> Iterator[list[s
         )
         return [name, format_size(round(read(plain)[0])), *cells]
 
-    yield ["", *effects]
-    shown = sorted(plain.metrics, key=lambda x: not find_direction(x))[:_MAX_METRICS]
+    yield ["", *columns]
+    shown = _select_rows(comparison, effects)
     of_clients = [name for name in shown if name in plain.worst_client]
     for name in shown:
         value = plain.metrics[name]
-        gaps = (_format_difference(x.differences.get(name), value) for x in others)
-        yield [name, f"{value:{_choose_format(value)}}", *gaps]
+        gaps = (_format_difference(x.differences.get(name), value) for x in compared)
+        yield [_escape(name), f"{value:{_choose_format(value)}}", *gaps]
         if name in of_clients[:1]:
-            gaps = (_format_difference(x.worst_client.get(name), value) for x in others)
+            gaps = (
+                _format_difference(x.worst_client.get(name), value) for x in compared
+            )
             yield ["  worst client", "", *gaps]
     yield format_traffic("uplink", lambda x: (x.bytes_up, x.ratio_up))
     yield format_traffic("downlink", lambda x: (x.bytes_down, x.ratio_down))
@@ -100,7 +123,31 @@ def _list_rows(effects: Mapping[str, Effect], run: RunRecord) -> Iterator[list[s
         yield [f"time saved at {link}", "", *saved]
 
 
-def list_notes(comparison: Comparison) -> Iterator[str]:
+def list_alerts(comparison: Measurements) -> Iterator[str]:
+    """Yield what puts the whole table in doubt."""
+    runs = comparison.runs[PLAIN]
+    if failures := [text for run in runs for text in run.failures]:
+        total = sum(len(run.calls) for run in runs)
+        yield (
+            f"{len(failures)} of {total} replies failed with plain Flower, so the "
+            f"table may not show the app as intended. The first: {failures[0]:.500}"
+        )
+    if comparison.changed_files:
+        yield describe_changes(comparison.changed_files)
+
+
+def describe_changes(files: list[str]) -> str:
+    """Name the files that have changed in the app's original folder."""
+    names = ", ".join(files[:_MAX_FILES])
+    if len(files) > _MAX_FILES:
+        names += f" and {len(files) - _MAX_FILES} more"
+    return (
+        f"The app's original folder changed during the runs: {names}. If the app "
+        "writes there, one run can affect the next; use relative paths."
+    )
+
+
+def list_notes(comparison: Measurements) -> Iterator[str]:
     """Yield what a reader must know to judge the table."""
     effects = comparison.effects
     if comparison.is_interrupted:
@@ -113,8 +160,18 @@ def list_notes(comparison: Comparison) -> Iterator[str]:
         )
     elif effects[PLAIN].num_seeds == 1:
         yield "With one seed, the noise is unknown; --seeds 3 adds standard errors."
+    elif comparison.has_fixed_seed:
+        yield (
+            "Every seed gave the same plain run: the app fixes its own seeds, or uses "
+            "no random numbers. The runs count as one seed, without a standard error."
+        )
     else:
         yield "± is the standard error over the seeds."
+    if error := next((run.error for run in comparison.control_runs if run.error), None):
+        yield f"The {CONTROL} failed: {error.splitlines()[-1]:.500}"
+    elif comparison.control_runs and metrics:
+        yield f"The {CONTROL} only rounds the updates to 16 bits."
+    yield from _describe_rounds(comparison, _select_rows(comparison, effects))
     if len(metrics) > _MAX_METRICS:
         yield f"--json and --out have all {len(metrics)} metrics."
     yield _describe_repetition(comparison)
@@ -137,15 +194,41 @@ def list_notes(comparison: Comparison) -> Iterator[str]:
             yield f"{kind} with {name}: {text:.500}"
 
 
-def _describe_repetition(comparison: Comparison) -> str:
+def _describe_rounds(comparison: Measurements, metrics: list[str]) -> Iterator[str]:
+    """Say which values do not describe the end of the whole run."""
+    plain = comparison.runs[PLAIN][0]
+    for metric in metrics:
+        if is_before_training(plain, metric):
+            yield f"{metric} is only reported before the global model is trained."
+        elif (last := max(plain.curves[metric])) < plain.num_rounds:
+            yield f"{metric} is from round {last}, the last one that reports it."
+    if plain.num_federations > 1:
+        yield (
+            f"The script starts {plain.num_federations} federations. The table has the "
+            "bytes of all, but only the last value of each metric."
+        )
+
+
+def _describe_first_exception(comparison: Measurements) -> str:
+    for name in comparison.runs:
+        for _, run in comparison.list_pairs(name):
+            if run.client_errors:
+                return f"A client raised with {name}:\n{run.client_errors[0]}"
+    return ""
+
+
+def _describe_repetition(comparison: Measurements) -> str:
     if comparison.repetition is None:
         return "It was not checked whether the app is repeatable."
     if error := comparison.repetition.error:
         return f"The app is not repeatable: a second plain run failed. {error}"
-    first = read_last_values(comparison.runs[PLAIN][0])
-    second = read_last_values(comparison.repetition)
-    gaps = {name: abs(second[name] - first[name]) for name in first if name in second}
-    changes = ", ".join([f"{n} by {gap:.2g}" for n, gap in gaps.items() if gap > 0][:4])
+    gaps = comparison.subtract_repetition()
+    changes = ", ".join([f"{name} by {gap:.2g}" for name, gap in gaps.items()][:4])
+    if comparison.changed_files and not comparison.is_repeatable:
+        return (
+            f"Two plain runs with the same seed differ in {changes or 'their messages'}"
+            ", probably because of the changed files."
+        )
     if not comparison.is_repeatable:
         return (
             "The app is not repeatable: two plain runs with the same seed differ in "
@@ -157,53 +240,6 @@ def _describe_repetition(comparison: Comparison) -> str:
     return "The runs are paired: plain Flower gave the same result twice."
 
 
-def _list_next_steps(
-    comparison: Comparison, effects: Mapping[str, Effect]
-) -> Iterator[str]:
-    """Yield the costliest arrays of the first setting, and the lines to add."""
-    if not (names := list(effects)[1:]):
-        return
-    plain, run = comparison.list_pairs(names[0])[0]
-    if max(max(call.bytes_up, call.bytes_down) for call in plain.calls) <= _TINY_BYTES:
-        size = format_size(_TINY_BYTES)
-        yield f"No message exceeds {size}, so this app does not need compression."
-        return
-    rows = sorted(run.arrays, key=lambda row: -row["bytes"])[:_NUM_ARRAYS]
-    rows = [row for row in rows if row["bytes"]]
-    if effects[names[0]].ratio < _GOOD_RATIO and rows:
-        lines = [
-            f"With {names[0]}, the ratio is below {_GOOD_RATIO:g}x. Costliest arrays:"
-        ]
-        for line in format_array_table(rows).expandtabs(2).splitlines():
-            lines += textwrap.wrap(line, _WIDTH, subsequent_indent="    ")
-        yield "\n".join(lines)
-    if useful := [name for name in names if effects[name].ratio > _USEFUL_RATIO]:
-        yield "\n".join(_list_lines(plain, {n: comparison.settings[n] for n in useful}))
-    else:
-        yield "None of these settings saves much traffic in this app."
-
-
-def _list_lines(
-    plain: RunRecord, settings: Mapping[str, Mapping[str, str]]
-) -> Iterator[str]:
-    """Yield the lines of code that the app lacks for each of the settings."""
-    if not plain.has_mod:
-        yield "Add to the client, as the first of its mods:"
-        yield "  from fl_lowrank.clients import CompressionMod"
-        yield "  app = ClientApp(..., mods=[CompressionMod()])"
-    wrapper = "CompressedGrid" if plain.has_own_loop else "Compressed"
-    target = "grid" if plain.has_own_loop else "strategy"
-    if not plain.own_settings:
-        yield "Add to the server, with one of these settings:"
-        yield f"  from fl_lowrank.strategies import {wrapper}"
-    elif any(settings.values()):
-        yield "The app compresses already. To choose a setting, write on the server:"
-    for arguments in settings.values():
-        for key, value in arguments.items():
-            option = "" if value == "default" else f', {key}="{value}"'
-            yield f"  {target} = {wrapper}({target}{option})"
-
-
 def _choose_format(value: float) -> str:
     """Return the format that shows about four digits of a value."""
     if not value or not math.isfinite(value):
@@ -213,7 +249,7 @@ def _choose_format(value: float) -> str:
 
 
 def _format_difference(difference: Difference | None, plain: float) -> str:
-    if difference is None:
+    if difference is None or math.isnan(difference.mean):
         return "-"
     form = _choose_format(max(abs(plain), abs(difference.mean)))
     error = difference.standard_error
@@ -225,6 +261,18 @@ def _format_difference(difference: Difference | None, plain: float) -> str:
 def _format_speed(bits_per_second: float) -> str:
     rounded = float(f"{bits_per_second / 1e6:.2g}")
     return f"{rounded:,g} Mbit/s" if rounded else "never"
+
+
+def _fill(notes: Iterable[str]) -> str:
+    """Wrap notes, but keep the names of files and options in one piece."""
+    wrapper = textwrap.TextWrapper(
+        WIDTH, break_long_words=False, break_on_hyphens=False
+    )
+    return "\n".join(wrapper.fill(_escape(" ".join(note.split()))) for note in notes)
+
+
+def _escape(text: str) -> str:
+    return "".join(x if x.isprintable() else repr(x)[1:-1] for x in text)
 
 
 def _count(number: int, noun: str) -> str:

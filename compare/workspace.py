@@ -8,9 +8,11 @@ from __future__ import annotations
 import os
 import shutil
 import tempfile
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from pathlib import Path
+from dataclasses import dataclass
+from pathlib import Path, PurePath
+from typing import Any
 
 from fl_lowrank.strategies.ledger import format_size
 
@@ -20,6 +22,45 @@ _SKIPPED = frozenset((".git", "__pycache__", "node_modules"))
 _ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")
 #: For how many levels paths such as ``../data`` keep working.
 _NUM_PARENTS = 3
+
+
+@dataclass(frozen=True)
+class Relocation:
+    """Maps paths in a folder to its copy, except for the parts that are not copied."""
+
+    folder: Path
+    copy: Path
+    skipped: frozenset[Path] = frozenset()
+
+    def move(self, value: Any) -> Any:
+        """Return an absolute path's place in the copy, and other values unchanged."""
+        if not is_absolute_path(value):
+            return value
+        for normalize in (os.path.normpath, os.path.realpath):
+            with suppress(OSError, ValueError):  # outside the folder, or no valid path
+                path = Path(normalize(os.path.expanduser(value)))
+                moved = self.copy / path.relative_to(self.folder)
+                if any(map(path.is_relative_to, self.skipped)):
+                    return value
+                if isinstance(value, PurePath):
+                    return moved
+                # Apps append file names to a text that ends with a separator.
+                return f"{moved}{os.sep if value.endswith(('/', os.sep)) else ''}"
+        return value
+
+    def move_argument(self, argument: str) -> str:
+        """Move a script's argument: a path, ``--key=path`` or ``key=path``."""
+        if is_absolute_path(argument):
+            return str(self.move(argument))
+        key, sign, value = argument.partition("=")
+        return f"{key}{sign}{self.move(value)}"
+
+
+def is_absolute_path(value: object) -> bool:
+    """Return whether a value is a text or path that starts at the root or at ``~``."""
+    if not (type(value) is str or isinstance(value, PurePath)):
+        return False
+    return os.path.isabs(value) or str(value).startswith("~/")
 
 
 class Workspace:
@@ -38,29 +79,46 @@ class Workspace:
                     f"--share: expected an existing path in {folder}, found {path}; "
                     "create it, or name it relative to the app's folder"
                 )
-        self._max_size = shutil.disk_usage(tempfile.gettempdir()).free // 2
-        self._paths: list[Path] = []
-        self._list(folder, frozenset(folder.parents))
-
-    def _list(self, path: Path, ancestors: frozenset[Path]) -> None:
-        if path in self._shared:
-            self._paths.append(path)
-        elif path.is_file():
-            self._paths.append(path)
-            self.size += path.stat().st_size
-            if self.size > self._max_size:
+        max_size = shutil.disk_usage(tempfile.gettempdir()).free // 2
+        self.skipped: set[Path] = set()
+        self._states: dict[Path, tuple[int, int] | None] = {}
+        for path, status in self._walk(folder, frozenset(folder.parents)):
+            self._states[path] = status
+            self.size += status[0] if status else 0
+            if self.size > max_size:
                 raise AppError(
                     f"each run needs a copy of {self.folder}, which exceeds "
-                    f"{format_size(self._max_size)}, half of the free temporary space; "
+                    f"{format_size(max_size)}, half of the free temporary space; "
                     "pass large inputs to --share, as in --share data"
                 )
+
+    def _walk(
+        self, path: Path, ancestors: frozenset[Path]
+    ) -> Iterator[tuple[Path, tuple[int, int] | None]]:
+        """Yield the paths to copy or link; a copied file with its size and time."""
+        if path in self._shared:
+            yield path, None
+        elif path.is_file():
+            status = path.stat()
+            yield path, (status.st_size, status.st_mtime_ns)
         elif path.is_dir() and (real := path.resolve()) not in ancestors:
-            self._paths.append(path)
+            yield path, None
             for entry in path.iterdir():
                 with suppress(OSError):  # the app could not read it either
                     marks = (entry / name for name in _ENVIRONMENT_MARKS)
-                    if entry.name not in _SKIPPED and not any(map(Path.exists, marks)):
-                        self._list(entry, ancestors | {real})
+                    if entry.name in _SKIPPED or any(map(Path.exists, marks)):
+                        self.skipped.add(entry)
+                    else:
+                        yield from self._walk(entry, ancestors | {real})
+
+    def list_changes(self, ignored: Path | None = None) -> list[str]:
+        """Name what has been added, changed or removed in the original folder."""
+        now = set(self._walk(self.folder, frozenset(self.folder.parents)))
+        paths = {path for path, _ in now ^ self._states.items()}
+        if ignored is not None:
+            paths = {path for path in paths if not path.is_relative_to(ignored)}
+        changed = (path for path in paths if not _is_own_output(path))
+        return sorted(path.relative_to(self.folder).as_posix() for path in changed)
 
     def copy_to(self, root: Path) -> Path:
         """Copy the folder to a place below ``root``, and return that place."""
@@ -68,7 +126,7 @@ class Workspace:
             return self.folder
         parents = self.folder.parents[:_NUM_PARENTS]
         top = parents[-1] if parents else self.folder
-        for path in self._paths:
+        for path in self._states:
             copy = root / path.relative_to(top)
             if path in self._shared:
                 _link_or_copy(path, copy)
@@ -92,3 +150,10 @@ def _link_or_copy(path: Path, target: Path) -> None:
             shutil.copytree(path, target)
         else:
             shutil.copy2(path, target)
+
+
+def _is_own_output(path: Path) -> bool:
+    """Return whether the output of this process is redirected to a file."""
+    with suppress(OSError):
+        return any(os.path.samestat(path.stat(), os.fstat(fd)) for fd in (1, 2))
+    return False

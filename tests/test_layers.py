@@ -25,7 +25,15 @@ PACKAGES: dict[str, set[str]] = {
     },
     "clients": {"fl_lowrank", "filelock", "flwr", "torch", "numpy"},
     "strategies": {"fl_lowrank", "flwr", "torch", "numpy"},
-    "compare": {"fl_lowrank", "flwr", "torch", "numpy", "cloudpickle", "matplotlib"},
+    "compare": {
+        "fl_lowrank",
+        "flwr",
+        "torch",
+        "numpy",
+        "cloudpickle",
+        "matplotlib",
+        "psutil",
+    },
     "simulations": {
         *("fl_lowrank", "simulations", "flwr"),
         *("flwr_datasets", "datasets", "torch", "torchvision", "numpy", "sklearn"),

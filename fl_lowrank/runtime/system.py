@@ -104,6 +104,13 @@ def call_around_fork(
         )
 
 
+def kill_process_group(leader: int) -> None:
+    """Kill what is left of a process group; Windows has no such groups."""
+    if sys.platform != "win32":
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(leader, signal.SIGKILL)
+
+
 def has_writer(pipe: int) -> bool:
     """Return whether any process holds the writing end of an empty POSIX pipe."""
     if sys.platform != "win32":

@@ -12,12 +12,13 @@ from flwr.serverapp.strategy import Strategy
 
 from fl_lowrank.__main__ import main
 from fl_lowrank.compare import AppError, compare_app, grid, runs
+from fl_lowrank.compare.app import read_app
 from fl_lowrank.compare.command import parse_config
 from fl_lowrank.compare.process import run_here
 from fl_lowrank.compare.record import PLAIN
 from fl_lowrank.strategies import Compressed
 from tests.compare.app import NUM_ROUNDS, Client, build_legacy_strategy
-from tests.compare.folders import write_app
+from tests.compare.folders import PYPROJECT, write_app
 
 
 @pytest.fixture(autouse=True)
@@ -158,3 +159,60 @@ def test_a_run_config_is_read_as_flower_does(tmp_path):
     assert parse_config("a.b=1 name='x y=z'  on=true") == expected
     (tmp_path / "run.toml").write_text("name = 'x y=z'\non = true\n[a]\nb = 1")
     assert parse_config("run.toml") == expected
+    assert parse_config("name='x y=z', a.b=1\non=true") == expected
+    assert parse_config("name='x y=z'a.b=1 on=true") == expected
+
+
+def test_the_app_may_follow_the_presets(tmp_path, capsys):
+    assert (
+        main(
+            ["compare", "--no-control", "--json", "--presets", "default", str(tmp_path)]
+        )
+        == 0
+    )
+    result = json.loads(capsys.readouterr().out)
+    assert (list(result["verdicts"]), result["control"]) == (["default"], None)
+
+
+def test_the_federation_is_read_where_flower_has_moved_it(tmp_path, monkeypatch):
+    monkeypatch.setenv("FLWR_HOME", str(tmp_path))
+    moved = "[superlink]\ndefault = 'own'\nown.options.num-supernodes = 3"
+    (tmp_path / "config.toml").write_text(moved)
+    assert read_app(tmp_path, {}).num_clients == 12
+    (tmp_path / "pyproject.toml").write_text(PYPROJECT.split("[tool.flwr.fed")[0])
+    assert read_app(tmp_path, {}).num_clients == 3
+
+
+@pytest.mark.parametrize("configs", [["site={id}"], ["site=0", {"site": 1}]])
+def test_each_client_gets_its_node_config(configs):
+    def client_fn(context):
+        assert context.node_config["site"] == context.node_config["partition-id"]
+        return Client(context).to_client()
+
+    options = {
+        "num_clients": 2,
+        "num_rounds": 1,
+        "presets": "default",
+        "control": False,
+    }
+    with pytest.raises(AppError, match="--node-config"):
+        compare_app(build_legacy_strategy, client_fn, **options)
+    result = compare_app(
+        build_legacy_strategy, client_fn, node_configs=configs, **options
+    )
+    assert not result.effects[PLAIN].failed_replies
+    assert "CompressedClient(client, initial_arrays=model)" in str(result)
+    assert "ClientApp" not in str(result)
+
+
+def test_changes_to_the_original_folder_are_named(tmp_path):
+    def build_strategy():
+        (tmp_path / "results/model.pt").write_text("of a trial")
+        return build_legacy_strategy()
+
+    def client_fn(context):
+        return Client(context).to_client()
+
+    result = compare_app(build_strategy, client_fn, num_rounds=1, presets="default")
+    assert result.changed_files == ["results/model.pt"]
+    assert "results/model.pt" in str(result).splitlines()[0]

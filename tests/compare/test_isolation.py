@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import os
+import sys
+from pathlib import Path
 
 import pytest
 
 from fl_lowrank.compare import compare_app
-from fl_lowrank.compare.workspace import Workspace
+from fl_lowrank.compare.app import pack_app
+from fl_lowrank.compare.job import Job
+from fl_lowrank.compare.process import run_job
+from fl_lowrank.compare.progress import Progress
+from fl_lowrank.compare.workspace import Relocation, Workspace
 from tests.compare.app import Client, build_legacy_strategy
 from tests.compare.folders import write_app
 from tests.platforms import posix_only
@@ -34,15 +40,54 @@ def test_a_copy_protects_all_but_the_shared_paths(tmp_path):
 @pytest.mark.slow
 def test_closures_are_compared_even_if_a_run_crashes(tmp_path, monkeypatch):
     def client_fn(context):
-        if len(os.listdir(tmp_path / "out" / "logs")) == 2:
+        if max(os.listdir(tmp_path / "out" / "logs")).startswith("2-"):
             os._exit(7)
         return Client(context).to_client()
 
     monkeypatch.chdir(tmp_path)
     comparison = compare_app(
-        build_legacy_strategy, client_fn, num_rounds=2, presets="default", out="out"
+        build_legacy_strategy,
+        client_fn,
+        num_rounds=2,
+        presets="default",
+        out="out",
+        share="out",
+        control=False,
     )
     assert comparison.is_repeatable
     assert "ended with code 7" in (tmp_path / "out/comparison.txt").read_text("utf-8")
     plots = {path.stem for path in tmp_path.glob("out/*.png")}
     assert plots == {"server-loss", "evaluate-loss", "evaluate-accuracy"}
+
+
+def test_only_paths_into_the_copied_folder_are_moved(tmp_path):
+    app = tmp_path / "app"
+    copy = tmp_path / "copy"
+    move = Relocation(app, copy, frozenset([app / "env"])).move
+    assert move(app / "new") == copy / "new"
+    assert move(f"{app}{os.sep}") == f"{copy}{os.sep}"
+    for value in (f"{app}2", app / "env/lib", app / "../other", "app", "/\0", 3):
+        assert move(value) == value
+
+
+@pytest.mark.slow
+def test_clients_get_neither_the_servers_globals_nor_the_original_folder(
+    tmp_path, monkeypatch
+):
+    def build_strategy():
+        sys.modules["tests.compare.app"].inputs_read.append("by the server")
+        return build_legacy_strategy()
+
+    def client_fn(context):
+        assert not sys.modules["tests.compare.app"].inputs_read
+        assert os.environ["OMP_WAIT_POLICY"] == "PASSIVE"
+        (tmp_path / "state").touch()
+        Path(context.run_config["out"]).touch()
+        assert {"state", "model.pt"} <= set(os.listdir())
+        return Client(context).to_client()
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("OMP_WAIT_POLICY", raising=False)
+    app = pack_app(build_strategy, client_fn, 1, {"out": str(tmp_path / "model.pt")})
+    run = run_job(Job(app, None, 0), Workspace(tmp_path, []), Progress(""), None)
+    assert (run.error, run.failures, os.listdir()) == ("", [], [])

@@ -72,7 +72,7 @@ def test_requirements_match_the_package_dependencies() -> None:
     declared = {r.name: r for r in map(Requirement, project["dependencies"])}
     needed = {r.name: r for r in map(Requirement, vendor.REQUIREMENTS)}
     # Flower depends on numpy, and constriction and zlib-ng are optional. Only
-    # `fl-lowrank compare` needs cloudpickle.
+    # `fl-lowrank compare` needs cloudpickle and psutil.
     assert declared.keys() == {
         "flwr",
         "torch",
@@ -80,6 +80,7 @@ def test_requirements_match_the_package_dependencies() -> None:
         "constriction",
         "zlib-ng",
         "cloudpickle",
+        "psutil",
         *needed,
     }
     assert needed["filelock"] == declared["filelock"]

@@ -1,0 +1,35 @@
+"""`Job`: what the processes of one run are told."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from .app import App
+from .scripts import Scripts
+
+
+@dataclass(frozen=True)
+class Job:
+    """One run: the arguments of its `Pairing`, and what the app lacks to compress.
+
+    With ``secret``, its processes authenticate each other.
+    """
+
+    app: App | Scripts
+    settings: Mapping[str, Any] | None
+    seed: int
+    adds_mod: bool = False
+    wraps_loop: bool = False
+    secret: bytes = field(default_factory=secrets.token_bytes, repr=False)
+
+    @property
+    def num_client_scripts(self) -> int:
+        """The number of clients that have a command and a process of their own."""
+        return len(self.app.clients) if isinstance(self.app, Scripts) else 0
+
+    def name_client_processes(self) -> list[str]:
+        """Name a process for each client script, or one for all simulated clients."""
+        return [f"client {i}" for i in range(self.num_client_scripts)] or ["clients"]

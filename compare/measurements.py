@@ -1,0 +1,84 @@
+"""The runs of a comparison, from which its verdicts, text and plots derive."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from fl_lowrank.errors import SettingError
+
+from .effect import Effect, Pair, compute_effect, read_last_values
+from .record import CONTROL, PLAIN, RunRecord
+
+
+@dataclass(repr=False)
+class Measurements:
+    """The data of a `Comparison`, which describes the attributes."""
+
+    num_clients: int
+    settings: dict[str, dict[str, str]]
+    links: dict[str, tuple[float, float]] = field(default_factory=dict)
+    tolerances: dict[str, float] = field(default_factory=dict)
+    runs: dict[str, list[RunRecord]] = field(default_factory=dict)
+    repetition: RunRecord | None = None
+    is_interrupted: bool = False
+    control_runs: list[RunRecord] = field(default_factory=list)
+    changed_files: list[str] = field(default_factory=list)
+
+    @property
+    def effects(self) -> dict[str, Effect]:
+        """The numbers of the table, for plain Flower and each finished setting."""
+        return {name: x for name in self.runs if (x := self._compute_effect(name))}
+
+    @property
+    def control(self) -> Effect | None:
+        """The numbers of the noise control, if it has a finished run."""
+        return self._compute_effect(CONTROL)
+
+    @property
+    def has_fixed_seed(self) -> bool:
+        """Whether several seeds have all given the same plain run."""
+        checksums = [run.checksum for run in self.runs[PLAIN] if not run.error]
+        return len(checksums) > 1 and len(set(checksums)) == 1
+
+    @property
+    def is_repeatable(self) -> bool | None:
+        """Whether two plain runs exchanged the same arrays; None without the second."""
+        if self.repetition is None:
+            return None
+        first = self.runs[PLAIN][0]
+        return (
+            first.checksum == self.repetition.checksum
+            and first.list_participants() == self.repetition.list_participants()
+        )
+
+    def list_pairs(self, name: str) -> list[Pair]:
+        """Return the finished runs of a column, each after its plain run."""
+        runs = self.control_runs if name == CONTROL else self.runs[name]
+        pairs = zip(self.runs[PLAIN], runs, strict=False)
+        return [(plain, run) for plain, run in pairs if not (plain.error or run.error)]
+
+    def match_tolerances(self) -> dict[str, float]:
+        """Return the tolerance of each row of the table that has one."""
+        known = list(read_last_values(self.runs[PLAIN][0]))
+        limits: dict[str, float] = {}
+        for wanted, limit in self.tolerances.items():
+            metrics = [x for x in known if wanted in (x, x.partition(" ")[2])]
+            if not metrics:
+                raise SettingError(
+                    f"expected a tolerance for a metric of the app, found {wanted!r}; "
+                    f"choose from {known}"
+                )
+            limits |= {x: min(limit, limits.get(x, limit)) for x in metrics}
+        return limits
+
+    def subtract_repetition(self) -> dict[str, float]:
+        """Return the nonzero differences between the two plain runs of one seed."""
+        first = read_last_values(self.runs[PLAIN][0])
+        second = read_last_values(self.repetition or RunRecord())
+        gaps = {x: abs(second[x] - first[x]) for x in first if x in second}
+        return {name: gap for name, gap in gaps.items() if gap > 0}
+
+    def _compute_effect(self, name: str) -> Effect | None:
+        if not (pairs := self.list_pairs(name)):
+            return None
+        return compute_effect(pairs, self.links, has_fixed_seed=self.has_fixed_seed)

@@ -1,0 +1,27 @@
+"""Temporary replacements of attributes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import wraps
+from typing import Any
+from unittest.mock import patch
+
+
+class Patches(ExitStack):
+    """A context that restores the attributes which it has replaced."""
+
+    def replace(self, owner: object, name: str, value: object) -> None:
+        """Set an attribute until the context ends."""
+        self.enter_context(patch.object(owner, name, value, create=True))
+
+    def intercept(self, owner: object, name: str, handler: Callable[..., Any]) -> None:
+        """Replace a function by ``handler(function, ...)`` until the context ends."""
+        function = getattr(owner, name)
+
+        @wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return handler(function, *args, **kwargs)
+
+        self.replace(owner, name, call)

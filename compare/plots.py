@@ -1,0 +1,64 @@
+"""The plots of a comparison."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import numpy as np
+
+from fl_lowrank.runtime import extras
+
+from .drawing import Curve, Panel, draw_panels
+from .measurements import Measurements
+from .record import CONTROL, PLAIN
+
+_MAX_NAME = 60
+
+
+def draw_metrics(results: Measurements, folder: Path) -> None:
+    """Write a plot of each metric to a folder."""
+    matplotlib = extras.load("matplotlib", "plots", "Plotting")
+    taken: set[str] = set()
+    for number, metric in enumerate(results.runs[PLAIN][0].curves):
+        stem = re.sub(r"\W", "-", metric)[:_MAX_NAME]
+        if stem.casefold() in taken:
+            stem += f".{number}"
+        taken.add(stem.casefold())
+        panels = _create_panels(results, metric)
+        # Otherwise the text between two dollar signs is read as a formula.
+        with matplotlib.rc_context({"text.parse_math": False, "text.usetex": False}):
+            draw_panels(folder / f"{stem}.png", panels, size=(5.0, 3.8))
+
+
+def _create_panels(results: Measurements, metric: str) -> list[Panel]:
+    """Plot the mean and the range of the seeds, against rounds and against bytes."""
+    by_round = {}
+    by_bytes = {}
+    for name in (*results.runs, CONTROL):
+        points: dict[int, list[tuple[float, float]]] = {}
+        for _, run in results.list_pairs(name):
+            total = run.count_bytes()
+            for round_, value in run.curves.get(metric, {}).items():
+                megabytes = (total - run.count_bytes(round_)) / 1e6
+                finite = value if np.isfinite(value) else np.nan
+                points.setdefault(round_, []).append((megabytes, finite))
+        if points:
+            rounds = np.array(sorted(points))
+            x, y = np.transpose([np.mean(points[r], axis=0) for r in rounds])
+            low = np.array([np.min(points[r], axis=0)[1] for r in rounds])
+            high = np.array([np.max(points[r], axis=0)[1] for r in rounds])
+            by_round[name] = Curve(rounds, y, spread=(low, high))
+            shown = (rounds > 0) & np.isfinite(y)  # a log scale has no zero
+            if shown.any():
+                by_bytes[name] = Curve(
+                    x[shown], y[shown], spread=(low[shown], high[shown])
+                )
+    count = len(results.list_pairs(PLAIN))
+    title = f"Mean and range of {count} seeds" if count > 1 else ""
+    label = metric[:_MAX_NAME]
+    panels = [Panel("Round", label, by_round, title)]
+    if by_bytes:
+        traffic = "Uplink + downlink of all clients (MB)"
+        panels.append(Panel(traffic, label, by_bytes, title, log="x"))
+    return panels

@@ -1,0 +1,123 @@
+"""`Recorder`: reads rounds, metrics and CPU times from a running app."""
+
+from __future__ import annotations
+
+import time
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from flwr.app import Message
+
+from fl_lowrank.strategies.grid import read_round_number
+from fl_lowrank.wire.requests import HELLO, REFUSAL_KEY, REQUEST_KEY, Request
+
+from .record import Call, RunRecord, select_numbers
+
+_WEIGHTS = ("num_examples", "num-examples")
+
+
+class Recorder:
+    """Fills a `RunRecord`: counts the rounds, and divides the CPU time into accounts.
+
+    The app's own work has its own account, since its duration often varies by more
+    than compression takes.
+    """
+
+    def __init__(self) -> None:
+        self.record = RunRecord(seconds={"app": 0.0, "mod": 0.0, "server": 0.0})
+        self.on_status: Callable[[str], object] = lambda status: None
+        self._first_attempts: dict[int, Call] = {}
+        self._round_label: object = None
+        self._account = "app"
+        self._since = time.process_time()
+
+    def switch_account(self, account: str) -> str:
+        """Charge the CPU time to an account from now on; return the previous one."""
+        now = time.process_time()
+        previous = self._account
+        self.record.seconds[previous] += now - self._since
+        self._account = account
+        self._since = now
+        return previous
+
+    @contextmanager
+    def charge(self, account: str) -> Iterator[None]:
+        """Charge the CPU time of a block or function to an account."""
+        previous = self.switch_account(account)
+        try:
+            yield
+        finally:
+            self.switch_account(previous)
+
+    def end_round(self) -> None:
+        """Let the next training message begin a round, whichever number it has."""
+        self._round_label = None
+        self._first_attempts.clear()
+
+    def add_checksum(self, message: Message) -> None:
+        """Add a message's arrays to the checksum, in which their order is ignored."""
+        if message.has_error():
+            return
+        with self.charge("app"):
+            for arrays in message.content.array_records.values():
+                self.record.checksum += sum(zlib.crc32(x.data) for x in arrays.values())
+
+    def add_call(self, message: Message, client: int, exchange: int) -> Call:
+        """Record a request. The first one ends the app's preparations."""
+        if not self.record.calls:
+            self.switch_account("server")
+        metadata = message.metadata
+        kind = "registration" if _is_registration(message) else metadata.message_type
+        call = Call(self.record.num_rounds, client, kind)
+        if kind.startswith("train") and not self._is_sent_again(message, client):
+            label = read_round_number(message, 0) or metadata.group_id
+            # The legacy API has an exchange for each client, the other for each round.
+            label = label or "fitins.config" in message.content or exchange
+            if label != self._round_label:
+                self.end_round()
+                call.round += 1
+            self._round_label = label
+            self._first_attempts[client] = call
+        self.record.calls.append(call)
+        return call
+
+    def _is_sent_again(self, message: Message, client: int) -> bool:
+        """Return whether a request without a round number repeats a refused one."""
+        first = self._first_attempts.pop(client, None)
+        if first is None or read_round_number(message, 0) or message.metadata.group_id:
+            return False
+        return first.failure.startswith("CompressionMod: ")
+
+
+def _is_registration(message: Message) -> bool:
+    configs = message.content.config_records.values()
+    requests = (config.get(REQUEST_KEY) for config in configs)
+    return not message.content.array_records and any(
+        isinstance(data, bytes) and Request.unpack(data).purpose == HELLO
+        for data in requests
+    )
+
+
+def read_reply(reply: Message, call: Call) -> None:
+    """Copy the metrics or the error of a reply, of either API, to its call."""
+    if reply.has_error():
+        call.failure = reply.error.reason or f"error {reply.error.code}"
+        return
+    source = "train" if call.kind.startswith("train") else "evaluate"
+    metrics: dict[str, Any] = {}
+    for name, config in reply.content.config_records.items():
+        if name in ("fitres.metrics", "evaluateres.metrics"):
+            metrics |= config
+        elif name in ("fitres.status", "evaluateres.status") and config["code"]:
+            call.failure = str(config["message"]) or f"status {config['code']!r}"
+        elif name == REQUEST_KEY and REFUSAL_KEY in config:
+            call.failure = str(config[REFUSAL_KEY])
+    for record in reply.content.metric_records.values():
+        metrics |= record
+    for name in _WEIGHTS:
+        if isinstance(weight := metrics.pop(name, None), int | float):
+            call.weight = weight
+    if not call.failure:
+        call.metrics = select_numbers(source, metrics)

@@ -1,0 +1,84 @@
+"""Clients that run in turn and with seeds behave like those of a deployment."""
+
+from __future__ import annotations
+
+import random
+import time
+
+import numpy as np
+import pytest
+from flwr.app import ArrayRecord, Message, RecordDict
+from flwr.serverapp.strategy import FedAvg
+
+from fl_lowrank.compare.pairing import Pairing
+from fl_lowrank.strategies import CompressedGrid
+from tests.compare.app import answer, create_model
+
+
+def create_messages(grid):
+    arrays = ArrayRecord(create_model())
+    return [
+        Message(RecordDict({"arrays": arrays}), node, "train")
+        for node in grid.get_node_ids()
+    ]
+
+
+def answer_slowly(message, context):
+    time.sleep(0.25)
+    return answer(message, context)
+
+
+@pytest.mark.parametrize("form", ["strategy", "send", "push"])
+def test_waiting_for_a_turn_does_not_use_up_the_timeout(form):
+    with Pairing({"preset": "default"}, 0) as pairing:
+        grid = pairing.connect(answer_slowly, 6)
+        if form == "strategy":
+            FedAvg(1, 0).start(grid, ArrayRecord(create_model()), 1, timeout=1)
+        elif form == "send":
+            grid = CompressedGrid(grid)
+            replies = grid.send_and_receive(create_messages(grid), timeout=1)
+            assert [reply.has_error() for reply in replies] == [False] * 6
+        else:
+            deadline = time.monotonic() + 1
+            ids = grid.push_messages(create_messages(grid))
+            assert time.monotonic() < deadline
+            assert len(grid.pull_messages(ids)) == 6
+    record = pairing.record
+    assert (len(record.list_participants()), record.failures, record.num_rejected) == (
+        6,
+        [],
+        0,
+    )
+
+
+def test_a_client_that_is_too_slow_by_itself_is_late():
+    with Pairing(None, 0) as pairing:
+        grid = pairing.connect(answer_slowly, 1)
+        assert grid.send_and_receive(create_messages(grid), timeout=0.1) == []
+    assert "timeout" in pairing.record.failures[0]
+
+
+def test_a_request_that_is_sent_again_stays_in_its_round():
+    recorder = Pairing(None, 0).recorder
+    (message,) = create_messages(Pairing(None, 0).connect(answer, 1))
+    recorder.add_call(message, 0, exchange=1).failure = "CompressionMod: no reference"
+    assert [recorder.add_call(message, 0, exchange).round for exchange in (2, 3)] == [
+        1,
+        2,
+    ]
+
+
+def test_unseeded_generators_are_paired_but_differ_between_clients():
+    draws = []
+
+    def draw(message, context):
+        random.seed(42)
+        draws.append(np.random.default_rng().random())
+        return answer(message, context)
+
+    for _ in range(2):
+        with Pairing(None, 0) as pairing:
+            grid = pairing.connect(draw, 3)
+            grid.send_and_receive(create_messages(grid))
+    assert draws[:3] == draws[3:]
+    assert len(set(draws)) == 3

@@ -19,6 +19,8 @@ from typing import Any
 
 #: The environment variable with the temporary folder of a run.
 RUN_VARIABLE = "FL_LOWRANK_COMPARE_RUN"
+#: The module with the copy's handlers. Another ``sitecustomize`` may have run the copy.
+_INSTALLED = "_fl_lowrank_guard"
 _GUARDED = {
     "flwr.client": ("start_client", "start_numpy_client"),
     "flwr.compat.client.app": ("start_client", "start_numpy_client"),
@@ -38,7 +40,7 @@ _handlers: dict[tuple[int, str], Callable[..., Any]] = {}
 
 def set_handlers(**handlers: Callable[..., Any]) -> None:
     """Choose what guarded functions do in this process."""
-    installed = sys.modules["sitecustomize"]._handlers
+    installed = sys.modules[_INSTALLED].handlers
     installed.update({(os.getpid(), name): x for name, x in handlers.items()})
 
 
@@ -103,5 +105,7 @@ def _run_hidden_sitecustomize() -> None:
 
 
 if __name__ == "sitecustomize":
+    sys.modules[_INSTALLED] = ModuleType(_INSTALLED)
+    vars(sys.modules[_INSTALLED])["handlers"] = _handlers
     sys.meta_path.insert(0, _Finder())
     _run_hidden_sitecustomize()

@@ -196,7 +196,8 @@ class Pairing(Patches):
 
     def _complete_record(self) -> None:
         self.recorder.switch_account("app")
-        self.record.has_own_loop = self._num_starts > 1 or not self._has_strategy
+        restarts = self._num_starts > max(self.record.num_federations, 1)
+        self.record.has_own_loop = restarts or not self._has_strategy
         self.record.has_wrapper = bool(self._ledgers)
         for ledger in self._ledgers:
             self.record.arrays += ledger.arrays()

@@ -145,6 +145,8 @@ def main(grid, context):
         paths = {
             key: Path(folder, key) for key in ("checkpoint", "memory_dir", "resume")
         }
+        if context.run_config.get("defaults"):
+            return wrapper(inner)
         return wrapper(inner, "f16()", memory="per-node", **paths)
 
     if form == "server":

@@ -42,6 +42,8 @@ def serve_job() -> None:
     if name == "server":
         record = ServerProcess(job, folder, relocation).run()
         publish(folder / "record", pickle.dumps(record))
+        if record.error:  # wait to be killed, or exit handlers bury the app's output
+            threading.Event().wait()
     else:
         index = job.name_client_processes().index(name)
         ClientProcess(job, folder, index).run(relocation)

@@ -21,6 +21,7 @@ from flwr.server.compat.grid_client_proxy import GridClientProxy
 from flwr.server.server import init_defaults, run_fl
 from flwr.serverapp import ServerApp
 
+from .failures import describe_error
 from .grid import TOO_FEW_CLIENTS, PairedGrid
 from .patches import Patches
 from .record import AppError
@@ -103,6 +104,18 @@ def pair_legacy_api(
         metrics = value if isinstance(value, dict) else {"loss": value}
         record.report(source, record.num_rounds, metrics)
 
+    def call_proxy(method: Any, /, *args: Any, **kwargs: Any) -> Any:
+        count = len(record.calls)
+        try:
+            return method(*args, **kwargs)
+        except Exception as error:
+            if len(record.calls) == count:  # Flower only counts it as a failure
+                text = f"The request could not be sent:\n{describe_error(error)}"
+                record.client_errors.append(text)
+            raise
+
+    for name in ("fit", "evaluate"):
+        patches.intercept(GridClientProxy, name, call_proxy)
     # Properties also cover subclasses that set these attributes themselves.
     for owner in (Server, LegacyContext):
         patches.replace(owner, "strategy", property(get_strategy, set_strategy))

@@ -216,3 +216,15 @@ def test_changes_to_the_original_folder_are_named(tmp_path):
     result = compare_app(build_strategy, client_fn, num_rounds=1, presets="default")
     assert result.changed_files == ["results/model.pt"]
     assert "results/model.pt" in str(result).splitlines()[0]
+
+
+def test_a_request_that_cannot_be_sent_is_explained():
+    def build_strategy():
+        strategy = build_legacy_strategy()
+        strategy.on_fit_config_fn = lambda _: {"mask": None}
+        return strategy
+
+    with pytest.raises(AppError, match=r"(?s)could not be sent.*TypeError"):
+        compare_app(
+            build_strategy, lambda context: Client(context).to_client(), num_rounds=1
+        )

@@ -65,5 +65,8 @@ def _watch_command(command: psutil.Process, folder: Path, name: str) -> None:
                 stack = list(traceback.walk_stack(frame))[:-1]  # without ``python -c``
                 text = "".join(extract_frames(reversed(stack)).format())
                 publish(folder / f"{name}.stack", text.encode(errors="replace"))
+    for descendant in psutil.Process().children(recursive=True):
+        with suppress(psutil.Error):
+            descendant.kill()
     kill_process_group(os.getpid())
     os._exit(1)

@@ -1,4 +1,4 @@
-"""Renew the README's output of ``fl-lowrank compare``, in about four minutes.
+"""Renew the README's output of ``fl-lowrank compare``, in about five minutes.
 
 Run ``python -m benchmarks.manual.readme`` after a change to the defaults or the table.
 """

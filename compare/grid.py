@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from threading import current_thread, main_thread
 from typing import Any, cast
 
-from flwr.app import Context, Error, Message, Metadata
+from flwr.app import DEFAULT_TTL, Context, Error, Message, Metadata
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
@@ -47,6 +47,8 @@ class PairedGrid(LoopbackGrid):
         self._clients = clients
         self._recorder = recorder
         self._calls: dict[str, Call] = {}
+        self._sent: dict[str, tuple[Metadata, float]] = {}  # with their timeouts
+        self._refused_timeouts: dict[object, float] = {}
         self._queue = deque[tuple[Packet, Counter[int]]]()
         self._timeout = math.inf
         self._waited = 0.0
@@ -102,7 +104,8 @@ class PairedGrid(LoopbackGrid):
         self._recorder.on_status(f"round {call.round}, client {call.client}")
         reply = self._clients(call, message, context)
         self._recorder.on_status(f"round {call.round}, server")
-        if call.duration > min(self._timeout, message.metadata.ttl):
+        _, timeout = self._sent[message.metadata.message_id]
+        if call.duration > timeout:
             return Message(
                 Error(ErrorCode.MESSAGE_UNAVAILABLE, _LATE), reply_to=message
             )
@@ -116,6 +119,9 @@ class PairedGrid(LoopbackGrid):
             call = self._recorder.add_call(message, self._index[node_id], self.exchange)
             call.bytes_down = len(data)
             self._calls[message.metadata.message_id] = call
+            timeout = min(self._timeout, message.metadata.ttl)
+            timeout = self._refused_timeouts.pop(call.key, timeout)
+            self._sent[message.metadata.message_id] = message.metadata, timeout
         else:
             call = self._calls.pop(message.metadata.reply_to_message_id)
             call.bytes_up = len(data)
@@ -123,4 +129,10 @@ class PairedGrid(LoopbackGrid):
             self._charged = record.seconds["mod"]
             if call.kind != "registration":
                 read_reply(message, call)
+            request, timeout = self._sent.pop(message.metadata.reply_to_message_id)
+            if call.is_refused:
+                # The server gives a second attempt only the time that is left, which
+                # the turns of the other clients may have used up.
+                request.ttl += DEFAULT_TTL
+                self._refused_timeouts[call.key] = timeout
         return data

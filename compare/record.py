@@ -48,6 +48,11 @@ class Call:
         """The round, client and kind, which find this call in a paired run."""
         return self.round, self.client, self.kind
 
+    @property
+    def is_refused(self) -> bool:
+        """Whether the mod has refused the request, which the server may send again."""
+        return "CompressionMod: " in self.failure
+
 
 @dataclass
 class RunRecord:

@@ -10,7 +10,6 @@ from typing import Any
 
 from flwr.app import Message
 
-from fl_lowrank.strategies.grid import read_round_number
 from fl_lowrank.wire.requests import HELLO, REFUSAL_KEY, REQUEST_KEY, Request
 
 from .record import Call, RunRecord, select_numbers
@@ -72,7 +71,7 @@ class Recorder:
         kind = "registration" if _is_registration(message) else metadata.message_type
         call = Call(self.record.num_rounds, client, kind)
         if kind.startswith("train") and not self._is_sent_again(message, client):
-            label = read_round_number(message, 0) or metadata.group_id
+            label = _read_round_label(message)
             # The legacy API has an exchange for each client, the other for each round.
             label = label or "fitins.config" in message.content or exchange
             if label != self._round_label:
@@ -86,9 +85,14 @@ class Recorder:
     def _is_sent_again(self, message: Message, client: int) -> bool:
         """Return whether a request without a round number repeats a refused one."""
         first = self._first_attempts.pop(client, None)
-        if first is None or read_round_number(message, 0) or message.metadata.group_id:
-            return False
-        return first.failure.startswith("CompressionMod: ")
+        return first is not None and first.is_refused and not _read_round_label(message)
+
+
+def _read_round_label(message: Message) -> object:
+    """Return the round that a message names in its config or group; perhaps ``""``."""
+    configs = message.content.config_records.values()
+    numbers = (config.get("server-round") for config in configs)
+    return next(filter(None, numbers), message.metadata.group_id)
 
 
 def _is_registration(message: Message) -> bool:

@@ -7,7 +7,7 @@ import time
 
 import numpy as np
 import pytest
-from flwr.app import ArrayRecord, Message, RecordDict
+from flwr.app import ArrayRecord, Error, Message, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.compare.pairing import Pairing
@@ -58,14 +58,19 @@ def test_a_client_that_is_too_slow_by_itself_is_late():
     assert "timeout" in pairing.record.failures[0]
 
 
-def test_a_request_that_is_sent_again_stays_in_its_round():
-    recorder = Pairing(None, 0).recorder
-    (message,) = create_messages(Pairing(None, 0).connect(answer, 1))
-    recorder.add_call(message, 0, exchange=1).failure = "CompressionMod: no reference"
-    assert [recorder.add_call(message, 0, exchange).round for exchange in (2, 3)] == [
-        1,
-        2,
-    ]
+def test_a_request_that_is_sent_again_keeps_its_round_and_timeout():
+    reasons = ["CompressionMod: no reference"]
+
+    def refuse_once(message, context):
+        if reasons:
+            return Message(Error(0, reasons.pop()), reply_to=message)
+        return answer(message, context)
+
+    with Pairing(None, 0) as pairing:
+        grid = pairing.connect(refuse_once, 1)
+        for timeout in (60, 0, 60):
+            assert grid.send_and_receive(create_messages(grid), timeout=timeout)
+    assert [call.round for call in pairing.record.calls] == [1, 1, 2]
 
 
 def test_unseeded_generators_are_paired_but_differ_between_clients():

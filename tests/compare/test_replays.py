@@ -1,4 +1,4 @@
-"""A paired run resolves ``replays="auto"`` as the app would after adding the wrapper."""
+"""A paired run resolves ``replays="auto"`` as the app would with the wrapper."""
 
 from __future__ import annotations
 

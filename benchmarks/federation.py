@@ -14,7 +14,9 @@ from flwr.serverapp.strategy import FedAvg
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from simulations.data import Partitioning, load_dataset, partition_dataset
+from fl_lowrank.compare.record import Call
+from simulations.data import Dataset, Partitioning, load_dataset, partition_dataset
+from simulations.data.partition import Indices
 
 BATCH_SIZE, DIRICHLET_ALPHA = 32, 0.5
 
@@ -51,18 +53,28 @@ def measure_accuracy(model: nn.Module, images: Tensor, labels: Tensor) -> float:
     return 100.0 * float((model(images).argmax(1) == labels).float().mean())
 
 
+def load_partitions(task: Task, seed: int) -> tuple[Dataset, Sequence[Indices]]:
+    """Return a task's dataset, and each client's samples, with non-IID labels."""
+    partitioning = Partitioning(
+        task.dataset, task.num_samples, "dirichlet", DIRICHLET_ALPHA, 0.0, 0, seed
+    )
+    data = load_dataset(task.dataset, task.num_samples)
+    return data, partition_dataset(partitioning, task.num_clients)
+
+
 _SMALL_MLP, _SGD = partial(build_mlp, 784, 128, 10), sgd(0.03)
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """A run's test accuracy in percent, its bytes, CPU time and warnings."""
+    """A run's test accuracy in percent, its bytes, CPU time, warnings and messages."""
 
     accuracy: float
     bytes_up: int
     bytes_down: int
     seconds: float
     warnings: Sequence[str] = ()
+    calls: Sequence[Call] = ()
 
 
 @dataclass(frozen=True)
@@ -84,7 +96,9 @@ class Task:
     num_rounds: int = 20
     local_epochs: int = 1
     local_steps: int = 0  # in each epoch; 0 for one pass over the client's data
+    batch_size: int = BATCH_SIZE
     evaluated_rounds: int = 3
+    load: Callable[[Task, int], tuple[Dataset, Sequence[Indices]]] = load_partitions
     loss: Callable[[nn.Module, Tensor, Tensor], Tensor] = compute_loss
     score: Callable[[nn.Module, Tensor, Tensor], float] = measure_accuracy
     local: tuple[str, ...] = ()
@@ -97,11 +111,7 @@ class Federation:
 
     def __init__(self, task: Task, seed: int) -> None:
         self.task, self.seed = task, seed
-        self.data = load_dataset(task.dataset, task.num_samples)
-        partitioning = Partitioning(
-            task.dataset, task.num_samples, "dirichlet", DIRICHLET_ALPHA, 0.0, 0, seed
-        )
-        self.partitions = partition_dataset(partitioning, task.num_clients)
+        self.data, self.partitions = task.load(task, seed)
         torch.manual_seed(seed)
         self.model = task.model()
 
@@ -129,7 +139,7 @@ class Federation:
         rng = np.random.default_rng((self.seed, round_, client))
         for _ in range(task.local_epochs):
             samples = torch.from_numpy(rng.permutation(self.partitions[client]))
-            batches = list(samples.split(BATCH_SIZE))
+            batches = list(samples.split(task.batch_size))
             for step in range(task.local_steps or len(batches)):
                 batch = batches[step % len(batches)]
                 optimizer.zero_grad()

@@ -71,7 +71,8 @@ def run_on_grid(
         begin = time.process_time()
         strategy.start(grid, arrays, task.num_rounds, evaluate_fn=on_server)
         seconds = time.process_time() - begin
-    return Outcome(fmean(scores), grid.bytes_up, grid.bytes_down, seconds)
+    calls = pairing.record.calls
+    return Outcome(fmean(scores), grid.bytes_up, grid.bytes_down, seconds, calls=calls)
 
 
 def read_replies(replies: Iterable[Message]) -> list[tuple[State, float]]:

@@ -29,7 +29,7 @@ from torch.nn.functional import interpolate
 from simulations.data import load_dataset
 
 _SPEECHES = Path(__file__).parents[1] / "examples/finetuning/finetuning/plays.jsonl"
-_DINO = "facebook/dinov2-small"
+DINO = "facebook/dinov2-small"
 _LENGTH = 32  # tokens per text sample
 _ALPHA = 0.3  # concentration of the Dirichlet label distribution
 
@@ -118,7 +118,7 @@ def build_whole_model_task(*, num_clients: int, seed: int) -> Task:
     """Build the image classification task in which all weights are trained."""
     from transformers import AutoModel
 
-    backbone, data = AutoModel.from_pretrained(_DINO), load_dataset("cifar10", 1500)
+    backbone, data = AutoModel.from_pretrained(DINO), load_dataset("cifar10", 1500)
     samples = Samples(data.train_x, data.train_y, data.test_x[:200], data.test_y[:200])
     torch.manual_seed(seed)
     clients = _split_by_label(samples.train_y, num_clients, seed)
@@ -142,7 +142,7 @@ def images(*, adapters: bool, num_clients: int, seed: int, square: int = 0) -> T
     """Build the image classification task."""
     from transformers import AutoModel
 
-    model = AutoModel.from_pretrained(_DINO).eval()
+    model = AutoModel.from_pretrained(DINO).eval()
     layers = model.encoder.layer
     count = 2 if adapters else 1
 
@@ -152,12 +152,12 @@ def images(*, adapters: bool, num_clients: int, seed: int, square: int = 0) -> T
             (data.train_x[:1500], data.train_y[:1500]),
             (data.test_x[:500], data.test_y[:500]),
         ):
-            yield _block_inputs(
+            yield compute_block_inputs(
                 model, layers[-count], interpolate(x, 56, mode="bilinear")
             )
             yield y
 
-    samples = _cached_samples(f"dinov2-cifar10-{count}", read)
+    samples = load_cached_samples(f"dinov2-cifar10-{count}", read)
     torch.manual_seed(seed)
     head = nn.Linear(384, 10)
     nn.init.zeros_(head.weight)
@@ -187,10 +187,12 @@ def text(*, adapters: bool, num_clients: int, seed: int, square: int = 0) -> Tas
         size = len(tokens) // (_LENGTH + 1) * (_LENGTH + 1)
         x, y = (t[:size].view(-1, _LENGTH + 1) for t in (known[labels], labels))
         for chosen in (slice(1, None, 5), slice(0, None, 30)):
-            yield _block_inputs(model.transformer, layers[-count], x[chosen, :-1])
+            yield compute_block_inputs(
+                model.transformer, layers[-count], x[chosen, :-1]
+            )
             yield y[chosen, 1:]
 
-    samples = _cached_samples(f"distilgpt2-plays-{count}", read)
+    samples = load_cached_samples(f"distilgpt2-plays-{count}", read)
     torch.manual_seed(seed)
     head = nn.Linear(768, len(known), bias=False)
     head.weight = nn.Parameter(model.lm_head.weight[known].detach().clone())
@@ -237,7 +239,7 @@ def _with_adapters(
 
 
 @torch.no_grad()
-def _block_inputs(model: nn.Module, block: nn.Module, x: Tensor) -> Tensor:
+def compute_block_inputs(model: nn.Module, block: nn.Module, x: Tensor) -> Tensor:
     """Return the input activations of a block for some samples."""
     found: list[Tensor] = []
     hook = block.register_forward_pre_hook(lambda _, given: found.append(given[0]))
@@ -247,7 +249,7 @@ def _block_inputs(model: nn.Module, block: nn.Module, x: Tensor) -> Tensor:
     return torch.cat(found)
 
 
-def _cached_samples(name: str, read: Callable[[], Iterator[Tensor]]) -> Samples:
+def load_cached_samples(name: str, read: Callable[[], Iterator[Tensor]]) -> Samples:
     """Load samples from the cache in the temporary folder, or compute them."""
     path = Path(tempfile.gettempdir(), f"fl-lowrank-{name}.pt")
     if not path.exists():

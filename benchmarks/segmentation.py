@@ -6,6 +6,9 @@ belongs to one of three classes, by the kind of item, and any other to the backg
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import pairwise
+
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import adaptive_avg_pool2d, max_pool2d, one_hot
@@ -22,17 +25,28 @@ def _build_block(inputs: int, outputs: int) -> nn.Module:
 
 
 class UNet(nn.Module):
-    """A U-Net with BatchNorm and two levels of downsampling."""
+    """A U-Net with BatchNorm; the arguments are the channels of each level."""
 
-    def __init__(self) -> None:
+    def __init__(
+        self,
+        down: Sequence[int] = (8, 32),
+        bottom: int = 96,
+        up: Sequence[int] = (16, 8),
+    ) -> None:
         super().__init__()
-        self.down = nn.ModuleList([_build_block(1, 8), _build_block(8, 32)])
-        self.bottom = nn.Sequential(_build_block(32, 96), _build_block(96, 96))
-        self.upsample = nn.ModuleList(
-            [nn.ConvTranspose2d(96, 32, 2, 2), nn.ConvTranspose2d(16, 8, 2, 2)]
+        self.down = nn.ModuleList(_build_block(*x) for x in pairwise((1, *down)))
+        self.bottom = nn.Sequential(
+            _build_block(down[-1], bottom), _build_block(bottom, bottom)
         )
-        self.up = nn.ModuleList([_build_block(64, 16), _build_block(16, 8)])
-        self.head = nn.Conv2d(8, NUM_CLASSES + 1, 1)
+        self.upsample = nn.ModuleList(
+            nn.ConvTranspose2d(below, skipped, 2, 2)
+            for below, skipped in zip((bottom, *up[:-1]), reversed(down), strict=True)
+        )
+        self.up = nn.ModuleList(
+            _build_block(2 * skipped, outputs)
+            for skipped, outputs in zip(reversed(down), up, strict=True)
+        )
+        self.head = nn.Conv2d(up[-1], NUM_CLASSES + 1, 1)
         self.to(memory_format=torch.channels_last)  # a fifth faster on a CPU
 
     def forward(self, x: Tensor) -> Tensor:

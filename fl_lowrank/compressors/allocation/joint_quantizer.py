@@ -30,6 +30,7 @@ from ...numerics.linalg import squared_norm
 from ...numerics.products import product_dtype
 from ...types import Coding, Field, Payload, check_input
 from ..combinators.induced import ALLOWS_SUM, INDUCED
+from ..lowrank.matrix_shape import choose_matrix_shape
 from ..quantization.sparse_dithering import LEVELS, scale_tensor
 from .entry_costs import EntryCosts, Floats, choose_dead_zones
 from .joint_payload import JOINT, MAX_UNIT_EXPONENT
@@ -134,7 +135,8 @@ class JointQuantizer:
             x = x.detach().to(working_dtype(x.dtype))
             # For a Python float, CUDA multiplies by the reciprocal, which may overflow.
             x = x if self._unit == 1.0 else x / x.new_tensor(self._unit)
-            pieces.append(x.flatten(1) if x.dim() > 1 else x.reshape(-1))
+            shape = choose_matrix_shape(tuple(x.shape)) if x.dim() > 1 else (-1,)
+            pieces.append(x.reshape(shape))
         return pieces
 
     def _group_matrices(self, pieces: Sequence[Tensor]) -> list[tuple[int, ...]]:

@@ -31,6 +31,23 @@ def as_matrix(x: Tensor) -> Tensor:
     return x.reshape(matrix_shape(tuple(x.shape)))
 
 
+def choose_matrix_shape(shape: Shape) -> tuple[int, int]:
+    """Return the matrix view that separates a kernel's outputs from its inputs.
+
+    An update has low rank in that view. PyTorch stores a kernel as (out, in, *window),
+    which `matrix_shape` suits. Keras and Flax store it as (*window, in, out), and the
+    output projection of attention as (heads, head size, out). A shape counts as their
+    layout if that makes the window smaller, and if the channels clearly outnumber the
+    first dimension. The shape must have at least two dimensions.
+    """
+    if math.prod(shape[:-2]) < math.prod(shape[2:]):
+        # A depthwise kernel of Keras ends with its channels and a small multiplier.
+        for axis in (-1, -2):
+            if shape[axis] > 2 * shape[0]:
+                return math.prod(shape[:axis]), math.prod(shape[axis:])
+    return matrix_shape(shape)
+
+
 def tensor_shape(shape: Shape, order: int) -> Shape:
     """Return a view with at least ``order`` dimensions for a tensor decomposition.
 

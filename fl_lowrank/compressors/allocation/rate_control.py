@@ -48,6 +48,8 @@ _ATTEMPTS = 12
 _GUIDED_ATTEMPTS = 4
 _GRID_SIZE = 7  # steps that are estimated at a time
 _MAX_CALIBRATION = 4.0
+#: Even without calibration, a size rarely exceeds its estimate by this factor.
+_ESTIMATE_MARGIN = 1.25
 
 
 @dataclass(frozen=True)
@@ -62,12 +64,16 @@ class Target:
         The error for which a message exceeds ``high``; 0 without an error target.
     most : float
         The size that a message exceeds only for `max_nmse`; 0 for no limit.
+    may_fall_short : bool
+        Whether a message may stay below ``low`` if a second attempt does too. The size
+        jumps where a matrix starts to send entries, so the range may be out of reach.
     """
 
     low: float = 0.0
     high: float = 0.0
     nmse: float = 0.0
     most: float = 0.0
+    may_fall_short: bool = False
 
     @property
     def max_nmse(self) -> float:
@@ -166,6 +172,17 @@ class RateControl(Generic[Written]):
         self._plan_fully(step)
         self._encode(step)
 
+    def encode_at_least(self, low: float, high: float, step: float) -> None:
+        """Encode with a step, or with a finer one that takes low to high bytes."""
+        self._plan_fully(step)
+        estimated_size = self._estimate(np.array([step]))[:, 0].sum()
+        if _ESTIMATE_MARGIN * estimated_size >= low:
+            self._encode(step)
+            if self.size >= low:
+                return
+        self._coarsest = _clamp(step, (self.finest, self._coarsest))
+        self.encode_to(Target(low, high, may_fall_short=True), step, is_given=False)
+
     def encode_to(self, target: Target, step: float, *, is_given: bool) -> None:
         """Search from a step, which is changed as little as possible if it is given."""
         limits = (self.finest, self._coarsest)
@@ -211,6 +228,8 @@ class RateControl(Generic[Written]):
                 fine, coarse = (fine, step) if miss > 0.0 else (step, coarse)
             ends = max(fine, limits[0]), min(coarse, limits[1])
             if abs(miss) <= 1.0 or ends[1] <= _EQUAL * ends[0] or attempt == _ATTEMPTS:
+                break
+            if target.may_fall_short and attempt > 1 and size < target.low:
                 break
             self._open = self._all
             last = step

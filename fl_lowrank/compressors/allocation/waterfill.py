@@ -259,9 +259,10 @@ def encode_shards(used: Waterfill, control: RateControl[Any], state: State) -> S
     num_bytes = sum(shard.num_bytes for shard in control.shards)
     size = used.asked_bytes(num_bytes)
     if not (control.rms and (used.searches or used.bytes)):
-        control.encode_at(given)
-        if control.rms and control.size < size / _BAND:
-            control.encode_to(Target(size / _BAND, size * _BAND), given, is_given=False)
+        if control.rms and size:
+            control.encode_at_least(size / _BAND, size * _BAND, given)
+        else:
+            control.encode_at(given)
         return used.init(())
     control.calibration[:] = [read_number(state, key) for key in _CALIBRATION]
     if not given:

@@ -319,7 +319,7 @@ def index_body(
 ) -> ClientState:
     """Read a verified body except for its model-sized parts, which are deferred.
 
-    ``load`` reads a deferred tensor, given its offset in the file and its layout.
+    ``load`` reads a new tensor, given its offset in the file and its layout.
     """
     place, parts = file.tell(), dict[str, Any]()
     for part, entries in head.parts.items():
@@ -332,7 +332,9 @@ def index_body(
                 file.seek(place)
                 sources[name] = read_tensor(file, layout)
             else:
-                sources[name] = Deferred(layout, partial(load, place, layout))
+                sources[name] = Deferred(
+                    layout, partial(load, place, layout), loads_copy=True
+                )
             place += _padded_size(layout)
         parts[part] = from_sources(sources)
     file.seek(place)

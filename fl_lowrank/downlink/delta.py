@@ -13,7 +13,15 @@ from torch import Tensor
 from ..model.codec import Layout, ModelCodec
 from ..model.corrections import Corrections
 from ..model.encoding import iter_update, read_sizes
-from ..model.lazy import NumpyViews, merge, provide, provide_zeros, spill
+from ..model.lazy import (
+    Deferred,
+    NumpyViews,
+    merge,
+    provide,
+    provide_zeros,
+    sources_of,
+    spill,
+)
 from ..numerics.entries import allocate, working_dtype
 from ..rng import Rng
 from ..runtime.default_device import cpu_by_default
@@ -100,7 +108,7 @@ def apply_delta(reference: Tensors, data: bytes, layout: Layout) -> Tensors:
     corrections = Corrections(packed, layout, NumpyViews(reference))
 
     def add(name: str, change: Tensor) -> tuple[str, Tensor]:
-        x = add_change(reference[name], change)
+        x = add_change(reference, name, change)
         if name in corrections:
             x = torch.from_numpy(corrections[name].apply(x.numpy()))
         return name, x
@@ -109,10 +117,14 @@ def apply_delta(reference: Tensors, data: bytes, layout: Layout) -> Tensors:
 
 
 @cpu_by_default()
-def add_change(old: Tensor, change: Tensor) -> Tensor:
-    """Add in this thread, since PyTorch's workers may flush subnormal numbers."""
-    total = allocate(old.shape, change.dtype)
-    np.add(old.to(change.dtype).numpy(), change.numpy(), out=total.numpy())
+def add_change(reference: Tensors, name: str, change: Tensor) -> Tensor:
+    """Return an array of the reference plus a change; the reference stays as it is."""
+    source, old = sources_of(reference)[name], reference[name]
+    wide = old.to(change.dtype)
+    is_copy = isinstance(source, Deferred) and source.loads_copy
+    total = wide if is_copy else allocate(old.shape, change.dtype)
+    # Add in this thread, since PyTorch's workers may flush subnormal numbers.
+    np.add(wide.numpy(), change.numpy(), out=total.numpy())
     return total.to(old.dtype)
 
 

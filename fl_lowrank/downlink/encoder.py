@@ -73,6 +73,7 @@ class Delta(Draft):
         self._change = difference(
             self.target.tensors, self.reference, self.target.lossy
         )
+        self._squared_changes = dict[str, float]()
         self._omitted = {
             name
             for name, tolerance in self.precision.tolerances.items()
@@ -97,7 +98,10 @@ class Delta(Draft):
         return not self.precision.limits.keys() <= self._omitted
 
     def _measure_change(self, name: str) -> float:
-        return compute_squared_norm([self._change[name].numpy()])
+        known = self._squared_changes
+        if name not in known:
+            known[name] = compute_squared_norm([self._change[name].numpy()])
+        return known[name]
 
     def _meet_limit(self, name: str, limit: float) -> Compressor:
         """Return a compressor that leaves at most a squared error."""
@@ -148,11 +152,15 @@ class Delta(Draft):
         encoded = codec.with_overrides(overrides).encode(
             self._input, self.state, self.rng, lossless - omitted, relative
         )
-        self.data, self._next_state = encoded
+        self._next_state = encoded[1]
         self.signal = encoded.squared_norm
+        # Decoding is the server's peak of RAM, so a large model's bytes wait on disk.
+        data = TensorStore(layout).add_bytes(encoded[0])
         decoded = encoded.iter_tensors(layout)
-        added = ((name, add_change(self.reference[name], x)) for name, x in decoded)
+        del encoded
+        added = ((name, add_change(self.reference, name, x)) for name, x in decoded)
         self.result = spill(layout, added)
+        self.data = bytes(data)
 
     def read_input(self, name: str) -> NDArray[Any]:
         """See `Draft`."""

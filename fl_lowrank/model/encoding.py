@@ -332,7 +332,9 @@ class Encoded(tuple[bytes, State]):
         Do not modify the tensors in place: lossless ones may share memory with the
         encoded update.
         """
-        return self.split(layout).iter_tensors(alone=alone)
+        # The sender's parts load their payloads, so the iterator need not hold bytes.
+        parts = [replace(part, body=b"") for part in self.split(layout).parts]
+        return SplitUpdate(layout, parts, self.tied).iter_tensors(alone=alone)
 
     def split(self, layout: Layout) -> SplitUpdate:
         """Return the update's parts, without parsing its bytes."""

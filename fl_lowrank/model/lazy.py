@@ -28,11 +28,13 @@ class Deferred:
     """The shape and dtype of a tensor, and a function that returns its values.
 
     A copy or a pickle is the tensor itself, because the function may depend on an open
-    file or be a closure.
+    file or be a closure. With ``loads_copy``, the function returns a new tensor on every
+    call, which the caller may modify.
     """
 
     layout: TensorLayout
     load: Callable[[], Tensor]
+    loads_copy: bool = False
 
     def __reduce__(self) -> tuple[Callable[[Tensor], Tensor], tuple[Tensor]]:
         return _return_unchanged, (self.load(),)
@@ -156,7 +158,7 @@ class TensorStore:
         if not self._is_large or (block := write_block(bytes_of(x))) is None:
             return x
         layout = TensorLayout(tuple(x.shape), x.dtype)
-        return Deferred(layout, partial(self._read, block, layout))
+        return Deferred(layout, partial(self._read, block, layout), loads_copy=True)
 
     def add_bytes(self, data: bytes) -> bytes | Block:
         """Store bytes, and return them or their block."""

@@ -19,6 +19,7 @@ from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
+from io import BytesIO
 from logging import WARNING
 from pathlib import Path
 from typing import TypeAlias
@@ -63,9 +64,10 @@ class Block:
         return self._extent[1] - self._extent[0]
 
     def __bytes__(self) -> bytes:
-        data = bytearray(len(self))
-        self.read_into(memoryview(data))
-        return bytes(data)
+        stream = BytesIO(bytes(len(self)))  # yields bytes without a second copy
+        with stream.getbuffer() as buffer:
+            self.read_into(buffer)
+        return stream.getvalue()
 
     def __reduce__(self) -> tuple[type[bytes], tuple[bytes]]:
         return bytes, (bytes(self),)

@@ -21,6 +21,7 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.feedback_state.create import create_server_state
 from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
 from fl_lowrank.feedback_state.update_statistics import NormLimit
+from fl_lowrank.flower.arrays import layout_of_views, views_of
 from fl_lowrank.flower.internals import log
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.runtime.default_device import cpu_by_default
@@ -211,6 +212,7 @@ class Run:
         weakref.finalize(self, get_run_cache(run_state.feedback_state.run_id).clear)
         self._protect_client_vectors()
         if run_state.uplink is not None:
+            run_state.initial_layout = layout_of_views(views_of(initial))
             run_state.downlink = downlinks.create_downlink(
                 settings.downlink,
                 initial,
@@ -219,6 +221,8 @@ class Run:
                 state,
                 auto=settings.auto_downlink,
                 amplifies_updates=settings.has_server_optimizer,
+                follows_moves=settings.has_adaptive_optimizer
+                and settings.has_default_downlink,
                 replays=self.replays,
             )
         run_state.begin(state)

@@ -73,6 +73,8 @@ class Settings:
         None for ``"auto"``, which `Run` resolves.
     has_server_optimizer, is_private : bool
         Whether the strategy amplifies updates, and provides differential privacy.
+    has_adaptive_optimizer : bool
+        Whether the server optimizer is FedAdam or a relative.
     has_clipping_defaults : bool
         Whether a default has been replaced, because clients clip their updates.
     """
@@ -97,6 +99,7 @@ class Settings:
     registration: bool
     replays: bool | None
     has_server_optimizer: bool
+    has_adaptive_optimizer: bool
     is_private: bool
     has_clipping_defaults: bool
 
@@ -206,6 +209,7 @@ class Settings:
             registration=values.parse_bool(who, "registration", registration),
             replays=_parse_replays(who, replays),
             has_server_optimizer=traits.has_server_optimizer(strategy),
+            has_adaptive_optimizer=traits.has_adaptive_optimizer(strategy),
             is_private=traits.is_or_wraps(strategy, traits.PRIVATE),
             has_clipping_defaults=has_clipping_defaults,
         )

@@ -82,8 +82,8 @@ class Delivery:
 class Sender:
     """Encodes a target, and stores the references that result.
 
-    ``cause`` says why the target must arrive exactly, if it must. For ``replays``, see
-    `Downlink`.
+    ``cause`` says why the target must arrive exactly, if it must. For ``replays`` and
+    ``follows_moves``, see `Downlink`.
     """
 
     target: Target
@@ -95,6 +95,7 @@ class Sender:
     rng: Rng
     cause: Cause | None
     replays: bool
+    follows_moves: bool
 
     def _list_created(self) -> list[Reference]:
         return [*filter(None, map(self.store.references.get, self.delivery.created))]
@@ -233,7 +234,13 @@ class Sender:
         else:  # a longer absence may count as a jump, and get a more precise delta
             rounds = min(age, delivery.interval)
         precision = choose_precision(
-            target, history, self.codec, delivery.update_rms, rounds, is_first=is_first
+            target,
+            history,
+            self.codec,
+            delivery.update_rms,
+            rounds,
+            is_first=is_first,
+            follows_moves=self.follows_moves,
         )
         plans = dict(self.delivery.plans)
         plans |= plan_initial_arrays(

@@ -73,6 +73,7 @@ def choose_precision(
     num_rounds: float,
     *,
     is_first: bool,
+    follows_moves: bool,
 ) -> Precision:
     """Choose the precision of the delta from a reference to a target.
 
@@ -87,6 +88,9 @@ def choose_precision(
         The rounds of training that the delta is meant to cover.
     is_first : bool
         Whether the delta is part of a client's first message.
+    follows_moves : bool
+        Whether the model's change per round replaces ``update_rms`` if it is larger.
+        An adaptive server optimizer moves the model however small the updates are.
     """
     moves = target.measure_moves(history.projections)
     moved = [name for name, move in moves.items() if move]
@@ -96,7 +100,10 @@ def choose_precision(
     step = math.inf
     stepped = set[str]()
     if (asked := codec.shared_compressor) and asked.updates and asked.overall:
-        step = asked.updates * (update_rms or move_rms / num_rounds) or math.inf
+        rms = update_rms
+        if follows_moves or not update_rms:
+            rms = max(update_rms, move_rms / num_rounds)
+        step = asked.updates * rms or math.inf
         step = min(step, asked.overall * _MAX_DELTA * model_rms or step)
         finite = min(step, sys.float_info.max)
         codec = codec.with_shared_compressor(replace(asked, updates=None, step=finite))

@@ -102,6 +102,10 @@ class Downlink:
         The models of the present round, and what has been encoded of them.
     max_nmse : float
         Lowers the error targets of ``codec`` that are larger.
+    ratio_factor : float
+        Multiplies each ``ratio`` of ``codec``.
+    follows_moves : bool
+        See `choose_precision`.
     slopes : Mapping
         Only used in runs that started with release 0.5; see
         `compat.model_interpolation`.
@@ -121,6 +125,8 @@ class Downlink:
     activity: Activity = field(default_factory=Activity)
     deliveries: dict[str, Delivery] = field(default_factory=dict)
     max_nmse: float = 1.0
+    ratio_factor: float = 1.0
+    follows_moves: bool = False
     slopes: Mapping[str, float] = field(default_factory=dict)
     _lossy: Layout = field(default_factory=dict)  # of the last model
 
@@ -269,6 +275,7 @@ class Downlink:
             rng,
             cause,
             self.replays,
+            self.follows_moves,
         )
 
     def _create_codec(self, target: Target) -> ModelCodec:
@@ -277,6 +284,7 @@ class Downlink:
         )
         prefixes = [record.prefix for record in target.model.records if record.prefix]
         codec = ModelCodec(text, reads=target.reads, apart=prefixes)
+        codec = codec.with_scaled_ratios(self.ratio_factor)
         return codec.with_error_limit(self.max_nmse) if self.max_nmse < 1.0 else codec
 
     def _plan_delivery(

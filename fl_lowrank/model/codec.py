@@ -238,6 +238,16 @@ class ModelCodec:
 
         return self.with_compressors(limit)
 
+    def with_scaled_ratios(self, factor: float) -> Self:
+        """Return a copy in which the ``ratio`` of each `Waterfill` is multiplied."""
+
+        def scale(c: Compressor) -> Compressor:
+            if isinstance(c, Waterfill) and c.ratio is not None:
+                return replace(c, ratio=factor * c.ratio)
+            return c
+
+        return self.with_compressors(scale)
+
     def with_overrides(self, compressors: Mapping[str, Compressor]) -> Self:
         """Return a copy that encodes the named tensors with other compressors."""
         other = copy(self)

@@ -102,16 +102,22 @@ def has_server_optimizer(strategy: object) -> bool:
     its relatives multiply small entries by up to ``eta / tau``. The attributes identify
     the strategies of both APIs.
     """
+    return has_adaptive_optimizer(strategy) or any(
+        _is_positive(layer, "server_momentum") for layer in unwrap_strategies(strategy)
+    )
 
-    def is_positive(layer: object, name: str) -> bool:
-        value = getattr(layer, name, 0)
-        return isinstance(value, int | float) and value > 0
 
+def has_adaptive_optimizer(strategy: object) -> bool:
+    """Return whether a strategy, or one that it wraps, is FedAdam or a relative."""
     return any(
-        is_positive(layer, "server_momentum")
-        or (is_positive(layer, "eta") and hasattr(layer, "tau"))
+        _is_positive(layer, "eta") and hasattr(layer, "tau")
         for layer in unwrap_strategies(strategy)
     )
+
+
+def _is_positive(strategy: object, attribute: str) -> bool:
+    value = getattr(strategy, attribute, 0)
+    return isinstance(value, int | float) and value > 0
 
 
 def overrides_start(strategy: Strategy) -> bool:

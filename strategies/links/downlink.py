@@ -72,6 +72,7 @@ def create_downlink(
     *,
     auto: bool,
     amplifies_updates: bool,
+    follows_moves: bool,
     replays: bool,
 ) -> Downlink | None:
     """Create the downlink for a run; return None if models are sent uncompressed.
@@ -89,6 +90,7 @@ def create_downlink(
         MIN_MODEL_BYTES if auto else 0,
         amplifies_updates,
         replays,
+        follows_moves=follows_moves,
     )
 
 

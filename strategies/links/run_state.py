@@ -25,7 +25,7 @@ from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE, ServerFeedbackSta
 from fl_lowrank.feedback_state.update_statistics import NormLimit
 from fl_lowrank.flower.arrays import Model, SentModel, record_of_views
 from fl_lowrank.flower.internals import log
-from fl_lowrank.model.codec import ModelCodec
+from fl_lowrank.model.codec import Layout, ModelCodec
 from fl_lowrank.model.known_masks import KnownMasks
 from fl_lowrank.model.step_controller import StepController
 from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
@@ -56,6 +56,7 @@ from .rate_control import RateController
 from .refactoring import RefactoringDetector
 from .uplink import Uplink
 from .variates import sends_new_variates
+from .widening import compute_ratio_factor
 
 if TYPE_CHECKING:
     from ..moments import MomentAverage, Moments
@@ -134,6 +135,8 @@ class RunState:
         it.
     refactoring : RefactoringDetector
         Tells whether the server factors its model again in every round.
+    initial_layout, ratio_factor
+        The layout of the initial model, and `compute_ratio_factor` of the last one.
     known_masks : KnownMasks
         The masks that clients need not send again.
     has_variates : bool
@@ -174,6 +177,8 @@ class RunState:
     clipping: ClippingBound = field(default_factory=ClippingBound)
     is_averaged: bool = False
     known_masks: KnownMasks = field(default_factory=KnownMasks)
+    initial_layout: Layout = field(default_factory=dict)
+    ratio_factor: float = 1.0
     has_variates: bool = False
     is_private: bool = False
     has_default_downlink: bool = False
@@ -311,6 +316,7 @@ class RunState:
             single = {a.client: message for message, a in pairs if not a.bypass}
             by_client = {a.client: a for a in asked if not a.bypass}
             self._tighten_links(asked[0].sent)
+            self._scale_ratios(asked[0].sent)
             costs = self._send_models(single, by_client, num_nodes, number)
             asked = self._attach_to_selected(
                 messages, asked, single, reads_replies=reads_replies
@@ -372,6 +378,12 @@ class RunState:
             if self.has_variates and self.has_default_downlink:
                 self.downlink.codec = parse_scheduled(VARIATES_DOWNLINK)
             self.downlink.max_nmse = self._limit_downlink_error()
+
+    def _scale_ratios(self, model: Model) -> None:
+        """Keep the size targets of both links if the strategy has widened the model."""
+        self.ratio_factor = compute_ratio_factor(self.initial_layout, model.layout)
+        if isinstance(self.downlink, Downlink):
+            self.downlink.ratio_factor = self.ratio_factor
 
     def _limit_downlink_error(self) -> float:
         """Return the largest error target, which is low if errors stay in the model."""
@@ -586,6 +598,8 @@ class RunState:
         if self.refactoring.is_found and uplink.has_error_target:
             codec = str(ModelCodec(codec).with_error_limit(REFACTORED_NMSE))
             self.advice.explain_refactoring()
+        if self.ratio_factor < 1.0 and uplink.has_shared_step:
+            codec = str(ModelCodec(codec).with_scaled_ratios(self.ratio_factor))
         step_options = dict[str, Any]()
         if trains and uplink.has_shared_step and not zero_step:
             step_options = self.rate_controller.request_options(

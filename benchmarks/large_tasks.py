@@ -1,4 +1,4 @@
-"""Five tasks with over a million trained parameters, for `benchmarks.accuracy.run_task`.
+"""Five tasks with over a million trained parameters each.
 
 Clients take 20 steps per round, so their updates are noisier and of higher rank than
 those of the small tasks. Of a pretrained model, only the last block and a new head are

@@ -28,8 +28,8 @@ class Deferred:
     """The shape and dtype of a tensor, and a function that returns its values.
 
     A copy or a pickle is the tensor itself, because the function may depend on an open
-    file or be a closure. With ``loads_copy``, the function returns a new tensor on every
-    call, which the caller may modify.
+    file or be a closure. With ``loads_copy``, the function returns a new tensor on
+    every call, which the caller may modify.
     """
 
     layout: TensorLayout

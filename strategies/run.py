@@ -21,7 +21,6 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.feedback_state.create import create_server_state
 from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
 from fl_lowrank.feedback_state.update_statistics import NormLimit
-from fl_lowrank.flower.arrays import layout_of_views, views_of
 from fl_lowrank.flower.internals import log
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.runtime.default_device import cpu_by_default
@@ -41,6 +40,7 @@ from .ledger import Purpose
 from .links import downlink as downlinks
 from .links.model_cache import ClientModelCache
 from .links.run_state import RunState
+from .links.widening import list_narrow_arrays
 from .loop import TrainingProgress
 from .nodes.registry import ClientRegistry
 from .nodes.waiting import unwrap_grid
@@ -212,7 +212,7 @@ class Run:
         weakref.finalize(self, get_run_cache(run_state.feedback_state.run_id).clear)
         self._protect_client_vectors()
         if run_state.uplink is not None:
-            run_state.initial_layout = layout_of_views(views_of(initial))
+            run_state.narrow_arrays = list_narrow_arrays(initial)
             run_state.downlink = downlinks.create_downlink(
                 settings.downlink,
                 initial,

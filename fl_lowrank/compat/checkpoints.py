@@ -20,6 +20,7 @@ _RUN: dict[str, Any] = {
     "step_numel": 0,
     "recovery": None,
     "masks": {},
+    "narrow": (),
     "variates": False,
     "refactoring": {"is_found": False, "last": {}},
 }

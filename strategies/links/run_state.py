@@ -25,7 +25,7 @@ from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE, ServerFeedbackSta
 from fl_lowrank.feedback_state.update_statistics import NormLimit
 from fl_lowrank.flower.arrays import Model, SentModel, record_of_views
 from fl_lowrank.flower.internals import log
-from fl_lowrank.model.codec import Layout, ModelCodec
+from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.known_masks import KnownMasks
 from fl_lowrank.model.step_controller import StepController
 from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
@@ -135,8 +135,8 @@ class RunState:
         it.
     refactoring : RefactoringDetector
         Tells whether the server factors its model again in every round.
-    initial_layout, ratio_factor
-        The layout of the initial model, and `compute_ratio_factor` of the last one.
+    narrow_arrays, ratio_factor
+        `list_narrow_arrays` of the first model, and `compute_ratio_factor` of the last.
     known_masks : KnownMasks
         The masks that clients need not send again.
     has_variates : bool
@@ -177,7 +177,7 @@ class RunState:
     clipping: ClippingBound = field(default_factory=ClippingBound)
     is_averaged: bool = False
     known_masks: KnownMasks = field(default_factory=KnownMasks)
-    initial_layout: Layout = field(default_factory=dict)
+    narrow_arrays: Sequence[str] = ()
     ratio_factor: float = 1.0
     has_variates: bool = False
     is_private: bool = False
@@ -206,6 +206,7 @@ class RunState:
             "book": self.feedback_state.state_dict(),
             "ledger": self.ledger.plain(),
             "averages": self.averages_statistics,
+            "narrow": list(self.narrow_arrays),
             "variates": self.has_variates,
             "refactoring": self.refactoring.state_dict(),
             "recovery": self.recovery.state_dict(self._list_exact()),
@@ -256,6 +257,7 @@ class RunState:
         self.clipping.bounds = list(plain["clipping"])
         self.rate_controller.step = StepController.from_state_dict(plain["step"])
         self.rate_controller.max_numel = plain["step_numel"]
+        self.narrow_arrays = plain["narrow"]
         self.has_variates = plain["variates"]
         self.refactoring = RefactoringDetector.from_state_dict(plain["refactoring"])
         self.known_masks = KnownMasks.from_state_dict(plain["masks"])
@@ -381,7 +383,7 @@ class RunState:
 
     def _scale_ratios(self, model: Model) -> None:
         """Keep the size targets of both links if the strategy has widened the model."""
-        self.ratio_factor = compute_ratio_factor(self.initial_layout, model.layout)
+        self.ratio_factor = compute_ratio_factor(model.layout, self.narrow_arrays)
         if isinstance(self.downlink, Downlink):
             self.downlink.ratio_factor = self.ratio_factor
 

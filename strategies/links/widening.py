@@ -1,24 +1,31 @@
-"""Keeps ``ratio=`` tied to the initial dtypes, since FedAdam returns float64 arrays."""
+"""Keeps the bytes of ``ratio=`` if the app widens its model, as FedAdam does.
+
+`Compressed` restores the dtypes of the global model, but a `CompressedGrid` must send
+the arrays as they are.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import torch
+from flwr.app import ArrayRecord
 
 from fl_lowrank.wire.payloads import Layout, num_bytes
 
 
-def compute_ratio_factor(initial: Layout, sent: Layout) -> float:
-    """Return the factor on ``ratio`` that counts widened arrays as float32.
+def list_narrow_arrays(model: ArrayRecord) -> list[str]:
+    """Return the arrays whose updates are computed in float32."""
+    return [name for name, x in model.items() if x.dtype in ("float16", "float32")]
 
-    Updates of float16 arrays are computed in float32, so these count as float32 too.
-    """
+
+def compute_ratio_factor(sent: Layout, narrow: Iterable[str]) -> float:
+    """Return the factor on ``ratio`` that counts the narrow arrays as float32."""
     floats = {name: t for name, t in sent.items() if t.dtype.is_floating_point}
     added_bytes = sum(
-        t.numel * torch.float32.itemsize
-        for name, t in floats.items()
-        if t.dtype == torch.float64
-        and name in initial
-        and initial[name].dtype in (torch.float16, torch.float32)
+        floats[name].numel * torch.float32.itemsize
+        for name in narrow
+        if name in floats and floats[name].dtype == torch.float64
     )
     if not added_bytes:
         return 1.0

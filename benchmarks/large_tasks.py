@@ -187,3 +187,11 @@ TASKS = {
         score=lambda *arguments: float(compute_squared_error(*arguments)),
     ),
 }
+# In these runs, much of what error feedback defers never arrives.
+TASKS |= {
+    "two_rounds": replace(TASKS["transformer"], num_rounds=2, evaluated_rounds=1),
+    "three_rounds": replace(TASKS["transformer"], num_rounds=3, evaluated_rounds=1),
+    "rarely_sampled": replace(
+        TASKS["cnn"], num_clients=30, clients_per_round=3, num_rounds=15
+    ),
+}

@@ -49,7 +49,12 @@ from .model_delta import (
     measure_norms,
 )
 from .storage.base import Home, Slot, StateKind
-from .update_encoding import UpdateDraft, add_residual, drop_residuals
+from .update_encoding import (
+    UpdateDraft,
+    add_residual,
+    drop_residuals,
+    encode_with_bit_limit,
+)
 
 
 @dataclass(frozen=True)
@@ -233,6 +238,9 @@ def compress_update(
         if request.zero_step:  # learning rate 0: the residual is not sent or changed
             request = replace(request, feedback=feedbacks.Plain.name)
             client_state = replace(client_state, state={})
+        # What a limit leaves out arrives only if the client trains again, which a
+        # client with a residual has done before.
+        has_residual = update.keys() <= client_state.tensors.keys()
         client_state, to_send, known = add_residual(
             client_state, request, update, trained.plans, trained.list_settled
         )
@@ -242,7 +250,10 @@ def compress_update(
             )
             client_state = replace(client_state, state=state)
         draft = UpdateDraft(trained, request, client_state, to_send, known)
-        encode_and_review(draft, codec)
+        if request.max_bits and has_residual and not request.zero_step:
+            draft = encode_with_bit_limit(draft, codec)
+        else:
+            encode_and_review(draft, codec)
         findings = pack_findings(trained.planner.collect_findings())
         client_state = replace(draft.pending, findings=findings)
         reply = replace(draft.reply, norms=norms)

@@ -22,6 +22,8 @@ from .types import Compressor
 
 #: 1% of the model's bytes (100x), or more where the error target needs them.
 DEFAULT_UPLINK = "waterfill(ratio=0.01, nmse=exponential(0.003, 0.3, rounds=20))"
+#: The bits per entry that a large model spends on that target, once it has a residual.
+DEFAULT_UPLINK_BITS = 1.0
 #: The step follows the clients' updates, and is at most twice the delta. The smallest
 #: size matters where a few large entries, such as counters, dominate both.
 DEFAULT_DOWNLINK = (

@@ -157,6 +157,7 @@ class ModelCodec:
     size_factor: float = 0.0
     separate_prefixes: tuple[str, ...] = ()
     _overrides: Mapping[str, Compressor] = MappingProxyType({})
+    _max_bits: float | None = None
 
     def __init__(
         self,
@@ -248,6 +249,17 @@ class ModelCodec:
 
         return self.with_compressors(scale)
 
+    def with_bit_limit(self, max_bits: float) -> Self:
+        """Return a copy that limits the bits per entry of `shared_compressor`.
+
+        Only an error target is limited, and not one that `with_shared_compressor` sets
+        later; see `fl_lowrank.compressors.allocation.bit_limit`.
+        """
+        other = copy(self)
+        if self.shared_compressor and self.shared_compressor.nmse:
+            other._max_bits = max_bits
+        return other
+
     def with_overrides(self, compressors: Mapping[str, Compressor]) -> Self:
         """Return a copy that encodes the named tensors with other compressors."""
         other = copy(self)
@@ -265,6 +277,7 @@ class ModelCodec:
         """Return a copy that uses a compressor in place of `shared_compressor`."""
         other = copy(self)
         other.server_compressor, other.size_factor = compressor, 0.0
+        other._max_bits = None
         return other
 
     def lossy_names(self, layout: Layout) -> list[str]:
@@ -416,6 +429,11 @@ class ModelCodec:
         shared = self.shared_compressor
         if shared is not None and (shared.nmse or shared.updates):
             groups = [*split_groups_by_scale(groups, layout, survey.norms)]
+        if self._max_bits is not None:
+            groups = [
+                replace(g, max_bits=self._max_bits) if g.shares_step else g
+                for g in groups
+            ]
         if exceeds_shard(layout):
             groups = [*split_independent_groups(groups, layout)]
         writer = UpdateWriter(update, state, rng, self.reads, tied, survey.norms)

@@ -30,6 +30,7 @@ from torch import Tensor
 
 from ..codecs.numbers import pack_mask, unpack_mask, write_varint
 from ..compressors import decoders
+from ..compressors.allocation.bit_limit import compute_byte_limit
 from ..compressors.allocation.joint_quantizer import JointQuantizer
 from ..compressors.allocation.rate_control import RateControl
 from ..compressors.allocation.waterfill import (
@@ -93,13 +94,14 @@ class Group:
     """Tensors that are encoded together, and their compressor.
 
     ``shares_step`` is True if all clients may share the compressor's quantization step;
-    see `ModelCodec.shared_compressor`.
+    see `ModelCodec.shared_compressor`. `ModelCodec.with_bit_limit` sets ``max_bits``.
     """
 
     names: tuple[str, ...]
     compressor: Compressor
     layout: TensorLayout
     shares_step: bool = False
+    max_bits: float | None = None
 
     @cached_property
     def state_shapes(self) -> dict[str, Shape]:
@@ -515,7 +517,11 @@ class UpdateWriter:
         except CompressionError as error:
             self._name_invalid_tensor(error, group)
             raise
-        state = {prefix + k: x for k, x in encode_shards(used, control, state).items()}
+        limit = None
+        if group.max_bits is not None:
+            limit = compute_byte_limit(group.max_bits, group.layout.numel)
+        state = encode_shards(used, control, state, limit)
+        state = {prefix + key: x for key, x in state.items()}
         parts = [replace(x.written, nmse=x.nmse) for x in control.results.values()]
         return EncodedGroup(group, parts, state)
 

@@ -26,7 +26,8 @@ CORRECTIONS = 8
 #: Release 0.9, for replies: masks of unchanged entries; digests of known masks;
 #: corrections of deltas; the reason ``decayed``.
 KEPT = 9
-#: Release 0.10: a refusal says whether the client lacks its reference model.
+#: Release 0.10: a refusal says whether the client lacks its reference model; clients
+#: follow `Request.max_bits`.
 RESENDS = 10
 #: The protocol version of this release.
 NEWEST = 10

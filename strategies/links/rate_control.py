@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from fl_lowrank.compressors.allocation.bit_limit import may_be_limited
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.step_controller import StepController, sizes_relative_to_target
 from fl_lowrank.plan.rules import Mode, Reason
@@ -72,9 +73,10 @@ class RateController:
         )
         if not is_informative or asked.request.zero_step:
             return
-        if any(p.reason is Reason.LARGE_UPDATE for p in plans.values()):
-            # The client has refined the shared step. If all clients have, nothing would
-            # correct that step, so they search again.
+        is_limited = asked.request.max_bits and may_be_limited(len(reply.lossy))
+        if is_limited or any(p.reason is Reason.LARGE_UPDATE for p in plans.values()):
+            # The client may have left the shared step, and its own would not suit other
+            # clients. If all have, nothing would correct that step, so they search.
             self.step.value = self.step.size = 0.0
             return
         codec = ModelCodec(asked.request.codec)

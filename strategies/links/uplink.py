@@ -9,8 +9,12 @@ from functools import cached_property, lru_cache
 
 from flwr.app import ArrayRecord
 
+from fl_lowrank.compressors.allocation.bit_limit import (
+    MAX_LIMITED_NMSE,
+    compute_byte_limit,
+)
 from fl_lowrank.compressors.combinators.then import walk_compressors
-from fl_lowrank.defaults import DEFAULT_UPLINK, PRESETS
+from fl_lowrank.defaults import DEFAULT_UPLINK, DEFAULT_UPLINK_BITS, PRESETS
 from fl_lowrank.feedback import ByName, Feedback
 from fl_lowrank.flower.arrays import layout_of_views, views_of
 from fl_lowrank.model.codec import ModelCodec
@@ -20,6 +24,8 @@ from fl_lowrank.parsing.patterns import check_names
 from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
 from fl_lowrank.plan.facts import IMPLIED_PATTERNS, Patterns
 from fl_lowrank.types import Additive
+from fl_lowrank.wire.payloads import Layout
+from fl_lowrank.wire.requests import Request
 
 _DEFAULT = parse_scheduled(DEFAULT_UPLINK)
 
@@ -93,8 +99,18 @@ class Uplink:
         """Return `Request.default_nmse` for a round."""
         if not self.is_default or str(self.codec) != PRESETS["compact"].uplink:
             return 0.0
-        default = ModelCodec(_DEFAULT.at(round_)).shared_compressor
-        return (default.nmse if default else None) or 0.0
+        return _compute_default_nmse(round_)
+
+    def add_bit_limit(self, request: Request, round_: int, model: Layout) -> Request:
+        """Return a train request with the bit limit, if the default needs one."""
+        if not self.is_default or str(self.codec) != DEFAULT_UPLINK:
+            return request
+        nmse = _compute_default_nmse(round_)
+        numel = sum(t.numel for t in model.values())
+        is_small = compute_byte_limit(DEFAULT_UPLINK_BITS, numel) is None
+        if is_small or nmse >= MAX_LIMITED_NMSE:
+            return request
+        return replace(request, max_bits=DEFAULT_UPLINK_BITS, default_nmse=nmse)
 
     def add_implied_patterns(self, names: Iterable[str]) -> Uplink:
         """List those of the `IMPLIED_PATTERNS` in ``exact`` that the arrays need."""
@@ -132,6 +148,11 @@ class Uplink:
             names_statistics=any(is_exact(n, layout[n].dtype) for n in ruled),
         )
         return uplink, feedback
+
+
+def _compute_default_nmse(round_: int) -> float:
+    default = ModelCodec(_DEFAULT.at(round_)).shared_compressor
+    return (default.nmse if default else None) or 0.0
 
 
 @lru_cache(maxsize=8)  # all messages of a run have the same names

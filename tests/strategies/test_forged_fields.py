@@ -155,6 +155,7 @@ REQUEST_FIELDS = SHARED_FIELDS | {
     "takes_slices": st.booleans(),
     "round_seed": NUMBERS,
     "default_nmse": NUMBERS,
+    "max_bits": NUMBERS,
 }
 
 

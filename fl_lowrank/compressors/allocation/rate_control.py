@@ -67,6 +67,8 @@ class Target:
     may_fall_short : bool
         Whether a message may stay below ``low`` if a second attempt does too. The size
         jumps where a matrix starts to send entries, so the range may be out of reach.
+    tolerable_nmse : float
+        The error up to which ``most`` overrides ``nmse``.
     """
 
     low: float = 0.0
@@ -74,11 +76,12 @@ class Target:
     nmse: float = 0.0
     most: float = 0.0
     may_fall_short: bool = False
+    tolerable_nmse: float = MAX_TOLERABLE_NMSE
 
     @property
     def max_nmse(self) -> float:
         """The error that no message may exceed."""
-        return max(self.nmse or math.inf, MAX_TOLERABLE_NMSE if self.most else 0.0)
+        return max(self.nmse or math.inf, self.tolerable_nmse if self.most else 0.0)
 
     def compute_miss(self, size: Floats, nmse: Floats) -> Floats:
         """Return more than 1 if the step is too coarse, less than -1 if too fine."""
@@ -187,6 +190,7 @@ class RateControl(Generic[Written]):
         """Search from a step, which is changed as little as possible if it is given."""
         limits = (self.finest, self._coarsest)
         self._target = target
+        self._open = self._all
         step = _clamp(step, limits)
         if is_given:
             limits = _surround(step, limits, _MAX_STEP_CHANGE)
@@ -203,6 +207,15 @@ class RateControl(Generic[Written]):
         elif not is_given and all(x.is_empty for x in self.results.values()):
             peak = max(shard.peak for shard in self.shards)
             self.encode_at(0.99 * peak / max(DEAD_ZONES))  # sends the largest entry
+
+    def shrink_to(self, size: float, nmse: float) -> None:
+        """Encode a message again if it exceeds a size, as far as an error allows."""
+        results, (old_size, old_nmse) = dict(self.results), self._measure()
+        if old_size > size and old_nmse < _ERROR_ACCEPTED * nmse:
+            target = Target(SIZE_ACCEPTED * size, size, nmse)
+            self.encode_to(target, self.step, is_given=False)
+            if self.size > old_size:
+                self.results = results
 
     def _try_step(self, step: float) -> bool:
         """Plan for a step; return False if calibrated estimates say that it misses."""

@@ -1,0 +1,24 @@
+"""The limit on the bits per entry that the default uplink spends on its error target.
+
+The updates of a large model are mostly noise, which a tight error target would send at
+three or four bits per entry. With error feedback, the rest can wait for a later round.
+"""
+
+from __future__ import annotations
+
+#: The limit never raises the error beyond this, the default uplink's last target.
+MAX_LIMITED_NMSE = 0.3
+#: Smaller messages are cheap, so small models keep their precision.
+MIN_LIMIT_BYTES = 128_000
+
+
+def compute_byte_limit(max_bits: float, numel: int) -> float | None:
+    """Return the limit for entries that share a step; None if they are too few."""
+    if numel <= MIN_LIMIT_BYTES:  # no default error target needs a byte per entry
+        return None
+    return max(max_bits * numel / 8.0, MIN_LIMIT_BYTES)
+
+
+def may_be_limited(size: int) -> bool:
+    """Return whether a message is large enough to have come near a limit."""
+    return size >= 0.9 * MIN_LIMIT_BYTES

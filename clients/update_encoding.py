@@ -172,6 +172,9 @@ class UpdateDraft(Draft):
         self.model = self.trained.arrays.before
         self.limits_error = self.trained.planner.settings.has_error_target
         self.default_nmse = self.request.default_nmse
+        shared = ModelCodec(self.request.codec).shared_compressor
+        if shared and shared.nmse and (shared.most or self.request.max_bits):
+            self.default_nmse = shared.nmse
         self._feedback = feedbacks.named(self.request.feedback)
 
     def encode(self, codec: ModelCodec) -> None:

@@ -129,8 +129,10 @@ class Compressed(Strategy):
         a compressor object. Its parameters may follow schedules, as in
         ``"topk(fraction=cosine(0.5, 0.01, rounds=100))"`` (see `fl_lowrank.schedules`).
         ``"auto"`` compresses up to 100x, within an error target that relaxes over 20
-        rounds. With server momentum or an adaptive server optimizer, which amplify
-        compression errors, and without error feedback, the target does not relax.
+        rounds. From a client's second update on, a large model spends about one bit per
+        entry on that target. With server momentum or an adaptive server optimizer,
+        which amplify compression errors, and without error feedback, the target neither
+        relaxes nor has that limit.
         ``"identity()"`` sends updates losslessly. ``None`` or ``"none"`` leaves all
         messages as in plain Flower, and only counts their bytes.
     feedback : str

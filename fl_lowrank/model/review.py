@@ -47,7 +47,8 @@ class Draft(ABC):
     signal : float
         The squared norm of the encoder's input, in the model's units.
     default_nmse : float
-        See `Request`.
+        The error target without a size limit or the compact preset; 0 if neither is in
+        use. A refined message is no finer than this target would have made it.
     """
 
     plans: Mapping[str, ArrayPlan]

@@ -447,6 +447,10 @@ class RunState:
             first.round,
             replace(common, metrics_only=uplink.metrics_only and not reads_replies),
         )
+        for pending in filter(self._allows_bit_limit, asked):
+            requests[pending.client] = uplink.add_bit_limit(
+                requests[pending.client], pending.round, pending.sent.layout
+            )
         for client, request in requests.items():
             _attach_request(single[client], request)
         fallback = self.recovery.cause if self.recovery.uncompressed else None
@@ -467,6 +471,16 @@ class RunState:
             )
             for pending in asked
         ]
+
+    def _allows_bit_limit(self, pending: PendingRequest) -> bool:
+        """Return whether a client's update may leave more of itself in its residual."""
+        return (
+            pending.purpose == "train"
+            and not pending.bypass
+            and pending.reads.protocol_version >= protocol_versions.RESENDS
+            and not self.feedback_state.feedback.has_share
+            and not self.refactoring.is_found
+        )
 
     def _send_models(
         self,

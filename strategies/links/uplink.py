@@ -105,12 +105,11 @@ class Uplink:
         """Return a train request with the bit limit, if the default needs one."""
         if not self.is_default or str(self.codec) != DEFAULT_UPLINK:
             return request
-        nmse = _compute_default_nmse(round_)
         numel = sum(t.numel for t in model.values())
         is_small = compute_byte_limit(DEFAULT_UPLINK_BITS, numel) is None
-        if is_small or nmse >= MAX_LIMITED_NMSE:
+        if is_small or _compute_default_nmse(round_) >= MAX_LIMITED_NMSE:
             return request
-        return replace(request, max_bits=DEFAULT_UPLINK_BITS, default_nmse=nmse)
+        return replace(request, max_bits=DEFAULT_UPLINK_BITS)
 
     def add_implied_patterns(self, names: Iterable[str]) -> Uplink:
         """List those of the `IMPLIED_PATTERNS` in ``exact`` that the arrays need."""

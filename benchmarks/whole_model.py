@@ -43,7 +43,7 @@ from benchmarks.large_models import Pretrained, Synthetic, parse_model
 from benchmarks.peak_memory import measure_peak_bytes
 from fl_lowrank import ModelCodec
 from fl_lowrank.clients import CompressionMod
-from fl_lowrank.defaults import DEFAULT_UPLINK
+from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK
 from fl_lowrank.errors import quiet
 from fl_lowrank.flower.arrays import record_to_tensors, views_of
 from fl_lowrank.model.codec import layout_of
@@ -72,7 +72,7 @@ class Setup:
     clients: int = 2
     rounds: int = 3
     strategy: str = "fedavg"
-    uplink: str = DEFAULT_UPLINK
+    uplink: str = AUTO
     initial_arrays: bool = False
     max_gigabytes: float = 16.0
 
@@ -231,6 +231,7 @@ def measure(setup: Setup) -> tuple[int, list[Round]]:
 
 def measure_threads(model: Synthetic | Pretrained, uplink: str, threads: int) -> Table:
     """Time the encoding and decoding of one update with one and with more threads."""
+    uplink = DEFAULT_UPLINK if uplink == AUTO else uplink
     initial = model.initial_arrays()
     update = record_to_tensors(model.train(initial, 1, 0))
     for name, x in views_of(initial).items():

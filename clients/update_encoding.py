@@ -13,7 +13,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fl_lowrank import feedback as feedbacks
-from fl_lowrank.compressors.allocation.bit_limit import may_be_limited
 from fl_lowrank.feedback import Feedback, Tensors
 from fl_lowrank.feedback_state import client as protocol
 from fl_lowrank.feedback_state.client import ClientState
@@ -47,8 +46,8 @@ from fl_lowrank.wire.requests import Reply, Request
 
 from .model_delta import TrainingResult, drop_residual_if_negative
 
-#: If the guarantees add more to a limited update, the limit may not have paid.
-_MAX_GUARANTEE_SHARE = 0.2
+#: Arrays up to this share of a limited update may become more precise.
+_MAX_REPLANNED_SHARE = 0.05
 
 
 def drop_residuals(
@@ -196,12 +195,6 @@ class UpdateDraft(Draft):
         self._residuals = select(self.pending.tensors, keys)
         vars(self).pop("_decoded", None)
 
-    def count_bytes(self) -> int:
-        """Return the size of the update, its corrections and the exact arrays."""
-        arrays = self.trained.arrays.after
-        exact = sum(arrays[name].nbytes for name in self.select_names(Mode.EXACT))
-        return len(self.data) + len(self.corrections) + exact
-
     @cached_property
     def _decoded(self) -> Tensors:
         """The decoded updates, unless a residual in full precision saves decoding."""
@@ -344,28 +337,25 @@ class UpdateDraft(Draft):
 
 
 def encode_with_bit_limit(draft: UpdateDraft, codec: ModelCodec) -> UpdateDraft:
-    """Encode a new draft with `Request.max_bits`, unless that takes more bytes.
+    """Encode a new draft with `Request.max_bits`; return the draft to send.
 
-    The larger error may break guarantees, which then cost corrections or more precise
-    arrays. Returns the draft to send.
+    Because of the larger error, the review may make arrays more precise, also in later
+    rounds. That can cost more than the limit saves, so the limit is then dropped.
     """
     plans = draft.trained.planner.plans  # shared by both drafts
     first_plans = dict(plans)
     limited = replace(draft)
     encode_and_review(limited, codec.with_bit_limit(draft.request.max_bits))
-    limited_plans = dict(plans)
-    arrays = draft.trained.arrays.after
-    changed = [name for name in plans if plans[name].mode is not first_plans[name].mode]
-    added = len(limited.corrections) + sum(arrays[name].nbytes for name in changed)
-    size = limited.count_bytes()
-    if not may_be_limited(size) or added <= _MAX_GUARANTEE_SHARE * len(limited.data):
+    replanned_bytes = sum(
+        draft.trained.arrays.after[name].nbytes
+        for name, plan in plans.items()
+        if plan.mode is not first_plans[name].mode
+    )
+    if replanned_bytes <= _MAX_REPLANNED_SHARE * len(limited.data):
         return limited
     plans.update(first_plans)
     encode_and_review(draft, codec)
-    if draft.count_bytes() <= size:
-        return draft
-    plans.update(limited_plans)
-    return limited
+    return draft
 
 
 def _select_kept(

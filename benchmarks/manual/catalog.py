@@ -7,6 +7,7 @@ from pathlib import Path
 from .comparison import COMPARISON
 from .deployment import OVERHEAD, SLOW_LINKS
 from .fine_tuning import EXAMPLE, PRETRAINED
+from .large_training import LARGE_TRAINING
 from .no_feedback import NO_FEEDBACK
 from .privacy import PRIVACY
 from .ram import RAM
@@ -18,6 +19,7 @@ BENCHMARKS = {
     "comparison": COMPARISON,
     "training": TRAINING,
     "short-runs": SHORT_RUNS,
+    "large-training": LARGE_TRAINING,
     "large-models": RAM,
     "pretrained": PRETRAINED,
     "example": EXAMPLE,

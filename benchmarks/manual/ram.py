@@ -11,6 +11,7 @@ from .results import Benchmark, Figures, Results, format_table, pair_runs
 GPT2 = "openai-community/gpt2"
 #: The label and the number of clients, by model.
 _MODELS = {GPT2: ("GPT-2, 124 million", 2), "40": ("synthetic, 42 million", 8)}
+_NUM_ROUNDS = 3
 
 
 def measure(model: str, clients: int, *, compressed: bool) -> Figures:
@@ -18,7 +19,7 @@ def measure(model: str, clients: int, *, compressed: bool) -> Figures:
     from .. import whole_model  # needs a module that Windows lacks
 
     mode = "compressed" if compressed else "plain"
-    setup = whole_model.Setup(parse_model(model), mode, clients)
+    setup = whole_model.Setup(parse_model(model), mode, clients, _NUM_ROUNDS)
     size, rounds = whole_model.measure(setup)
     return {
         "server_ram": max(found.server_bytes for found in rounds) / size,
@@ -27,6 +28,7 @@ def measure(model: str, clients: int, *, compressed: bool) -> Figures:
         "client_seconds": fmean(found.client_seconds for found in rounds),
         "up": fmean(found.bytes_up for found in rounds),
         "down": fmean(found.bytes_down for found in rounds),
+        **{f"down_{i}": found.bytes_down for i, found in enumerate(rounds, 1)},
     }
 
 
@@ -40,7 +42,8 @@ def _format_figures(results: Results, model: str, *, compressed: bool) -> list[s
     return [
         *(f"{get(f'{end}_ram'):.1f}" for end in ("server", "client")),
         *(f"{get(f'{end}_seconds'):.0f} s" for end in ("server", "client")),
-        *(f"{get(direction) / 1e6:.0f}" for direction in ("up", "down")),
+        f"{get('up') / 1e6:.0f}",
+        ", ".join(f"{get(f'down_{i + 1}') / 1e6:.0f}" for i in range(_NUM_ROUNDS)),
         f"{compute_break_even(results, model):.0f} Mbit/s" if compressed else "",
     ]
 
@@ -54,7 +57,7 @@ def tabulate(results: Results) -> str:
             rows.append((*labels, *_format_figures(results, model, compressed=flag)))
     headings = (
         *("Model and parameters", "Clients", "Messages", "Server RAM", "Client RAM"),
-        *("Server CPU time", "Client CPU time", "Uplink MB", "Downlink MB"),
+        *("Server CPU time", "Client CPU time", "Uplink MB", "Downlink MB by round"),
         "Break-even speed",
     )
     return format_table(headings, rows)

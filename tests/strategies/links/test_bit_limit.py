@@ -123,7 +123,6 @@ def test_nothing_changes_after_round_20():
     [
         pytest.param(START, 2.0, id="large update"),
         pytest.param(START, 0.6, id="large only with the limit"),
-        pytest.param(START**3, 0.04, id="uneven"),
         pytest.param(abs(START) + 0.3, 0.04, id="positive"),
         pytest.param(START.ravel(), 0.1, id="flat"),
     ],
@@ -151,6 +150,12 @@ def test_the_limit_covers_all_shards_but_no_frozen_array(server, monkeypatch):
     update["frozen"] = 0.0 * update["0"]
     size, _ = encode(ModelCodec(SPEC, **server).with_bit_limit(1.0), update)
     assert 0.95 * 150_000 <= size <= 150_100
+
+
+def test_the_limit_is_dropped_if_it_would_make_an_array_uneven():
+    """Relative precision would persist, and cost more than the later error targets."""
+    rounds, _ = run(OneClient(0, 0), 2, START**3, 0.1)
+    assert 0.002 < rounds[-1]["nmse"] < 0.005
 
 
 def test_most_does_not_increase_the_bytes_of_a_large_update():

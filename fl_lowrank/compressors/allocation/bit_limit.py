@@ -17,8 +17,3 @@ def compute_byte_limit(max_bits: float, numel: int) -> float | None:
     if numel <= MIN_LIMIT_BYTES:  # no default error target needs a byte per entry
         return None
     return max(max_bits * numel / 8.0, MIN_LIMIT_BYTES)
-
-
-def may_be_limited(size: int) -> bool:
-    """Return whether a message is large enough to have come near a limit."""
-    return size >= 0.9 * MIN_LIMIT_BYTES

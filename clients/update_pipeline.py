@@ -257,6 +257,8 @@ def compress_update(
         findings = pack_findings(trained.planner.collect_findings())
         client_state = replace(draft.pending, findings=findings)
         reply = replace(draft.reply, norms=norms)
+        if request.max_bits and draft.encoded.reaches_bit_limit(request.max_bits):
+            reply = replace(reply, reaches_bit_limit=True)
         reply = complete_reply(reply, trained, model, request)
         if codec.shared_compressor is not None and not request.zero_step:
             loss = draft.encoded.measure_distortion()

@@ -30,7 +30,7 @@ from torch import Tensor
 
 from ..codecs.numbers import pack_mask, unpack_mask, write_varint
 from ..compressors import decoders
-from ..compressors.allocation.bit_limit import compute_byte_limit
+from ..compressors.allocation.bit_limit import compute_byte_limit, reaches_limit
 from ..compressors.allocation.joint_quantizer import JointQuantizer
 from ..compressors.allocation.rate_control import RateControl
 from ..compressors.allocation.waterfill import (
@@ -317,6 +317,14 @@ class Encoded(tuple[bytes, State]):
     def squared_norm(self) -> float:
         """The squared norm of the update, if `norms` are known."""
         return sum(norm * norm for norm in self.norms.values())
+
+    def reaches_bit_limit(self, max_bits: float) -> bool:
+        """Return whether a group with a shared step is at its bit limit or above it."""
+        return any(
+            reaches_limit(sum(len(p.body) for p in parts), max_bits, group.layout.numel)
+            for group, parts, _ in self.groups
+            if group.shares_step
+        )
 
     def on_cpu(self) -> Encoded:
         """Return the same update without any tensor on a GPU."""

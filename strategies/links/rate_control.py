@@ -4,10 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from fl_lowrank.compressors.allocation.bit_limit import (
-    MIN_LIMIT_BYTES,
-    compute_byte_limit,
-)
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.step_controller import StepController, sizes_relative_to_target
 from fl_lowrank.plan.rules import Mode, Reason
@@ -17,8 +13,6 @@ from ..replies import ParsedReply
 
 #: The step is reset if the number of compressed values grows by more than this factor.
 _RESET_FACTOR = 4
-#: From this fraction of the bit limit, the limit may have chosen a message's step.
-_NEAR_LIMIT = 0.9
 
 
 @dataclass
@@ -78,10 +72,10 @@ class RateController:
         )
         if not is_informative or asked.request.zero_step:
             return
-        is_limited = _has_reached_bit_limit(answer, numel)
-        if is_limited or any(p.reason is Reason.LARGE_UPDATE for p in plans.values()):
-            # The client may have left the shared step, and its own would not suit other
-            # clients. If all have, nothing would correct that step, so they search.
+        is_refined = any(p.reason is Reason.LARGE_UPDATE for p in plans.values())
+        if is_refined or reply.reaches_bit_limit:
+            # The client needs a step of its own. If all clients do, nothing would
+            # correct the shared step, so they search again.
             self.step.value = self.step.size = 0.0
             return
         codec = ModelCodec(asked.request.codec)
@@ -91,16 +85,3 @@ class RateController:
             header_bytes = len(reply_bytes(answer.message)) - parts
         sizes = sizes_relative_to_target(codec, answer.encoded, header_bytes)
         self.step.record_reply(asked.request, reply.manifest, *sizes)
-
-
-def _has_reached_bit_limit(answer: ParsedReply, numel: int) -> bool:
-    """Return whether the bit limit holds a reply back, or would with a residual."""
-    request, reply = answer.asked.request, answer.reply
-    limit = compute_byte_limit(request.max_bits, numel) if request.max_bits else None
-    if limit is None:
-        return False
-    shared = ModelCodec(request.codec).shared_compressor
-    if shared and shared.nmse and reply.manifest.nmse > 2.0 * shared.nmse:
-        # Arrays of another scale or record have a smaller limit of their own.
-        limit = MIN_LIMIT_BYTES
-    return len(reply.lossy) >= _NEAR_LIMIT * limit

@@ -119,6 +119,7 @@ REPLY_FIELDS = SHARED_FIELDS | {
     "update_id": IDS,
     "encode_seconds": NUMBERS,
     "error_dropped": st.booleans(),
+    "reaches_bit_limit": st.booleans(),
     "lossy": PAYLOADS,
     "exact": PAYLOADS,
     "corrections": st.binary(max_size=20) | CORRECTIONS,

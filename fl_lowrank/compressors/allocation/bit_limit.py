@@ -10,6 +10,8 @@ from __future__ import annotations
 MAX_LIMITED_NMSE = 0.3
 #: Smaller messages are cheap, so small models keep their precision.
 MIN_LIMIT_BYTES = 128_000
+#: The rate control aims slightly below the limit.
+_NEAR_LIMIT = 0.9
 
 
 def compute_byte_limit(max_bits: float, numel: int) -> float | None:
@@ -17,3 +19,9 @@ def compute_byte_limit(max_bits: float, numel: int) -> float | None:
     if numel <= MIN_LIMIT_BYTES:  # no default error target needs a byte per entry
         return None
     return max(max_bits * numel / 8.0, MIN_LIMIT_BYTES)
+
+
+def reaches_limit(size: int, max_bits: float, numel: int) -> bool:
+    """Return whether a size is at the limit or above it."""
+    limit = compute_byte_limit(max_bits, numel)
+    return limit is not None and size >= _NEAR_LIMIT * limit

@@ -111,6 +111,18 @@ def test_the_server_withholds_the_limit(cause, monkeypatch):
     assert requests[-1].max_bits == (0.0 if cause else 1.0)
 
 
+def test_replies_below_the_limit_keep_the_shared_step():
+    limited, unlimited = (
+        [
+            request.relative_step
+            for request in run(OneClient(0, 0, 0), 3, START[:6000], uplink=spec)[1]
+        ]
+        for spec in ("auto", DEFAULT_UPLINK)
+    )
+    assert limited == unlimited
+    assert limited[-1] > 0.0
+
+
 def test_nothing_changes_after_round_20():
     uplink = Uplink(parse_scheduled(DEFAULT_UPLINK), "", (), is_default=True)
     layout = layout_of({"w": Rng(0).normal(200_000)})

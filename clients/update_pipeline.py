@@ -238,8 +238,8 @@ def compress_update(
         if request.zero_step:  # learning rate 0: the residual is not sent or changed
             request = replace(request, feedback=feedbacks.Plain.name)
             client_state = replace(client_state, state={})
-        # What a limit leaves out arrives only if the client trains again, which a
-        # client with a residual has done before.
+        # What a limit leaves out arrives only if the client trains again. A client
+        # without a residual is new or cannot keep one, so it gets no limit.
         has_residual = update.keys() <= client_state.tensors.keys()
         client_state, to_send, known = add_residual(
             client_state, request, update, trained.plans, trained.list_settled

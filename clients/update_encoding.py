@@ -33,7 +33,7 @@ from fl_lowrank.model.lazy import (
     select,
     spill,
 )
-from fl_lowrank.model.review import Draft
+from fl_lowrank.model.review import Draft, encode_and_review
 from fl_lowrank.plan.guarantees import (
     find_endangered,
     find_endangered_in_delta,
@@ -45,6 +45,9 @@ from fl_lowrank.sampling import Entries, sample_entries
 from fl_lowrank.wire.requests import Reply, Request
 
 from .model_delta import TrainingResult, drop_residual_if_negative
+
+#: Arrays up to this share of a limited update may become more precise.
+_MAX_REPLANNED_SHARE = 0.05
 
 
 def drop_residuals(
@@ -168,6 +171,9 @@ class UpdateDraft(Draft):
         self.model = self.trained.arrays.before
         self.limits_error = self.trained.planner.settings.has_error_target
         self.default_nmse = self.request.default_nmse
+        shared = ModelCodec(self.request.codec).shared_compressor
+        if shared and shared.nmse and (shared.most or self.request.max_bits):
+            self.default_nmse = shared.nmse
         self._feedback = feedbacks.named(self.request.feedback)
 
     def encode(self, codec: ModelCodec) -> None:
@@ -328,6 +334,28 @@ class UpdateDraft(Draft):
         if self.known or np.asarray(self.trained.read_base(name))[zeros].any():
             return zeros.reshape(-1)
         return find_mask(zeros, decoded)
+
+
+def encode_with_bit_limit(draft: UpdateDraft, codec: ModelCodec) -> UpdateDraft:
+    """Encode a new draft with `Request.max_bits`; return the draft to send.
+
+    Because of the larger error, the review may make arrays more precise, also in later
+    rounds. That can cost more than the limit saves, so the limit is then dropped.
+    """
+    plans = draft.trained.planner.plans  # shared by both drafts
+    first_plans = dict(plans)
+    limited = replace(draft)
+    encode_and_review(limited, codec.with_bit_limit(draft.request.max_bits))
+    replanned_bytes = sum(
+        draft.trained.arrays.after[name].nbytes
+        for name, plan in plans.items()
+        if plan.mode is not first_plans[name].mode
+    )
+    if replanned_bytes <= _MAX_REPLANNED_SHARE * len(limited.data):
+        return limited
+    plans.update(first_plans)
+    encode_and_review(draft, codec)
+    return draft
 
 
 def _select_kept(

@@ -41,6 +41,7 @@ from .links import downlink as downlinks
 from .links.in_flight import InFlight, SentMessage
 from .links.model_cache import ClientModelCache
 from .links.run_state import RunState
+from .links.widening import list_narrow_arrays
 from .loop import TrainingProgress
 from .nodes.registry import ClientRegistry
 from .nodes.waiting import unwrap_grid
@@ -212,6 +213,7 @@ class Run:
         weakref.finalize(self, get_run_cache(run_state.feedback_state.run_id).clear)
         self._protect_client_vectors()
         if run_state.uplink is not None:
+            run_state.narrow_arrays = list_narrow_arrays(initial)
             run_state.downlink = downlinks.create_downlink(
                 settings.downlink,
                 initial,
@@ -220,6 +222,8 @@ class Run:
                 state,
                 auto=settings.auto_downlink,
                 amplifies_updates=settings.has_server_optimizer,
+                follows_moves=settings.has_adaptive_optimizer
+                and settings.has_default_downlink,
                 replays=self.replays,
             )
         run_state.begin(state)

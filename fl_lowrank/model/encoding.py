@@ -30,6 +30,7 @@ from torch import Tensor
 
 from ..codecs.numbers import pack_mask, unpack_mask, write_varint
 from ..compressors import decoders
+from ..compressors.allocation.bit_limit import compute_byte_limit, reaches_limit
 from ..compressors.allocation.joint_quantizer import JointQuantizer
 from ..compressors.allocation.rate_control import RateControl
 from ..compressors.allocation.waterfill import (
@@ -93,13 +94,14 @@ class Group:
     """Tensors that are encoded together, and their compressor.
 
     ``shares_step`` is True if all clients may share the compressor's quantization step;
-    see `ModelCodec.shared_compressor`.
+    see `ModelCodec.shared_compressor`. `ModelCodec.with_bit_limit` sets ``max_bits``.
     """
 
     names: tuple[str, ...]
     compressor: Compressor
     layout: TensorLayout
     shares_step: bool = False
+    max_bits: float | None = None
 
     @cached_property
     def state_shapes(self) -> dict[str, Shape]:
@@ -316,6 +318,14 @@ class Encoded(tuple[bytes, State]):
         """The squared norm of the update, if `norms` are known."""
         return sum(norm * norm for norm in self.norms.values())
 
+    def reaches_bit_limit(self, max_bits: float) -> bool:
+        """Return whether a group with a shared step is at its bit limit or above it."""
+        return any(
+            reaches_limit(sum(len(p.body) for p in parts), max_bits, group.layout.numel)
+            for group, parts, _ in self.groups
+            if group.shares_step
+        )
+
     def on_cpu(self) -> Encoded:
         """Return the same update without any tensor on a GPU."""
         groups = [
@@ -332,7 +342,9 @@ class Encoded(tuple[bytes, State]):
         Do not modify the tensors in place: lossless ones may share memory with the
         encoded update.
         """
-        return self.split(layout).iter_tensors(alone=alone)
+        # The sender's parts load their payloads, so the iterator need not hold bytes.
+        parts = [replace(part, body=b"") for part in self.split(layout).parts]
+        return SplitUpdate(layout, parts, self.tied).iter_tensors(alone=alone)
 
     def split(self, layout: Layout) -> SplitUpdate:
         """Return the update's parts, without parsing its bytes."""
@@ -513,7 +525,11 @@ class UpdateWriter:
         except CompressionError as error:
             self._name_invalid_tensor(error, group)
             raise
-        state = {prefix + k: x for k, x in encode_shards(used, control, state).items()}
+        limit = None
+        if group.max_bits is not None:
+            limit = compute_byte_limit(group.max_bits, group.layout.numel)
+        state = encode_shards(used, control, state, limit)
+        state = {prefix + key: x for key, x in state.items()}
         parts = [replace(x.written, nmse=x.nmse) for x in control.results.values()]
         return EncodedGroup(group, parts, state)
 

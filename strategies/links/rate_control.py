@@ -72,9 +72,10 @@ class RateController:
         )
         if not is_informative or asked.request.zero_step:
             return
-        if any(p.reason is Reason.LARGE_UPDATE for p in plans.values()):
-            # The client has refined the shared step. If all clients have, nothing would
-            # correct that step, so they search again.
+        is_refined = any(p.reason is Reason.LARGE_UPDATE for p in plans.values())
+        if is_refined or reply.reaches_bit_limit:
+            # The client needs a step of its own. If all clients do, nothing would
+            # correct the shared step, so they search again.
             self.step.value = self.step.size = 0.0
             return
         codec = ModelCodec(asked.request.codec)

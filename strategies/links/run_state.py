@@ -60,6 +60,7 @@ from .rate_control import RateController
 from .refactoring import RefactoringDetector
 from .uplink import Uplink
 from .variates import sends_new_variates
+from .widening import compute_ratio_factor
 
 if TYPE_CHECKING:
     from ..moments import MomentAverage, Moments
@@ -130,6 +131,8 @@ class RunState:
         Rounds without an accepted update after which a client is evicted.
     refactoring : RefactoringDetector
         Tells whether the server factors its model again in every round.
+    narrow_arrays, ratio_factor
+        `list_narrow_arrays` of the first model, and `compute_ratio_factor` of the last.
     known_masks : KnownMasks
         The masks that clients need not send again.
     has_variates : bool
@@ -167,6 +170,8 @@ class RunState:
     clipping: ClippingBound = field(default_factory=ClippingBound)
     is_averaged: bool = False
     known_masks: KnownMasks = field(default_factory=KnownMasks)
+    narrow_arrays: Sequence[str] = ()
+    ratio_factor: float = 1.0
     has_variates: bool = False
     is_private: bool = False
     has_default_downlink: bool = False
@@ -187,6 +192,7 @@ class RunState:
             "book": self.feedback_state.state_dict(),
             "ledger": self.ledger.plain(),
             "averages": self.averages_statistics,
+            "narrow": list(self.narrow_arrays),
             "variates": self.has_variates,
             "refactoring": self.refactoring.state_dict(),
             "recovery": self.recovery.state_dict(self._list_exact()),
@@ -237,6 +243,7 @@ class RunState:
         self.clipping.bounds = list(plain["clipping"])
         self.rate_controller.step = StepController.from_state_dict(plain["step"])
         self.rate_controller.max_numel = plain["step_numel"]
+        self.narrow_arrays = plain["narrow"]
         self.has_variates = plain["variates"]
         self.refactoring = RefactoringDetector.from_state_dict(plain["refactoring"])
         self.known_masks = KnownMasks.from_state_dict(plain["masks"])
@@ -294,6 +301,7 @@ class RunState:
             single = {a.client: message for message, a in pairs if not a.bypass}
             by_client = {a.client: a for a in asked if not a.bypass}
             self._tighten_links(asked[0].sent)
+            self._scale_ratios(asked[0].sent)
             self._overtake_requests(single)
             if single and isinstance(self.downlink, Downlink):
                 self.downlink.begin(max(number, 0), single, trains=trains)
@@ -436,6 +444,12 @@ class RunState:
                 self.downlink.codec = parse_scheduled(VARIATES_DOWNLINK)
             self.downlink.max_nmse = self._limit_downlink_error()
 
+    def _scale_ratios(self, model: Model) -> None:
+        """Keep the size targets of both links if the strategy has widened the model."""
+        self.ratio_factor = compute_ratio_factor(model.layout, self.narrow_arrays)
+        if isinstance(self.downlink, Downlink):
+            self.downlink.ratio_factor = self.ratio_factor
+
     def _limit_downlink_error(self) -> float:
         """Return the largest error target, which is low if errors stay in the model."""
         if self.refactoring.is_found:
@@ -496,6 +510,10 @@ class RunState:
             first.round,
             replace(common, metrics_only=uplink.metrics_only and not reads_replies),
         )
+        for pending in filter(self._allows_bit_limit, asked):
+            requests[pending.client] = uplink.add_bit_limit(
+                requests[pending.client], pending.round, pending.sent.layout
+            )
         for client, request in requests.items():
             _attach_request(single[client], request)
         fallback = self.recovery.cause if self.recovery.uncompressed else None
@@ -516,6 +534,16 @@ class RunState:
             )
             for pending in asked
         ]
+
+    def _allows_bit_limit(self, pending: PendingRequest) -> bool:
+        """Return whether a client's update may leave more of itself in its residual."""
+        return (
+            pending.purpose == "train"
+            and not pending.bypass
+            and pending.reads.protocol_version >= protocol_versions.RESENDS
+            and not self.feedback_state.feedback.has_share
+            and not self.refactoring.is_found
+        )
 
     def _send_models(
         self,
@@ -638,6 +666,8 @@ class RunState:
         if self.refactoring.is_found and uplink.has_error_target:
             codec = str(ModelCodec(codec).with_error_limit(REFACTORED_NMSE))
             self.advice.explain_refactoring()
+        if self.ratio_factor < 1.0 and uplink.has_shared_step:
+            codec = str(ModelCodec(codec).with_scaled_ratios(self.ratio_factor))
         step_options = dict[str, Any]()
         if trains and uplink.has_shared_step and not zero_step:
             step_options = self.rate_controller.request_options(

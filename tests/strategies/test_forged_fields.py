@@ -119,6 +119,7 @@ REPLY_FIELDS = SHARED_FIELDS | {
     "update_id": IDS,
     "encode_seconds": NUMBERS,
     "error_dropped": st.booleans(),
+    "reaches_bit_limit": st.booleans(),
     "lossy": PAYLOADS,
     "exact": PAYLOADS,
     "corrections": st.binary(max_size=20) | CORRECTIONS,
@@ -155,6 +156,7 @@ REQUEST_FIELDS = SHARED_FIELDS | {
     "takes_slices": st.booleans(),
     "round_seed": NUMBERS,
     "default_nmse": NUMBERS,
+    "max_bits": NUMBERS,
 }
 
 

@@ -48,6 +48,8 @@ _ATTEMPTS = 12
 _GUIDED_ATTEMPTS = 4
 _GRID_SIZE = 7  # steps that are estimated at a time
 _MAX_CALIBRATION = 4.0
+#: Even without calibration, a size rarely exceeds its estimate by this factor.
+_ESTIMATE_MARGIN = 1.25
 
 
 @dataclass(frozen=True)
@@ -62,17 +64,24 @@ class Target:
         The error for which a message exceeds ``high``; 0 without an error target.
     most : float
         The size that a message exceeds only for `max_nmse`; 0 for no limit.
+    may_fall_short : bool
+        Whether a message may stay below ``low`` if a second attempt does too. The size
+        jumps where a matrix starts to send entries, so the range may be out of reach.
+    tolerable_nmse : float
+        The error up to which ``most`` overrides ``nmse``.
     """
 
     low: float = 0.0
     high: float = 0.0
     nmse: float = 0.0
     most: float = 0.0
+    may_fall_short: bool = False
+    tolerable_nmse: float = MAX_TOLERABLE_NMSE
 
     @property
     def max_nmse(self) -> float:
         """The error that no message may exceed."""
-        return max(self.nmse or math.inf, MAX_TOLERABLE_NMSE if self.most else 0.0)
+        return max(self.nmse or math.inf, self.tolerable_nmse if self.most else 0.0)
 
     def compute_miss(self, size: Floats, nmse: Floats) -> Floats:
         """Return more than 1 if the step is too coarse, less than -1 if too fine."""
@@ -166,10 +175,22 @@ class RateControl(Generic[Written]):
         self._plan_fully(step)
         self._encode(step)
 
+    def encode_at_least(self, low: float, high: float, step: float) -> None:
+        """Encode with a step, or with a finer one that takes low to high bytes."""
+        self._plan_fully(step)
+        estimated_size = self._estimate(np.array([step]))[:, 0].sum()
+        if _ESTIMATE_MARGIN * estimated_size >= low:
+            self._encode(step)
+            if self.size >= low:
+                return
+        self._coarsest = _clamp(step, (self.finest, self._coarsest))
+        self.encode_to(Target(low, high, may_fall_short=True), step, is_given=False)
+
     def encode_to(self, target: Target, step: float, *, is_given: bool) -> None:
         """Search from a step, which is changed as little as possible if it is given."""
         limits = (self.finest, self._coarsest)
         self._target = target
+        self._open = self._all
         step = _clamp(step, limits)
         if is_given:
             limits = _surround(step, limits, _MAX_STEP_CHANGE)
@@ -186,6 +207,15 @@ class RateControl(Generic[Written]):
         elif not is_given and all(x.is_empty for x in self.results.values()):
             peak = max(shard.peak for shard in self.shards)
             self.encode_at(0.99 * peak / max(DEAD_ZONES))  # sends the largest entry
+
+    def shrink_to(self, size: float, nmse: float) -> None:
+        """Encode a message again if it exceeds a size, as far as an error allows."""
+        results, (old_size, old_nmse) = dict(self.results), self._measure()
+        if old_size > size and old_nmse < _ERROR_ACCEPTED * nmse:
+            target = Target(SIZE_ACCEPTED * size, size, nmse)
+            self.encode_to(target, self.step, is_given=False)
+            if self.size > old_size:
+                self.results = results
 
     def _try_step(self, step: float) -> bool:
         """Plan for a step; return False if calibrated estimates say that it misses."""
@@ -211,6 +241,8 @@ class RateControl(Generic[Written]):
                 fine, coarse = (fine, step) if miss > 0.0 else (step, coarse)
             ends = max(fine, limits[0]), min(coarse, limits[1])
             if abs(miss) <= 1.0 or ends[1] <= _EQUAL * ends[0] or attempt == _ATTEMPTS:
+                break
+            if target.may_fall_short and attempt > 1 and size < target.low:
                 break
             self._open = self._all
             last = step

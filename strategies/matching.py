@@ -5,7 +5,6 @@ The module `replies` parses the contents of a compressed reply.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from logging import WARNING
@@ -187,9 +186,9 @@ def redirect_reply(reply: Message, message_id: str) -> Message:
     return make_message(metadata=metadata, content=reply.content)
 
 
-def renew_message(first: Metadata, content: RecordDict) -> Message | None:
+def renew_message(first: Metadata, content: RecordDict, now: float) -> Message | None:
     """Return a new message that expires with an earlier one; None if too late."""
-    ttl = first.created_at + first.ttl - time.time()
+    ttl = first.created_at + first.ttl - now
     if ttl < _MIN_TTL_SECONDS:
         return None
     return Message(

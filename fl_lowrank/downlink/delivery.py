@@ -156,6 +156,10 @@ class Sender:
             return None  # a client's first link cannot change the layout
         projections = dict(initial.history.projections)
         projections.update({name: target.projections[name] for name in missing})
+        if not follows_updates(self.codec):
+            # Such a codec is sized for one round, so trained arrays count as new.
+            moves = target.measure_moves(projections)
+            projections = {n: x for n, x in projections.items() if not moves.get(n)}
         base = Reference(
             fingerprint(held, target.reads),
             target.reads,

@@ -186,7 +186,11 @@ def find_entry(sender: Sender) -> Reference | None:
     if not sender.delivery.joins:
         return None
     for entry in reversed(sender.store.references.values()):
-        path = sender.store.find_path(ZEROS, entry.id) if entry.arrays else None
+        # Whoever joined a reference that the others have left would have to catch up.
+        age = sender.delivery.number - entry.number
+        if not entry.arrays or age >= sender.delivery.interval + 1:
+            continue
+        path = sender.store.find_path(ZEROS, entry.id)
         if (
             path
             and all(_may_replay(sender, reference) for reference in path)

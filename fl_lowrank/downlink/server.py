@@ -250,11 +250,10 @@ class Downlink:
         """
         self.max_connected = max(self.max_connected, len(connected))
         present = {c: self.clients.pop(c) for c in connected if c in self.clients}
-        in_use = {record.sent for record in present.values()}
         kept = set[int]()
         departed = []
         for client, record in reversed(self.clients.items()):
-            if record.sent in in_use or record.sent in kept:
+            if record.sent in kept:
                 continue
             has_room = self.store.has_user_limit or len(kept) < self.max_connected
             if has_room and self.store.can_continue(record.sent):

@@ -127,7 +127,7 @@ def _rebuild_message(transport: Transport, reply: Message) -> Message | None:
         return None
     record = records.parameters_to_arrayrecord(parameters, keep_input=True)
     content = RecordDict({**first.content, f"{task.name}ins.parameters": record})
-    return renew_message(first.metadata, content)
+    return renew_message(first.metadata, content, time.time())
 
 
 def _on_push(

@@ -14,7 +14,7 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 from ..matching import redirect_reply, renew_message
-from ..nodes.waiting import ForwardingGrid, read_message_ids
+from ..nodes.waiting import ForwardingGrid, read_clock, read_message_ids
 from ..run import Run
 
 
@@ -85,7 +85,7 @@ class ResendingGrid(ForwardingGrid):
         again = {}
         with self._server_run.lock:
             for sent, content in self._server_run.rebuild_refused(replies):
-                if message := renew_message(sent.metadata, content):
+                if message := renew_message(sent.metadata, content, read_clock(self)):
                     sent.second = message.metadata
                     again[sent.id] = message, by_id[sent.id]
         final = [r for r in replies if r.metadata.reply_to_message_id not in again]

@@ -214,8 +214,8 @@ class ClientRegistry:
     ) -> list[int]:
         """Register new nodes; return all registered nodes, ordered by client key.
 
-        In a deployment, registration takes ten seconds or more. Registered clients do
-        not wait for it: a new node is listed once it has replied.
+        In a deployment, registration takes ten seconds or more. A node that takes much
+        longer is listed by a later call.
 
         Parameters
         ----------
@@ -242,7 +242,7 @@ class ClientRegistry:
         connected = list(grid.get_node_ids())
         self._select_message_type(message_type)
         if needs_liveness_polling(grid):
-            return self._refresh_by_polling(grid, run_id, timeout)
+            return self._refresh_by_polling(grid, run_id, timeout, _MIN_GRACE_SECONDS)
         timeout = min(timeout, round_timeout or timeout)
         self._collect_late_replies(grid, connected)
         new = self._nodes_to_ask(grid, connected)
@@ -322,34 +322,52 @@ class ClientRegistry:
         )
 
     def _refresh_by_polling(
-        self, grid: Grid, run_id: bytes, timeout: float
+        self, grid: Grid, run_id: bytes, timeout: float, grace: float
     ) -> list[int]:
-        """Register new nodes; wait only if none is registered yet.
+        """Register new nodes, and wait a limited time for them.
 
         The nodes that are connected at the start of a run launch their apps at the same
         time. After the first reply, the other nodes therefore get the same time again,
-        and at least `_MIN_GRACE_SECONDS`. Slower nodes join in a later round.
+        and at least ``grace`` seconds. Slower nodes join in a later round.
         """
-        begin, waits = time.monotonic(), not self._keys
+        if self._keys:
+            return self._await_newcomers(grid, run_id, timeout)
+        begin = time.monotonic()
         deadline = begin + timeout
         while True:
             connected = self._poll(grid, run_id, timeout, again=True)
             now = time.monotonic()
             if self._keys:
-                deadline = min(deadline, now + max(now - begin, _MIN_GRACE_SECONDS))
-            if (
-                not waits
-                or now >= deadline
-                or self.pending_nodes().isdisjoint(connected)
-            ):
+                deadline = min(deadline, now + max(now - begin, grace))
+            if now >= deadline or self.pending_nodes().isdisjoint(connected):
                 break
             time.sleep(_POLL_SECONDS)
         if not self._keys and connected:
             if self._without_mod:
                 node, reason = min(self._without_mod.items())
                 raise self._missing_mod_error(len(connected), f"node {node}: {reason}")
-            if waits and now >= deadline:
+            if now >= deadline:
                 self._warn_no_registration(connected, timeout)
+        return self.sort_registered(connected)
+
+    def _await_newcomers(self, grid: Grid, run_id: bytes, timeout: float) -> list[int]:
+        """Wait for the nodes that have just connected, which plain Flower would sample.
+
+        A silent node delays one round only. A restarted SuperNode also waits for its
+        key, until Flower notices that its old node ID is dead.
+        """
+        deadline = time.monotonic() + timeout
+        connected = self._poll(grid, run_id, timeout, again=True)
+        newcomers = {node for node in self.pending_nodes() if self._tries[node] == 1}
+        while (now := time.monotonic()) < deadline:
+            pending = self.pending_nodes().intersection(newcomers, connected)
+            if not any(
+                node in self._claims or now < self._asked_at[node] + _MIN_GRACE_SECONDS
+                for node in pending
+            ):
+                break
+            time.sleep(_POLL_SECONDS)
+            connected = self._poll(grid, run_id, timeout)
         return self.sort_registered(connected)
 
     def _missing_mod_error(self, num_connected: int, reason: str) -> ProtocolError:
@@ -381,7 +399,7 @@ class ClientRegistry:
         """
         if can_poll(grid):
             self._select_message_type(message_type)
-            self._refresh_by_polling(grid, run_id, timeout)
+            self._refresh_by_polling(grid, run_id, timeout, _IDLE_WAIT_SECONDS)
             return
         deadline = time.monotonic() + timeout
         while not self._keys:

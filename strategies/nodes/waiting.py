@@ -85,6 +85,11 @@ def can_poll(grid: Grid) -> bool:
     return getattr(method, "__module__", "").startswith("flwr.")
 
 
+def read_clock(grid: Grid) -> float:
+    """Return the Unix time by which messages expire; test grids have their own."""
+    return float(getattr(grid, "unix_time", time.time)())
+
+
 def read_message_ids(
     message_ids: Iterable[str] | None, others: Mapping[str, Any]
 ) -> list[str] | None:
@@ -190,7 +195,7 @@ def poll_replies(
     """
     # Checked before the pull, which then still finds replies that arrived in time.
     absent = [] if attendance is None else attendance.find_unanswerable(waiting)
-    now = getattr(grid, "unix_time", time.time)()  # test grids have their own clock
+    now = read_clock(grid)
     replies = list(grid.pull_messages(list(waiting)))
     for reply in replies:
         waiting.pop(reply.metadata.reply_to_message_id, None)

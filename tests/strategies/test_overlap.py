@@ -122,7 +122,7 @@ def test_an_app_without_evaluation_trains_in_every_round(
 
 
 @pytest.mark.slow
-def test_a_client_that_has_lost_its_reference_model_misses_one_round(
+def test_a_client_that_has_lost_its_reference_model_misses_no_round(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client gets a full model, as it would after messages arrived out of order."""
@@ -135,7 +135,7 @@ def test_a_client_that_has_lost_its_reference_model_misses_one_round(
     strategy = Compressed(FedAvg(), downlink="*: natural()")
     train(strategy, grid=grid, num_rounds=7, evaluate_fn=forget)
     trained = [row["num_replies"] for row in strategy.ledger.rounds()]
-    assert trained == [3, 3, 3, 2, 3, 3, 3]
+    assert trained == [3] * 7
 
 
 def aggregate_metrics(contents: list[Any], key: str) -> MetricRecord:

@@ -39,7 +39,7 @@ def test_no_delta_is_sent_for_training_after_evaluation() -> None:
 def test_catch_up_deltas_at_most_double_the_downlink() -> None:
     """With 10% of 20 clients per round, the reference model must advance rarely."""
     inner = StartingTogether(fraction_train=0.1, fraction_evaluate=0.0)
-    strategy = compress(inner, "*: uniform(bits=3, block=256)")
+    strategy = compress(inner, "*: uniform(bits=3, block=256)", replays=True)
     catching_up = current = 0
     _, grid = run(strategy, 100, 20)
     for sent in grid.broadcasts:

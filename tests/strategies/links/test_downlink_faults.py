@@ -90,11 +90,9 @@ def test_client_that_lost_its_state_receives_the_uncompressed_model() -> None:
     grid = RecordingGrid(faults=ScriptedFaults({(3, 2): Fault(lose_memory=True)}))
     strategy = compress(inner())
     rounds = train_rounds(grid, strategy, 5)
-    asked = [(node, node == 2) for node in range(NUM_NODES)]
-    assert rounds == [ALL_UNCOMPRESSED, ALL_DELTAS, asked, ALL_DELTAS, ALL_DELTAS]
-    assert len({sent.reference for sent in grid.broadcasts[-NUM_NODES:]}) == 1
-    # Only one update is lost.
-    assert [r["num_replies"] for r in strategy.ledger.rounds()] == [4, 3, 4, 4, 4]
+    resent = sorted([*ALL_DELTAS, (2, True)])
+    assert rounds == [ALL_UNCOMPRESSED, resent, ALL_DELTAS, ALL_DELTAS, ALL_DELTAS]
+    assert [r["num_replies"] for r in strategy.ledger.rounds()] == [4] * 5
     check_references(grid, strategy)
 
 
@@ -102,9 +100,9 @@ def test_crash_before_the_reference_is_saved_is_detected() -> None:
     grid = RecordingGrid(faults=ScriptedFaults({(3, 1): Fault(crash="after_reply")}))
     strategy = compress(inner())
     rounds = train_rounds(grid, strategy, 5)
-    asked = [(node, node == 1) for node in range(NUM_NODES)]
-    assert rounds == [ALL_UNCOMPRESSED, ALL_DELTAS, ALL_DELTAS, asked, ALL_DELTAS]
-    assert [r["num_replies"] for r in strategy.ledger.rounds()] == [4, 4, 3, 4, 4]
+    resent = sorted([*ALL_DELTAS, (1, True)])
+    assert rounds == [ALL_UNCOMPRESSED, ALL_DELTAS, resent, ALL_DELTAS, ALL_DELTAS]
+    assert [r["num_replies"] for r in strategy.ledger.rounds()] == [4] * 5
     check_references(grid, strategy)
 
 
@@ -184,5 +182,5 @@ def test_client_with_different_rounding_falls_back_to_uncompressed_models(
     strategy = compress(inner())
     train_rounds(grid, strategy, 12)
     replies = [r["num_replies"] for r in strategy.ledger.rounds()]
-    assert replies == [4, 3, 4, 3, 4, 3, 4, 4, 4, 4, 4, 4]
-    assert downlink_of(strategy).clients["partition-1"].refusals == 3
+    assert replies == [4] * 12
+    assert downlink_of(strategy).clients["partition-1"].refusals == 4  # 2, 3, 5, 9

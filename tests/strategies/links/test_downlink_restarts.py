@@ -94,7 +94,7 @@ def test_clients_resynchronize_after_resuming_from_an_older_checkpoint(
     rounds = train_rounds(
         grid, strategy, 8, config=config, resume=tmp_path / "old" / "c"
     )
-    assert rounds == [ALL_DELTAS, ALL_UNCOMPRESSED, ALL_DELTAS, ALL_DELTAS, ALL_DELTAS]
+    assert rounds == [sorted(ALL_DELTAS + ALL_UNCOMPRESSED), *[ALL_DELTAS] * 4]
     replies = {r["round"]: r["num_replies"] for r in strategy.ledger.rounds()}
-    assert replies == {1: 4, 2: 4, 3: 4, 4: 0, 5: 4, 6: 4, 7: 4, 8: 4}
+    assert replies == {1: 4, 2: 4, 3: 4, 4: 4, 5: 4, 6: 4, 7: 4, 8: 4}
     check_references(grid, strategy)

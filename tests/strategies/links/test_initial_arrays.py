@@ -187,9 +187,9 @@ def test_legacy_clients_may_share_a_model_that_they_train_in_place() -> None:
     assert strategy.ledger.round(1)["bytes_down"] < 2000
 
 
-@pytest.mark.parametrize(("is_deployed", "num_rounds"), [(False, 3), (True, 2)])
+@pytest.mark.parametrize("is_deployed", [False, True])
 def test_changed_initial_arrays_are_kept_by_the_process_or_received(
-    is_deployed: bool, num_rounds: int, monkeypatch: pytest.MonkeyPatch
+    is_deployed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After registration, the function returns a different model than it announced."""
     monkeypatch.setattr(
@@ -205,9 +205,10 @@ def test_changed_initial_arrays_are_kept_by_the_process_or_received(
 
     federation = Federation(initial)
     federation.train(rounds=3)
-    assert len(federation.given) == num_rounds * NUM_NODES
+    assert len(federation.given) == 3 * NUM_NODES
     assert all(arrays_equal(x, pretrained()) for _, x in federation.given[:NUM_NODES])
-    assert not any(uncompressed for _, _, uncompressed in federation.sent)
+    resent = [node for node, _, uncompressed in federation.sent if uncompressed]
+    assert len(resent) == (NUM_NODES if is_deployed else 0)
 
 
 def test_invalid_initial_arrays_raise_clear_errors() -> None:

@@ -78,7 +78,7 @@ def test_model_is_not_cached_if_few_evaluating_clients_train_next() -> None:
 def test_client_that_lost_the_cached_model_receives_it_again() -> None:
     result, seen = run(forgets_after=2)
     replies = [m["num_replies"] for m in result.train_metrics_clientapp.values()]
-    assert replies == [4, 4, 3, 4]
+    assert replies == [4, 4, 4, 4]
     assert seen["train", False] == 12
     assert seen["evaluate", True] == 16
 

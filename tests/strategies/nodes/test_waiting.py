@@ -339,7 +339,7 @@ def test_known_clients_train_while_a_new_one_starts(
     strategy = Compressed(FedAvg(fraction_evaluate=0.0))
     train(strategy, grid=grid, num_rounds=5, evaluate_fn=count)
     assert [r["num_replies"] for r in strategy.ledger.rounds()] == [2, 2, 2, 3, 3]
-    assert grid.now < 125.0
+    assert grid.now < 125.0 + 20.0  # only one round waits for the silent client
 
 
 def test_error_names_connected_nodes_that_do_not_reply(

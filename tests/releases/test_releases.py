@@ -142,7 +142,11 @@ def test_old_and_new_releases_train_together(
     indirect=["old"],
 )
 def test_a_run_resumes_from_the_files_of_a_release(
-    old: OldPeer, api: str, shard_bytes: int | None, tmp_path: Path
+    old: OldPeer,
+    api: str,
+    shard_bytes: int | None,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     """The checkpoint restores the model, and the state folder the residuals."""
     settings = {"uplink": TOPK, "downlink": "ecsq(nmse=0.05)"}
@@ -174,3 +178,11 @@ def test_a_run_resumes_from_the_files_of_a_release(
         found = distance(resume(name, *peers), expected)
         print(name, found, without_state)
         assert found < 0.5 * without_state, name
+    if api == "legacy":
+        # Clients have evaluated a model after the last checkpoint, so their reference
+        # may be newer. Each refuses one request, which is sent again in its round.
+        missing = "CompressionMod: reference missing"
+        refusals = [r for r in caplog.records if r.getMessage().startswith(missing)]
+        assert len(refusals) <= NUM_CLIENTS
+        for record in refusals:
+            caplog.records.remove(record)

@@ -63,19 +63,18 @@ def test_the_initial_model_is_not_sent(
 
 
 @pytest.mark.parametrize(
-    ("exchange", "num_replies"),
-    [(1, [3, 3, 3]), (3, [2, 3, 3])],
+    "exchange",
+    [1, 3],
     ids=["at registration", "after registration"],
 )
 def test_client_with_a_different_initial_model_is_sent_the_model(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     exchange: int,
-    num_replies: list[int],
 ) -> None:
     # As on a SuperNode; simulated clients keep the arrays that they have registered.
     monkeypatch.setattr("fl_lowrank.clients.initial_arrays.is_deployed", lambda: True)
     rounds = train(tmp_path, SEEDED, monkeypatch, exchange)
-    assert [entry["num_replies"] for entry in rounds] == num_replies
+    assert [entry["num_replies"] for entry in rounds] == [3, 3, 3]
     assert rounds[-1]["bytes_down"] < rounds[-1]["bytes_down_dense"] / 3
     assert rounds[-1]["loss"] < rounds[0]["loss"]

@@ -167,7 +167,22 @@ def read_refusal_reason(reply: Message) -> str | None:
     return None
 
 
-def redirect_reply(reply: Message, message_id: str) -> Message:
+def restore_first_ids(
+    replies: Iterable[Message], second_ids: Mapping[str, str]
+) -> list[Message]:
+    """Give replies to second messages the first IDs, and drop the earlier refusals."""
+    first_ids = {second: first for first, second in second_ids.items() if second}
+    restored = []
+    for reply in replies:
+        id_ = reply.metadata.reply_to_message_id
+        if id_ in first_ids:
+            restored.append(_redirect_reply(reply, first_ids[id_]))
+        elif id_ not in second_ids:
+            restored.append(reply)
+    return restored
+
+
+def _redirect_reply(reply: Message, message_id: str) -> Message:
     """Return a reply as the answer to another message."""
     own = reply.metadata
     metadata = Metadata(

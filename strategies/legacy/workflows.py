@@ -15,7 +15,7 @@ from flwr.compat.common import recorddict_compat as records
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.internals import ErrorCode, log, make_message
 
-from ..matching import is_compressed, redirect_reply, renew_message
+from ..matching import is_compressed, renew_message, restore_first_ids
 from .calls import Call
 from .transport import Transport
 
@@ -101,15 +101,8 @@ def _resend_refused(
         return replies
     with transport.sending():
         arrived = list(send(list(again.values())))
-    first_ids = {message.metadata.message_id: id_ for id_, message in again.items()}
-    final = []
-    for reply in replies + arrived:
-        id_ = reply.metadata.reply_to_message_id
-        if id_ in first_ids:
-            final.append(redirect_reply(reply, first_ids[id_]))
-        elif id_ not in again:
-            final.append(reply)
-    return final
+    second_ids = {id_: message.metadata.message_id for id_, message in again.items()}
+    return restore_first_ids(replies + arrived, second_ids)
 
 
 def _rebuild_message(transport: Transport, reply: Message) -> Message | None:

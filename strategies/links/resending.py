@@ -13,7 +13,7 @@ from typing import Any
 from flwr.app import Message
 from flwr.serverapp import Grid
 
-from ..matching import redirect_reply, renew_message
+from ..matching import renew_message, restore_first_ids
 from ..nodes.waiting import ForwardingGrid, read_clock, read_message_ids
 from ..run import Run
 
@@ -93,14 +93,4 @@ class ResendingGrid(ForwardingGrid):
 
     def _restore_ids(self, replies: Iterable[Message]) -> list[Message]:
         """Give replies the IDs that the loop knows, and drop repeated refusals."""
-        replies = list(replies)
-        second_ids = self.list_second_ids()
-        first_ids = {second: first for first, second in second_ids.items() if second}
-        restored = []
-        for reply in replies:
-            id_ = reply.metadata.reply_to_message_id
-            if id_ in first_ids:
-                restored.append(redirect_reply(reply, first_ids[id_]))
-            elif id_ not in second_ids:
-                restored.append(reply)
-        return restored
+        return restore_first_ids(list(replies), self.list_second_ids())

@@ -95,7 +95,7 @@ class Run:
         Whether `begin` has been called.
     lock : RLock
         Guards the state, for loops with several threads. The methods of this class take
-        it, and so must other code that such threads run. Nobody holds it while
+        it, and so must other code that such threads run. No thread holds it while
         waiting for a reply.
     registration_lock : Lock
         Lets one thread at a time register clients, which may wait for their replies.

@@ -15,6 +15,7 @@ from flwr.serverapp.strategy import FedAvg
 from torch import Tensor, nn
 
 from fl_lowrank.compare.pairing import Pairing
+from fl_lowrank.strategies.inner.recipients import samples_freely
 
 from .federation import Federation, Outcome, Settings
 
@@ -56,6 +57,9 @@ def run_on_grid(
         metrics = MetricRecord({"num-examples": 1})
         return Message(RecordDict({"metrics": metrics}), reply_to=message)
 
+    if settings is not None:
+        # The patch below only seeds the sampling, so it must not turn replays off.
+        settings = {"replays": samples_freely(strategy), **settings}
     configure_all = strategy.configure_train
 
     def configure_train(round_: int, *arguments: Any) -> Iterable[Message]:

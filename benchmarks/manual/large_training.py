@@ -34,7 +34,7 @@ _MAIN_TASKS = *NETWORKS, EMBEDDING
 def measure(task: str, seed: int, **links: str) -> Figures:
     """Return a run's score, and the bytes of each client's first and later rounds."""
     found = accuracy.run_task(
-        TASKS[task], seed, None if links == PLAIN_LINKS else {**links, "replays": True}
+        TASKS[task], seed, None if links == PLAIN_LINKS else links
     )
     sizes, trained = Counter[str](), set[int]()
     for call in found.calls:

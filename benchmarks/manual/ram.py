@@ -28,6 +28,7 @@ def measure(model: str, clients: int, *, compressed: bool) -> Figures:
         "client_seconds": fmean(found.client_seconds for found in rounds),
         "up": fmean(found.bytes_up for found in rounds),
         "down": fmean(found.bytes_down for found in rounds),
+        **{f"up_{i}": found.bytes_up for i, found in enumerate(rounds, 1)},
         **{f"down_{i}": found.bytes_down for i, found in enumerate(rounds, 1)},
     }
 
@@ -42,7 +43,7 @@ def _format_figures(results: Results, model: str, *, compressed: bool) -> list[s
     return [
         *(f"{get(f'{end}_ram'):.1f}" for end in ("server", "client")),
         *(f"{get(f'{end}_seconds'):.0f} s" for end in ("server", "client")),
-        f"{get('up') / 1e6:.0f}",
+        ", ".join(f"{get(f'up_{i + 1}') / 1e6:.0f}" for i in range(_NUM_ROUNDS)),
         ", ".join(f"{get(f'down_{i + 1}') / 1e6:.0f}" for i in range(_NUM_ROUNDS)),
         f"{compute_break_even(results, model):.0f} Mbit/s" if compressed else "",
     ]
@@ -57,8 +58,8 @@ def tabulate(results: Results) -> str:
             rows.append((*labels, *_format_figures(results, model, compressed=flag)))
     headings = (
         *("Model and parameters", "Clients", "Messages", "Server RAM", "Client RAM"),
-        *("Server CPU time", "Client CPU time", "Uplink MB", "Downlink MB by round"),
-        "Break-even speed",
+        *("Server CPU time", "Client CPU time", "Uplink MB by round"),
+        *("Downlink MB by round", "Break-even speed"),
     )
     return format_table(headings, rows)
 

@@ -88,8 +88,13 @@ class DeviceCodec(ModelCodec):
         elif request.step:
             with_step = Waterfill(step=request.step * weight)
         text = request.codec
-        reads = request.protocol_version
-        super().__init__(text, reads=reads, told=with_step, share=size, apart=prefixes)
+        super().__init__(
+            text,
+            reads=request.protocol_version,
+            told=with_step,
+            share=size,
+            apart=prefixes,
+        )
         self.device = device
 
     def encode(

@@ -82,7 +82,9 @@ class TrainingResult:
         For a delta, these are the pruned weights that it leaves at zero.
         """
         after = self.arrays.after[name]
-        if not self.planner.settings.takes_corrections or not has_zeros(after):
+        if not self.planner.settings.receiver.supports(CORRECTIONS) or not has_zeros(
+            after
+        ):
             return None
         zeros = np.asarray(after == 0.0)
         if self.planner.is_delta(name):
@@ -97,7 +99,10 @@ class TrainingResult:
         arrays = self.arrays
         settings = self.planner.settings
         after = arrays.after[name]
-        if not settings.takes_kept or self.plans[name].mode is Mode.OMITTED:
+        if (
+            not settings.receiver.supports(KEPT)
+            or self.plans[name].mode is Mode.OMITTED
+        ):
             return None
         if self.planner.is_delta(name):
             same = np.asarray(after == 0.0)
@@ -208,8 +213,7 @@ def _read_settings(request: Request) -> UplinkSettings:
         is_summed=has_share
         and not (request.needs_individual_update or request.zero_step),
         shows_replies=request.needs_individual_update and not request.is_averaged,
-        takes_corrections=request.protocol_version >= CORRECTIONS,
-        takes_kept=request.protocol_version >= KEPT,
+        receiver=request.server,
         # A strategy that does not weight the replies itself gets the mean model.
         allows_deltas=request.needs_individual_update
         and not (has_share or request.zero_step),

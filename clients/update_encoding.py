@@ -42,6 +42,7 @@ from fl_lowrank.plan.guarantees import (
 from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
 from fl_lowrank.rng import Rng
 from fl_lowrank.sampling import Entries, sample_entries
+from fl_lowrank.wire.protocol_versions import CORRECTIONS, KEPT
 from fl_lowrank.wire.requests import Reply, Request
 
 from .model_delta import TrainingResult, drop_residual_if_negative
@@ -296,7 +297,10 @@ class UpdateDraft(Draft):
         trained = self.trained
         settings = trained.planner.settings
         after = trained.arrays.after[name]
-        if not settings.takes_corrections or self.plans[name].mode is Mode.OMITTED:
+        if (
+            not settings.receiver.supports(CORRECTIONS)
+            or self.plans[name].mode is Mode.OMITTED
+        ):
             return Correction(after.size)
         zeros = trained.find_zeros(name)
         if settings.is_summed:
@@ -304,7 +308,7 @@ class UpdateDraft(Draft):
         is_delta = trained.planner.is_delta(name)
         has_runs = (
             not settings.patterns.is_named(name)
-            and (settings.takes_kept or not is_delta)
+            and (settings.receiver.supports(KEPT) or not is_delta)
             and find_positive_runs(self.model[name] >= 0.0 if is_delta else after)
             is not None
         )

@@ -17,8 +17,8 @@ from fl_lowrank.flower.coalescing import estimate_socket_bytes, unique_array_dat
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost
 from fl_lowrank.plan.rules import REASONS, Mode, Reason
+from fl_lowrank.wire.capabilities import Capabilities
 
-from .nodes.capabilities import ClientCapabilities
 from .value_sizes import measure_content
 
 Direction = Literal["up", "down"]
@@ -73,14 +73,14 @@ class MessageContext:
     purpose : str
         The client's task, ``"train"`` or ``"evaluate"``. The latter includes all
         messages that are not part of training, such as queries and late replies.
-    reads : ClientCapabilities
+    capabilities : Capabilities
         The client's capabilities, which determine whether its messages are coalesced.
     """
 
     client: str
     round: int
     purpose: Purpose
-    reads: ClientCapabilities = field(default_factory=ClientCapabilities, kw_only=True)
+    capabilities: Capabilities = field(default_factory=Capabilities, kw_only=True)
 
 
 class Totals(NamedTuple):
@@ -263,7 +263,7 @@ class Ledger:
                 ),
                 dense_bytes,
                 *estimate_socket_bytes(
-                    content, direction, coalesced=about.reads.coalesced
+                    content, direction, coalesced=about.capabilities.coalesced
                 ),
             )
         )

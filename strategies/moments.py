@@ -201,7 +201,7 @@ class MomentAverage:
         averaged = self.settings.averaged(self._round)
         stay = [f"{k}*" for k in (FIRST, SECOND, STEPS) if k not in averaged]
         for client, message in messages.items():
-            settings = moments_for(asked[client].reads.protocol_version, self.settings)
+            settings = moments_for(asked[client].capabilities, self.settings)
             if settings is None:
                 self.advice.warn_once(_OLD, client)
                 continue
@@ -214,7 +214,7 @@ class MomentAverage:
                 raise SettingError(msg)
             last = self.trained.get(client, 0)
             kinds = tuple(k for k, made in self.averaged.items() if made >= last)
-            encoding_key = settings, asked[client].reads.protocol_version, kinds
+            encoding_key = settings, asked[client].capabilities.protocol_version, kinds
             if encoding_key not in written:
                 written[encoding_key] = self._compress_means(*encoding_key, draws)
             means, codec = written[encoding_key], settings.up(self._round)
@@ -239,14 +239,18 @@ class MomentAverage:
             message.content = RecordDict(contents)
 
     def _compress_means(
-        self, settings: Moments, reads: int, kinds: tuple[str, ...], draws: Rng
+        self,
+        settings: Moments,
+        protocol_version: int,
+        kinds: tuple[str, ...],
+        draws: Rng,
     ) -> _Means:
         """Compress the means of the given kinds for one protocol version."""
         wanted = {n: x for n, x in self.tensors.items() if n.startswith(kinds)}
         if not wanted:
             return _Means()
         layout = layout_of(wanted)
-        codec = ModelCodec(settings.down(self._round), reads=reads)
+        codec = ModelCodec(settings.down(self._round), reads=protocol_version)
         payload, _ = codec.encode(wanted, {}, draws, moments.lossless(codec, wanted))
         # Decode again, so that the server uses the same values as the clients.
         return _Means(layout, payload, ModelCodec.decode(payload, layout))

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from ..errors import WireError
 from ..wire import protocol_versions
+from ..wire.capabilities import Capabilities
 from ..wire.requests import Reply, Request
 
 if TYPE_CHECKING:
@@ -41,23 +42,23 @@ def read_versions(registration: Mapping[str, object]) -> tuple[str, int, bool]:
     return release, level, coalesces
 
 
-def may_lack_model(protocol_version: int, reason: str) -> bool:
+def may_lack_model(client: Capabilities, reason: str) -> bool:
     """Return whether a refusal without a kind may be about the model.
 
     Clients before release 0.10 name no kind. Without registration, only their wording
     shows their age.
     """
-    is_old = protocol_version < protocol_versions.RESENDS
+    is_old = not client.supports(protocol_versions.RESENDS)
     return is_old or reason.endswith("the whole model next time")
 
 
-def moments_for(level: int, settings: Moments) -> Moments | None:
+def moments_for(client: Capabilities, settings: Moments) -> Moments | None:
     """Return moment settings that a client supports, or None if there are none."""
-    if level < protocol_versions.MOMENTS:
+    if not client.supports(protocol_versions.MOMENTS):
         return None
-    return (
-        settings if level >= protocol_versions.WATERFILL else settings.for_old_clients()
-    )
+    if not client.supports(protocol_versions.WATERFILL):
+        return settings.for_old_clients()
+    return settings
 
 
 def check_zero_step(reply: Reply) -> None:

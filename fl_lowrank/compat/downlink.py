@@ -57,16 +57,16 @@ def restore_shared_reference(downlink: Downlink, plain: Mapping[str, Any]) -> No
     count = plain["last_asked"] or len(plain["held"])
     served = dict.fromkeys(map(str, range(count)))  # only their number matters
     downlink.activity = Activity(served=served, audience=count, has_trained=True)
-    reads = plain.get("reads", FIRST)
+    protocol_version = plain.get("reads", FIRST)
     stored = [restore_link(before, data.tobytes()) for before, data in plain["links"]]
     links = [*filter(None, stored)] if all(stored) else []
-    ends = [*(link.before for link in links), fingerprint(tensors, reads)]
+    ends = [*(link.before for link in links), fingerprint(tensors, protocol_version)]
     ids = {}
-    last = Reference(ZERO_MODEL, reads)
+    last = Reference(ZERO_MODEL, protocol_version)
     for link, end in zip([None, *links], ends, strict=True):
         if end != ZERO_MODEL:
             last = Reference(
-                end, reads, "", plain["number"], last.id, is_replayable=True
+                end, protocol_version, "", plain["number"], last.id, is_replayable=True
             )
             if link is not None:
                 last.link = link
@@ -79,7 +79,7 @@ def restore_shared_reference(downlink: Downlink, plain: Mapping[str, Any]) -> No
     downlink.initial.reference = ids.get(downlink.initial.reference, ZEROS)
     size = num_bytes(layout_of(tensors))
     # Release 0.8 did not record which clients held only an approximation.
-    is_unsure = reads >= CORRECTIONS and size >= MIN_MODEL_BYTES
+    is_unsure = protocol_version >= CORRECTIONS and size >= MIN_MODEL_BYTES
     for client, held in () if is_unsure else plain["held"].items():
         downlink.clients[client] = ClientRecord(
             held=ids.get(held, ZEROS),

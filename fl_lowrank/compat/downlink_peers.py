@@ -11,7 +11,7 @@ from ..wire.protocol_versions import CORRECTIONS
 
 def encode_remainder(target: Target, result: Tensors, plans: Plans) -> bytes:
     """Return a second delta with the bits that adding the first has rounded off."""
-    if target.reads >= CORRECTIONS:
+    if target.receiver.supports(CORRECTIONS):
         return b""
     lossless = {n: t for n, t in target.lossy.items() if not plans[n].is_lossy}
     left = difference(target.tensors, result, lossless)

@@ -24,7 +24,7 @@ def is_first_release(request: Request) -> bool:
 
     That release knows one ArrayRecord, no manifests, and rejections only as errors.
     """
-    return request.protocol_version < MANIFESTS
+    return not request.server.supports(MANIFESTS)
 
 
 def can_read(model: Model, request: Request) -> bool:
@@ -36,14 +36,14 @@ def can_read(model: Model, request: Request) -> bool:
 
 def restrict_plans(settings: UplinkSettings, request: Request) -> UplinkSettings:
     """Forbid the plans that the server cannot decode."""
-    if request.protocol_version < CLIENT_PLANS:
+    if not request.server.supports(CLIENT_PLANS):
         settings = replace(settings, allows_exact=False, allows_deltas=False)
     return replace(settings, allows_renaming=False)
 
 
 def check_layout(received: Layout, returned: Layout, request: Request) -> None:
     """Raise `ProtocolError` if the server needs arrays of the layout that it sent."""
-    if request.protocol_version < CLIENT_PLANS:
+    if not request.server.supports(CLIENT_PLANS):
         common = received.keys() & returned.keys()
         check_same_model(
             received, returned, None if is_first_release(request) else common

@@ -161,8 +161,8 @@ class Sender:
             moves = target.measure_moves(projections)
             projections = {n: x for n, x in projections.items() if not moves.get(n)}
         base = Reference(
-            fingerprint(held, target.reads),
-            target.reads,
+            fingerprint(held, target.receiver.protocol_version),
+            target.receiver.protocol_version,
             number=initial.number,
             history=initial.history._replace(projections=projections),
         )
@@ -209,7 +209,7 @@ class Sender:
             held = merge(provide_zeros(layout), select_infinite(target.tensors))
         elif [*layout_of(held).items()] != [*layout.items()]:
             sources = find_predictors(NumpyViews(held), NumpyViews(target.tensors))
-            if not sources or is_first or target.reads < CORRECTIONS:
+            if not sources or is_first or not target.receiver.supports(CORRECTIONS):
                 return None
             data, held = rearrange(held, layout, sources)
             known = history.projections
@@ -260,7 +260,7 @@ class Sender:
         plans = dict(self.delivery.plans)
         plans |= plan_initial_arrays(
             {n: views[n] for n in precision.new if plans[n].mode is Mode.COMPRESSED},
-            takes_corrections=target.reads >= CORRECTIONS,
+            receiver=target.receiver,
         )
         patterns = self.patterns if self.planner.reads_values else None
         return Delta(held, target, precision, plans, patterns, history.state, self.rng)
@@ -275,8 +275,8 @@ class Sender:
         """Store a result; without a history, it only has a new layout."""
         target = self.target
         reference = Reference(
-            fingerprint(tensors, target.reads),
-            target.reads,
+            fingerprint(tensors, target.receiver.protocol_version),
+            target.receiver.protocol_version,
             "" if history is None else target.digest,
             self.delivery.number,
             changes_layout=history is None,

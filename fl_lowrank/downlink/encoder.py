@@ -69,7 +69,6 @@ class Delta(Draft):
         codec = self.precision.codec
         self.model = NumpyViews(self.target.tensors)
         self.limits_error = bool(self.patterns and codec.shared_compressor)
-        self._takes_corrections = codec.reads >= CORRECTIONS
         self._change = difference(
             self.target.tensors, self.reference, self.target.lossy
         )
@@ -140,7 +139,8 @@ class Delta(Draft):
         self._corrected = {
             name
             for name in lossless
-            if self._takes_corrections and all_finite(self.target.tensors[name])
+            if self.target.receiver.supports(CORRECTIONS)
+            and all_finite(self.target.tensors[name])
         }
         omitted = self._corrected | (self._omitted - lossless)
         # Not a bound method, whose reference cycle would keep the model in RAM.
@@ -175,7 +175,11 @@ class Delta(Draft):
         """Return an array of the result, with the zeros that its mask will restore."""
         x = self.result[name].numpy()
         true = self.model[name]
-        return x * (true != 0.0) if self._takes_corrections and has_zeros(true) else x
+        return (
+            x * (true != 0.0)
+            if self.target.receiver.supports(CORRECTIONS) and has_zeros(true)
+            else x
+        )
 
     def review(self, *, is_refined: bool) -> None:
         """See `Draft`."""
@@ -192,7 +196,9 @@ class Delta(Draft):
         packed = dict[str, bytes]()
         corrected = dict[str, Source]()
         store = TensorStore(layout)
-        for name, t in layout.items() if self._takes_corrections else ():
+        for name, t in (
+            layout.items() if self.target.receiver.supports(CORRECTIONS) else ()
+        ):
             decoded = self.result[name].numpy()
             if not (correction := self._find_correction(name, decoded)).is_empty:
                 packed[name] = correction.pack(self.reference[name].numpy(), t.dtype)
@@ -224,5 +230,5 @@ def _read_input(
     if name in omitted:
         return torch.zeros(target.lossy[name].shape, dtype=target.lossy[name].dtype)
     x = target.model.views[name]
-    is_masked = target.reads >= CORRECTIONS and has_zeros(x)
+    is_masked = target.receiver.supports(CORRECTIONS) and has_zeros(x)
     return zero_entries(change[name], x == 0.0) if is_masked else change[name]

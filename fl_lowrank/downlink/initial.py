@@ -28,9 +28,9 @@ _DIFFERS = (
 )
 
 
-def fingerprint_content(x: Tensor, reads: int = FIRST) -> int:
+def fingerprint_content(x: Tensor, protocol_version: int = FIRST) -> int:
     """Return the fingerprint of an array without its name."""
-    return fingerprint({"": x}, reads)
+    return fingerprint({"": x}, protocol_version)
 
 
 class OwnArrays(NamedTuple):

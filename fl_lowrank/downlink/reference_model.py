@@ -42,17 +42,17 @@ _REARRANGED = b"FB"
 _MIN_CHECKSUM_BYTES = 1 << 14
 
 
-def fingerprint(tensors: Tensors, reads: int = FIRST) -> int:
+def fingerprint(tensors: Tensors, protocol_version: int = FIRST) -> int:
     """Return a 64-bit hash of a model's names, shapes, dtypes and values.
 
-    The hash is never 0. If the protocol version ``reads`` allows it, a large array
+    The hash is never 0. If the protocol version allows it, a large array
     enters by its CRC-32, which is five times as fast as BLAKE2b.
     """
     digest = hashlib.blake2b(digest_size=8)
     for name, tensor in tensors.items():
         digest.update(repr((name, str(tensor.dtype), tuple(tensor.shape))).encode())
         data = bytes_of(tensor)
-        is_quick = reads >= CORRECTIONS and len(data) >= _MIN_CHECKSUM_BYTES
+        is_quick = protocol_version >= CORRECTIONS and len(data) >= _MIN_CHECKSUM_BYTES
         digest.update(checksum(data) if is_quick else data)
     return int.from_bytes(digest.digest(), "little") or 1
 

@@ -70,7 +70,9 @@ def find_route(sender: Sender, record: ClientRecord, own: OwnArrays | None) -> R
         record.form = 0
     else:
         record.constant = dict(record.constant.items() & exact.items())
-        unchanged = frozenset(record.constant if target.reads >= MANIFESTS else ())
+        unchanged = frozenset(
+            record.constant if target.receiver.supports(MANIFESTS) else ()
+        )
     reason = Reason.NO_REFERENCE if route.begins else Reason.ALTERNATING
     if record.sent_form != target.form:
         reason = Reason.NEW_LAYOUT if record.sent_form else Reason.INITIAL
@@ -100,14 +102,17 @@ def _route_returning(sender: Sender, record: ClientRecord) -> Route | None:
     """Return the route from a client's last reference; None if it must start again."""
     target = sender.target
     last = sender.store.references.get(record.sent)
-    if last is None or last.reads > target.reads:
+    if last is None or not target.receiver.supports(last.protocol_version):
         return None
     unanswered = sender.store.find_path(record.held, record.sent)
     if (
         record.held == ZEROS
         or unanswered is None
         or target.num_bytes > _MAX_GROWTH * record.home_bytes
-        or (target.reads < CORRECTIONS and record.form not in (target.form, None))
+        or (
+            not target.receiver.supports(CORRECTIONS)
+            and record.form not in (target.form, None)
+        )
         or (encoding := _encode_after_replay(sender, last, unanswered)) is None
     ):
         return None
@@ -121,7 +126,7 @@ def _route_from_initial(sender: Sender, own: OwnArrays) -> Route | None:
     """Return the route from a client's own initial arrays, if they are of use."""
     target = sender.target
     initial = sender.store.references.get(own.reference)
-    if initial is None or initial.reads > target.reads:
+    if initial is None or not target.receiver.supports(initial.protocol_version):
         return None
     is_initial = initial.digest == target.digest
     if not is_initial and initial.number == sender.delivery.number:
@@ -173,7 +178,7 @@ def _can_begin(sender: Sender, start: int, end: Reference) -> bool:
 def _encode_first(sender: Sender) -> Encoding:
     """Encode a first message: from zeros, or from a reference that others share."""
     target = sender.target
-    if target.num_bytes < MIN_MODEL_BYTES or target.reads < ZERO_MODEL:
+    if target.num_bytes < MIN_MODEL_BYTES or not target.receiver.supports(ZERO_MODEL):
         return sender.copy_target()
     entry = find_entry(sender)
     if entry is not None and (joined := sender.encode_from(entry, is_first=True)):
@@ -229,7 +234,7 @@ def _may_replay(sender: Sender, reference: Reference) -> bool:
     return (
         sender.replays
         and reference.is_replayable
-        and reference.reads <= sender.target.reads
+        and sender.target.receiver.supports(reference.protocol_version)
         and reference.number < sender.delivery.number
     )
 

@@ -16,7 +16,7 @@ from ..plan.causes import Cause
 from ..plan.downlink import DownlinkPlanner
 from ..plan.facts import Patterns
 from ..rng import stream
-from ..wire.protocol_versions import CORRECTIONS
+from ..wire.capabilities import Capabilities
 from ..wire.refusals import Refusal
 from .client_record import ClientRecord
 from .delivery import MAX_ENCODINGS, Delivery, Sender
@@ -156,7 +156,7 @@ class Downlink:
     def send(
         self,
         model: Model,
-        reads: int,
+        receiver: Capabilities,
         clients: Mapping[str, Collection[int]],
         num_nodes: int,
         fallback: Cause | None = None,
@@ -167,8 +167,8 @@ class Downlink:
         ----------
         model : Model
             The model that all these clients should receive.
-        reads : int
-            Their protocol version.
+        receiver : Capabilities
+            What all of them can decode.
         clients : Mapping
             The fingerprints of each client's own initial arrays, by client key.
         num_nodes : int
@@ -176,7 +176,7 @@ class Downlink:
         fallback : Cause, optional
             Why the clients must get the model exactly, if they must.
         """
-        target = Target(model, self.exact, reads)
+        target = Target(model, self.exact, receiver)
         cause = fallback or (None if self.activity.has_trained else Cause.NOT_TRAINED)
         sender = self._open_delivery(target, len(clients), num_nodes, cause)
         if self.initial.is_held(target, clients.values()):
@@ -291,7 +291,8 @@ class Downlink:
     ) -> Sender:
         """Return the means to encode a model, which other clients may have got."""
         codec = self._create_codec(target)
-        key = f"{target.digest} {target.form} {target.reads} {cause}"
+        version = target.receiver.protocol_version
+        key = f"{target.digest} {target.form} {version} {cause}"
         if key not in self.deliveries:
             if len(self.deliveries) == _MAX_DELIVERIES:
                 self.deliveries = {}
@@ -305,7 +306,7 @@ class Downlink:
             target.model.views,
             patterns,
             is_untrained=not self.activity.num_served_before,
-            takes_corrections=target.reads >= CORRECTIONS,
+            receiver=target.receiver,
         )
         rng = stream(self.seed, "downlink", self.activity.number)
         return Sender(
@@ -323,10 +324,10 @@ class Downlink:
 
     def _create_codec(self, target: Target) -> ModelCodec:
         text = downgrade_downlink_spec(
-            self.codec.at(self.activity.number + 1), target.reads
+            self.codec.at(self.activity.number + 1), target.receiver.protocol_version
         )
         prefixes = [record.prefix for record in target.model.records if record.prefix]
-        codec = ModelCodec(text, reads=target.reads, apart=prefixes)
+        codec = ModelCodec(text, reads=target.receiver.protocol_version, apart=prefixes)
         codec = codec.with_scaled_ratios(self.ratio_factor)
         return codec.with_error_limit(self.max_nmse) if self.max_nmse < 1.0 else codec
 

@@ -60,7 +60,7 @@ class Reference:
     ----------
     fingerprint : int
         The hash by which clients verify the arrays.
-    reads : int
+    protocol_version : int
         The protocol version of ``fingerprint`` and ``link``.
     digest, number
         The model that the arrays approximate, and the rounds that produced it.
@@ -79,7 +79,7 @@ class Reference:
     """
 
     fingerprint: int
-    reads: int
+    protocol_version: int
     digest: str = ""
     number: int = 0
     parent: int | None = None

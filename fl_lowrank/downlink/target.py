@@ -17,6 +17,7 @@ from ..model.exact_arrays import split_lossy_and_exact
 from ..plan.values import compute_squared_norm
 from ..sampling import sample_entries
 from ..types import Tensors
+from ..wire.capabilities import Capabilities
 from ..wire.payloads import Layout, num_bytes
 from ..wire.protocol_versions import PLANS
 from .reference_model import fingerprints
@@ -35,17 +36,19 @@ class Target:
     ----------
     model : Model
         The arrays, as the strategy has sent them.
-    reads : int
-        The protocol version of the recipients.
+    receiver : Capabilities
+        What all recipients can decode.
     lossy : Layout
         The layout of a delta: all arrays that are not exact by name or dtype.
     num_bytes : int
         The size of these arrays.
     """
 
-    def __init__(self, model: Model, patterns: Sequence[str], reads: int) -> None:
+    def __init__(
+        self, model: Model, patterns: Sequence[str], receiver: Capabilities
+    ) -> None:
         self.model = model
-        self.reads = reads
+        self.receiver = receiver
         self.lossy, self._exact = split_lossy_and_exact(model.layout, patterns)
         self.num_bytes = self.count_bytes(self.lossy)
 
@@ -71,7 +74,7 @@ class Target:
     @cached_property
     def resizable(self) -> Layout:
         """The byte strings, whose size may change without a new layout."""
-        layout = self.model.layout.items() if self.reads >= PLANS else ()
+        layout = self.model.layout.items() if self.receiver.supports(PLANS) else ()
         return {n: t for n, t in layout if t.dtype == torch.uint8 and len(t.shape) == 1}
 
     @cached_property

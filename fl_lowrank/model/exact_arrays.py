@@ -84,15 +84,16 @@ def _split(
 
 
 def encode_exact(
-    tensors: Mapping[str, Tensor], reads: int = CLASSED
+    tensors: Mapping[str, Tensor], protocol_version: int = CLASSED
 ) -> tuple[bytes, frozenset[str]]:
     """Encode arrays losslessly; also return the names of those sent as bit patterns.
 
-    ``reads`` is the receiver's protocol version, as in `ModelCodec`.
+    ``protocol_version`` is that of the receiver.
     """
     coded = {name: as_payload(x) for name, x in tensors.items()}
     bits = frozenset(name for name, x in tensors.items() if coded[name] is not x)
-    return ModelCodec("*: identity()", reads=reads).encode(coded, {}, Rng(0))[0], bits
+    codec = ModelCodec("*: identity()", reads=protocol_version)
+    return codec.encode(coded, {}, Rng(0))[0], bits
 
 
 def as_payload(x: Tensor) -> Tensor:

@@ -11,6 +11,7 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from ..sampling import Arrays, Entries, sample_entries
+from ..wire.capabilities import CURRENT_PEER, Capabilities
 from .facts import DownlinkFacts, NameFacts, Patterns
 from .findings import Finding, identify_arrays, is_same_array, select_valid
 from .relations import find_companions
@@ -113,7 +114,7 @@ class DownlinkPlanner:
         patterns: Patterns,
         *,
         is_untrained: bool,
-        takes_corrections: bool = True,
+        receiver: Capabilities = CURRENT_PEER,
     ) -> dict[str, ArrayPlan]:
         """Plan a new model; see `DownlinkFacts` for the flags."""
         if not self.reads_values:
@@ -145,7 +146,7 @@ class DownlinkPlanner:
                     is_smallest=0 < model[name].size <= max_small,
                     compresses_short=compresses_short,
                     is_untrained=is_untrained,
-                    takes_corrections=takes_corrections,
+                    receiver=receiver,
                 )
             )
             for name in model
@@ -193,14 +194,12 @@ class DownlinkPlanner:
 
 
 def plan_initial_arrays(
-    model: Arrays, *, takes_corrections: bool
+    model: Arrays, *, receiver: Capabilities
 ) -> dict[str, ArrayPlan]:
     """Plan arrays of which a client holds nothing, as in its first message."""
     facts = (_describe(name, model, Patterns()) for name in model)
     return {
-        own.name: plan_array(
-            replace(own, is_initial=True, takes_corrections=takes_corrections)
-        )
+        own.name: plan_array(replace(own, is_initial=True, receiver=receiver))
         for own in facts
     }
 

@@ -10,6 +10,7 @@ from typing import Any
 from numpy.typing import NDArray
 
 from ..sampling import Entries
+from ..wire.capabilities import CURRENT_PEER, Capabilities
 
 #: BatchNorm running statistics, by their names in PyTorch.
 BUFFERS = ("*running_mean", "*running_var", "*num_batches_tracked")
@@ -87,8 +88,8 @@ class ArrayFacts(NameFacts):
         Whether the user has chosen the compressor of a model that `is_tiny`.
     is_companion : bool
         See `relations.find_companions`.
-    takes_corrections : bool
-        Whether the receiver's release can read `Corrections`.
+    receiver : Capabilities
+        What the receiver's release can decode.
     exceeds_error_limit : bool
         Whether the message's error was above `values.MAX_MODEL_NMSE`.
     decode : callable, optional
@@ -103,7 +104,7 @@ class ArrayFacts(NameFacts):
     is_smallest: bool = False
     compresses_short: bool = False
     is_companion: bool = False
-    takes_corrections: bool = True
+    receiver: Capabilities = CURRENT_PEER
     exceeds_error_limit: bool = False
     decode: Callable[[], NDArray[Any]] | None = None
     sample_error: Callable[[], Entries | None] = lambda: None
@@ -132,8 +133,6 @@ class UplinkFacts(ArrayFacts):
         Whether the values do not depend on the received ones; see `findings`.
     has_error_target : bool
         Whether the compressor has an error target, so that the message may grow.
-    takes_kept : bool
-        Whether the server has the protocol version `KEPT`.
     exceeds_plain_size : bool
         Whether the encoded update is larger than its uncompressed arrays.
     """
@@ -152,7 +151,6 @@ class UplinkFacts(ArrayFacts):
     is_summed: bool = False
     is_recomputed: bool = False
     has_error_target: bool = False
-    takes_kept: bool = True
     exceeds_plain_size: bool = False
 
 

@@ -17,6 +17,7 @@ from functools import lru_cache
 from typing import Self
 
 from ..compat import pruning
+from ..wire.protocol_versions import CORRECTIONS, KEPT
 from . import values
 from .facts import APPENDED, ArrayFacts, DownlinkFacts, NameFacts, UplinkFacts, matches
 
@@ -165,7 +166,9 @@ class Reason(StrEnum):
         Mode.EXACT,
         "is returned as it was received, to a strategy that sees each reply; it costs "
         "no bytes, and its residual waits",
-        up=lambda a: a.is_unchanged and a.is_visible and a.takes_corrections,
+        up=lambda a: (
+            a.is_unchanged and a.is_visible and a.receiver.supports(CORRECTIONS)
+        ),
         is_expected=True,
     )
     NO_SAVING = Rule(
@@ -213,7 +216,7 @@ class Reason(StrEnum):
         ),
         down=lambda a: (
             values.has_few_values(a.values)
-            if a.takes_corrections
+            if a.receiver.supports(CORRECTIONS)
             else a.values.size == 1
         ),
         is_shared=True,
@@ -256,10 +259,12 @@ class Reason(StrEnum):
         "read masks",
         "run the same release on server and clients",
         up=lambda a: (
-            not (a.takes_corrections or a.is_delta)
+            not (a.receiver.supports(CORRECTIONS) or a.is_delta)
             and pruning.is_newly_pruned(a.received, a.values)
         ),
-        persists=lambda a: not a.takes_corrections and pruning.has_many_zeros(a.values),
+        persists=lambda a: (
+            not a.receiver.supports(CORRECTIONS) and pruning.has_many_zeros(a.values)
+        ),
         is_shared=True,
     )
     RECOMPUTED = Rule(
@@ -354,7 +359,9 @@ class Reason(StrEnum):
         Mode.COMPRESSED,
         "has many small entries only because unused weights collapse under Adam's "
         "weight decay, and so is not uneven",
-        up=lambda a: a.has_error_target and a.takes_kept and _has_decayed(a),
+        up=lambda a: (
+            a.has_error_target and a.receiver.supports(KEPT) and _has_decayed(a)
+        ),
         is_shared=True,
         is_expected=True,
     )
@@ -595,7 +602,7 @@ def plan_array(facts: ArrayFacts, earlier: Reason | None = None) -> ArrayPlan:
     if mode is not Mode.EXACT:
         return ArrayPlan(mode, reason, base)
     # Clients expect exact arrays of the global model only where the name says so.
-    is_corrected = reason in CHEAP_REASONS and facts.takes_corrections
+    is_corrected = reason in CHEAP_REASONS and facts.receiver.supports(CORRECTIONS)
     if by_name[0].rule.mode is Mode.EXACT:
         return ArrayPlan(mode, reason)
     if is_corrected:  # the reference follows the array, by corrections alone

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..sampling import Arrays, Entries
+from ..wire.capabilities import CURRENT_PEER, Capabilities
 from . import relations, values
 from .facts import NameFacts, Patterns, UplinkFacts
 from .findings import Finding, Findings, find_added, find_recomputed, identify_arrays
@@ -72,8 +73,8 @@ class UplinkSettings:
         The arrays for which that state has a vector of this client.
     shows_replies : bool
         Whether the strategy sees each reply, and not only their mean.
-    takes_corrections, takes_kept : bool
-        See `ArrayFacts` and `UplinkFacts`.
+    receiver : Capabilities
+        What the server's release can decode.
     allows_deltas : bool
         Whether the strategy may add replies to its model, instead of averaging them.
     allows_renaming : bool
@@ -88,8 +89,7 @@ class UplinkSettings:
     is_summed: bool = False
     shared: Collection[str] = ()
     shows_replies: bool = False
-    takes_corrections: bool = True
-    takes_kept: bool = True
+    receiver: Capabilities = CURRENT_PEER
     allows_deltas: bool = False
     allows_renaming: bool = True
 
@@ -256,8 +256,7 @@ class UplinkPlanner:
                 is_visible=settings.shows_replies,
                 is_summed=settings.is_summed,
                 is_recomputed=name in roles.recomputed,
-                takes_corrections=settings.takes_corrections,
-                takes_kept=settings.takes_kept,
+                receiver=settings.receiver,
                 has_error_target=settings.has_error_target,
             )
             for name, x in arrays.after.items()

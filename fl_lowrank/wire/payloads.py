@@ -115,8 +115,8 @@ def pack(payload: Payload, *, packed: bool = True, classed: bool = True) -> byte
     read (disable with ``packed=False``), or coded by magnitude class, which needs
     protocol version 5 (disable with ``classed=False``).
     """
-    reads = cap_protocol_version(CLASSED, packed=packed, classed=classed)
-    return seal(*pack_body_parts(payload, reads))
+    protocol_version = cap_protocol_version(CLASSED, packed=packed, classed=classed)
+    return seal(*pack_body_parts(payload, protocol_version))
 
 
 def unpack(
@@ -156,7 +156,7 @@ def pack_body(payload: Payload) -> bytes:
 
 
 def pack_body_parts(
-    payload: Payload, reads: int = CLASSED, speed_level: int = 0
+    payload: Payload, protocol_version: int = CLASSED, speed_level: int = 0
 ) -> list[bytes]:
     """Like `pack_body`, but return the parts unjoined, which avoids a copy.
 
@@ -164,7 +164,7 @@ def pack_body_parts(
     ----------
     payload : Payload
         The payload.
-    reads : int
+    protocol_version : int
         Protocol version of the receiver.
     speed_level : int
         1 if an enclosing payload has a ``hasty`` kind, 2 if that payload is also small,
@@ -173,7 +173,7 @@ def pack_body_parts(
     kind, numel = payload.kind, payload.numel
     if kind.hasty:
         speed_level = max(speed_level, 2 if numel < _MIN_PACKED_ENTRIES else 1)
-    forms = min(reads, CLASSED), speed_level
+    forms = min(protocol_version, CLASSED), speed_level
     if forms in payload.written:
         return payload.written[forms]
     if tuple(payload.fields) != kind.fields or not all(
@@ -193,7 +193,7 @@ def pack_body_parts(
         write_varint(kind.code),
     ]
     for field in payload.fields.values():
-        data = _pack_field_parts(field, numel, reads, speed_level)
+        data = _pack_field_parts(field, numel, protocol_version, speed_level)
         parts += [bytes([field.coding]), write_varint(sum(map(len, data))), *data]
     payload.written[forms] = parts
     return parts
@@ -306,10 +306,10 @@ def _read_header(
 
 
 def _pack_field_parts(
-    field: Field, numel: int, reads: int = CLASSED, speed_level: int = 0
+    field: Field, numel: int, protocol_version: int = CLASSED, speed_level: int = 0
 ) -> list[bytes]:
     if isinstance(field.value, Payload):
-        return pack_body_parts(field.value, reads, speed_level)
+        return pack_body_parts(field.value, protocol_version, speed_level)
     values = field.tensor if field.coding == Coding.SYMBOLS else field.value
     assert isinstance(values, Tensor)
     patience = LITTLE_PATIENCE if speed_level else PATIENCE
@@ -318,9 +318,9 @@ def _pack_field_parts(
         is_few = speed_level == 2 or (
             speed_level and values.numel() < _MIN_PACKED_SYMBOLS
         )
-        if reads >= CLASSED and speed_level:
+        if protocol_version >= CLASSED and speed_level:
             data = encode_classed_symbols(values, patience)
-        if data is None and reads >= PACKED and not is_few:
+        if data is None and protocol_version >= PACKED and not is_few:
             data = encode_packed_symbols(values, patience)
         if data is None:
             data = symbols.encode_symbols(values, patience)

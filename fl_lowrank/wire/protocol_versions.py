@@ -33,8 +33,8 @@ RESENDS = 10
 NEWEST = 10
 
 
-def cap_protocol_version(reads: int, *, packed: bool, classed: bool) -> int:
+def cap_protocol_version(protocol_version: int, *, packed: bool, classed: bool) -> int:
     """Convert the format flags of release 0.4 to a cap on the protocol version."""
     if not packed:
         return FIRST
-    return reads if classed else min(reads, PACKED)
+    return protocol_version if classed else min(protocol_version, PACKED)

@@ -154,7 +154,7 @@ class Inbox:
         if reason is None or not pending.is_open:
             return
         refusal = read_refusal(reason)
-        if refusal is None and may_lack_model(pending.reads.protocol_version, reason):
+        if refusal is None and may_lack_model(pending.capabilities, reason):
             refusal = Refusal.UNREADABLE
         if refusal is None:  # the app's update was not finite, for example
             return

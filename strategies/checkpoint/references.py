@@ -102,7 +102,7 @@ class ReferenceFolder:
         return files | {
             "id": reference.id,
             "fingerprint": reference.fingerprint,
-            "reads": reference.reads,
+            "reads": reference.protocol_version,
             "digest": reference.digest,
             "number": reference.number,
             "parent": reference.parent,
@@ -194,7 +194,7 @@ class ReferenceFolder:
         reference = Reference(
             id=stored["id"],
             fingerprint=stored["fingerprint"],
-            reads=stored["reads"],
+            protocol_version=stored["reads"],
             digest=stored["digest"],
             number=stored["number"],
             parent=stored["parent"],

@@ -216,7 +216,7 @@ class RelayExchange:
             f"partition-{vertex}",
             round_,
             "train" if purpose == TRAIN else "evaluate",
-            reads=self.registry.capabilities(node),
+            capabilities=self.registry.capabilities(node),
         )
         self.ledger.note(message, direction, client, self._dense)
 

@@ -75,7 +75,7 @@ def register_clients(
                 registry.exclude(node, str(answer.get(REFUSAL_KEY, _NOT_WRAPPED)))
             # A client that reconnects may have lost its reference. Before release 0.10
             # it cannot ask for the request again, and would miss the round.
-            is_old = registry.capabilities(node).protocol_version < RESENDS
+            is_old = not registry.capabilities(node).supports(RESENDS)
             if is_old and isinstance(run_state.downlink, Downlink):
                 run_state.downlink.forget_clients([registry.client_key(node)])
     if count := sum(map(registry.is_registered, new)):

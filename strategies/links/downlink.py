@@ -23,6 +23,7 @@ from fl_lowrank.plan.facts import Patterns
 from fl_lowrank.plan.rules import Mode, Reason
 from fl_lowrank.types import Compressor
 from fl_lowrank.wire import protocol_versions
+from fl_lowrank.wire.capabilities import Capabilities
 from fl_lowrank.wire.payloads import Layout, num_bytes
 
 from ..matching import PendingRequest
@@ -154,7 +155,7 @@ def compress_messages(
     groups = dict[tuple[Model, int], dict[str, Collection[int]]]()
     for client, request in asked.items():
         model: Model = request.sent
-        version = min(request.reads.protocol_version, protocol_versions.NEWEST)
+        version = min(request.capabilities.protocol_version, protocol_versions.NEWEST)
         if version < protocol_versions.SEVERAL_RECORDS and len(model.records) != 1:
             costs[client] = list_uncompressed(model.sizes, Cause.OLD_CLIENT)
         elif num_bytes(model.layout) < downlink.min_bytes:
@@ -162,10 +163,14 @@ def compress_messages(
         elif not num_bytes(split_lossy_and_exact(model.layout, downlink.exact)[0]):
             costs[client] = _list_exact_costs(downlink, model)
         else:
-            groups.setdefault((model, version), {})[client] = request.reads.initial
+            groups.setdefault((model, version), {})[client] = (
+                request.capabilities.initial
+            )
     encoded = dict[str, ModelMessage]()
     for (model, version), own_arrays in groups.items():
-        sender, routes = downlink.send(model, version, own_arrays, num_nodes, fallback)
+        sender, routes = downlink.send(
+            model, Capabilities(version), own_arrays, num_nodes, fallback
+        )
         encoded |= build_messages(sender, routes)
         downlink.finish(sender)
     # The smallest messages come first, since their savings may pay for the others.

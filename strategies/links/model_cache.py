@@ -19,6 +19,7 @@ from fl_lowrank.downlink.reference_model import fingerprint
 from fl_lowrank.downlink.target import Target
 from fl_lowrank.flower.arrays import Model, wrap_bytes_in_record
 from fl_lowrank.model.exact_arrays import encode_exact
+from fl_lowrank.wire.capabilities import Capabilities
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.protocol_versions import FIRST
@@ -90,7 +91,7 @@ class ClientModelCache:
 
     def _build_records(self, model: Model) -> tuple[object, ArrayRecord, ArrayRecord]:
         """Return a model's entry in `held`, its full record and its short record."""
-        target = Target(model, self.exact, FIRST)
+        target = Target(model, self.exact, Capabilities(FIRST))
         data, bits = encode_exact(target.exact_tensors)
         sent = Broadcast(fingerprint(target.tensors), num_bytes(model.layout))
         header = wrap_bytes_in_record(replace(sent, is_uncompressed=True).pack())

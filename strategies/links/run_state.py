@@ -540,7 +540,7 @@ class RunState:
         return (
             pending.purpose == "train"
             and not pending.bypass
-            and pending.reads.protocol_version >= protocol_versions.RESENDS
+            and pending.capabilities.supports(protocol_versions.RESENDS)
             and not self.feedback_state.feedback.has_share
             and not self.refactoring.is_found
         )
@@ -598,7 +598,7 @@ class RunState:
         silent = self.registry.pending_nodes()
         selected = []
         for message, pending in zip(messages, asked, strict=True):
-            can_read = pending.reads.protocol_version >= protocol_versions.PLANS
+            can_read = pending.capabilities.supports(protocol_versions.PLANS)
             reason: Reason | Cause | None = None
             if message.metadata.dst_node_id in silent:
                 reason = Cause.NOT_REGISTERED
@@ -625,9 +625,11 @@ class RunState:
                 models[same] = SentModel(records, patterns)
             node = message.metadata.dst_node_id
             client = self.registry.client_key(node)
-            reads = self.registry.capabilities(node)
+            capabilities = self.registry.capabilities(node)
             asked.append(
-                PendingRequest(client, round_, purpose, models[same], reads=reads)
+                PendingRequest(
+                    client, round_, purpose, models[same], capabilities=capabilities
+                )
             )
         return asked
 

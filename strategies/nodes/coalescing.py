@@ -67,10 +67,10 @@ class CoalescingGrid(ForwardingGrid):
         shared: dict[bool, Shared] = {False: {}, True: {}}
         coalesced = []
         for message in messages:
-            reads = self._registry.capabilities(message.metadata.dst_node_id)
-            if reads.coalesced:
+            capabilities = self._registry.capabilities(message.metadata.dst_node_id)
+            if capabilities.coalesced:
                 message, content = copy(message), message.content
-                tied = reads.protocol_version >= TIED
+                tied = capabilities.supports(TIED)
                 message.content = coalesce(content, shared[tied], tied=tied)
             coalesced.append(message)
         return coalesced

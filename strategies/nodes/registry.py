@@ -33,10 +33,10 @@ from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
 from fl_lowrank.flower.internals import activation_times, log
 from fl_lowrank.parsing.names import format_names
 from fl_lowrank.wire import protocol_versions
+from fl_lowrank.wire.capabilities import Capabilities
 from fl_lowrank.wire.requests import CONTENTS_KEY, HELLO, INITIAL_KEY, REQUEST_KEY
 
 from ..matching import is_unanswered, match_by_request_id
-from .capabilities import ClientCapabilities
 from .simulated import nodes_by_partition, select_representatives
 from .waiting import can_poll, needs_liveness_polling, send_and_receive
 
@@ -60,7 +60,7 @@ _MAX_CLIENTS = 1 << 16  # size of the cache of sort keys
 _MIN_TTL_SECONDS = 3600.0
 
 #: Client key, version of fl-lowrank, and capabilities.
-Registration: TypeAlias = tuple[str, str, ClientCapabilities]
+Registration: TypeAlias = tuple[str, str, Capabilities]
 
 
 class ClientRegistry:
@@ -99,7 +99,7 @@ class ClientRegistry:
         self._num_logged = 0
         self._message_type = MessageType.TRAIN
         self._keys: dict[int, str] = {}
-        self._reads: dict[int, ClientCapabilities] = {}
+        self._capabilities: dict[int, Capabilities] = {}
         self._asked_at: dict[int, float] = {}  # time of the last request
         self._tries: Counter[int] = Counter()
         self._pending: dict[str, int] = {}  # node of each pending request
@@ -107,7 +107,7 @@ class ClientRegistry:
         self._without_mod: dict[int, str] = {}  # error of each node without the mod
         self._has_warned = False
         self._started_at: dict[int, str] = {}  # start time of each deployed node
-        self._checkpointed: dict[int, tuple[str, str, ClientCapabilities]] = {}
+        self._checkpointed: dict[int, tuple[str, str, Capabilities]] = {}
 
     def state_json(self) -> str:
         """Return the deployed nodes' registrations as JSON, for a checkpoint.
@@ -131,7 +131,7 @@ class ClientRegistry:
             self._checkpointed[node] = (
                 started,
                 key,
-                ClientCapabilities(level, coalesced),
+                Capabilities(level, coalesced),
             )
 
     def client_key(self, node_id: int) -> str:
@@ -146,9 +146,9 @@ class ClientRegistry:
         """Return the nodes whose registration is still pending."""
         return {*self._pending.values(), *self._claims} - self._keys.keys()
 
-    def capabilities(self, node_id: int) -> ClientCapabilities:
+    def capabilities(self, node_id: int) -> Capabilities:
         """Return a client's capabilities, which depend on its release."""
-        return self._reads.get(node_id, ClientCapabilities())
+        return self._capabilities.get(node_id, Capabilities())
 
     @staticmethod
     @lru_cache(maxsize=_MAX_CLIENTS)  # called several times per client and round
@@ -170,7 +170,9 @@ class ClientRegistry:
     def assume_registered(self, node: int) -> None:
         """Accept a node as a client of this release, without asking it."""
         self._keys[node] = self.client_key(node)
-        self._reads[node] = ClientCapabilities(protocol_versions.NEWEST, coalesced=True)
+        self._capabilities[node] = Capabilities(
+            protocol_versions.NEWEST, coalesced=True
+        )
 
     # The legacy API has no Grid, so it asks each node itself, with these three methods.
 
@@ -450,9 +452,9 @@ class ClientRegistry:
                 if self._started_at.get(node) == previous.get(node)
                 and self._asked_at.get(node, math.inf) > oldest
             }
-            for node, (started, key, reads) in self._checkpointed.items():
+            for node, (started, key, capabilities) in self._checkpointed.items():
                 if self._started_at.get(node) == started:
-                    self._keys[node], self._reads[node] = key, reads
+                    self._keys[node], self._capabilities[node] = key, capabilities
             self._checkpointed = {}
             if not self._asks:
                 self._assume_registered(self._started_at.keys() - self._keys.keys())
@@ -543,11 +545,18 @@ class ClientRegistry:
         ``simulated`` or shows that the nodes differ.
         """
         keys = {node: f"partition-{i}" for i, node in enumerate(simulated)}
-        reads = {self._reads[node] for node in self._keys}
-        if self._without_mod or len(reads) > 1 or self._keys.items() - keys.items():
+        capabilities = {self._capabilities[node] for node in self._keys}
+        if (
+            self._without_mod
+            or len(capabilities) > 1
+            or self._keys.items() - keys.items()
+        ):
             return False
-        if reads:
-            self._keys, self._reads = keys, dict.fromkeys(keys, reads.pop())
+        if capabilities:
+            self._keys, self._capabilities = (
+                keys,
+                dict.fromkeys(keys, capabilities.pop()),
+            )
             text = "%s: these registrations apply to all %s simulated nodes"
             log(INFO, text, self._who, len(keys))
         return True
@@ -571,7 +580,7 @@ class ClientRegistry:
         """Store the keys and capabilities that nodes have reported."""
         holders = {key: n for n, key in self._keys.items()}
         taken = {key: n for key, n in holders.items() if n in present}
-        for node, (key, version, reads) in registered.items():
+        for node, (key, version, capabilities) in registered.items():
             if taken.setdefault(key, node) != node:
                 text = (
                     "%s: two nodes report the same client key %s; give each SuperNode "
@@ -587,7 +596,7 @@ class ClientRegistry:
                 text = "%s: the server has version %s, but node %s runs fl-lowrank %s"
                 log(WARNING, text, self._who, fl_lowrank.__version__, node, version)
             self._keys[node] = key
-            self._reads[node] = reads
+            self._capabilities[node] = capabilities
 
     def _request_and_wait(
         self, grid: Grid, nodes: Sequence[int], run_id: bytes, timeout: float
@@ -654,7 +663,7 @@ def _parse_answer(record: Mapping[str, object]) -> Registration | None:
     release, protocol_version, coalesced = read_versions(record)
     initial = _parse_fingerprints(record.get(CONTENTS_KEY, record.get(INITIAL_KEY)))
     release = release[:_MAX_KEY] if release[:_MAX_KEY].isprintable() else "?"
-    return key, release, ClientCapabilities(protocol_version, coalesced, initial)
+    return key, release, Capabilities(protocol_version, coalesced, initial)
 
 
 def _parse_fingerprints(value: object) -> frozenset[int]:

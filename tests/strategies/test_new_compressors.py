@@ -60,8 +60,8 @@ def test_downlink_keeps_first_release_compressors_and_plugins(spec: str) -> None
 @pytest.mark.parametrize("version", [PLANS, TIED])
 def test_a_new_client_replays_only_deltas_that_it_can_decode(version: int) -> None:
     network = Network("nf4()", 3)
-    network.send(train_model(0), 0, "ab", reads=PLANS)
-    network.get(train_model(1), 1, "c", reads=version)
+    network.send(train_model(0), 0, "ab", version=PLANS)
+    network.get(train_model(1), 1, "c", version=version)
     (stored,) = network.messages["a"].links
     assert (stored in network.messages["c"].links) == (version == PLANS)
 

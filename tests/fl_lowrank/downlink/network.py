@@ -14,6 +14,7 @@ from fl_lowrank.flower.serialization import pack, unpack
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.strategies.checkpoint.references import ReferenceFolder
 from fl_lowrank.strategies.links.packing import build_messages
+from fl_lowrank.wire.capabilities import Capabilities
 from fl_lowrank.wire.protocol_versions import NEWEST
 from fl_lowrank.wire.requests import REQUEST_KEY, TRAIN, Request
 
@@ -50,12 +51,14 @@ class Network:
         self.costs = {}
         self._count = 0
 
-    def send(self, model, number, clients="a", *, reads=NEWEST, trains=True, lose=""):
+    def send(self, model, number, clients="a", *, version=NEWEST, trains=True, lose=""):
         """Return what each client decodes; ``lose`` is "request" or "reply"."""
         server = self.server
         server.begin(number, clients, trains=trains)
         own = dict.fromkeys(clients, ())
-        sender, routes = server.send(to_model(model), reads, own, self.num_nodes)
+        sender, routes = server.send(
+            to_model(model), Capabilities(version), own, self.num_nodes
+        )
         found = {}
         built = build_messages(sender, routes)
         server.finish(sender)

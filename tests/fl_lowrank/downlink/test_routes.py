@@ -120,7 +120,7 @@ def test_any_history_keeps_both_ends_equal_and_resumes_exactly(seed, replays, tm
     draw = random.Random(seed)
     spec = draw.choice([DEFAULT_DOWNLINK, "topk(fraction=0.05)", "powersgd(rank=1)"])
     num_nodes = draw.choice([4, 9])
-    reads = draw.choice([8, 8, 7])
+    version = draw.choice([8, 8, 7])
     steady, resumed = (Network(spec, num_nodes, replays=replays) for _ in range(2))
     for i in range(24):
         model = train_model(i // 2, seed=draw.choice([0, 0, 0, 0, 0, 9]))
@@ -134,7 +134,7 @@ def test_any_history_keeps_both_ends_equal_and_resumes_exactly(seed, replays, tm
                 network.states.pop(clients[0], None)
                 network.server.record_refusal(clients[0], Refusal.MISSING)
             for found in network.send(
-                model, i // 2, clients, reads=reads, lose=lose
+                model, i // 2, clients, version=version, lose=lose
             ).values():
                 assert found.keys() == model.keys()
                 assert found["count"] == model["count"]

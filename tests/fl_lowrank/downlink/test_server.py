@@ -161,15 +161,15 @@ def test_arrays_that_are_not_weights_are_detected(x: Tensor, *, expected: bool) 
     assert (is_nonzero_symmetric(x.numpy()) or is_simplex(x.numpy())) == expected
 
 
-@pytest.mark.parametrize("reads", [PLANS, NEWEST])
-def test_a_checkpoint_with_one_shared_reference_opens(reads: int, tmp_path) -> None:
+@pytest.mark.parametrize("version", [PLANS, NEWEST])
+def test_a_checkpoint_with_one_shared_reference_opens(version: int, tmp_path) -> None:
     """Its run keeps its rules. Clients of release 0.8 may hold an approximation."""
     model = {"w": normal(100, 100), "p": normal(9, 40).softmax(-1)}
     client = Network(WATERFILL)
-    client.get(model, 0, reads=reads, trains=False)
+    client.get(model, 0, version=version, trains=False)
     state = {
-        **{"exact": [], "tensors": model, "links": [], "number": 0, "reads": reads},
-        **{"held": {"a": fingerprint(model, reads)}, "refusals": {}, "state": {}},
+        **{"exact": [], "tensors": model, "links": [], "number": 0, "version": version},
+        **{"held": {"a": fingerprint(model, version)}, "refusals": {}, "state": {}},
     }
     client.server = Network(WATERFILL).server
     ReferenceFolder(tmp_path).load(client.server, upgrade_downlink_state(state))
@@ -177,7 +177,7 @@ def test_a_checkpoint_with_one_shared_reference_opens(reads: int, tmp_path) -> N
         model = model | {"p": (normal(9, 40) * (1 + number / 99)).softmax(-1)}
         found = client.get(model, number)
         is_first = client.messages["a"].links[0].before == 0
-        assert is_first == (number == 1 and reads == NEWEST)
+        assert is_first == (number == 1 and version == NEWEST)
         assert torch.equal(found["p"], model["p"]) == is_first
         client.restart(tmp_path / "run")
 
@@ -191,7 +191,7 @@ def test_an_older_client_gets_its_own_fingerprints_and_all_lossless_bits() -> No
         }
         network.get(model, number)
         assert torch.equal(
-            network.get(model, number, "b", reads=PLANS)["p"], model["p"]
+            network.get(model, number, "b", version=PLANS)["p"], model["p"]
         )
         assert network.messages["b"].reference == fingerprint(
             network.states["b"].tensors

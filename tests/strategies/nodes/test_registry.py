@@ -15,7 +15,6 @@ from fl_lowrank.errors import ProtocolError
 from fl_lowrank.flower.internals import ClientAppCallable, ErrorCode
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.strategies.nodes import registry as registry_module
-from fl_lowrank.strategies.nodes.capabilities import ClientCapabilities
 from fl_lowrank.strategies.nodes.registry import ClientRegistry
 from fl_lowrank.tools.testing import (
     LOST,
@@ -25,6 +24,7 @@ from fl_lowrank.tools.testing import (
     ScriptedFaults,
 )
 from fl_lowrank.tools.testing.transport import set_metadata
+from fl_lowrank.wire.capabilities import Capabilities
 from fl_lowrank.wire.requests import REQUEST_KEY
 from tests.strategies.federation import NUM_NODES, logged, quadratic_app, train
 
@@ -354,8 +354,7 @@ def test_registration_scales_to_many_nodes() -> None:
     """Guards against a scan of all keys for each node, which is quadratic."""
     registry, nodes = ClientRegistry(), range(20_000)
     found = {
-        n: (f"partition-{n}", fl_lowrank.__version__, ClientCapabilities())
-        for n in nodes
+        n: (f"partition-{n}", fl_lowrank.__version__, Capabilities()) for n in nodes
     }
     begin = time.process_time()
     registry._store_registrations(found, set(nodes))

@@ -144,7 +144,7 @@ class Advice:
 
     def warn_of_error_floor(self, answer: ParsedReply) -> None:
         """Warn if classic error feedback keeps the model from converging."""
-        asked = answer.asked
+        asked = answer.pending
         nmse = answer.reply.manifest.nmse
         if _ERROR_FLOOR in self._logged or not isinstance(
             named(asked.request.feedback), EF
@@ -165,7 +165,7 @@ class Advice:
         plans, reason = answer.parts.plans, Reason.HARMFUL_RULE
         if names := [name for name, plan in plans.items() if plan.reason is reason]:
             texts = format_array_names(names), reason.rule.message, reason.rule.setting
-            self.warn_once(_HARMFUL_RULE, answer.asked.client, *texts)
+            self.warn_once(_HARMFUL_RULE, answer.pending.client, *texts)
 
     def warn_of_exceeded_limit(
         self, direction: Direction, codec: ModelCodec, costs: Sequence[ArrayCost]

@@ -101,7 +101,7 @@ def purpose_of(message: Message) -> Purpose | None:
 
 
 def match_by_request_id(
-    who: str, asked: Collection[str], replies: Iterable[Message]
+    who: str, awaited: Collection[str], replies: Iterable[Message]
 ) -> tuple[dict[str, Message], dict[str, Message]]:
     """Match replies with requests; return valid replies and errors by request ID.
 
@@ -112,7 +112,7 @@ def match_by_request_id(
     ----------
     who : str
         Name of the strategy, for the log.
-    asked : collection of str
+    awaited : collection of str
         Message IDs of the open requests.
     replies : iterable of Message
         Replies of any clients.
@@ -128,7 +128,7 @@ def match_by_request_id(
                 "sent"
             )
             log(WARNING, text, who)
-        elif request not in asked or request in valid:
+        elif request not in awaited or request in valid:
             log(WARNING, "%s: discarded a late or repeated reply", who)
         elif message.has_error():
             errors[request] = message

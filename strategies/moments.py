@@ -270,7 +270,7 @@ class MomentAverage:
 
     def accept_moments(self, answer: ParsedReply, ledger: Ledger) -> None:
         """Queue a client's moments for averaging, once its update is accepted."""
-        client = answer.asked.client
+        client = answer.pending.client
         num_examples = answer.num_examples
         data = self._received.pop(client, None)
         asked = self._asked.pop(client, None)

@@ -75,7 +75,7 @@ class ReceivedReply:
 
     Attributes
     ----------
-    asked : PendingRequest
+    pending : PendingRequest
         The client, its request, and the model that it received.
     message : Message
         The message from Flower.
@@ -84,17 +84,17 @@ class ReceivedReply:
         strategy that receives individual replies.
     """
 
-    asked: PendingRequest
+    pending: PendingRequest
     message: Message
     degenerate: frozenset[str]
 
     @classmethod
     def inspect(
-        cls, asked: PendingRequest, message: Message, sent: Arrays, returned: Arrays
+        cls, pending: PendingRequest, message: Message, sent: Arrays, returned: Arrays
     ) -> ReceivedReply:
         """Look at the ``returned`` arrays of an uncompressed reply."""
         known = {name: x for name, x in returned.items() if name in sent}
-        return cls(asked, message, find_degenerate_arrays(sent, known))
+        return cls(pending, message, find_degenerate_arrays(sent, known))
 
     def reconstruct_message(self) -> Message:
         """Return the reply as the client's app wrote it."""
@@ -142,7 +142,7 @@ class ParsedReply(ReceivedReply):
     scale: float = 1.0
 
     @classmethod
-    def parse(cls, asked: PendingRequest, message: Message) -> Self:
+    def parse(cls, pending: PendingRequest, message: Message) -> Self:
         """Parse a compressed reply, and determine its weights.
 
         Raises
@@ -152,38 +152,38 @@ class ParsedReply(ReceivedReply):
         """
         reply = Reply.unpack(reply_bytes(message))
         metrics = message.content.metric_records
-        request = asked.request
+        request = pending.request
         optional = request.needs_individual_update
         number = read_num_examples(metrics, request.weight_key, optional=optional)
         weight = read_weight(request, reply, number)
         if not weight or not (number or optional):
             raise WireError(_NO_EXAMPLES)
         if request.takes_slices and reply.manifest.resized:
-            sliced = cut_model(asked.sent, reply.manifest.resized)
-            sliced.identities = asked.sent.identities  # reports concern whole arrays
-            asked = replace(asked, sent=sliced)
-        parts, exact, sizes = _read_exact_arrays(asked.sent, message, reply)
+            sliced = cut_model(pending.sent, reply.manifest.resized)
+            sliced.identities = pending.sent.identities  # reports concern whole arrays
+            pending = replace(pending, sent=sliced)
+        parts, exact, sizes = _read_exact_arrays(pending.sent, message, reply)
         encoded = split_update(reply.lossy, parts.lossy)
         corrections = Corrections(
-            reply.corrections, parts.lossy, asked.sent.views, asked.known_masks
+            reply.corrections, parts.lossy, pending.sent.views, pending.known_masks
         )
         for name, correction in corrections.items():
             check_correction(name, correction, is_delta=parts.plans[name].base is None)
         sizes += encoded.sizes + corrections.sizes
         costs = explain_precision(
-            _list_costs(parts, sizes, asked.bypass), asked.tightened
+            _list_costs(parts, sizes, pending.bypass), pending.tightened
         )
-        replaced = asked.sent.find_replaced_arrays(parts)
+        replaced = pending.sent.find_replaced_arrays(parts)
         degenerate = find_degenerate_arrays(replaced, NumpyViews(exact))
         if optional:
             degenerate = degenerate.intersection(replaced)
         decoded = reply, parts, encoded, corrections, exact, costs
-        return cls(asked, message, degenerate, *decoded, number, weight)
+        return cls(pending, message, degenerate, *decoded, number, weight)
 
     @property
     def staged_update(self) -> StagedUpdate:
         """The record of this update, which is committed if the reply is accepted."""
-        return StagedUpdate(self.asked.client, self.reply.update_id, self.weight)
+        return StagedUpdate(self.pending.client, self.reply.update_id, self.weight)
 
     @property
     def has_own_layout(self) -> bool:
@@ -193,19 +193,19 @@ class ParsedReply(ReceivedReply):
     @property
     def lossy_names(self) -> list[str]:
         """Names of the arrays that were compressed lossily."""
-        names = ModelCodec(self.asked.request.codec).lossy_names(self.parts.lossy)
+        names = ModelCodec(self.pending.request.codec).lossy_names(self.parts.lossy)
         return [name for name in names if self.parts.plans[name].is_lossy]
 
     @property
     def deltas(self) -> list[str]:
         """Arrays of the model that were compressed without the model as their base."""
-        known = filter(self.asked.sent.arrays.__contains__, self.parts.lossy)
+        known = filter(self.pending.sent.arrays.__contains__, self.parts.lossy)
         return [name for name in known if self.parts.plans[name].base is None]
 
     @cached_property
     def opaque(self) -> tuple[str, ...]:
         """Arrays that the strategy receives as text or bytes."""
-        views, names = self.asked.sent.views, list[str]()
+        views, names = self.pending.sent.views, list[str]()
         for name, t in self.parts.layout.items():
             if t.dtype.itemsize == 1:
                 x = self.exact[name].numpy() if name in self.exact else views[name]
@@ -221,7 +221,7 @@ class ParsedReply(ReceivedReply):
 
     def measure_other_changes(self) -> float:
         """Return how far ranges, corrections and exact weights move the model."""
-        views = self.asked.sent.views
+        views = self.pending.sent.views
         square = self.measure_corrections() ** 2
         # The mean subtracts the updates that corrections claim to replace.
         square += compute_squared_norm(c.updates for c in self.corrections.values())
@@ -261,7 +261,7 @@ class ParsedReply(ReceivedReply):
 
     def read_base(self, name: str) -> NDArray[Any]:
         """Return the flat array to which an update is added."""
-        views = self.asked.sent.views
+        views = self.pending.sent.views
         if name in views and self.parts.plans[name].base is not None:
             return views[name].reshape(-1)
         return np.zeros(self.parts.layout[name].numel)
@@ -269,7 +269,7 @@ class ParsedReply(ReceivedReply):
     def decode_update(self, names: Collection[str] | None = None) -> Tensors:
         """Decode the update, or that of some arrays; to disk if it is large."""
         # Only an aggregated feedback state needs bit-identical decoding at both ends.
-        alone = not named(self.asked.request.feedback).has_share
+        alone = not named(self.pending.request.feedback).has_share
         layout, encoded = self.parts.lossy, self.encoded
         if names is not None:
             layout = {name: t for name, t in layout.items() if name in names}
@@ -280,11 +280,11 @@ class ParsedReply(ReceivedReply):
     def reconstruct(self, read_update: Callable[[str], Tensor]) -> Reconstruction:
         """Return what builds the reply's arrays from its decoded update."""
         return Reconstruction(
-            self.asked.sent,
+            self.pending.sent,
             self.parts,
             self.exact,
             lambda name: [read_update(name).reshape(-1)],
-            self.scale * self.asked.request.unit / self.weight,
+            self.scale * self.pending.request.unit / self.weight,
             self.reply.manifest.ranges,
             self.corrections,
         )

@@ -121,18 +121,18 @@ class Inbox:
             The task of the replies, if clients have open requests for both tasks.
         """
         run_state = self.run_state
-        asked = run_state.in_flight.list_pending(purpose)
+        awaited = run_state.in_flight.list_pending(purpose)
         if round_ is not None:
-            asked = {i: replace(pending, round=round_) for i, pending in asked.items()}
+            awaited = {i: replace(p, round=round_) for i, p in awaited.items()}
         replies = list(replies)
-        valid, errors = match_by_request_id(run_state.advice.who, asked, replies)
+        valid, errors = match_by_request_id(run_state.advice.who, awaited, replies)
         for reply in replies:
             if reply.metadata.reply_to_message_id not in valid:
                 run_state.count_other_message(reply, "up", round_)
         run_state.in_flight.close(
-            valid, asked if given_up is None else {*errors, *given_up}
+            valid, awaited if given_up is None else {*errors, *given_up}
         )
-        matched = [(asked[request], reply) for request, reply in valid.items()]
+        matched = [(awaited[request], reply) for request, reply in valid.items()]
         matched.sort(key=lambda pair: run_state.registry.sort_key(pair[0].client))
         for pending, reply in matched:
             if pending.is_open and run_state.downlink is not None:
@@ -145,7 +145,7 @@ class Inbox:
                     pending, reply, run_state.ledger
                 )
         for request, error in errors.items():
-            self._record_error(asked[request], error)
+            self._record_error(awaited[request], error)
         return matched, list(errors.values())
 
     def _record_error(self, pending: PendingRequest, error: Message) -> None:
@@ -163,19 +163,19 @@ class Inbox:
         if pending.purpose == "train":  # the message may have passed an evaluation
             self.run_state.in_flight.overlaps_evaluation = False
 
-    def _count_reply(self, asked: PendingRequest, reply: Message) -> None:
+    def _count_reply(self, pending: PendingRequest, reply: Message) -> None:
         """Count a reply; the arrays of a compressed one count once it is valid."""
         ledger = self.run_state.ledger
-        if asked.request is not NO_REQUEST and is_compressed(reply):
-            ledger.note(reply, "up", asked, asked.sent.num_bytes)
+        if pending.request is not NO_REQUEST and is_compressed(reply):
+            ledger.note(reply, "up", pending, pending.sent.num_bytes)
             return
         model = Model(dict(reply.content.array_records.items()))
-        ledger.note(reply, "up", asked, model.num_bytes)
+        ledger.note(reply, "up", pending, model.num_bytes)
         if OMITTED_KEY in reply.content.config_records:
             size = reply.content.config_records.pop(OMITTED_KEY).get(OMITTED_KEY)
             if type(size) is int and size > 0:
-                ledger.correct(asked, size)
-        reason = asked.bypass or Cause.PLAIN_REPLY
+                ledger.correct(pending, size)
+        reason = pending.bypass or Cause.PLAIN_REPLY
         ledger.add_arrays("up", list_uncompressed(model.sizes, reason))
 
     def accept_replies(
@@ -188,14 +188,14 @@ class Inbox:
         are decoded one at a time, so that the caller can release each.
         """
         answers = list[ReceivedReply]()
-        for asked, message in matched:
+        for pending, message in matched:
             try:
-                answers.append(answer := self.parse_reply(asked, message))
+                answers.append(answer := self.parse_reply(pending, message))
             except CompressionError as error:
-                self.reject(asked, message, error)
+                self.reject(pending, message, error)
                 continue
             if isinstance(answer, ParsedReply) and answer.has_own_layout:
-                self.run_state.ledger.correct(asked, num_bytes(answer.parts.layout))
+                self.run_state.ledger.correct(pending, num_bytes(answer.parts.layout))
         answers = self._reject_all(answers, self.find_inconsistent(answers))
         diverged = find_diverged([answer.degenerate for answer in answers])
         answers = self._reject_all(answers, diverged)
@@ -205,12 +205,14 @@ class Inbox:
         yield from decoded if self.sums is None else self._sum(decoded, self.sums)
         yield from (a for a in answers if not isinstance(a, ParsedReply))
 
-    def parse_reply(self, asked: PendingRequest, message: Message) -> ReceivedReply:
+    def parse_reply(self, pending: PendingRequest, message: Message) -> ReceivedReply:
         """Parse a reply; raise `CompressionError` if it is unusable by itself."""
         if is_compressed(message):
-            return ParsedReply.parse(asked, message)
-        returned = Model(dict(message.content.array_records.items()), asked.sent)
-        return ReceivedReply.inspect(asked, message, asked.sent.views, returned.views)
+            return ParsedReply.parse(pending, message)
+        returned = Model(dict(message.content.array_records.items()), pending.sent)
+        return ReceivedReply.inspect(
+            pending, message, pending.sent.views, returned.views
+        )
 
     def find_inconsistent(self, answers: Sequence[ReceivedReply]) -> Rejections:
         """Yield the replies that the strategy cannot aggregate with the others."""
@@ -228,7 +230,7 @@ class Inbox:
         """Reject some replies, and return the others."""
         errors = dict(rejections)
         for i, error in sorted(errors.items()):
-            self.reject(answers[i].asked, answers[i].message, error)
+            self.reject(answers[i].pending, answers[i].message, error)
         return [answer for i, answer in enumerate(answers) if i not in errors]
 
     def _decode_updates(self, answers: Sequence[ParsedReply]) -> Iterator[ParsedReply]:
@@ -243,27 +245,27 @@ class Inbox:
                 self._close_request(answer, update)
                 self._keep_clipping_bound(answer)
             except CompressionError as error:
-                self.reject(answer.asked, answer.message, error)
+                self.reject(answer.pending, answer.message, error)
                 continue
             if isinstance(update, ParsedUpdate):
                 assert self.sums is not None
                 # Updates for an aggregated feedback state are already weighted. Others
                 # are weighted by their examples here, and converted to model units,
                 # because each client may have its own learning rate.
-                factor, request = 1.0, answer.asked.request
+                factor, request = 1.0, answer.pending.request
                 if request.zero_step or not named(request.feedback).has_share:
                     factor = answer.num_examples * request.unit / answer.weight
                     factor *= answer.scale
-                self.sums.add_update(answer.asked.client, update, factor)
+                self.sums.add_update(answer.pending.client, update, factor)
             yield answer
 
     def _sum(self, added: Iterable[ParsedReply], sums: UpdateSum) -> list[ParsedReply]:
         """Finish the sum; reject the replies whose sketches cannot be decoded."""
-        accepted = {answer.asked.client: answer for answer in added}
+        accepted = {answer.pending.client: answer for answer in added}
         self.total, failed = sums.finalize()
         for client, failure in failed.items():
             answer = accepted.pop(client)
-            self.reject(answer.asked, answer.message, failure)
+            self.reject(answer.pending, answer.message, failure)
         return list(accepted.values())
 
     def _detect_clipping(self, answers: Sequence[ParsedReply]) -> None:
@@ -271,7 +273,7 @@ class Inbox:
         run_state = self.run_state
         if run_state.limit.factor is None:
             return
-        lossy = (a.reply.norms for a in answers if not a.asked.bypass)
+        lossy = (a.reply.norms for a in answers if not a.pending.bypass)
         run_state.clipping.observe([norms for norms in lossy if norms])
         if bound := max(run_state.clipping.bounds):
             has_share = run_state.feedback_state.feedback.has_share
@@ -279,7 +281,7 @@ class Inbox:
 
     def _keep_clipping_bound(self, answer: ParsedReply) -> None:
         """Scale an update down if its residual makes it exceed the clients' bound."""
-        clipping, request = self.run_state.clipping, answer.asked.request
+        clipping, request = self.run_state.clipping, answer.pending.request
         if not (answer.reply.norms and any(clipping.bounds)):
             return
         update = answer.update
@@ -302,22 +304,22 @@ class Inbox:
             If the reply is late or repeated.
         """
         feedback_state = self.run_state.feedback_state
-        individually = answer.asked.needs_individual_update
-        zero_step = answer.asked.request.zero_step
+        individually = answer.pending.needs_individual_update
+        zero_step = answer.pending.request.zero_step
         if zero_step:
             check_zero_step(answer.reply)
-        if answer.asked.is_overtaken:
+        if answer.pending.is_overtaken:
             assert not isinstance(update, ParsedUpdate)  # only custom loops overtake
             answer.update = _complete_overtaken_update(answer, update)
             return
-        feedback_state.close_request(answer.asked.client, answer.reply)
+        feedback_state.close_request(answer.pending.client, answer.reply)
         if isinstance(update, ParsedUpdate):
             return
         if isinstance(feedback_state, PerClientFeedbackState) and not zero_step:
             examples = 1.0 if individually else answer.num_examples / answer.weight
             update_id = answer.reply.update_id
             update = feedback_state.update_client_copy(
-                answer.asked.client, update_id, update, examples
+                answer.pending.client, update_id, update, examples
             )
             if not individually:
                 return
@@ -326,7 +328,7 @@ class Inbox:
     def record_accepted(self, answer: ParsedReply) -> None:
         """Record the statistics of an accepted reply, and log its warnings."""
         run_state = self.run_state
-        round_ = answer.asked.round
+        round_ = answer.pending.round
         reply = answer.reply
         run_state.ledger.add_seconds(round_, "encode", reply.encode_seconds)
         for record in answer.message.content.metric_records.values():
@@ -334,20 +336,20 @@ class Inbox:
             if isinstance(gradients, int) and gradients > 0:
                 run_state.ledger.add_gradients(round_, gradients)
         if reply.error_dropped:
-            log(WARNING, _DROPPED, run_state.advice.who, answer.asked.client)
+            log(WARNING, _DROPPED, run_state.advice.who, answer.pending.client)
         run_state.ledger.add_arrays("up", answer.costs)
         masks = answer.corrections.iter_encoded_masks()
-        run_state.known_masks.record_reply(answer.asked.client, masks)
+        run_state.known_masks.record_reply(answer.pending.client, masks)
         run_state.advice.warn_of_harmful_rules(answer)
         run_state.advice.warn_of_error_floor(answer)
-        spec = answer.asked.request.codec
+        spec = answer.pending.request.codec
         run_state.advice.warn_of_exceeded_limit("up", ModelCodec(spec), answer.costs)
         if isinstance(run_state.downlink, Downlink):
-            identities = answer.asked.sent.identities
+            identities = answer.pending.sent.identities
             run_state.downlink.planner.record_reply(answer.parts.plans, identities)
             if not run_state.is_private and (rms := answer.measure_update_rms()):
                 activity = run_state.downlink.activity
-                activity.record_update(answer.asked.client, round_, rms)
+                activity.record_update(answer.pending.client, round_, rms)
         if not (run_state.has_variates or run_state.is_private):
             run_state.has_variates = returns_variates(answer)
         if run_state.uplink is not None and run_state.uplink.has_shared_step:
@@ -355,7 +357,7 @@ class Inbox:
                 run_state.rate_controller.record_reply(answer)
             if reply.manifest.nmse:
                 run_state.ledger.add_error(round_, reply.manifest.nmse)
-        if run_state.moment_average is not None and not answer.asked.is_overtaken:
+        if run_state.moment_average is not None and not answer.pending.is_overtaken:
             run_state.moment_average.accept_moments(answer, run_state.ledger)
 
     def decompress_replies(
@@ -407,7 +409,7 @@ class Inbox:
             restored.append(message := answer.reconstruct_message())
             if not isinstance(answer, ParsedReply):
                 continue
-            if answer.asked.is_open and not answer.asked.request.zero_step:
+            if answer.pending.is_open and not answer.pending.request.zero_step:
                 staged.append(answer.staged_update)
             self.record_accepted(answer)
             build_unread_arrays(message.content.array_records)
@@ -439,31 +441,33 @@ class Inbox:
     ) -> list[Message]:
         """Restore the arrays of evaluation replies."""
         whole = []
-        for asked, message in matched:
+        for pending, message in matched:
             try:
-                whole.append(self.restore_evaluation_reply(asked, message))
+                whole.append(self.restore_evaluation_reply(pending, message))
             except CompressionError as error:
-                self.reject(asked, message, error)
+                self.reject(pending, message, error)
         return whole
 
     def restore_evaluation_reply(
-        self, asked: PendingRequest, message: Message
+        self, pending: PendingRequest, message: Message
     ) -> Message:
         """Restore one reply to an evaluation; raise `CompressionError` if invalid."""
         if is_compressed(message):
-            message, costs = restore_evaluation_reply(message, asked.sent)
-            self.run_state.ledger.correct(asked, sum(c.dense_bytes for c in costs))
+            message, costs = restore_evaluation_reply(message, pending.sent)
+            self.run_state.ledger.correct(pending, sum(c.dense_bytes for c in costs))
             self.run_state.ledger.add_arrays("up", costs)
         return message
 
-    def reject(self, asked: PendingRequest, message: Message, error: Exception) -> None:
+    def reject(
+        self, pending: PendingRequest, message: Message, error: Exception
+    ) -> None:
         """Log and count an unusable reply, and replace it with an error."""
         what = "evaluation"
-        if asked.purpose == "train":
+        if pending.purpose == "train":
             what = "reply"
-            self.run_state.ledger.add_dropped(asked.round)
+            self.run_state.ledger.add_dropped(pending.round)
         text = "%s: rejected the %s of %s: %s"
-        log(WARNING, text, self.run_state.advice.who, what, asked.client, error)
+        log(WARNING, text, self.run_state.advice.who, what, pending.client, error)
         self.rejected.append(error_reply(message, str(error)))
 
     def _update_norms(self, answer: ParsedReply, update: Decoded) -> list[UpdateNorm]:
@@ -476,19 +480,19 @@ class Inbox:
         norm = (
             update.norm if isinstance(update, ParsedUpdate) else _compute_norm(update)
         )
-        asked = answer.asked
+        pending = answer.pending
         return [
             UpdateNorm(
                 # At learning rate 0, updates have other units than the typical norm.
-                NormLimit(None) if asked.request.zero_step else self.run_state.limit,
-                asked.client,
+                NormLimit(None) if pending.request.zero_step else self.run_state.limit,
+                pending.client,
                 max(
                     norm / answer.weight,
-                    answer.measure_other_changes() / asked.request.unit,
+                    answer.measure_other_changes() / pending.request.unit,
                 ),
                 first=answer.reply.base == 0,
                 num_examples=answer.num_examples,
-                model_norm=lambda: asked.sent.norm / asked.request.unit,
+                model_norm=lambda: pending.sent.norm / pending.request.unit,
             )
         ]
 
@@ -510,12 +514,12 @@ def _complete_overtaken_update(answer: ParsedReply, update: Update) -> Update:
     ProtocolError
         If the reply belongs to another request, or builds on an unknown state.
     """
-    request, reply = answer.asked.request, answer.reply
+    request, reply = answer.pending.request, answer.reply
     if (reply.run_id, reply.request_id) != (request.run_id, request.request_id):
         raise ProtocolError("it answers another request than its message holds")
     if request.zero_step or not named(request.feedback).has_share or reply.base == 0:
         return update
-    before = answer.asked.client_copy
+    before = answer.pending.client_copy
     if before is None or reply.base != request.applied:
         raise ProtocolError("it builds on a feedback state that the server lacks")
     return {n: before[n].double() + x if n in before else x for n, x in update.items()}

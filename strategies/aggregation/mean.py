@@ -52,9 +52,9 @@ def build_mean(
     Each client decides how it sends an array, so only what `can_be_averaged` compares
     may be taken from the first reply.
     """
-    first, sent = accepted[0], accepted[0].asked.sent
+    first, sent = accepted[0], accepted[0].pending.sent
     has_share = feedback_state.feedback.has_share
-    unit = first.asked.request.unit if has_share else 1.0
+    unit = first.pending.request.unit if has_share else 1.0
     masked = {name for a in accepted for name in a.corrections.masked} - sent.personal
     # A mask is not linear, so such arrays are decoded and averaged like exact ones. An
     # aggregated feedback state has only a sum, which gets the zeros of all masks.
@@ -118,7 +118,7 @@ def _intersect_zeros(accepted: Sequence[ParsedReply], name: str) -> Correction:
             own = a.corrections[name].zeros if name in a.corrections else None
             zeros &= False if own is None else own
         else:
-            x = a.exact[name].numpy() if name in a.exact else a.asked.sent.views[name]
+            x = a.exact[name].numpy() if name in a.exact else a.pending.sent.views[name]
             zeros &= x.reshape(-1) == 0.0
     return Correction(len(zeros), zeros)
 
@@ -159,7 +159,7 @@ def _average_values(
     the arrays that some clients did, to be added to their compressed updates. A client
     that omitted an array has left it unchanged.
     """
-    sent = accepted[0].asked.sent
+    sent = accepted[0].pending.sent
     total: dict[str, Tensor] = {}
     weights: dict[str, float] = {}
     for a in accepted:

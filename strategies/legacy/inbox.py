@@ -49,13 +49,13 @@ class LegacyInbox(Inbox):
 
     exchanges: Mapping[str, Exchange]
 
-    def parse_reply(self, asked: PendingRequest, message: Message) -> ReceivedReply:
+    def parse_reply(self, pending: PendingRequest, message: Message) -> ReceivedReply:
         """See `Inbox`. The arrays of an uncompressed result are named by position."""
         if is_compressed(message):
-            return ParsedReply.parse(asked, message)
+            return ParsedReply.parse(pending, message)
         if (exchange := self._find_exchange(message)) is None:
-            return ReceivedReply(asked, message, frozenset())
-        sides = read_valid_arrays(exchange.sent), self._read_result(asked, message)
+            return ReceivedReply(pending, message, frozenset())
+        sides = read_valid_arrays(exchange.sent), self._read_result(pending, message)
         names = exchange.names or [str(i) for i in range(len(sides[0]))]
         sent, returned = (
             {
@@ -65,21 +65,21 @@ class LegacyInbox(Inbox):
             }
             for side in sides
         )
-        return ReceivedReply.inspect(asked, message, sent, returned)
+        return ReceivedReply.inspect(pending, message, sent, returned)
 
     def restore_evaluation_reply(
-        self, asked: PendingRequest, message: Message
+        self, pending: PendingRequest, message: Message
     ) -> Message:
         """See `Inbox`. The result of ``get_parameters`` counts as an evaluation too."""
         if self._find_exchange(message) is not None and not is_compressed(message):
-            self._read_result(asked, message)
-        return super().restore_evaluation_reply(asked, message)
+            self._read_result(pending, message)
+        return super().restore_evaluation_reply(pending, message)
 
     def _find_exchange(self, message: Message) -> Exchange | None:
         return self.exchanges.get(message.metadata.reply_to_message_id)
 
     def _read_result(
-        self, asked: PendingRequest, message: Message
+        self, pending: PendingRequest, message: Message
     ) -> list[NDArray[Any] | None]:
         """Return the arrays of an uncompressed result; `WireError` if it is invalid."""
         read_num_examples(message.content.metric_records, "num-examples")
@@ -93,7 +93,7 @@ class LegacyInbox(Inbox):
             )
             raise WireError(msg)
         arrays = _read_arrays(parameters)
-        is_requested = asked.request is not NO_REQUEST
+        is_requested = pending.request is not NO_REQUEST
         if is_requested and arrays and all(x is not None for x in arrays):
             msg = (
                 "expected a compressed update, found uncompressed arrays; nothing may "

@@ -54,7 +54,7 @@ class RateController:
         The step is reset if it was found for a few values while all others were sent
         more precisely, because it would be far too fine for the others.
         """
-        asked = answer.asked
+        pending = answer.pending
         reply = answer.reply
         layout = answer.parts.lossy
         plans = answer.parts.plans
@@ -64,13 +64,13 @@ class RateController:
         known = max(self.max_numel, self._last_numel)
         if 0 < _RESET_FACTOR * known < numel:
             self.step = StepController()
-            self._reset_round = asked.round
+            self._reset_round = pending.round
             self._options = 0, {}
         self.max_numel = max(numel, self.max_numel)
         is_informative = (
-            asked.round != self._reset_round and _RESET_FACTOR * numel >= known
+            pending.round != self._reset_round and _RESET_FACTOR * numel >= known
         )
-        if not is_informative or asked.request.zero_step:
+        if not is_informative or pending.request.zero_step:
             return
         is_refined = any(p.reason is Reason.LARGE_UPDATE for p in plans.values())
         if is_refined or reply.reaches_bit_limit:
@@ -78,10 +78,10 @@ class RateController:
             # correct the shared step, so they search again.
             self.step.value = self.step.size = 0.0
             return
-        codec = ModelCodec(asked.request.codec)
+        codec = ModelCodec(pending.request.codec)
         header_bytes = 0
         if self.step.counts_headers(codec):
             parts = len(reply.lossy) + len(reply.corrections) + len(reply.exact)
             header_bytes = len(reply_bytes(answer.message)) - parts
         sizes = sizes_relative_to_target(codec, answer.encoded, header_bytes)
-        self.step.record_reply(asked.request, reply.manifest, *sizes)
+        self.step.record_reply(pending.request, reply.manifest, *sizes)

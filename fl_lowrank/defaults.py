@@ -29,8 +29,6 @@ DEFAULT_UPLINK_BITS = 1.0
 DEFAULT_DOWNLINK = (
     "waterfill(ratio=0.01, overall=2.0, updates=exponential(0.5, 1.6, rounds=12))"
 )
-#: In runs that evaluate on clients, ``updates`` is multiplied by this factor.
-EVALUATION_FACTOR = 0.625
 #: The defaults for strategies with a server optimizer; the uplink saves at most 40x.
 MOMENTUM_UPLINK = "waterfill(ratio=0.025, nmse=0.02)"
 MOMENTUM_DOWNLINK = "waterfill(ratio=0.02, overall=2.0, updates=1.0)"
@@ -39,8 +37,6 @@ VARIATES_UPLINK = "waterfill(nmse=0.001)"
 VARIATES_DOWNLINK = "waterfill(ratio=0.01, overall=0.5, updates=0.1)"
 #: The default downlink of releases 0.6 to 0.8: 2% of the model's bytes, or more.
 DOWNLINK_50X = "waterfill(ratio=0.02, nmse=exponential(0.05, 0.9, rounds=20))"
-#: The largest error target while the server factors its model again, as by an SVD.
-REFACTORED_NMSE = 0.0002
 #: Selects the default downlink, unless the model is tiny or the uplink is lossless.
 AUTO = "auto"
 #: Seconds after which a request expires if the app sets no timeout.
@@ -71,10 +67,7 @@ PRESETS = {
 
 def selects_default_downlink(value: object) -> bool:
     """Return whether a ``downlink`` setting is True, also as a string."""
-    try:
-        return values.parse_bool("downlink", "downlink", value)
-    except SettingError:
-        return False
+    return _read_switch(value) is True
 
 
 def resolve_downlink_setting(
@@ -86,9 +79,15 @@ def resolve_downlink_setting(
     """
     if value is None or isinstance(value, Compressor):
         return value
+    is_on = _read_switch(value)
+    if is_on is not None:
+        return DEFAULT_DOWNLINK if is_on else None
+    return None if values.is_none(str(value)) else str(value)
+
+
+def _read_switch(value: object) -> bool | None:
+    """Return a ``downlink`` setting as True or False; None if it is neither."""
     try:
-        is_on = values.parse_bool("downlink", "downlink", value)
+        return values.parse_bool("downlink", "downlink", value)
     except SettingError:
-        text = str(value)
-        return None if values.is_none(text) else text
-    return DEFAULT_DOWNLINK if is_on else None
+        return None

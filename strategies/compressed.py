@@ -376,7 +376,7 @@ class Compressed(Strategy):
             size = Model({"": self._current_run.progress.arrays}).num_bytes
             downlink = None
             if isinstance(link, Downlink) and size >= link.min_bytes:
-                downlink = link.codec
+                downlink = link.requirements.spec
         log(INFO, "\t├──> Downlink: %s", downlink or "uncompressed")
         if settings.moments is not None:
             log(INFO, "\t├──> Moments: %s", settings.moments)

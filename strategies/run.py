@@ -16,6 +16,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 from fl_lowrank.defaults import DEFAULT_TIMEOUT
+from fl_lowrank.downlink.precision import Requirements
 from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.errors import SettingError
 from fl_lowrank.feedback_state.create import create_server_state
@@ -135,7 +136,6 @@ class Run:
             evict_after=settings.evict_after,
             in_flight=InFlight(overlaps_evaluation=overlaps),
             is_private=settings.is_private,
-            has_default_downlink=settings.has_default_downlink,
         )
         if is_single_round and settings.uplink and settings.uplink.has_error_target:
             self.state.recovery = Recovery(uncompressed=True, cause=Cause.SINGLE_ROUND)
@@ -214,16 +214,19 @@ class Run:
         self._protect_client_vectors()
         if run_state.uplink is not None:
             run_state.narrow_arrays = list_narrow_arrays(initial)
+        if run_state.uplink is not None and settings.downlink is not None:
             run_state.downlink = downlinks.create_downlink(
-                settings.downlink,
+                Requirements(
+                    settings.downlink,
+                    settings.has_default_downlink,
+                    settings.has_server_optimizer,
+                    settings.has_adaptive_optimizer,
+                ),
                 initial,
                 run_state.uplink.exact,
                 settings.seed,
                 state,
                 auto=settings.auto_downlink,
-                amplifies_updates=settings.has_server_optimizer,
-                follows_moves=settings.has_adaptive_optimizer
-                and settings.has_default_downlink,
                 replays=self.replays,
             )
         run_state.begin(state)

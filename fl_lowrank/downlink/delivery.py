@@ -12,7 +12,7 @@ from ..plan.causes import Cause
 from ..plan.downlink import DownlinkPlanner, Plans, plan_initial_arrays
 from ..plan.facts import Patterns
 from ..plan.relations import find_predictors
-from ..plan.rules import Mode
+from ..plan.rules import Mode, Reason
 from ..rng import Rng
 from ..types import Tensors, all_finite
 from ..wire.payloads import layout_of
@@ -20,7 +20,7 @@ from ..wire.protocol_versions import CORRECTIONS
 from .delta import NotFiniteError
 from .encoder import Delta
 from .message import Link
-from .precision import MIN_MODEL_BYTES, choose_precision, follows_updates
+from .precision import MIN_MODEL_BYTES, Requirements, choose_precision, follows_updates
 from .reference_model import ZERO_MODEL, fingerprint, rearrange
 from .store import ZEROS, History, Reference, ReferenceStore
 from .target import Target
@@ -33,14 +33,23 @@ MAX_ENCODINGS = 16
 class Encoding:
     """A model as a reference, plus a delta that clients do not store.
 
-    ``plans`` replace those of the delivery, and ``new`` are the arrays of
-    which the clients held nothing useful.
+    Attributes
+    ----------
+    reference : Reference
+        What the clients store.
+    rest : bytes
+        A delta that they add for this message only; usually empty.
+    plans : Mapping
+        The plans of the newest delta. Empty if a stored reference has needed none.
+    new, reason
+        See `Precision`, of that delta.
     """
 
     reference: Reference
     rest: bytes = b""
     plans: Plans = field(default_factory=dict)
     new: Collection[str] = ()
+    reason: Reason | None = None
 
 
 @dataclass
@@ -51,7 +60,7 @@ class Delivery:
     ----------
     number : int
         Number of rounds that produced the model.
-    update_rms : float
+    update_rms : float, optional
         See `choose_precision`.
     shares, joins : bool
         Whether returning clients, and new ones, replay links to share a reference.
@@ -67,7 +76,7 @@ class Delivery:
     """
 
     number: int
-    update_rms: float
+    update_rms: float | None
     shares: bool
     joins: bool
     interval: float
@@ -92,7 +101,7 @@ class Sender:
     """Encodes a target, and stores the references that result.
 
     ``cause`` says why the target must arrive exactly, if it must. For ``replays`` and
-    ``follows_moves``, see `Downlink`.
+    ``requirements``, see `Downlink`.
     """
 
     target: Target
@@ -104,7 +113,7 @@ class Sender:
     rng: Rng
     cause: Cause | None
     replays: bool
-    follows_moves: bool
+    requirements: Requirements
 
     def _list_created(self) -> list[Reference]:
         return [*filter(None, map(self.store.references.get, self.delivery.created))]
@@ -231,12 +240,12 @@ class Sender:
         remainder = encode_remainder(target, delta.result, delta.plans)
         is_due = age >= delivery.interval or not base.arrays or delta.has_limits
         if (is_first or not is_due) and not remainder:
-            return Encoding(base, data, delta.plans, new)
+            return Encoding(base, data, delta.plans, new, delta.precision.reason)
         history = History(target.projections, delta.precision.frozen, delta.state)
         result = self._add_reference(delta.result, history, base, data)
         if remainder:
             result.digest = ""  # the reference alone is not the model
-        return Encoding(result, remainder, delta.plans, new)
+        return Encoding(result, remainder, delta.plans, new, delta.precision.reason)
 
     def _create_delta(
         self, held: Tensors, history: History, age: int, *, is_first: bool
@@ -249,13 +258,12 @@ class Sender:
         else:  # a longer absence may count as a jump, and get a more precise delta
             rounds = min(age, delivery.interval)
         precision = choose_precision(
+            self.requirements,
             target,
             history,
-            self.codec,
             delivery.update_rms,
             rounds,
             is_first=is_first,
-            follows_moves=self.follows_moves,
         )
         plans = dict(self.delivery.plans)
         plans |= plan_initial_arrays(

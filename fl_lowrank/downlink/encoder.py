@@ -12,7 +12,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from ..compressors import F16, Budget, Ecsq, Identity, Waterfill
+from ..compressors import F16, Ecsq, Identity
 from ..compressors.quantization.sparse_dithering import MIN_ERROR
 from ..model.codec import ModelCodec
 from ..model.corrections import Correction, find_mask, pack_corrections, zero_entries
@@ -35,7 +35,7 @@ from ..rng import Rng
 from ..types import Compressor, State, Tensors, all_finite
 from ..wire.protocol_versions import CORRECTIONS
 from .delta import add_change, difference, join_delta
-from .precision import Precision
+from .precision import Precision, compute_rounding_error
 from .target import Target
 
 
@@ -66,9 +66,8 @@ class Delta(Draft):
 
     def compress(self) -> bytes:
         """Return the encoded delta; raise `NotFiniteError` if there is none."""
-        codec = self.precision.codec
         self.model = NumpyViews(self.target.tensors)
-        self.limits_error = bool(self.patterns and codec.shared_compressor)
+        self.limits_error = self.patterns is not None and self.precision.is_refinable
         self._change = difference(
             self.target.tensors, self.reference, self.target.lossy
         )
@@ -83,11 +82,7 @@ class Delta(Draft):
             for name, limit in self.precision.limits.items()
             if name in self.precision.tolerances
         }
-        if self.precision.new:  # the exception from a hard size limit
-            codec = codec.with_compressors(
-                lambda c: Waterfill(bytes=c.bytes) if isinstance(c, Budget) else c
-            )
-        encode_and_review(self, codec)
+        encode_and_review(self, self.precision.codec)
         self.state = {} if self.precision.new else self._next_state
         return join_delta(self.corrections, self.data)
 
@@ -116,8 +111,8 @@ class Delta(Draft):
         limits = dict(self.precision.limits)
         for name in self.select_names(Mode.RELATIVE):
             # Relative rounding alone would leave a fifth of a long absence.
-            step = self.precision.step
-            limits.setdefault(name, self.model[name].size * step * step / 12.0)
+            by_step = compute_rounding_error(self.model[name].size, self.precision.step)
+            limits.setdefault(name, by_step)
             if name in self._overrides or name in self.precision.new:
                 self._overrides[name] = self._meet_limit(name, limits[name])
         while True:

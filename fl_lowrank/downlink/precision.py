@@ -1,34 +1,166 @@
-"""Decides how precisely a delta sends each array."""
+"""Decides how precisely a delta sends each array.
+
+`choose_precision` makes the decision, and nothing in this module has state. The encoder
+meets the limits that result. Afterwards, `fl_lowrank.model.review` checks the decoded
+arrays, as it does for an update, and can only make them more precise.
+"""
 
 from __future__ import annotations
 
 import math
 import sys
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from statistics import median
 
+from ..compat.compressors import downgrade_downlink_spec
+from ..compressors import Budget, Waterfill
 from ..compressors.quantization.sparse_dithering import MIN_ERROR
+from ..defaults import VARIATES_DOWNLINK
 from ..model.codec import ModelCodec
+from ..parsing.scheduled import Scheduled, parse_scheduled
+from ..plan.rules import Reason
 from ..plan.small_arrays import is_small
 from ..plan.values import compute_squared_norm
+from ..types import Compressor
 from .store import History
 from .target import Target
 
-#: The largest error of an array in its first message, at about six bits per entry.
-START_NMSE = 0.0005
-#: The usual size of a first message, as a fraction of the model's bytes.
-START_RATIO = 0.2
-#: The error to which the default downlink refines an array that does not change.
-FROZEN_NMSE = 0.00001
+# An NMSE is a squared error, relative to the squared norm of what is sent.
+
 #: Smaller models are sent uncompressed, because their metadata would cost as much.
 MIN_MODEL_BYTES = 1 << 14
+#: The largest error of an array that is new to its client, at about six bits per entry.
+#: The client trains on this copy before any later delta can correct it.
+START_NMSE = 0.0005
+#: The usual size of a first message with that error, as a fraction of the model's.
+START_RATIO = 0.2
+#: The error to which an array is refined once it has proved frozen. Training cannot
+#: adapt such an array, so its error would stay for the whole run.
+FROZEN_NMSE = 0.00001
+#: The largest error target in both directions while the server factors its model again,
+#: as by an SVD. The factors change signs and order, so no later message corrects them.
+REFACTORED_NMSE = 0.0002
+#: The largest error target if clients return arrays in other shapes. The server cannot
+#: subtract what it sent from such an array, so the error enters the next model.
+_RESHAPED_NMSE = 0.01
+#: That target applies above this share of the uplink, so a small array cannot cause it.
+_RESHAPED_SHARE = 0.1
+#: Multiplies the step if clients evaluate, since the error then shows in their metrics.
+_EVALUATION_FACTOR = 0.625
 #: For the step, a delta counts as at most this fraction of the weights. Training with
 #: larger updates undoes much of the last error, which thereby enters the next model.
 _MAX_DELTA = 0.075
-#: A model that moves by this many client updates in a round is another model.
+#: Averaging cannot move a model by so many updates in a round, so it has been replaced.
 _JUMP_FACTOR = 5.0
-#: So is one at this squared distance, relative to its own squared norm.
+#: Beyond this squared distance, relative to its own squared norm, a model is unrelated
+#: to the last one: even zeros are closer, at a distance of 1.
 _UNRELATED = 1.25
+
+
+@dataclass(frozen=True)
+class Observations:
+    """What the messages of a run have shown about the app.
+
+    Attributes
+    ----------
+    has_variates : bool
+        Whether the app exchanges control variates, as SCAFFOLD does.
+    is_refactored : bool
+        Whether the server factors its model again in every round.
+    reshaped_share : float
+        The share of the uncompressed uplink that clients returned in other shapes.
+    ratio_factor : float
+        Multiplies each ``ratio``, so that a model widened to float64 costs no more.
+    """
+
+    has_variates: bool = False
+    is_refactored: bool = False
+    reshaped_share: float = 0.0
+    ratio_factor: float = 1.0
+
+
+@dataclass(frozen=True)
+class Requirements:
+    """What the settings, the strategy and the app require of all deltas.
+
+    Attributes
+    ----------
+    setting : Scheduled
+        The compressor or the per-layer rules that ``downlink=`` has selected.
+    is_default : bool
+        Whether the library has chosen that compressor, and so may replace it.
+    has_server_optimizer : bool
+        Whether the strategy may move the model further than the updates do.
+    has_adaptive_optimizer : bool
+        Whether it moves the model however small the updates are, as FedAdam does.
+    """
+
+    setting: Scheduled
+    is_default: bool = False
+    has_server_optimizer: bool = False
+    has_adaptive_optimizer: bool = False
+    observed: Observations = field(default_factory=Observations)
+
+    @cached_property
+    def spec(self) -> Scheduled:
+        """The setting, or what replaces a default for control variates."""
+        if self.is_default and self.observed.has_variates:
+            return parse_scheduled(VARIATES_DOWNLINK)
+        return self.setting
+
+    @property
+    def max_nmse(self) -> float | None:
+        """The limit on all error targets, if errors would stay in the model."""
+        if self.observed.is_refactored:
+            return REFACTORED_NMSE
+        if self.observed.reshaped_share > _RESHAPED_SHARE:
+            return _RESHAPED_NMSE
+        return None
+
+    @cached_property
+    def reason(self) -> Reason | None:
+        """Why deltas are more precise than the setting says, if they are."""
+        if self.max_nmse is not None and exceeds_error(self.spec, self.max_nmse):
+            if self.observed.is_refactored:
+                return Reason.REFACTORED
+            return Reason.RESHAPED_REPLIES
+        if self.is_default and self.observed.has_variates:
+            return Reason.VARIATES
+        return None
+
+    def create_codec(self, target: Target) -> ModelCodec:
+        """Return the codec for a model, before a step has been chosen."""
+        version = target.receiver.protocol_version
+        text = self.spec.at(target.completed_rounds + 1)
+        codec = ModelCodec(
+            downgrade_downlink_spec(text, version),
+            reads=version,
+            apart=[record.prefix for record in target.model.records if record.prefix],
+        )
+        codec = codec.with_scaled_ratios(self.observed.ratio_factor)
+        if self.max_nmse is not None:
+            codec = codec.with_error_limit(self.max_nmse)
+        return codec
+
+    def estimate_update_rms(
+        self, codec: ModelCodec, sizes: Collection[float], *, clients_evaluate: bool
+    ) -> float | None:
+        """Return the size of an update that deltas are measured by; None if unknown.
+
+        ``sizes`` holds the root mean square of each update of the last round. One
+        faulty client cannot move their median.
+        """
+        if not sizes:
+            return None
+        if not follows_updates(codec):
+            # The size then only serves to notice jumps, which an optimizer would mimic.
+            return None if self.has_server_optimizer else median(sizes)
+        # With a server optimizer, the default step is finer already.
+        if clients_evaluate and not self.has_server_optimizer:
+            return median(sizes) * _EVALUATION_FACTOR
+        return median(sizes)
 
 
 @dataclass(frozen=True)
@@ -40,12 +172,16 @@ class Precision:
     codec : ModelCodec
         The downlink's codec, with the step if it follows the clients' updates.
     step : float
-        That step; infinite if there is none.
+        The largest quantization step; infinite if nothing limits it.
     limits : dict
         The largest squared error of some arrays, whatever the codec does.
     tolerances : dict
         The squared error up to which an array needs no update. Only for arrays whose
         step follows the updates; other codecs may be more precise than the limits.
+    reason : Reason, optional
+        Why the delta is more precise than the setting says, if it is.
+    is_refinable : bool
+        Whether the review may refine the codec, which only `Waterfill` allows.
     new : set of str
         The arrays of which the client holds nothing useful.
     frozen : list of str
@@ -56,8 +192,91 @@ class Precision:
     step: float
     limits: dict[str, float]
     tolerances: dict[str, float]
+    reason: Reason | None
+    is_refinable: bool
     new: set[str]
     frozen: list[str]
+
+
+def choose_precision(
+    requirements: Requirements,
+    target: Target,
+    history: History,
+    update_rms: float | None,
+    num_rounds: float,
+    *,
+    is_first: bool,
+) -> Precision:
+    """Choose the precision of the delta from a reference to a target.
+
+    Parameters
+    ----------
+    requirements, target, history
+        What the run requires, the model to send, and the history of the reference.
+    update_rms : float, optional
+        See `Requirements.estimate_update_rms`. Under differential privacy it is always
+        None, since a step that follows the updates would reveal their size.
+    num_rounds : float
+        The rounds of training that the delta is meant to cover.
+    is_first : bool
+        Whether the delta is part of a client's first message.
+    """
+    codec = requirements.create_codec(target)
+    shared = codec.shared_compressor
+
+    # Compare the target with the model that the reference stands for.
+    moves = target.measure_moves(history.projections)
+    moved = [name for name, move in moves.items() if move > 0.0]
+    new = target.lossy.keys() - moves.keys()
+    frozen = new | (moves.keys() & history.frozen).difference(moved)
+
+    # The step is a multiple of a round's update, and small relative to the weights.
+    step = math.inf
+    stepped = set[str]()
+    if shared is not None and shared.updates and shared.overall:
+        move_rms, model_rms = _measure_rms(target, moves, moved)
+        if update_rms is None:
+            round_rms = move_rms / num_rounds
+        elif requirements.has_adaptive_optimizer and requirements.is_default:
+            round_rms = max(update_rms, move_rms / num_rounds)
+        else:
+            round_rms = update_rms
+        bounds = shared.updates * round_rms, shared.overall * _MAX_DELTA * model_rms
+        # A bound is zero if nothing has moved, and then says nothing.
+        step = min((bound for bound in bounds if bound > 0.0), default=math.inf)
+        codec = codec.with_shared_compressor(
+            replace(shared, updates=None, step=min(step, sys.float_info.max))
+        )
+        stepped = set(filter(codec.is_common, target.lossy))
+
+    # An array also counts as new if the client's copy is no useful start.
+    if is_first:
+        new.update(moves)
+    elif _has_jumped(target, moves, update_rms, num_rounds, has_step=bool(stepped)):
+        new.update(moved)
+
+    # An unchanged array is left out once it is precise, and a frozen one gets there
+    # now. Half of the tolerance, so that rounding cannot cause a second refinement.
+    unchanged = stepped.difference(moved, new)
+    tolerances = {name: _limit_error(target, name, FROZEN_NMSE) for name in unchanged}
+    limits = {name: tolerances[name] / 2.0 for name in unchanged & frozen}
+
+    # A new array must be usable at once, even beyond a hard size limit.
+    limits |= {name: _limit_error(target, name, START_NMSE, step) for name in new}
+    tolerances |= {name: limits[name] for name in new & stepped}
+    if new:
+        codec = codec.with_compressors(_soften_size_limit)
+
+    return Precision(
+        codec=codec,
+        step=step,
+        limits=limits,
+        tolerances=tolerances,
+        reason=requirements.reason,
+        is_refinable=shared is not None,
+        new=new,
+        frozen=sorted(frozen),
+    )
 
 
 def follows_updates(codec: ModelCodec) -> bool:
@@ -65,83 +284,53 @@ def follows_updates(codec: ModelCodec) -> bool:
     return bool(codec.shared_compressor and codec.shared_compressor.updates)
 
 
-def choose_precision(
-    target: Target,
-    history: History,
-    codec: ModelCodec,
-    update_rms: float,
-    num_rounds: float,
-    *,
-    is_first: bool,
-    follows_moves: bool,
-) -> Precision:
-    """Choose the precision of the delta from a reference to a target.
+def exceeds_error(spec: Scheduled, max_nmse: float) -> bool:
+    """Return whether the final error target of a schedule is above a limit."""
+    last = ModelCodec(spec.texts[-1])
+    return last.with_error_limit(max_nmse).rules != last.rules
 
-    Parameters
-    ----------
-    target, history, codec
-        The model to send, the history of the reference, and the downlink's codec.
-    update_rms : float
-        The root mean square of recent client updates. If it is 0, the step follows the
-        model's own change, which reveals nothing but the models that were sent.
-    num_rounds : float
-        The rounds of training that the delta is meant to cover.
-    is_first : bool
-        Whether the delta is part of a client's first message.
-    follows_moves : bool
-        Whether the model's change per round replaces ``update_rms`` if it is larger.
-        An adaptive server optimizer moves the model however small the updates are.
-    """
-    moves = target.measure_moves(history.projections)
-    moved = [name for name, move in moves.items() if move]
-    new = target.lossy.keys() - moves.keys()
-    frozen = new | ({*history.frozen} & moves.keys()).difference(moved)
-    move_rms, model_rms = _measure_rms(target, moves, moved)
-    step = math.inf
-    stepped = set[str]()
-    if (asked := codec.shared_compressor) and asked.updates and asked.overall:
-        rms = update_rms
-        if follows_moves or not update_rms:
-            rms = max(update_rms, move_rms / num_rounds)
-        step = asked.updates * rms or math.inf
-        step = min(step, asked.overall * _MAX_DELTA * model_rms or step)
-        finite = min(step, sys.float_info.max)
-        codec = codec.with_shared_compressor(replace(asked, updates=None, step=finite))
-        stepped = set(filter(codec.is_common, target.lossy))
-    if _has_jumped(target, moves, num_rounds * update_rms, has_step=bool(stepped)):
-        new.update(moved)
-    if is_first:
-        new.update(moves)
-    unchanged = stepped.difference(moved, new)
-    tolerances = {name: _limit_error(target, name, FROZEN_NMSE) for name in unchanged}
-    # Half of the tolerance, so that rounding cannot cause a second refinement.
-    limits = {name: tolerances[name] / 2.0 for name in unchanged & frozen}
-    limits |= {name: _limit_error(target, name, START_NMSE, step) for name in new}
-    tolerances |= {name: limits[name] for name in new & stepped}
-    return Precision(codec, step, limits, tolerances, new, sorted(frozen))
+
+def compute_rounding_error(numel: int, step: float) -> float:
+    """Return the expected squared error of entries that are rounded to a step."""
+    return numel * step * step / 12.0
+
+
+def _soften_size_limit(compressor: Compressor) -> Compressor:
+    if isinstance(compressor, Budget):
+        return Waterfill(bytes=compressor.bytes)
+    return compressor
 
 
 def _measure_rms(
     target: Target, moves: Mapping[str, float], names: Collection[str]
 ) -> tuple[float, float]:
     """Return the root mean squares of some arrays' change, and of their values."""
-    count = sum(target.lossy[name].numel for name in names) or 1
+    count = max(sum(target.lossy[name].numel for name in names), 1)
     size = compute_squared_norm(target.projections[name] for name in names)
     return math.sqrt(sum(moves[n] for n in names) / count), math.sqrt(size / count)
 
 
 def _has_jumped(
-    target: Target, moves: Mapping[str, float], by_training: float, *, has_step: bool
+    target: Target,
+    moves: Mapping[str, float],
+    update_rms: float | None,
+    num_rounds: float,
+    *,
+    has_step: bool,
 ) -> bool:
     """Return whether the weights have moved further than training explains."""
-    moved = [name for name, move in moves.items() if move]
-    # Small arrays may be hyperparameters.
+    moved = [name for name, move in moves.items() if move > 0.0]
+    # Small arrays may be hyperparameters, so they count only if no other has moved.
     large = [name for name in moved if not is_small(target.lossy[name].shape)]
     move_rms, model_rms = _measure_rms(target, moves, large or moved)
-    # A codec without a step is sized for a round of training, and would lag.
-    lags = not has_step and 0.0 < _JUMP_FACTOR * by_training < move_rms
-    least = math.sqrt(START_NMSE if lags else _UNRELATED) * model_rms
-    return move_rms > max(by_training, least)
+    if update_rms is not None:
+        by_training = num_rounds * update_rms
+        if move_rms <= by_training:
+            return False
+        if not has_step and move_rms > _JUMP_FACTOR * by_training:
+            # Such a codec is sized for a round of training, and would lag for long.
+            return move_rms > math.sqrt(START_NMSE) * model_rms
+    return move_rms > math.sqrt(_UNRELATED) * model_rms
 
 
 def _limit_error(
@@ -149,7 +338,8 @@ def _limit_error(
 ) -> float:
     """Return the squared error of an NMSE or of a step, whichever is smaller."""
     size = compute_squared_norm([target.model.views[name]])
+    # A small array costs little, and an infinite norm gives no scale: both are exact.
     if is_small(target.lossy[name].shape) or not math.isfinite(size):
         return 0.0
-    by_step = target.lossy[name].numel * step * step / 12.0
+    by_step = compute_rounding_error(target.lossy[name].numel, step)
     return min(nmse * size, max(by_step, MIN_ERROR * size))

@@ -5,13 +5,9 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
-from statistics import median
 
-from ..compat.compressors import downgrade_downlink_spec
-from ..defaults import EVALUATION_FACTOR
 from ..flower.arrays import Model
 from ..model.codec import Layout, ModelCodec
-from ..parsing.scheduled import Scheduled
 from ..plan.causes import Cause
 from ..plan.downlink import DownlinkPlanner
 from ..plan.facts import Patterns
@@ -21,7 +17,7 @@ from ..wire.refusals import Refusal
 from .client_record import ClientRecord
 from .delivery import MAX_ENCODINGS, Delivery, Sender
 from .initial import InitialModel
-from .precision import follows_updates
+from .precision import Requirements, follows_updates
 from .routes import Route, find_entry, find_route
 from .store import ZEROS, ReferenceStore
 from .target import Target
@@ -86,16 +82,14 @@ class Downlink:
 
     Attributes
     ----------
-    codec : Scheduled
-        The compressor, or per-layer rules.
+    requirements : Requirements
+        The compressor, and what else decides the precision of the deltas.
     exact : tuple of str
         Patterns of the arrays that are sent losslessly, as values.
     seed : int
         Random seed of the compressors.
     min_bytes : int
         Smaller models are sent uncompressed.
-    amplifies_updates : bool
-        Whether a server optimizer may move the model further than the updates do.
     replays : bool
         Whether every client may see every model. Only then may a message lead through
         models that its client was not sent, so that more clients share an encoding.
@@ -107,22 +101,15 @@ class Downlink:
         The largest number of clients that were connected at once.
     deliveries : dict
         The models of the present round, and what has been encoded of them.
-    max_nmse : float
-        Lowers the error targets of ``codec`` that are larger.
-    ratio_factor : float
-        Multiplies each ``ratio`` of ``codec``.
-    follows_moves : bool
-        See `choose_precision`.
     slopes : Mapping
         Only used in runs that started with release 0.5; see
         `compat.model_interpolation`.
     """
 
-    codec: Scheduled
+    requirements: Requirements
     exact: tuple[str, ...]
     seed: int
     min_bytes: int = 0
-    amplifies_updates: bool = False
     replays: bool = False
     misses_replays: bool = False
     store: ReferenceStore = field(default_factory=ReferenceStore)
@@ -132,9 +119,6 @@ class Downlink:
     initial: InitialModel = field(default_factory=InitialModel)
     activity: Activity = field(default_factory=Activity)
     deliveries: dict[str, Delivery] = field(default_factory=dict)
-    max_nmse: float = 1.0
-    ratio_factor: float = 1.0
-    follows_moves: bool = False
     slopes: Mapping[str, float] = field(default_factory=dict)
     _lossy: Layout = field(default_factory=dict)  # of the last model
     _released_at: int = ZEROS  # the newest reference at the last release
@@ -176,7 +160,7 @@ class Downlink:
         fallback : Cause, optional
             Why the clients must get the model exactly, if they must.
         """
-        target = Target(model, self.exact, receiver)
+        target = Target(model, self.exact, receiver, self.activity.number)
         cause = fallback or (None if self.activity.has_trained else Cause.NOT_TRAINED)
         sender = self._open_delivery(target, len(clients), num_nodes, cause)
         if self.initial.is_held(target, clients.values()):
@@ -224,7 +208,7 @@ class Downlink:
 
     def list_lossy_arrays(self) -> list[str]:
         """Return the arrays of the last model that clients received approximately."""
-        codec = ModelCodec(self.codec.at(max(self.activity.number, 0) + 1))
+        codec = ModelCodec(self.requirements.spec.at(max(self.activity.number, 0) + 1))
         return codec.lossy_names(self._lossy)
 
     def record_reply(self, client: str) -> None:
@@ -290,7 +274,7 @@ class Downlink:
         self, target: Target, count: int, num_nodes: int, cause: Cause | None
     ) -> Sender:
         """Return the means to encode a model, which other clients may have got."""
-        codec = self._create_codec(target)
+        codec = self.requirements.create_codec(target)
         version = target.receiver.protocol_version
         key = f"{target.digest} {target.form} {version} {cause}"
         if key not in self.deliveries:
@@ -301,7 +285,9 @@ class Downlink:
                 self._make_room(target.num_bytes)
             self.deliveries[key] = self._plan_delivery(target, codec, count, num_nodes)
         delivery = self.deliveries[key]
-        patterns = Patterns(self.exact, rules=ModelCodec(self.codec.texts[-1]).patterns)
+        patterns = Patterns(
+            self.exact, rules=ModelCodec(self.requirements.spec.texts[-1]).patterns
+        )
         delivery.plans = delivery.plans or self.planner.plan(
             target.model.views,
             patterns,
@@ -319,17 +305,8 @@ class Downlink:
             rng,
             cause,
             self.replays,
-            self.follows_moves,
+            self.requirements,
         )
-
-    def _create_codec(self, target: Target) -> ModelCodec:
-        text = downgrade_downlink_spec(
-            self.codec.at(self.activity.number + 1), target.receiver.protocol_version
-        )
-        prefixes = [record.prefix for record in target.model.records if record.prefix]
-        codec = ModelCodec(text, reads=target.receiver.protocol_version, apart=prefixes)
-        codec = codec.with_scaled_ratios(self.ratio_factor)
-        return codec.with_error_limit(self.max_nmse) if self.max_nmse < 1.0 else codec
 
     def _plan_delivery(
         self, target: Target, codec: ModelCodec, count: int, num_nodes: int
@@ -343,11 +320,9 @@ class Downlink:
             target, codec, audience, num_nodes
         )
         interval = self._compute_interval(num_nodes)
-        update_rms = median(activity.updates.values() or [0.0])
-        if not follows_updates(codec):
-            update_rms *= not self.amplifies_updates
-        elif activity.has_evaluated and not self.amplifies_updates:
-            update_rms *= EVALUATION_FACTOR
+        update_rms = self.requirements.estimate_update_rms(
+            codec, activity.updates.values(), clients_evaluate=activity.has_evaluated
+        )
         return Delivery(
             activity.number,
             update_rms,

@@ -36,6 +36,8 @@ class Target:
     ----------
     model : Model
         The arrays, as the strategy has sent them.
+    completed_rounds : int
+        Number of rounds that have produced the model.
     receiver : Capabilities
         What all recipients can decode.
     lossy : Layout
@@ -45,9 +47,14 @@ class Target:
     """
 
     def __init__(
-        self, model: Model, patterns: Sequence[str], receiver: Capabilities
+        self,
+        model: Model,
+        patterns: Sequence[str],
+        receiver: Capabilities,
+        completed_rounds: int = 0,
     ) -> None:
         self.model = model
+        self.completed_rounds = completed_rounds
         self.receiver = receiver
         self.lossy, self._exact = split_lossy_and_exact(model.layout, patterns)
         self.num_bytes = self.count_bytes(self.lossy)

@@ -281,7 +281,7 @@ def _load_activity(stored: Mapping[str, Any]) -> Activity:
 def _save_delivery(delivery: Delivery) -> dict[str, Any]:
     return {
         "number": delivery.number,
-        "update_rms": delivery.update_rms,
+        "update_rms": delivery.update_rms or 0.0,
         "replays": delivery.shares,
         "joins": delivery.joins,
         "interval": delivery.interval,
@@ -294,7 +294,7 @@ def _save_delivery(delivery: Delivery) -> dict[str, Any]:
 def _load_delivery(stored: Mapping[str, Any]) -> Delivery:
     return Delivery(
         number=stored["number"],
-        update_rms=stored["update_rms"],
+        update_rms=stored["update_rms"] or None,
         shares=stored["replays"],
         joins=stored["joins"],
         interval=stored["interval"],

@@ -9,7 +9,7 @@ from flwr.app import ArrayRecord, Message, RecordDict
 
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.defaults import AUTO, resolve_downlink_setting
-from fl_lowrank.downlink.precision import MIN_MODEL_BYTES
+from fl_lowrank.downlink.precision import MIN_MODEL_BYTES, Requirements
 from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.arrays import Model, layout_of_views, views_of
@@ -65,15 +65,13 @@ def parse_setting(
 
 
 def create_downlink(
-    codec: Scheduled | None,
+    requirements: Requirements,
     arrays: ArrayRecord,
     exact: Sequence[str],
     seed: int,
     state: Mapping[str, Any],
     *,
     auto: bool,
-    amplifies_updates: bool,
-    follows_moves: bool,
     replays: bool,
 ) -> Downlink | None:
     """Create the downlink for a run; return None if models are sent uncompressed.
@@ -81,17 +79,15 @@ def create_downlink(
     With ``"auto"``, each model that is small is sent uncompressed, and so is a resumed
     run that was uncompressed before. Raises `SettingError` like `check_codec`.
     """
-    if codec is None or (auto and state and state["downlink"] is None):
+    if auto and state and state["downlink"] is None:
         return None
-    check_codec(codec, layout_of_views(views_of(arrays)), exact)
+    check_codec(requirements.setting, layout_of_views(views_of(arrays)), exact)
     return Downlink(
-        codec,
+        requirements,
         tuple(exact),
         seed,
         MIN_MODEL_BYTES if auto else 0,
-        amplifies_updates,
         replays,
-        follows_moves=follows_moves,
     )
 
 

@@ -19,7 +19,7 @@ from fl_lowrank.model.codec import read_sizes
 from fl_lowrank.model.exact_arrays import encode_exact
 from fl_lowrank.model.lazy import merge, select
 from fl_lowrank.plan.causes import Cause
-from fl_lowrank.plan.costs import ArrayCost, divide_group_sizes
+from fl_lowrank.plan.costs import ArrayCost, divide_group_sizes, explain_precision
 from fl_lowrank.plan.rules import Mode, Reason
 from fl_lowrank.types import Tensors
 from fl_lowrank.wire.manifest import Manifest
@@ -109,8 +109,12 @@ def _list_costs(
         groups += list_sizes(data, lossy)
     sizes = divide_group_sizes(groups, dense)
     is_fallback = sender.cause and sender.cause.reason is Reason.FALLBACK
+    if route.encoding.plans:
+        plans, tightened = route.encoding.plans, route.encoding.reason
+    else:  # the message has no new delta
+        plans, tightened = sender.delivery.plans, sender.requirements.reason
     costs = []
-    for name, plan in (route.encoding.plans or sender.delivery.plans).items():
+    for name, plan in plans.items():
         size = sizes[name] + dense[name] * (name in whole)
         cost = ArrayCost(name, plan.mode, plan.reason, size, dense[name])
         if is_fallback or (plan.is_lossy and name in whole):
@@ -119,4 +123,4 @@ def _list_costs(
         elif plan.is_lossy and (route.start == ZEROS or name in route.encoding.new):
             cost = cost._replace(reason=route.reason)
         costs.append(cost)
-    return costs
+    return explain_precision(costs, tightened)

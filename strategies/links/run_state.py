@@ -16,10 +16,9 @@ from fl_lowrank.compat.model_interpolation import interpolate_to_client_model
 from fl_lowrank.compat.specs import strip_ahead_setting
 from fl_lowrank.compressors import plugins
 from fl_lowrank.defaults import (
-    REFACTORED_NMSE,
-    VARIATES_DOWNLINK,
     VARIATES_UPLINK,
 )
+from fl_lowrank.downlink.precision import REFACTORED_NMSE, Observations, exceeds_error
 from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.feedback import Feedback
 from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
@@ -30,9 +29,9 @@ from fl_lowrank.flower.internals import log, make_message
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.known_masks import KnownMasks
 from fl_lowrank.model.step_controller import StepController
-from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
+from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.plan.causes import Cause
-from fl_lowrank.plan.costs import ArrayCost, explain_precision, list_uncompressed
+from fl_lowrank.plan.costs import ArrayCost, list_uncompressed
 from fl_lowrank.plan.facts import Patterns
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.rng import stream
@@ -70,10 +69,6 @@ _LOSSLESS = "identity()"
 _NEWEST_REQUEST = replace(REQUEST_TEMPLATE, protocol_version=protocol_versions.NEWEST)
 _NO_MODEL = SentModel({})
 _NUM_ROUND_SEEDS = 1 << 32
-#: A reshaped array has no base, so it carries the downlink's error into the next model.
-#: This error target applies if such arrays make up a share of the uncompressed uplink.
-_RESHAPED_NMSE = 0.01
-_RESHAPED_SHARE = 0.1
 _RESENT = "%s: sending %s its request again (%s)"
 _REMOVED = "%s: removed %s from the feedback state"
 
@@ -174,7 +169,6 @@ class RunState:
     ratio_factor: float = 1.0
     has_variates: bool = False
     is_private: bool = False
-    has_default_downlink: bool = False
     refactoring: RefactoringDetector = field(default_factory=RefactoringDetector)
     in_flight: InFlight = field(default_factory=InFlight)
     num_nodes: int = 0
@@ -301,7 +295,6 @@ class RunState:
             single = {a.client: message for message, a in pairs if not a.bypass}
             by_client = {a.client: a for a in asked if not a.bypass}
             self._tighten_links(asked[0].sent)
-            self._scale_ratios(asked[0].sent)
             self._overtake_requests(single)
             if single and isinstance(self.downlink, Downlink):
                 self.downlink.begin(max(number, 0), single, trains=trains)
@@ -439,34 +432,16 @@ class RunState:
         if self.has_variates and self.uplink and self.uplink.is_default:
             self.uplink = replace(self.uplink, codec=parse_scheduled(VARIATES_UPLINK))
             self.advice.explain_variates()
-        if isinstance(self.downlink, Downlink):
-            if self.has_variates and self.has_default_downlink:
-                self.downlink.codec = parse_scheduled(VARIATES_DOWNLINK)
-            self.downlink.max_nmse = self._limit_downlink_error()
-
-    def _scale_ratios(self, model: Model) -> None:
-        """Keep the size targets of both links if the strategy has widened the model."""
         self.ratio_factor = compute_ratio_factor(model.layout, self.narrow_arrays)
         if isinstance(self.downlink, Downlink):
-            self.downlink.ratio_factor = self.ratio_factor
-
-    def _limit_downlink_error(self) -> float:
-        """Return the largest error target, which is low if errors stay in the model."""
-        if self.refactoring.is_found:
-            return REFACTORED_NMSE
-        _, dense = self.ledger.count_traffic("up")
-        reshaped = self.ledger.count_bytes(Reason.RESHAPED)
-        return _RESHAPED_NMSE if reshaped > _RESHAPED_SHARE * dense else 1.0
-
-    def _explain_tightening(
-        self, codec: Scheduled, max_nmse: float, *, is_default: bool
-    ) -> Reason | None:
-        """Return why a link is more precise than its settings, if it is."""
-        last = ModelCodec(codec.texts[-1])
-        if max_nmse < 1.0 and last.with_error_limit(max_nmse).rules != last.rules:
-            is_found = self.refactoring.is_found
-            return Reason.REFACTORED if is_found else Reason.RESHAPED_REPLIES
-        return Reason.VARIATES if self.has_variates and is_default else None
+            _, dense = self.ledger.count_traffic("up")
+            share = self.ledger.count_bytes(Reason.RESHAPED) / max(dense, 1)
+            observed = Observations(
+                self.has_variates, self.refactoring.is_found, share, self.ratio_factor
+            )
+            self.downlink.requirements = replace(
+                self.downlink.requirements, observed=observed
+            )
 
     def _attach_to_selected(
         self,
@@ -518,10 +493,11 @@ class RunState:
             _attach_request(single[client], request)
         fallback = self.recovery.cause if self.recovery.uncompressed else None
         lossless = Reason.OFF if uplink.is_lossless else fallback
-        max_nmse = REFACTORED_NMSE if self.refactoring.is_found else 1.0
-        tightened = self._explain_tightening(
-            uplink.codec, max_nmse, is_default=uplink.is_default
-        )
+        tightened = None
+        if self.refactoring.is_found and exceeds_error(uplink.codec, REFACTORED_NMSE):
+            tightened = Reason.REFACTORED
+        elif self.has_variates and uplink.is_default:
+            tightened = Reason.VARIATES
         return [
             replace(
                 pending,
@@ -563,13 +539,12 @@ class RunState:
             )
             if link.misses_replays:
                 self.advice.suggest_replays()
-            codec = ModelCodec(link.codec.at(max(link.activity.number, 0) + 1))
+            codec = ModelCodec(
+                link.requirements.spec.at(max(link.activity.number, 0) + 1)
+            )
             for own in costs.values() if codec.size_limit else ():
                 self.advice.warn_of_exceeded_limit("down", codec, own)
-            why = self._explain_tightening(
-                link.codec, link.max_nmse, is_default=self.has_default_downlink
-            )
-            return {c: explain_precision(own, why) for c, own in costs.items()}
+            return costs
         cached = set() if link is None else link.send(messages, asked, self.num_nodes)
         return {
             client: [

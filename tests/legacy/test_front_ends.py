@@ -20,6 +20,7 @@ from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.legacy import federation as legacy
 from tests.strategies.federation import app_of, record_of, run_state_of, train
+from tests.strategies.links.federation import downlink_of
 
 FRONT_ENDS = "strategy", "grid", "legacy"
 
@@ -108,7 +109,7 @@ def test_an_explicit_spec_string_holds_even_if_it_equals_a_default(preset):
         train(strategy, app_of(shrink), arrays=with_variates, num_nodes=2)
         state = run_state_of(strategy)
         assert state.uplink.get_default_nmse(1) == 0.0
-        return [state.uplink.codec, state.downlink.codec]
+        return [state.uplink.codec, downlink_of(strategy).requirements.spec]
 
     precise = defaults.VARIATES_UPLINK, defaults.VARIATES_DOWNLINK
     assert resolve() == [*map(parse_scheduled, precise)]

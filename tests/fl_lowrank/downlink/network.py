@@ -8,6 +8,7 @@ from torch import Tensor
 from fl_lowrank.defaults import DEFAULT_DOWNLINK
 from fl_lowrank.downlink.client import apply_broadcast
 from fl_lowrank.downlink.message import Broadcast
+from fl_lowrank.downlink.precision import Requirements
 from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.flower.arrays import Model, record_of_views, record_to_tensors
 from fl_lowrank.flower.serialization import pack, unpack
@@ -44,7 +45,9 @@ class Network:
     """Delivers models, and checks that the server knows what each client holds."""
 
     def __init__(self, spec=DEFAULT_DOWNLINK, num_nodes=1, *, replays=True):
-        self.server = Downlink(parse_scheduled(spec), (), 0, replays=replays)
+        self.server = Downlink(
+            Requirements(parse_scheduled(spec)), (), 0, replays=replays
+        )
         self.num_nodes = num_nodes
         self.states = {}
         self.messages = {}  # the last one of each client
@@ -96,5 +99,7 @@ class Network:
         state = unpack(b"".join(pack(folder.save(self.server))))
         folder.write_files(lambda: True)
         damage(folder.path)
-        self.server = Downlink(self.server.codec, (), 0, replays=self.server.replays)
+        self.server = Downlink(
+            self.server.requirements, (), 0, replays=self.server.replays
+        )
         folder.load(self.server, state)

@@ -63,4 +63,6 @@ def test_control_variates_tighten_only_the_defaults(second, spec, expected):
     app = app_of(lambda arrays, _: {n: x + 0.01 * NOISE for n, x in arrays.items()})
     train(strategy, app, arrays=record_of(w=START, c=second), num_rounds=2)
     assert (str(run_state_of(strategy).uplink.codec) == VARIATES_UPLINK) == expected
-    assert (str(downlink_of(strategy).codec) == VARIATES_DOWNLINK) == expected
+    assert (
+        str(downlink_of(strategy).requirements.spec) == VARIATES_DOWNLINK
+    ) == expected

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from ..downlink.client_record import ClientRecord
+from ..downlink.client_record import ClientRecord, load_form
 from ..downlink.delta import split_delta
 from ..downlink.message import Link
 from ..downlink.precision import MIN_MODEL_BYTES
@@ -76,18 +76,21 @@ def restore_shared_reference(downlink: Downlink, plain: Mapping[str, Any]) -> No
     projections = {name: project_array(tensors[name].numpy()) for name in tracked}
     last.arrays = downlink.store.write(tensors)
     last.history = History(projections, (), plain["state"])
-    downlink.initial.reference = ids.get(downlink.initial.reference, ZEROS)
+    if downlink.initial.reference is not None:  # stored as a fingerprint
+        downlink.initial.reference = ids.get(downlink.initial.reference)
     size = num_bytes(layout_of(tensors))
     # Release 0.8 did not record which clients held only an approximation.
     is_unsure = protocol_version >= CORRECTIONS and size >= MIN_MODEL_BYTES
-    for client, held in () if is_unsure else plain["held"].items():
-        downlink.clients[client] = ClientRecord(
-            held=ids.get(held, ZEROS),
-            sent=ids.get(held, ZEROS),
-            form=0 if client in plain.get("outdated", ()) else plain["form"],
-            constant=plain["constant"],
-            home_bytes=plain.get("home_bytes") or size,
-        )
+    if not is_unsure:
+        for client, held in plain["held"].items():
+            is_outdated = client in plain.get("outdated", ())
+            downlink.clients[client] = ClientRecord(
+                held=ids.get(held, ZEROS),
+                sent=ids.get(held, ZEROS),
+                form=None if is_outdated else load_form(plain["form"]),
+                constant=plain["constant"],
+                home_bytes=plain.get("home_bytes") or size,
+            )
     for client, refusals in plain["refusals"].items():
         record = downlink.clients.setdefault(client, ClientRecord())
         record.refusals = record.pause = refusals

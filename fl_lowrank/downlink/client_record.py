@@ -11,6 +11,8 @@ from .store import ZEROS
 #: After so many compressed messages in a row, a client's earlier refusals are
 #: forgotten. Fewer prove nothing, since some need no reference or hold no link.
 _RECOVERY_MESSAGES = 4
+#: The form of a client in a checkpoint of a release whose layouts could not change.
+ANY_FORM = -1
 
 
 @dataclass
@@ -25,8 +27,8 @@ class ClientRecord:
     ----------
     held, sent : int
         The IDs of the references of the last answered message, and of the last message.
-    form, sent_form : int
-        The layout that the client is sure to know, or 0; and that of the last message.
+    form, sent_form : int, optional
+        The `Target.form` that the client is sure to know, and that of the last message.
     constant : Mapping
         The fingerprints of the exact arrays that were the same in all messages since
         the client was last told the layout. They need not be sent.
@@ -47,8 +49,8 @@ class ClientRecord:
 
     held: int = ZEROS
     sent: int = ZEROS
-    form: int | None = 0
-    sent_form: int = 0
+    form: int | None = None
+    sent_form: int | None = None
     constant: Mapping[str, int] = field(default_factory=dict)
     home_bytes: int = 0
     refusals: int = 0
@@ -57,6 +59,10 @@ class ClientRecord:
     pause: int = 0
     is_awaited: bool = False
     is_whole: bool = False
+
+    def knows_form(self, form: int) -> bool:
+        """Return whether the client need not be told a model's layout."""
+        return self.form in (form, ANY_FORM)
 
     def record_reply(self) -> None:
         """Record that the client holds what it was last sent."""
@@ -86,3 +92,17 @@ class ClientRecord:
         self.successes = 0
         self.held = self.sent = ZEROS
         self.is_awaited = False
+
+
+def load_form(stored: int | None) -> int | None:
+    """Return the form in a checkpoint, which has 0 for none and None for any."""
+    if stored is None:
+        return ANY_FORM
+    return None if stored == 0 else stored
+
+
+def save_form(form: int | None) -> int | None:
+    """Return a form as `load_form` reads it."""
+    if form == ANY_FORM:
+        return None
+    return 0 if form is None else form

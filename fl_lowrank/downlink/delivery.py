@@ -15,8 +15,8 @@ from ..plan.relations import find_predictors
 from ..plan.rules import Mode, Reason
 from ..rng import Rng
 from ..types import Tensors, all_finite
-from ..wire.payloads import layout_of
-from ..wire.protocol_versions import CORRECTIONS
+from ..wire.payloads import Layout, layout_of
+from ..wire.protocol_versions import CORRECTIONS, FIRST
 from .delta import NotFiniteError
 from .encoder import Delta
 from .message import Link
@@ -58,7 +58,7 @@ class Delivery:
 
     Attributes
     ----------
-    number : int
+    completed_rounds : int
         Number of rounds that produced the model.
     update_rms : float, optional
         See `choose_precision`.
@@ -72,10 +72,11 @@ class Delivery:
     bases, created : list of int
         The IDs of the references for which it was encoded, and of the results.
     plans, encodings
-        Caches, which a checkpoint omits.
+        Caches, which a checkpoint omits. An encoding's key names its base,
+        or the missing initial arrays, or None for the exact copy.
     """
 
-    number: int
+    completed_rounds: int
     update_rms: float | None
     shares: bool
     joins: bool
@@ -115,16 +116,18 @@ class Sender:
     replays: bool
     requirements: Requirements
 
-    def _list_created(self) -> list[Reference]:
-        return [*filter(None, map(self.store.references.get, self.delivery.created))]
-
     def _find_result(self, parent: int | None) -> Encoding | None:
         """Return a result that is stored but not cached, as after a resume."""
-        for reference in self._list_created():
-            if reference.parent == parent:
-                if not reference.changes_layout:
-                    return Encoding(reference) if reference.digest else None
+        for id_ in self.delivery.created:
+            reference = self.store.references.get(id_)
+            if reference is None or reference.parent != parent:
+                continue
+            if reference.changes_layout:  # the result is its child
                 parent = reference.id
+            elif reference.digest:
+                return Encoding(reference)
+            else:  # it needs a remainder, which was not stored
+                return None
         return None
 
     def copy_target(self) -> Encoding:
@@ -138,7 +141,7 @@ class Sender:
 
     def encode_from_zeros(self) -> Encoding:
         """Return the first message of a client that holds nothing."""
-        return self.encode_from(Reference(ZERO_MODEL, 0)) or self.copy_target()
+        return self.encode_from(Reference(ZERO_MODEL, FIRST)) or self.copy_target()
 
     def encode_from_initial(
         self, initial: Reference, missing: frozenset[str]
@@ -161,7 +164,7 @@ class Sender:
         if not initial.arrays or self.cause or self.codec.is_lossless:
             return None
         held = merge(self.store.read(initial), select(target.tensors, missing))
-        if [*layout_of(held).items()] != [*layout_of(target.tensors).items()]:
+        if not _has_layout(held, layout_of(target.tensors)):
             return None  # a client's first link cannot change the layout
         projections = dict(initial.history.projections)
         projections.update({name: target.projections[name] for name in missing})
@@ -172,7 +175,7 @@ class Sender:
         base = Reference(
             fingerprint(held, target.receiver.protocol_version),
             target.receiver.protocol_version,
-            number=initial.number,
+            completed_rounds=initial.completed_rounds,
             history=initial.history._replace(projections=projections),
         )
         return self._encode(self.store.add(base), held, is_first=False)
@@ -180,76 +183,94 @@ class Sender:
     def encode_from(
         self, base: Reference, *, is_first: bool = False
     ) -> Encoding | None:
-        """Return the target as a delta from a reference; None if that is impossible."""
+        """Return the target as a delta from a reference; None if that is impossible.
+
+        With ``is_first``, a new client reaches ``base`` by a replay, and this delta
+        makes its first model precise.
+        """
         encodings = self.delivery.encodings
         if (base.id, is_first) not in encodings:
             encodings[base.id, is_first] = self._find_encoding(base, is_first=is_first)
         return encodings[base.id, is_first]
 
     def _find_encoding(self, base: Reference, *, is_first: bool) -> Encoding | None:
-        is_same = base.digest == self.target.digest
-        if is_same and base.parent is None:
+        """Reuse a stored reference if there is a fitting one, or else encode."""
+        is_same_model = base.digest == self.target.digest
+        if is_same_model and base.parent is None:  # an exact copy
             return Encoding(base)
-        if self.cause or self.codec.is_lossless:
+        if self.cause is not None or self.codec.is_lossless:
             return self.copy_target()
-        if is_same and base.number == self.delivery.number:
-            return Encoding(base)
+        if is_same_model and base.completed_rounds == self.delivery.completed_rounds:
+            return Encoding(base)  # the client has evaluated the model that it trains
         if not is_first and (known := self._find_result(base.id)):
             return known
-        if base.id != ZEROS and not base.arrays:
-            return None
-        bases = self.delivery.bases
-        if base.id != ZEROS and not (is_first or base.id in bases):
-            is_costly = self.target.num_bytes >= MIN_MODEL_BYTES
-            if is_costly and len(bases) >= MAX_ENCODINGS:
+
+        if base.id != ZEROS:
+            if not base.arrays:  # released to make room
                 return None
-            bases.append(base.id)
+            bases = self.delivery.bases
+            if not is_first and base.id not in bases:
+                is_costly = self.target.num_bytes >= MIN_MODEL_BYTES
+                if is_costly and len(bases) >= MAX_ENCODINGS:
+                    return None
+                bases.append(base.id)
         return self._encode(base, self.store.read(base), is_first=is_first)
 
     def _encode(
         self, base: Reference, held: Tensors, *, is_first: bool
     ) -> Encoding | None:
-        """Give the held arrays the target's layout, and compress the difference."""
+        """Compress the difference to the held arrays; None if there can be no delta."""
         target = self.target
-        delivery = self.delivery
         layout = layout_of(target.tensors)
         history = base.history
+
+        # Give the held arrays the target's layout.
         if base.id == ZEROS:
             held = merge(provide_zeros(layout), select_infinite(target.tensors))
-        elif [*layout_of(held).items()] != [*layout.items()]:
+        elif not _has_layout(held, layout):
+            if is_first or not target.receiver.supports(CORRECTIONS):
+                return None  # neither a new client nor an old release can rearrange
             sources = find_predictors(NumpyViews(held), NumpyViews(target.tensors))
-            if not sources or is_first or not target.receiver.supports(CORRECTIONS):
+            if not sources:
                 return None
             data, held = rearrange(held, layout, sources)
-            known = history.projections
-            taken = {name: known[old] for name, old in sources.items() if old in known}
-            history = History(taken, (), {})
+            history = history.rename_arrays(sources)
             base = self._add_reference(held, None, base, data)
-        age = max(delivery.number - base.number, 1)
+
+        age = max(target.completed_rounds - base.completed_rounds, 1)
         delta = self._create_delta(held, history, age, is_first=is_first)
         try:
             data = delta.compress()
         except NotFiniteError:
             return None
-        new = delta.precision.new
-        found = {n: plan for n, plan in delta.plans.items() if n not in new}
-        if not found.items() <= self.delivery.plans.items():
-            self.planner.remember(found, target.model.views)
+        self._remember_plans(delta)
         if len(data) >= target.num_bytes:
             return self.copy_target()
+
+        # Clients store the result, unless they are to keep sharing the base with absent
+        # clients. A precise delta is too large to be sent again in the next round.
+        precision = delta.precision
         remainder = encode_remainder(target, delta.result, delta.plans)
-        is_due = age >= delivery.interval or not base.arrays or delta.has_limits
+        is_due = age >= self.delivery.interval or not base.arrays or delta.has_limits
         if (is_first or not is_due) and not remainder:
-            return Encoding(base, data, delta.plans, new, delta.precision.reason)
-        history = History(target.projections, delta.precision.frozen, delta.state)
+            return Encoding(base, data, delta.plans, precision.new, precision.reason)
+        history = History(target.projections, precision.frozen, delta.state)
         result = self._add_reference(delta.result, history, base, data)
         if remainder:
             result.digest = ""  # the reference alone is not the model
-        return Encoding(result, remainder, delta.plans, new, delta.precision.reason)
+        return Encoding(result, remainder, delta.plans, precision.new, precision.reason)
+
+    def _remember_plans(self, delta: Delta) -> None:
+        """Let later models start with the plans that the review has changed."""
+        # The plan of a new array holds for its first message only.
+        plans = {n: p for n, p in delta.plans.items() if n not in delta.precision.new}
+        if any(plan != self.delivery.plans.get(n) for n, plan in plans.items()):
+            self.planner.remember(plans, self.target.model.views)
 
     def _create_delta(
         self, held: Tensors, history: History, age: int, *, is_first: bool
     ) -> Delta:
+        """Choose the precision and plans, for arrays that are ``age`` rounds old."""
         target = self.target
         delivery = self.delivery
         views = target.model.views
@@ -286,7 +307,7 @@ class Sender:
             fingerprint(tensors, target.receiver.protocol_version),
             target.receiver.protocol_version,
             "" if history is None else target.digest,
-            self.delivery.number,
+            self.delivery.completed_rounds,
             changes_layout=history is None,
             is_replayable=self.replays,
         )
@@ -299,6 +320,11 @@ class Sender:
             reference.history = history
         self.delivery.created.append(self.store.add(reference).id)
         return reference
+
+
+def _has_layout(arrays: Tensors, layout: Layout) -> bool:
+    """Return whether arrays have the names, order, shapes and dtypes of a layout."""
+    return list(layout_of(arrays).items()) == list(layout.items())
 
 
 def select_infinite(arrays: Tensors) -> Tensors:

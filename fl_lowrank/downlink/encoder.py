@@ -77,12 +77,14 @@ class Delta(Draft):
             for name, tolerance in self.precision.tolerances.items()
             if self._measure_change(name) <= tolerance
         }
+        # The step would miss these limits. Other codecs are tried first; see `encode`.
         self._overrides = {
             name: self._meet_limit(name, limit)
             for name, limit in self.precision.limits.items()
             if name in self.precision.tolerances
         }
         encode_and_review(self, self.precision.codec)
+        # Warm starts from a whole array would mislead the next, ordinary delta.
         self.state = {} if self.precision.new else self._next_state
         return join_delta(self.corrections, self.data)
 
@@ -99,12 +101,14 @@ class Delta(Draft):
 
     def _meet_limit(self, name: str, limit: float) -> Compressor:
         """Return a compressor that leaves at most a squared error."""
-        if not limit or name in self._omitted:
+        if limit == 0.0 or name in self._omitted:
             return Identity()
         if self.plans[name].mode is Mode.RELATIVE:
             return F16()
         nmse = limit / max(self._measure_change(name), 2.0 * limit)
-        return Ecsq(nmse=max(nmse, MIN_ERROR)) if nmse > MIN_ERROR / 2.0 else F16()
+        if nmse > MIN_ERROR / 2.0:
+            return Ecsq(nmse=max(nmse, MIN_ERROR))
+        return F16()  # more precise than the quantizer can be
 
     def encode(self, codec: ModelCodec) -> None:
         """Encode until each array is within its limit; see `Draft`."""
@@ -115,7 +119,7 @@ class Delta(Draft):
             limits.setdefault(name, by_step)
             if name in self._overrides or name in self.precision.new:
                 self._overrides[name] = self._meet_limit(name, limits[name])
-        while True:
+        while True:  # each pass overrides at least one more array
             self._encode_once(codec)
             missed = {
                 name: self._meet_limit(name, limit)
@@ -131,6 +135,7 @@ class Delta(Draft):
     def _encode_once(self, codec: ModelCodec) -> None:
         layout = self.target.lossy
         lossless = {name for name in layout if not self.plans[name].is_lossy}
+        # Adding even a lossless delta rounds, so corrections carry these as values.
         self._corrected = {
             name
             for name in lossless
@@ -170,11 +175,10 @@ class Delta(Draft):
         """Return an array of the result, with the zeros that its mask will restore."""
         x = self.result[name].numpy()
         true = self.model[name]
-        return (
-            x * (true != 0.0)
-            if self.target.receiver.supports(CORRECTIONS) and has_zeros(true)
-            else x
-        )
+        if self.target.receiver.supports(CORRECTIONS) and has_zeros(true):
+            mask = true != 0.0
+            return np.asarray(x * mask)
+        return x
 
     def review(self, *, is_refined: bool) -> None:
         """See `Draft`."""
@@ -187,13 +191,14 @@ class Delta(Draft):
 
     def correct(self) -> None:
         """See `Draft`."""
+        if not self.target.receiver.supports(CORRECTIONS):
+            self.corrections = b""
+            return
         layout = self.target.lossy
         packed = dict[str, bytes]()
         corrected = dict[str, Source]()
         store = TensorStore(layout)
-        for name, t in (
-            layout.items() if self.target.receiver.supports(CORRECTIONS) else ()
-        ):
+        for name, t in layout.items():
             decoded = self.result[name].numpy()
             if not (correction := self._find_correction(name, decoded)).is_empty:
                 packed[name] = correction.pack(self.reference[name].numpy(), t.dtype)
@@ -206,13 +211,16 @@ class Delta(Draft):
         zeros = None
         if name in self._corrected:
             differs = (decoded != true).reshape(-1)
-            # Listing all entries costs no more than their values.
-            places = np.flatnonzero(differs | (differs.sum() > true.size / 8))
+            if differs.sum() > true.size / 8:
+                # Listing all entries costs no more than their values.
+                places = np.arange(true.size)
+            else:
+                places = np.flatnonzero(differs)
         else:
-            is_named = self.plans[name].reason is Reason.NAMED
-            places = (
-                np.empty(0, np.int64) if is_named else find_distorted(true, decoded)
-            )
+            if self.plans[name].reason is Reason.NAMED:  # the user's rule comes first
+                places = np.empty(0, np.int64)
+            else:
+                places = find_distorted(true, decoded)
             if has_zeros(true) or has_zeros(decoded):
                 zeros = find_mask(true == 0.0, decoded)
         return Correction(true.size, zeros, places, true.reshape(-1)[places])

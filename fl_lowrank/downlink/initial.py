@@ -59,19 +59,21 @@ class InitialModel:
     ----------
     arrays : Mapping
         Fingerprint of each array, by name; empty if no client has initial arrays.
-    reference : int
-        The ID of the model as a reference; 0 if clients have too little of it.
+    reference : int, optional
+        The ID of the model as a reference; None if clients have too little of it.
     contents : Mapping
         Like ``arrays`` without the names, as clients from release 0.8 on report them.
-    digest : str
-        See `Target`.
+    digest : str, optional
+        See `Target`; None until a model has been sent.
+    has_logged : bool
+        Whether the log has named a client with other arrays.
     """
 
     arrays: Mapping[str, int] = field(default_factory=dict)
-    reference: int = 0
+    reference: int | None = None
     contents: Mapping[str, int] = field(default_factory=dict)
-    digest: str = ""
-    _has_logged: bool = False
+    digest: str | None = None
+    has_logged: bool = False
 
     def is_held(self, target: Target, own: Collection[Collection[int]]) -> bool:
         """Return whether a target is the initial model, and a client has most of it.
@@ -79,8 +81,11 @@ class InitialModel:
         ``own`` holds the fingerprints of each client's own initial arrays. The others
         are sent exactly, and must cost less than a first message.
         """
-        self.digest = self.digest or target.digest
-        if self.reference or target.digest != self.digest or not any(own):
+        if self.digest is None:  # the first model of the run is the initial one
+            self.digest = target.digest
+        if self.reference is not None:  # it is stored already
+            return False
+        if target.digest != self.digest or not any(own):
             return False
         model = target.tensors
         if not self.arrays:
@@ -93,15 +98,25 @@ class InitialModel:
         self, client: str, own: Collection[int], target: Target
     ) -> OwnArrays | None:
         """Compare a client's arrays; the first client whose arrays differ is logged."""
-        is_comparable = own and self.arrays.keys() == target.lossy.keys()
-        if not is_comparable or target.num_bytes < MIN_MODEL_BYTES:
+        if not own or self.arrays.keys() != target.lossy.keys():
+            return None
+        if target.num_bytes < MIN_MODEL_BYTES:
             return None
         other = self._differing_names(own)
-        if other and not self._has_logged:
-            self._has_logged = True
+        if other and not self.has_logged:
+            self.has_logged = True
             size = target.count_bytes(other) / 1e6
-            counts = len(other), len(self.arrays)
-            log(WARNING, _DIFFERS, client, *counts, min(other), size)
+            log(
+                WARNING,
+                _DIFFERS,
+                client,
+                len(other),
+                len(self.arrays),
+                min(other),
+                size,
+            )
+        if self.reference is None:
+            return None
         known = tuple((name, f"{x:x}") for name, x in self.contents.items() if x in own)
         return OwnArrays(self.reference, other, known)
 

@@ -62,20 +62,28 @@ def find_route(sender: Sender, record: ClientRecord, own: OwnArrays | None) -> R
     """Return a client's route, and record that it was sent."""
     target = sender.target
     route = _choose_route(sender, record, own)
+
+    # Exact arrays that have never changed are omitted, unless the layout is sent.
+    continues = not route.begins and not record.knows_form(target.form)
     exact = target.exact_fingerprints
-    continues = not route.begins and record.form not in (target.form, None)
     unchanged = frozenset[str]()
     if route.begins or continues:
         record.constant = exact
-        record.form = 0
+        record.form = None  # until the client replies
     else:
         record.constant = dict(record.constant.items() & exact.items())
-        unchanged = frozenset(
-            record.constant if target.receiver.supports(MANIFESTS) else ()
-        )
-    reason = Reason.NO_REFERENCE if route.begins else Reason.ALTERNATING
-    if record.sent_form != target.form:
-        reason = Reason.NEW_LAYOUT if record.sent_form else Reason.INITIAL
+        if target.receiver.supports(MANIFESTS):
+            unchanged = frozenset(record.constant)
+
+    if record.sent_form is None:
+        reason = Reason.INITIAL
+    elif record.sent_form != target.form:
+        reason = Reason.NEW_LAYOUT
+    elif route.begins:
+        reason = Reason.NO_REFERENCE
+    else:
+        reason = Reason.ALTERNATING
+
     if route.begins:
         record.held = ZEROS
         record.home_bytes = target.num_bytes
@@ -84,38 +92,46 @@ def find_route(sender: Sender, record: ClientRecord, own: OwnArrays | None) -> R
     record.pause = max(record.pause - 1, 0)
     record.is_awaited = True
     record.is_whole = route.start is None
-    return Route(*route[:3], continues, unchanged, record.home_bytes, reason)
+    return route._replace(
+        continues=continues,
+        unchanged=unchanged,
+        home_bytes=record.home_bytes,
+        reason=reason,
+    )
 
 
 def _choose_route(sender: Sender, record: ClientRecord, own: OwnArrays | None) -> Route:
     """Start from the client's reference, or its initial arrays, or else from zeros."""
-    if record.pause:
+    if record.pause > 0:  # the client has recently failed to decode
         return Route(sender.copy_target(), None)
     route = _route_returning(sender, record)
     # A client that has failed to decode may not have the arrays that it has announced.
-    if route is None and own is not None and not record.refusals:
+    if route is None and own is not None and record.refusals == 0:
         route = _route_from_initial(sender, own)
-    return route or _route_from_zeros(sender)
+    if route is None:
+        route = _route_from_zeros(sender)
+    return route
 
 
 def _route_returning(sender: Sender, record: ClientRecord) -> Route | None:
     """Return the route from a client's last reference; None if it must start again."""
     target = sender.target
-    last = sender.store.references.get(record.sent)
-    if last is None or not target.receiver.supports(last.protocol_version):
+    last = _get_readable(sender, record.sent)
+    if last is None or record.held == ZEROS:
         return None
+    if target.num_bytes > _MAX_GROWTH * record.home_bytes:
+        return None
+    if not record.knows_form(target.form) and not target.receiver.supports(CORRECTIONS):
+        return None  # clients before release 0.8 cannot rearrange their reference
+
+    # The client holds one of the references from the confirmed one to the last one.
     unanswered = sender.store.find_path(record.held, record.sent)
-    if (
-        record.held == ZEROS
-        or unanswered is None
-        or target.num_bytes > _MAX_GROWTH * record.home_bytes
-        or (
-            not target.receiver.supports(CORRECTIONS)
-            and record.form not in (target.form, None)
-        )
-        or (encoding := _encode_after_replay(sender, last, unanswered)) is None
-    ):
+    if unanswered is None:
         return None
+    encoding = _encode_after_replay(sender, last, unanswered)
+    if encoding is None:
+        return None
+
     path = sender.store.find_path(record.held, encoding.reference.id)
     if path is None or count_link_bytes(path) > target.num_bytes:
         return _route_uncompressed(sender, encoding)
@@ -125,33 +141,59 @@ def _route_returning(sender: Sender, record: ClientRecord) -> Route | None:
 def _route_from_initial(sender: Sender, own: OwnArrays) -> Route | None:
     """Return the route from a client's own initial arrays, if they are of use."""
     target = sender.target
-    initial = sender.store.references.get(own.reference)
-    if initial is None or not target.receiver.supports(initial.protocol_version):
+    initial = _get_readable(sender, own.reference)
+    if initial is None:
         return None
+
     is_initial = initial.digest == target.digest
-    if not is_initial and initial.number == sender.delivery.number:
-        # A personal initial model: the client lacks the arrays that differ.
-        common = initial.arrays.items()
-        initial = sender.copy_target().reference
-        equal = dict(common & initial.arrays.items())
-        own = own._replace(missing=own.missing.union(target.lossy.keys() - equal))
-    missing_bytes = target.count_bytes(own.missing)
-    if missing_bytes > START_RATIO * target.num_bytes and not is_initial:
-        return None
-    start: int | None = initial.id
-    encoding = None
-    # With replays, a client that has all initial arrays is like any holder of them.
-    if initial.digest == target.digest or (sender.replays and not own.missing):
-        encoding = _encode_after_replay(sender, initial, [])
-    if encoding is None:
-        encoding = sender.encode_from_initial(initial, own.missing)
-        if encoding is None:
+    if not is_initial:
+        if initial.completed_rounds == target.completed_rounds:
+            # Another model of the first round, so a personal one. The route starts at
+            # that model itself, and the client lacks the arrays in which it differs.
+            common = initial.arrays.items()
+            initial = sender.copy_target().reference
+            equal = dict(common & initial.arrays.items())
+            own = own._replace(missing=own.missing.union(target.lossy.keys() - equal))
+        # Missing arrays are sent exactly, which may cost more than a first message.
+        if target.count_bytes(own.missing) > START_RATIO * target.num_bytes:
             return None
-        start = encoding.reference.parent
-    if start is None or not _can_begin(sender, start, encoding.reference):
+
+    start, encoding = _encode_from_own_arrays(sender, initial, own)
+    if start is None or encoding is None:
         return None
-    has_arrays = encoding.reference.arrays or is_initial or not own.missing
-    return Route(encoding, start, own) if has_arrays else None
+    if not _can_begin(sender, start, encoding.reference):
+        return None
+    if own.missing and not is_initial and not encoding.reference.arrays:
+        return None  # the store was full, so the missing arrays cannot be read from it
+    return Route(encoding, start, own)
+
+
+def _encode_from_own_arrays(
+    sender: Sender, initial: Reference, own: OwnArrays
+) -> tuple[int | None, Encoding | None]:
+    """Return the ID of the start and the encoding, revealing no other client's arrays.
+
+    The stored initial model is a safe start only if it is the target, or if the client
+    has all of it. Otherwise the client gets a start of its own.
+    """
+    is_target = initial.digest == sender.target.digest
+    if is_target or (sender.replays and not own.missing):
+        encoding = _encode_after_replay(sender, initial, [])
+        if encoding is not None:
+            return initial.id, encoding
+    encoding = sender.encode_from_initial(initial, own.missing)
+    if encoding is None:
+        return None, None
+    return encoding.reference.parent, encoding
+
+
+def _get_readable(sender: Sender, id_: int) -> Reference | None:
+    """Return a reference, unless it is gone or too new for the client's release."""
+    reference = sender.store.references.get(id_)
+    if reference is None:
+        return None
+    is_readable = sender.target.receiver.supports(reference.protocol_version)
+    return reference if is_readable else None
 
 
 def _route_from_zeros(sender: Sender) -> Route:
@@ -192,7 +234,7 @@ def find_entry(sender: Sender) -> Reference | None:
         return None
     for entry in reversed(sender.store.references.values()):
         # Whoever joined a reference that the others have left would have to catch up.
-        age = sender.delivery.number - entry.number
+        age = sender.delivery.completed_rounds - entry.completed_rounds
         if not entry.arrays or age >= sender.delivery.interval + 1:
             continue
         path = sender.store.find_path(ZEROS, entry.id)
@@ -214,19 +256,23 @@ def _encode_after_replay(
         return None
     if not sender.delivery.shares and (own := sender.encode_from(last)):
         return own
-    path = _find_replay(sender, last)
+    path = _find_replay(sender, last)  # empty in a run without replays
     if _is_too_long(sender, [*unanswered, *path]):
+        # Any other codec would need many rounds to close so large a gap.
         return sender.encode_from(last) if follows_updates(sender.codec) else None
     return sender.encode_from(path[-1] if path else last)
 
 
 def _is_too_long(sender: Sender, path: Sequence[Reference]) -> bool:
     """Return whether a first message would be clearly smaller than these links."""
+    if len(path) <= 1:
+        return False
     size = sender.target.num_bytes
+    if size < MIN_MODEL_BYTES:  # its first message is uncompressed
+        return count_link_bytes(path) > size
     # With precise rules, all messages are larger, and one link shows by how much.
     first = max(START_RATIO * size, count_link_bytes(path[:1]))
-    limit = size if size < MIN_MODEL_BYTES else _MAX_REPLAY * first
-    return len(path) > 1 and count_link_bytes(path) > limit
+    return count_link_bytes(path) > _MAX_REPLAY * first
 
 
 def _may_replay(sender: Sender, reference: Reference) -> bool:
@@ -235,7 +281,7 @@ def _may_replay(sender: Sender, reference: Reference) -> bool:
         sender.replays
         and reference.is_replayable
         and sender.target.receiver.supports(reference.protocol_version)
-        and reference.number < sender.delivery.number
+        and reference.completed_rounds < sender.delivery.completed_rounds
     )
 
 

@@ -44,10 +44,10 @@ class Activity:
 
     Attributes
     ----------
-    number : int
-        Number of rounds that produced the last model; -1 for none.
+    completed_rounds : int, optional
+        Number of rounds that produced the last model; None before the first model.
     served, num_served_before
-        The clients that were sent a model with that number, and with the one before.
+        The clients that were sent a model of that round, and their number a round ago.
     audience : int
         Number of recipients of the last model.
     updates, update_round
@@ -56,12 +56,12 @@ class Activity:
         Whether any client was sent a model to train, and to evaluate.
     """
 
-    number: int = -1
+    completed_rounds: int | None = None
     served: dict[str, None] = field(default_factory=dict)
     num_served_before: int = 0
     audience: int = 0
     updates: dict[str, float] = field(default_factory=dict)
-    update_round: int = 0
+    update_round: int | None = None
     has_trained: bool = False
     has_evaluated: bool = False
 
@@ -123,17 +123,21 @@ class Downlink:
     _lossy: Layout = field(default_factory=dict)  # of the last model
     _released_at: int = ZEROS  # the newest reference at the last release
 
-    def begin(self, number: int, clients: Collection[str], *, trains: bool) -> None:
-        """Announce messages with models that ``number`` rounds have produced."""
+    def begin(
+        self, completed_rounds: int, clients: Collection[str], *, trains: bool
+    ) -> None:
+        """Announce messages with models that so many rounds have produced."""
         activity = self.activity
-        if number != activity.number:
-            activity.number = number
+        if completed_rounds != activity.completed_rounds:
+            activity.completed_rounds = completed_rounds
             activity.num_served_before = len(activity.served)
             activity.served = {}
             self.deliveries = {}
         activity.served.update(dict.fromkeys(clients))
-        activity.has_trained |= trains
-        activity.has_evaluated |= not trains
+        if trains:
+            activity.has_trained = True
+        else:
+            activity.has_evaluated = True
         for client in clients:
             self.withdraw_message(client)
 
@@ -160,11 +164,16 @@ class Downlink:
         fallback : Cause, optional
             Why the clients must get the model exactly, if they must.
         """
-        target = Target(model, self.exact, receiver, self.activity.number)
-        cause = fallback or (None if self.activity.has_trained else Cause.NOT_TRAINED)
+        assert self.activity.completed_rounds is not None, "call begin() first"
+        target = Target(model, self.exact, receiver, self.activity.completed_rounds)
+        cause = fallback
+        if cause is None and not self.activity.has_trained:
+            # The run may only evaluate, so no later delta would correct an error.
+            cause = Cause.NOT_TRAINED
         sender = self._open_delivery(target, len(clients), num_nodes, cause)
         if self.initial.is_held(target, clients.values()):
             self.initial.reference = sender.copy_target().reference.id
+
         routes = {}
         records = {c: self.clients.setdefault(c, ClientRecord()) for c in clients}
         # Encodings are limited, so the references with the most holders come first.
@@ -172,12 +181,16 @@ class Downlink:
         for client in sorted(clients, key=lambda c: -holders[records[c].sent]):
             initial = self.initial.match(client, clients[client], target)
             routes[client] = find_route(sender, records[client], initial)
+
         sender.delivery.recipients.update(dict.fromkeys(clients))
-        self.activity.audience = len(sender.delivery.recipients)
-        if not self.replays and len(sender.delivery.bases) >= _MANY_ENCODINGS:
-            self.misses_replays |= self._is_worth_sharing(
-                target, sender.codec, self.activity.audience, num_nodes
-            )
+        audience = len(sender.delivery.recipients)
+        self.activity.audience = audience
+        if (
+            not self.replays
+            and len(sender.delivery.bases) >= _MANY_ENCODINGS
+            and self._is_worth_sharing(target, sender.codec, audience, num_nodes)
+        ):
+            self.misses_replays = True
         plans = sender.delivery.plans
         self._lossy = {n: t for n, t in target.lossy.items() if plans[n].is_lossy}
         return sender, routes
@@ -206,10 +219,15 @@ class Downlink:
         self._release_arrays(needed)
         self.store.release_links(needed, unconfirmed, max_bytes=0)
 
+    def create_current_codec(self) -> ModelCodec:
+        """Return the codec that the spec string names for the last model's round."""
+        completed = self.activity.completed_rounds
+        round_ = 1 if completed is None else completed + 1
+        return ModelCodec(self.requirements.spec.at(round_))
+
     def list_lossy_arrays(self) -> list[str]:
         """Return the arrays of the last model that clients received approximately."""
-        codec = ModelCodec(self.requirements.spec.at(max(self.activity.number, 0) + 1))
-        return codec.lossy_names(self._lossy)
+        return self.create_current_codec().lossy_names(self._lossy)
 
     def record_reply(self, client: str) -> None:
         """Record that a client holds what it was last sent."""
@@ -237,7 +255,7 @@ class Downlink:
         kept = set[int]()
         departed = []
         for client, record in reversed(self.clients.items()):
-            if record.sent in kept:
+            if record.sent in kept:  # a shared reference costs nothing more
                 continue
             has_room = self.store.has_user_limit or len(kept) < self.max_connected
             if has_room and self.store.can_continue(record.sent):
@@ -282,19 +300,20 @@ class Downlink:
                 self.deliveries = {}
             if not self.deliveries or not self.store.has_room(target.num_bytes):
                 self._release_unused(self._list_needed(), target.num_bytes)
-                self._make_room(target.num_bytes)
+                self._make_room(target)
             self.deliveries[key] = self._plan_delivery(target, codec, count, num_nodes)
         delivery = self.deliveries[key]
         patterns = Patterns(
             self.exact, rules=ModelCodec(self.requirements.spec.texts[-1]).patterns
         )
-        delivery.plans = delivery.plans or self.planner.plan(
-            target.model.views,
-            patterns,
-            is_untrained=not self.activity.num_served_before,
-            receiver=target.receiver,
-        )
-        rng = stream(self.seed, "downlink", self.activity.number)
+        if not delivery.plans:  # the delivery is new, or from a checkpoint
+            delivery.plans = self.planner.plan(
+                target.model.views,
+                patterns,
+                is_untrained=self.activity.num_served_before == 0,
+                receiver=target.receiver,
+            )
+        rng = stream(self.seed, "downlink", target.completed_rounds)
         return Sender(
             target,
             delivery,
@@ -319,16 +338,19 @@ class Downlink:
         shares = self.replays and self._is_worth_sharing(
             target, codec, audience, num_nodes
         )
-        interval = self._compute_interval(num_nodes)
+        interval = 1.0
+        if shares and audience > 1:
+            interval = max(self._compute_interval(num_nodes), 1.0)
         update_rms = self.requirements.estimate_update_rms(
             codec, activity.updates.values(), clients_evaluate=activity.has_evaluated
         )
         return Delivery(
-            activity.number,
+            target.completed_rounds,
             update_rms,
             shares=shares,
+            # With fewer recipients, the model may be one of several in this round.
             joins=shares and audience >= activity.num_served_before,
-            interval=max(interval, 1.0) if shares and audience > 1 else 1.0,
+            interval=interval,
         )
 
     def _is_worth_sharing(
@@ -355,7 +377,10 @@ class Downlink:
 
     def _list_needed(self) -> set[int]:
         """Return the IDs of the references from which a next message may start."""
-        return {self.initial.reference, *(r.sent for r in self.clients.values())}
+        needed = {record.sent for record in self.clients.values()}
+        if self.initial.reference is not None:
+            needed.add(self.initial.reference)
+        return needed
 
     def _release_unused(self, needed: set[int], model_bytes: int) -> None:
         """Drop the arrays and the links that no client needs."""
@@ -364,8 +389,11 @@ class Downlink:
         self._release_arrays(needed)
         unconfirmed = set[int]()
         for held, sent in {(r.held, r.sent) for r in self.clients.values()}:
-            if held != ZEROS:  # a first message is not repeated, but replaced
-                unconfirmed.update(r.id for r in store.find_path(held, sent) or ())
+            if held == ZEROS:  # a first message is not repeated, but replaced
+                continue
+            path = store.find_path(held, sent)
+            if path is not None:
+                unconfirmed.update(reference.id for reference in path)
         for delivery in self.deliveries.values():
             unconfirmed.update(delivery.created)
         store.release_links(needed, unconfirmed, _LINK_BUDGET * model_bytes)
@@ -377,11 +405,12 @@ class Downlink:
         for delivery in self.deliveries.values():
             delivery.forget_references(unused)
 
-    def _make_room(self, size: int) -> None:
+    def _make_room(self, target: Target) -> None:
         """Evict the oldest references until a further one stays within the limit."""
         store = self.store
         stored = [r for r in store.references.values() if r.arrays]
         for reference in stored[:-1]:
             # Evicting recent references would only make room for their own successors.
-            if not store.has_room(size) and reference.number < self.activity.number - 1:
+            is_recent = reference.completed_rounds >= target.completed_rounds - 1
+            if not is_recent and not store.has_room(target.num_bytes):
                 store.release_arrays([reference])

@@ -1,7 +1,7 @@
 """The server's copies of the references that clients hold, and the links between them.
 
 A client's first reference is an exact model, or the result of a link from zeros. Each
-later reference is its parent plus one link.
+later reference is its parent plus one `Link`: a delta that the client stores.
 """
 
 from __future__ import annotations
@@ -48,6 +48,12 @@ class History(NamedTuple):
     frozen: Collection[str]
     state: State
 
+    def rename_arrays(self, sources: Mapping[str, str]) -> History:
+        """Return the history after a change of layout, given each array's old name."""
+        known = self.projections
+        taken = {name: known[old] for name, old in sources.items() if old in known}
+        return History(taken, (), {})
+
 
 NO_HISTORY = History({}, (), {})
 
@@ -62,7 +68,7 @@ class Reference:
         The hash by which clients verify the arrays.
     protocol_version : int
         The protocol version of ``fingerprint`` and ``link``.
-    digest, number
+    digest, completed_rounds
         The model that the arrays approximate, and the rounds that produced it.
     parent : int, optional
         The ID of the reference to which ``link`` applies; None for an exact model.
@@ -81,7 +87,7 @@ class Reference:
     fingerprint: int
     protocol_version: int
     digest: str = ""
-    number: int = 0
+    completed_rounds: int = 0
     parent: int | None = None
     link: Link | None = None
     changes_layout: bool = False
@@ -118,7 +124,8 @@ class ReferenceStore:
 
     def add(self, reference: Reference) -> Reference:
         """Give a new reference its ID."""
-        reference.id = self.last_id = self.last_id + 1
+        self.last_id += 1
+        reference.id = self.last_id
         self.references[reference.id] = reference
         if reference.is_replayable and reference.parent in self.references:
             self.references[reference.parent].successor = reference.id
@@ -137,7 +144,9 @@ class ReferenceStore:
 
     def has_room(self, size: int) -> bool:
         """Return whether a further reference of this size stays within the limit."""
-        return self.ram_bytes + self.disk_bytes <= max(self.max_bytes - size, size)
+        used = self.ram_bytes + self.disk_bytes
+        # A reference and its successor always fit, or no delta could ever be stored.
+        return used <= size or used + size <= self.max_bytes
 
     def write(self, tensors: Tensors) -> dict[str, str]:
         """Store arrays, and return their hashes by name; none if the disk is full."""
@@ -152,9 +161,10 @@ class ReferenceStore:
             key = keys[name] = digest.hexdigest()
             if key in self.arrays:
                 continue
-            if to_disk and source is x and x.numel():
+            is_in_ram = source is x
+            if to_disk and is_in_ram and x.numel() > 0:
                 source = TensorStore(layout, to_disk=True).add(x)
-                if source is x:
+                if source is x:  # the write has failed
                     return {}
             self.arrays[key] = source
             self._count(source, 1)

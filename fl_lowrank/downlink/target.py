@@ -81,14 +81,17 @@ class Target:
     @cached_property
     def resizable(self) -> Layout:
         """The byte strings, whose size may change without a new layout."""
-        layout = self.model.layout.items() if self.receiver.supports(PLANS) else ()
+        if not self.receiver.supports(PLANS):
+            return {}
+        layout = self.model.layout.items()
         return {n: t for n, t in layout if t.dtype == torch.uint8 and len(t.shape) == 1}
 
     @cached_property
     def form(self) -> int:
         """A hash of the layout; checkpoints store it."""
         layout = self.model.layout.items()
-        form = [(name, name in self.resizable or str(t)) for name, t in layout]
+        # True takes the place of a shape that may change.
+        form = [(n, True if n in self.resizable else str(t)) for n, t in layout]
         return zlib.crc32(repr(form).encode())
 
     @cached_property
@@ -110,14 +113,19 @@ class Target:
         The distance is 0 if it is as small as the rounding of a mean of equal values.
         """
         moves = {}
-        for name in filter(earlier.__contains__, self.lossy):
+        for name in self.lossy:
+            if name not in earlier:
+                continue
             move = compute_squared_norm([self.projections[name] - earlier[name]])
             moves[name] = move if move > self._roundings[name] else 0.0
         return moves
 
     @cached_property
     def _roundings(self) -> dict[str, float]:
-        """That rounding, by small entries: a few huge ones must hide no training."""
+        """The squared distance that rounding alone can cause, for each array.
+
+        The lower quartile sets the scale, so that a few huge entries hide no training.
+        """
         roundings = {}
         for name, t in self.lossy.items():
             sizes = np.sort(abs(sample_entries(self.model.views[name])))

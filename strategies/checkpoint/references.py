@@ -1,7 +1,8 @@
 """Saves the downlink's state. A folder beside the checkpoint holds its references.
 
 Files are named by a hash of their content, so only new ones are written. A file that is
-missing or damaged costs its clients a first message.
+missing or damaged costs its clients a first message. The stored keys and values are
+those of earlier releases, which wrote 0, -1 or an empty string for what is unknown.
 """
 
 from __future__ import annotations
@@ -9,7 +10,6 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import astuple
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,7 +21,7 @@ from fl_lowrank.compat.downlink import (
     restore_shared_reference,
     upgrade_references,
 )
-from fl_lowrank.downlink.client_record import ClientRecord
+from fl_lowrank.downlink.client_record import ClientRecord, load_form, save_form
 from fl_lowrank.downlink.delivery import Delivery
 from fl_lowrank.downlink.initial import InitialModel
 from fl_lowrank.downlink.server import Activity, Downlink
@@ -80,7 +80,7 @@ class ReferenceFolder:
             },
             "replays": downlink.replays,
             "shares": downlink.slopes,
-            "initial": astuple(downlink.initial),
+            "initial": _save_initial(downlink.initial),
             **downlink.planner.state_dict(),
         }
 
@@ -104,7 +104,7 @@ class ReferenceFolder:
             "fingerprint": reference.fingerprint,
             "reads": reference.protocol_version,
             "digest": reference.digest,
-            "number": reference.number,
+            "number": reference.completed_rounds,
             "parent": reference.parent,
             "successor": reference.successor,
             "changes_layout": reference.changes_layout,
@@ -157,11 +157,11 @@ class ReferenceFolder:
         if ({*plain["exact"]} ^ {*downlink.exact}).difference(IMPLIED_PATTERNS):
             return
         downlink.planner = DownlinkPlanner.from_state_dict(plain)
-        downlink.initial = InitialModel(*plain["initial"])
+        downlink.initial = _load_initial(*plain["initial"])
         downlink.slopes = plain["shares"]
         if "max_connected" in plain:
             self._load_references(downlink, plain)
-        elif "references" in plain:
+        elif "references" in plain:  # release 0.9
             self._load_references(downlink, upgrade_references(plain))
         else:
             restore_shared_reference(downlink, plain)
@@ -196,7 +196,7 @@ class ReferenceFolder:
             fingerprint=stored["fingerprint"],
             protocol_version=stored["reads"],
             digest=stored["digest"],
-            number=stored["number"],
+            completed_rounds=stored["number"],
             parent=stored["parent"],
             successor=stored["successor"],
             changes_layout=stored["changes_layout"],
@@ -218,12 +218,39 @@ class ReferenceFolder:
             return unpack_file(file)
 
 
+def _save_initial(initial: InitialModel) -> tuple[Any, ...]:
+    return (
+        initial.arrays,
+        initial.reference or 0,
+        initial.contents,
+        initial.digest or "",
+        initial.has_logged,
+    )
+
+
+def _load_initial(
+    arrays: Mapping[str, int] | None = None,
+    reference: int = 0,
+    contents: Mapping[str, int] | None = None,
+    digest: str = "",
+    has_logged: bool = False,
+) -> InitialModel:
+    """Restore the values of `_save_initial`, of which earlier releases wrote fewer."""
+    return InitialModel(
+        arrays=arrays or {},
+        reference=reference or None,
+        contents=contents or {},
+        digest=digest or None,
+        has_logged=has_logged,
+    )
+
+
 def _save_client(record: ClientRecord, constant_index: int) -> dict[str, Any]:
     return {
         "held": record.held,
         "sent": record.sent,
-        "form": record.form,
-        "sent_form": record.sent_form,
+        "form": save_form(record.form),
+        "sent_form": save_form(record.sent_form),
         "home_bytes": record.home_bytes,
         "refusals": record.refusals,
         "losses": record.losses,
@@ -240,8 +267,8 @@ def _load_client(
     return ClientRecord(
         held=stored["held"],
         sent=stored["sent"],
-        form=stored["form"],
-        sent_form=stored["sent_form"],
+        form=load_form(stored["form"]),
+        sent_form=load_form(stored["sent_form"]),
         home_bytes=stored["home_bytes"],
         refusals=stored["refusals"],
         losses=stored["losses"],
@@ -253,13 +280,14 @@ def _load_client(
 
 
 def _save_activity(activity: Activity) -> dict[str, Any]:
+    completed = activity.completed_rounds
     return {
-        "number": activity.number,
+        "number": -1 if completed is None else completed,
         "served": activity.served,
         "num_served_before": activity.num_served_before,
         "audience": activity.audience,
         "updates": activity.updates,
-        "update_round": activity.update_round,
+        "update_round": activity.update_round or 0,
         "has_trained": activity.has_trained,
         "has_evaluated": activity.has_evaluated,
     }
@@ -267,12 +295,12 @@ def _save_activity(activity: Activity) -> dict[str, Any]:
 
 def _load_activity(stored: Mapping[str, Any]) -> Activity:
     return Activity(
-        number=stored["number"],
+        completed_rounds=None if stored["number"] < 0 else stored["number"],
         served=stored["served"],
         num_served_before=stored["num_served_before"],
         audience=stored["audience"],
         updates=stored["updates"],
-        update_round=stored["update_round"],
+        update_round=stored["update_round"] if stored["updates"] else None,
         has_trained=stored["has_trained"],
         has_evaluated=stored["has_evaluated"],
     )
@@ -280,7 +308,7 @@ def _load_activity(stored: Mapping[str, Any]) -> Activity:
 
 def _save_delivery(delivery: Delivery) -> dict[str, Any]:
     return {
-        "number": delivery.number,
+        "number": delivery.completed_rounds,
         "update_rms": delivery.update_rms or 0.0,
         "replays": delivery.shares,
         "joins": delivery.joins,
@@ -293,7 +321,7 @@ def _save_delivery(delivery: Delivery) -> dict[str, Any]:
 
 def _load_delivery(stored: Mapping[str, Any]) -> Delivery:
     return Delivery(
-        number=stored["number"],
+        completed_rounds=stored["number"],
         update_rms=stored["update_rms"] or None,
         shares=stored["replays"],
         joins=stored["joins"],

@@ -63,7 +63,8 @@ def _build_message(sender: Sender, route: Route) -> ModelMessage:
         sent = replace(sent, is_uncompressed=True, manifest=manifest)
         whole = merge(tensors, target.exact_tensors)
     else:
-        path = sender.store.find_path(route.start, reference.id) or ()
+        path = sender.store.find_path(route.start, reference.id)
+        assert path is not None  # the route was chosen for its links
         moved = {
             n: x for n, x in target.exact_tensors.items() if n not in route.unchanged
         }
@@ -82,12 +83,16 @@ def _build_message(sender: Sender, route: Route) -> ModelMessage:
         sent = replace(
             sent, links=links, exact=data, manifest=manifest, continues=route.continues
         )
-        whole = select_infinite(tensors) if route.start == ZEROS else {}
-        if route.own:
-            whole = select(tensors, filter(route.own.missing.__contains__, tensors))
+        if route.own is not None:
+            whole = select(tensors, [n for n in tensors if n in route.own.missing])
+        elif route.start == ZEROS:
+            whole = select_infinite(tensors)
+        else:
+            whole = {}
     like = ArrayRecord({n: array for n, array in model.arrays.items() if n in whole})
     arrays = {**tensors_to_record(whole, like), **wrap_bytes_in_record(sent.pack())}
-    size, plain = (sum(map(len, unique_array_data(a))) for a in (arrays, model.arrays))
+    size = sum(map(len, unique_array_data(arrays)))
+    plain = sum(map(len, unique_array_data(model.arrays)))
     costs = _list_costs(sender, route, sent, whole)
     return ModelMessage(ArrayRecord(arrays), costs, size - plain - _HEADER_BYTES)
 
@@ -108,14 +113,16 @@ def _list_costs(
             break
         groups += list_sizes(data, lossy)
     sizes = divide_group_sizes(groups, dense)
-    is_fallback = sender.cause and sender.cause.reason is Reason.FALLBACK
+    is_fallback = sender.cause is not None and sender.cause.reason is Reason.FALLBACK
     if route.encoding.plans:
         plans, tightened = route.encoding.plans, route.encoding.reason
     else:  # the message has no new delta
         plans, tightened = sender.delivery.plans, sender.requirements.reason
     costs = []
     for name, plan in plans.items():
-        size = sizes[name] + dense[name] * (name in whole)
+        size = sizes[name]
+        if name in whole:
+            size += dense[name]
         cost = ArrayCost(name, plan.mode, plan.reason, size, dense[name])
         if is_fallback or (plan.is_lossy and name in whole):
             why = sender.cause or Cause.WHOLE_MODEL

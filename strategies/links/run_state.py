@@ -539,9 +539,7 @@ class RunState:
             )
             if link.misses_replays:
                 self.advice.suggest_replays()
-            codec = ModelCodec(
-                link.requirements.spec.at(max(link.activity.number, 0) + 1)
-            )
+            codec = link.create_current_codec()
             for own in costs.values() if codec.size_limit else ():
                 self.advice.warn_of_exceeded_limit("down", codec, own)
             return costs

@@ -35,16 +35,14 @@ from benchmarks.speed import time_round_robin
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.errors import CompressionError, quiet
 from fl_lowrank.feedback_state.server import ServerFeedbackState
-from fl_lowrank.feedback_state.update_statistics import NormLimit
 from fl_lowrank.flower.arrays import SentModel
 from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.model.compressed_sum import ParsedUpdate, UpdateSum
 from fl_lowrank.model.encoding import split_update
-from fl_lowrank.parsing.scheduled import parse_scheduled
+from fl_lowrank.strategies import Compressed
 from fl_lowrank.strategies.aggregation.round import Round
-from fl_lowrank.strategies.links.run_state import RunState
-from fl_lowrank.strategies.links.uplink import Uplink
 from fl_lowrank.strategies.matching import PendingRequest
+from fl_lowrank.strategies.run import Run
 from fl_lowrank.tools.testing.transport import become_server
 from fl_lowrank.wire.requests import STYPE, Reply
 
@@ -189,13 +187,9 @@ def server_round(text: str, inner: FedAvg) -> Callable[[], object]:
         array = Array("uint8", (len(packed),), STYPE, packed)
         message = message_of(i, ArrayRecord({"fl-lowrank": array}))
         matched.append((PendingRequest(str(i), 1, "train", sent, request), message))
-    uplink = Uplink(parse_scheduled(text), "num-examples", ())
-    limit = NormLimit(1000.0)
-    run_state = RunState(
-        feedback_state.feedback, uplink, limit, 0, 600.0, scale_key="lr"
-    )
+    run_state = Run(Compressed(inner, text)._run_settings, inner).state
     run_state.feedback_state = feedback_state
-    round_ = Round(run_state, run_state.uplink, 1, inner)
+    round_ = Round(run_state, 1, inner)
 
     def run() -> object:
         accepted, _, feedback_state = round_.accept_and_stage(matched)

@@ -15,7 +15,6 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
 from fl_lowrank.defaults import AUTO
-from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.errors import ProtocolError, SettingError
 from fl_lowrank.feedback_state.create import MemoryMode
 from fl_lowrank.flower.arrays import Model, check_initial, is_same
@@ -40,7 +39,7 @@ from .nodes.coalescing import with_coalescing
 from .nodes.nonblocking_grid import with_nonblocking_pull
 from .nodes.sampling import OrderedGrid
 from .nodes.waiting import needs_liveness_polling
-from .run import Run
+from .run import Run, count_completed_rounds
 from .settings import (
     DEFAULT_FEEDBACK,
     DEFAULT_MAX_NORM,
@@ -372,11 +371,8 @@ class Compressed(Strategy):
         if downlink is not None and settings.auto_downlink:
             downlink = AUTO  # it depends on the size of the model
         if self._current_run is not None:  # the run knows the model
-            link = self._current_run.state.downlink
-            size = Model({"": self._current_run.progress.arrays}).num_bytes
-            downlink = None
-            if isinstance(link, Downlink) and size >= link.min_bytes:
-                downlink = link.requirements.spec
+            model = Model({"": self._current_run.progress.arrays})
+            downlink = self._current_run.state.downlink.describe(model)
         log(INFO, "\t├──> Downlink: %s", downlink or "uncompressed")
         if settings.moments is not None:
             log(INFO, "\t├──> Moments: %s", settings.moments)
@@ -474,12 +470,12 @@ class Compressed(Strategy):
         run.set_timeout(timeout and timeout * (1 + overlaps))
         run.progress = run.begin(initial_arrays, grid)
         self._current_run = run
-        # Subclasses need the fitted uplink to read replies.
-        self._run_settings.uplink = uplink = run_state.uplink
         if is_deployed():
             run.cache_models_on_clients()
         grid = with_nonblocking_pull(grid)
-        if uplink is not None:
+        if run.compresses:
+            # Subclasses need the fitted uplink to read replies.
+            self._run_settings.uplink = run_state.uplink
             grid = ResendingGrid(with_coalescing(grid, run_state.registry), run)
         plan = RunArguments(
             grid,
@@ -491,7 +487,7 @@ class Compressed(Strategy):
             should_stop,
         )
         if run.progress.round < num_rounds:
-            note = "" if uplink is None else "; " + _SAMPLING % settings.seed
+            note = "" if not run.compresses else "; " + _SAMPLING % settings.seed
             text = "Compressed: starting with round %s%s"
             log(INFO, text, run.progress.round + 1, note)
         self.summary()
@@ -640,17 +636,17 @@ class Compressed(Strategy):
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Decode the replies, and let the inner strategy aggregate them."""
-        run_state, replies = self._require_run().state, list(replies)
-        if run_state.uplink is None:
-            Inbox(run_state).match_replies(replies, purpose="train")
+        run = self._require_run()
+        replies = list(replies)
+        if run.compresses:
+            round_ = Round(run.state, server_round, self.inner, run.progress.arrays)
+            arrays, metrics = round_.aggregate_train(replies, self._patience)
+        else:
+            Inbox(run.state).match_replies(replies, purpose="train")  # counts bytes
             with device_of_app():
                 arrays, metrics = self.inner.aggregate_train(server_round, replies)
-        else:
-            model = self._require_run().progress.arrays
-            round_ = Round(run_state, run_state.uplink, server_round, self.inner, model)
-            arrays, metrics = round_.aggregate_train(replies, self._patience)
         if metrics is not None:
-            totals = run_state.ledger.round(server_round)
+            totals = run.state.ledger.round(server_round)
             metrics = MetricRecord(dict(metrics.items()) | totals)
         return arrays, metrics
 
@@ -659,11 +655,12 @@ class Compressed(Strategy):
         self, server_round: int, replies: Iterable[Message]
     ) -> MetricRecord | None:
         """Let the inner strategy aggregate the usable evaluation replies."""
-        run_state, replies = self._require_run().state, list(replies)
-        if run_state.uplink is not None:
-            round_ = Round(run_state, run_state.uplink, server_round, self.inner)
+        run = self._require_run()
+        replies = list(replies)
+        if run.compresses:
+            round_ = Round(run.state, server_round, self.inner)
             return round_.aggregate_evaluate(replies)
-        Inbox(run_state).match_replies(replies, purpose="evaluate")
+        Inbox(run.state).match_replies(replies, purpose="evaluate")  # counts bytes
         with device_of_app():
             return self.inner.aggregate_evaluate(server_round, replies)
 
@@ -705,11 +702,13 @@ class Compressed(Strategy):
         config: ConfigRecord,
         grid: Grid,
     ) -> list[Message]:
-        run_state = self._require_run().state
+        """Let the inner strategy create a round's messages, and compress them."""
+        run = self._require_run()
+        settings = run.settings
         inner = self.inner
-        settings = self._require_run().settings
-        if not (self._is_running and self._samples_freely()):
-            self._require_run().record_custom_sampling()
+        # Outside start(), a loop of the app calls this method, and may edit the result.
+        if not self._is_running or not self._samples_freely():
+            run.record_custom_sampling()
         trains = purpose == "train"
         method = inner.configure_train if trains else inner.configure_evaluate
 
@@ -717,28 +716,31 @@ class Compressed(Strategy):
         def configure(nodes: Grid) -> list[Message]:
             return list(method(round_, arrays, config, nodes))  # perhaps a generator
 
-        number = round_ - trains  # the rounds that have produced this model
-        grid = ClientSelectionGrid(grid, run_state, round_, number)
-        if run_state.uplink is None:
+        completed_rounds = count_completed_rounds(purpose, round_)
+        grid = ClientSelectionGrid(grid, run.outbox, round_, completed_rounds)
+        if not run.compresses:
             messages = configure(grid)
-            run_state.attach_requests(messages, purpose, round_)
+            run.compress(messages, purpose, round_)  # counts bytes
             return messages
-        # Registration uses train messages even if a resumed run starts with an
-        # evaluation, because the ClientApp may have no evaluate function.
-        run_id = run_state.feedback_state.run_id
-        wait = settings.node_timeout
-        seen = OrderedGrid(grid, run_state.registry, run_id, wait, run_state.timeout)
-        messages = seen.configure_messages(
-            configure, stream(settings.seed, purpose, round_)
+
+        # This grid registers new nodes when the strategy lists them. It uses train
+        # messages even before an evaluation, since the app may have no such function.
+        ordered = OrderedGrid(
+            grid,
+            run.state.registry,
+            run.state.feedback_state.run_id,
+            settings.node_timeout,
+            run.outbox.requests.timeout,
         )
+        rng = stream(settings.seed, purpose, round_)
+        messages = ordered.configure_messages(configure, rng)
         if messages:  # a strategy may know its nodes without listing them
-            run_state.record_connected(seen.nodes or list(grid.get_node_ids()))
-        asked = run_state.attach_requests(messages, purpose, round_, number)
-        if settings.memory == "sum" and any(
-            pending.needs_individual_update for pending in asked
-        ):
-            name = type(self.inner).__name__
-            traits.check_individual_updates(name, run_state.feedback_state.feedback)
+            run.outbox.record_connected(ordered.nodes or list(grid.get_node_ids()))
+        awaited = run.compress(messages, purpose, round_)
+        individually = any(pending.needs_individual_update for pending in awaited)
+        if individually and settings.memory == "sum":
+            feedback = run.state.feedback_state.feedback
+            traits.check_individual_updates(type(inner).__name__, feedback)
         return messages
 
 

@@ -16,18 +16,20 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 from fl_lowrank.defaults import DEFAULT_TIMEOUT
-from fl_lowrank.downlink.precision import Requirements
+from fl_lowrank.downlink.precision import MIN_MODEL_BYTES, Requirements
 from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.errors import SettingError
+from fl_lowrank.feedback import Feedback
 from fl_lowrank.feedback_state.create import create_server_state
 from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
-from fl_lowrank.feedback_state.update_statistics import NormLimit
+from fl_lowrank.flower.arrays import layout_of_views, views_of
 from fl_lowrank.flower.internals import log
+from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.plan.causes import Cause
+from fl_lowrank.plan.rules import Reason
 from fl_lowrank.runtime.default_device import cpu_by_default
 from fl_lowrank.runtime.simulated_state import get_run_cache, remove_with
 
-from .advice import Advice
 from .aggregation.inbox import Inbox
 from .checkpoint.files import (
     describe_layout,
@@ -38,18 +40,24 @@ from .checkpoint.files import (
 from .checkpoint.references import ReferenceFolder
 from .inner.state import InnerState
 from .ledger import Purpose
-from .links import downlink as downlinks
-from .links.in_flight import InFlight, SentMessage
-from .links.model_cache import ClientModelCache
+from .links.cached_downlink import CachedDownlink
+from .links.compressed_downlink import CompressedDownlink
+from .links.downlink_setting import check_codec
+from .links.in_flight import SentMessage
+from .links.outbox import Outbox
+from .links.plain_downlink import PlainDownlink
 from .links.run_state import RunState
+from .links.uplink import LOSSLESS, Uplink
 from .links.widening import list_narrow_arrays
 from .loop import TrainingProgress
-from .nodes.registry import ClientRegistry
+from .matching import PendingRequest
 from .nodes.waiting import unwrap_grid
 from .recovery import Recovery
-from .settings import Settings
+from .settings import DEFAULT_WEIGHT_KEY, Settings
 
 _Method = TypeVar("_Method", bound=Callable[..., Any])
+#: Stands in for ``uplink=None`` in the state. No request ever carries it.
+_NO_UPLINK = Uplink(parse_scheduled(LOSSLESS), DEFAULT_WEIGHT_KEY, exact=())
 
 
 def _synchronized(method: _Method) -> _Method:
@@ -66,8 +74,9 @@ def _synchronized(method: _Method) -> _Method:
 class Run:
     """The server state of one run, which all wrappers create in the same way.
 
-    The wrappers read `state` and call its methods. This class sets it up, and `Inbox`
-    updates it from the replies.
+    The wrappers pass their messages to `compress`, and the replies to `decompress` or a
+    `Round`. With ``uplink=None``, both methods only count bytes, so that no code behind
+    them needs to know that setting.
 
     Parameters
     ----------
@@ -88,6 +97,10 @@ class Run:
     ----------
     state : RunState
         The protocol state: error feedback, downlink, registry and ledger.
+    outbox : Outbox
+        Prepares outgoing messages.
+    compresses : bool
+        False for ``uplink=None``, which leaves messages and sampling as in Flower.
     progress : TrainingProgress
         The global model, the round number and the metrics.
     replays : bool
@@ -122,25 +135,14 @@ class Run:
         self.lock = RLock()
         self.registration_lock = Lock()
         self.replays = samples_freely if settings.replays is None else settings.replays
-        self.state = RunState(
-            settings.feedback,
-            settings.uplink,
-            NormLimit(settings.max_norm),
-            settings.seed,
-            DEFAULT_TIMEOUT,
-            settings.scale_key,
-            Advice(settings.who, suggests_replays=settings.replays is None),
-            ClientRegistry(settings.who, asks=settings.registration),
-            moments=settings.moments,
-            linear=settings.linear,
-            evict_after=settings.evict_after,
-            in_flight=InFlight(overlaps_evaluation=overlaps),
-            is_private=settings.is_private,
-        )
-        if is_single_round and settings.uplink and settings.uplink.has_error_target:
+        self.compresses = settings.uplink is not None
+        self.state = RunState(settings, settings.uplink or _NO_UPLINK)
+        self.state.in_flight.overlaps_evaluation = overlaps
+        self.outbox = Outbox(self.state)
+        if is_single_round and self.state.uplink.has_error_target:
             self.state.recovery = Recovery(uncompressed=True, cause=Cause.SINGLE_ROUND)
-        is_saved = settings.checkpoint is not None or settings.resume is not None
-        self._inner_state = InnerState(strategy if is_saved else None)
+        self._is_saved = settings.checkpoint is not None or settings.resume is not None
+        self._inner_state = InnerState(strategy if self._is_saved else None)
         self.has_begun = False
         self.progress = TrainingProgress(ArrayRecord())
         self._checkpoint: dict[str, Any] = {}  # its content, until the run begins
@@ -179,67 +181,81 @@ class Run:
             has a different model, strategy or error-feedback method.
         """
         settings = self.settings
-        run_state = self.state
-        state = self._checkpoint
-        feedback = run_state.feedback
-        if run_state.uplink is not None:
-            run_state.uplink, feedback = run_state.uplink.configure_for_model(
-                feedback, initial
-            )
+        state = self.state
+        stored = self._checkpoint
+
+        feedback = settings.feedback
+        if self.compresses:
+            state.uplink, feedback = state.uplink.configure_for_model(feedback, initial)
+            state.precision.narrow_arrays = list_narrow_arrays(initial)
             if settings.has_clipping_defaults:
-                run_state.advice.explain_clipping_defaults(str(run_state.uplink.codec))
+                state.advice.explain_clipping_defaults(str(state.uplink.codec))
+
         progress = TrainingProgress(initial, first=describe_layout(initial))
         if settings.resume is not None:
-            if state["feedback"] == str(run_state.feedback):  # saved before fitting
-                feedback = run_state.feedback
-            if state["feedback"] != str(feedback):
-                msg = (
-                    f"{settings.who}: {settings.resume} was written with feedback="
-                    f'"{state["feedback"]}", found "{feedback}"; resume with the same '
-                    "error-feedback method"
-                )
-                raise SettingError(msg)
-            progress = read_progress(settings.who, settings.resume, state, initial)
+            feedback = self._match_stored_feedback(feedback)
+            progress = read_progress(settings.who, settings.resume, stored, initial)
             self.restore_strategy()
-        run_state.feedback_state = create_server_state(
-            feedback, settings.memory_dir, state.get("book"), settings.memory
+
+        feedback_state = create_server_state(
+            feedback, settings.memory_dir, stored.get("book"), settings.memory
         )
-        is_saved = settings.checkpoint is not None or settings.resume is not None
         remove_with(
-            run_state.feedback_state.run_id,
+            feedback_state.run_id,
             None if grid is None else unwrap_grid(grid),
-            None if is_saved else self,
+            None if self._is_saved else self,
         )
-        weakref.finalize(self, get_run_cache(run_state.feedback_state.run_id).clear)
+        weakref.finalize(self, get_run_cache(feedback_state.run_id).clear)
+        state.begin(feedback_state, self._create_downlink(initial))
         self._protect_client_vectors()
-        if run_state.uplink is not None:
-            run_state.narrow_arrays = list_narrow_arrays(initial)
-        if run_state.uplink is not None and settings.downlink is not None:
-            run_state.downlink = downlinks.create_downlink(
-                Requirements(
-                    settings.downlink,
-                    settings.has_default_downlink,
-                    settings.has_server_optimizer,
-                    settings.has_adaptive_optimizer,
-                ),
-                initial,
-                run_state.uplink.exact,
-                settings.seed,
-                state,
-                auto=settings.auto_downlink,
-                replays=self.replays,
-            )
-        run_state.begin(state)
-        if isinstance(run_state.downlink, Downlink) and state.get("downlink"):
-            assert settings.resume is not None
-            ReferenceFolder(settings.resume, settings.who).load(
-                run_state.downlink, state["downlink"]
-            )
+        if settings.resume is not None:
+            state.load_state_dict(stored)
+
         self.has_begun = True
         self._checkpoint = {}
         if self._to_evict:
-            run_state.evict(self._to_evict)
+            state.evict(self._to_evict)
         return progress
+
+    def _match_stored_feedback(self, fitted: Feedback) -> Feedback:
+        """Return the checkpoint's error-feedback method, which must be the setting."""
+        settings = self.settings
+        stored = self._checkpoint["feedback"]
+        if stored == str(settings.feedback):  # saved without fitting it to the model
+            return settings.feedback
+        if stored == str(fitted):
+            return fitted
+        msg = (
+            f'{settings.who}: {settings.resume} was written with feedback="{stored}", '
+            f'found "{fitted}"; resume with the same error-feedback method'
+        )
+        raise SettingError(msg)
+
+    def _create_downlink(self, initial: ArrayRecord) -> PlainDownlink:
+        """Create the downlink that the settings select, with its stored references."""
+        settings = self.settings
+        stored = self._checkpoint.get("downlink")
+        if settings.downlink is None:
+            return PlainDownlink()
+        if settings.auto_downlink and settings.resume is not None and stored is None:
+            return PlainDownlink()  # the run continues as it began
+        exact = self.state.uplink.exact
+        check_codec(settings.downlink, layout_of_views(views_of(initial)), exact)
+        requirements = Requirements(
+            settings.downlink,
+            is_default=settings.has_default_downlink,
+            has_server_optimizer=settings.has_server_optimizer,
+            has_adaptive_optimizer=settings.has_adaptive_optimizer,
+        )
+        server = Downlink(requirements, exact, settings.seed, replays=self.replays)
+        if settings.resume is not None and stored is not None:
+            ReferenceFolder(settings.resume, settings.who).load(server, stored)
+        return CompressedDownlink(
+            server,
+            self.state.advice,
+            min_bytes=MIN_MODEL_BYTES if settings.auto_downlink else 0,
+            is_private=settings.is_private,
+        )
 
     @_synchronized
     def restore_strategy(self) -> None:
@@ -252,24 +268,22 @@ class Run:
         """Record that the app chooses recipients, which ends ``replays="auto"``."""
         if self.replays and self.settings.replays is None:
             self.replays = False
-            if isinstance(self.state.downlink, Downlink):
-                self.state.downlink.stop_replays()
+            self.state.downlink.stop_replays()
 
     def set_timeout(self, seconds: float | None) -> None:
         """Set the time after which further requests expire; None selects a day."""
-        self.state.timeout = (
-            seconds if seconds and seconds < math.inf else DEFAULT_TIMEOUT
-        )
+        if not seconds or not seconds < math.inf:  # Flower needs a finite TTL
+            seconds = DEFAULT_TIMEOUT
+        self.outbox.requests.timeout = seconds
 
     def cache_models_on_clients(self) -> None:
         """Omit a model that a client already has, if the downlink is uncompressed."""
-        if self.state.uplink is not None and self.state.downlink is None:
-            self.state.downlink = ClientModelCache(self.state.uplink.exact)
+        if self.compresses and not self.state.downlink.compresses:
+            self.state.downlink = CachedDownlink(self.state.uplink.exact)
 
     def select_arrays(self, exact: Sequence[str], personal: Sequence[str]) -> None:
         """Replace the patterns of the lossless and of the personalized arrays."""
         run_state = self.state
-        assert run_state.uplink is not None
         run_state.uplink = replace(
             run_state.uplink, exact=tuple(exact), personal=tuple(personal)
         )
@@ -280,9 +294,10 @@ class Run:
 
     def log_settings(self) -> None:
         """Log the uplink compressor and the error-feedback method in one line."""
-        if self.state.uplink is not None:
-            arguments = self.state.uplink.codec, self.state.feedback_state.feedback
-            log(INFO, "%s: %s, feedback %s", self.settings.who, *arguments)
+        if self.compresses:
+            codec = self.state.uplink.codec
+            feedback = self.state.feedback_state.feedback
+            log(INFO, "%s: %s, feedback %s", self.settings.who, codec, feedback)
 
     def log_summary_after(self, owner: object) -> None:
         """Log the summary when an object is released, if the app has its own loop."""
@@ -296,12 +311,9 @@ class Run:
         if path is None or not self.has_begun:
             return
         state = run_state.state_dict()
-        link = run_state.downlink
         assert self._references is not None
         state |= {
-            "downlink": self._references.save(link)
-            if isinstance(link, Downlink)
-            else None,
+            "downlink": run_state.downlink.save(self._references),
             "progress": self.progress.state_dict(),
             "inner": self._inner_state.state_dict(),
         }
@@ -325,21 +337,31 @@ class Run:
         messages: Sequence[Message],
         purpose: Purpose,
         round_: int,
-        **options: Any,
-    ) -> None:
-        """Attach requests, and compress the models.
+        *,
+        bypass: Reason | Cause | None = None,
+        counts_as: Purpose | None = None,
+    ) -> list[PendingRequest]:
+        """Compress the models and attach requests; see `Outbox.compress_messages`.
 
-        See `RunState.attach_requests` for the ``options``.
+        ``bypass`` says why the messages must stay unchanged, if they must. Their bytes
+        are then only counted, and the result is empty.
         """
-        number = round_ - (purpose == "train")
-        self.state.attach_requests(messages, purpose, round_, number, **options)
+        if not self.compresses:
+            bypass = Reason.OFF
+        if bypass is not None:
+            self.outbox.count_messages(messages, purpose, round_, bypass, counts_as)
+            return []
+        completed_rounds = count_completed_rounds(purpose, round_)
+        return self.outbox.compress_messages(
+            messages, purpose, round_, completed_rounds, counts_as=counts_as
+        )
 
     @_synchronized
     def rebuild_refused(
         self, replies: Sequence[Message]
     ) -> list[tuple[SentMessage, RecordDict]]:
-        """Return the requests to send again; see `RunState.rebuild_refused`."""
-        return self.state.rebuild_refused(replies)
+        """Return the requests to send again; see `Outbox.rebuild_refused`."""
+        return self.outbox.rebuild_refused(replies)
 
     @_synchronized
     def decompress(
@@ -354,10 +376,11 @@ class Run:
         ``given_up`` holds the IDs of requests whose replies are no longer awaited.
         ``inbox`` replaces the one for custom loops.
         """
-        replies, run_state = list(replies), self.state
+        run_state = self.state
+        replies = list(replies)
         run_state.in_flight.restore(m.metadata.reply_to_message_id for m in replies)
         inbox = inbox or Inbox(run_state)
-        if run_state.uplink is not None:
+        if self.compresses:
             return inbox.decompress_replies(replies, given_up, round_)
         # Without requests, the replies' bytes are only counted.
         known = run_state.in_flight.list_pending()
@@ -377,3 +400,9 @@ class Run:
                 {c: m.applied for c, m in clients}
             )
             feedback_state.remove_stale_files()
+
+
+def count_completed_rounds(purpose: Purpose, round_: int) -> int:
+    """Return the rounds behind a model: a round trains first, and then evaluates."""
+    completed = round_ - 1 if purpose == "train" else round_
+    return max(completed, 0)  # a legacy Server of the app may count from 0

@@ -26,7 +26,7 @@ from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
 from fl_lowrank.types import Compressor
 
 from .inner import traits
-from .links import downlink as downlinks
+from .links import downlink_setting
 from .links.uplink import Uplink
 
 if TYPE_CHECKING:
@@ -144,7 +144,7 @@ class Settings:
         """
         has_clipping_defaults = False
         if traits.is_or_wraps(strategy, traits.CLIPPED_BY_CLIENTS):
-            if downlinks.is_auto(uplink):
+            if downlink_setting.is_auto(uplink):
                 uplink = _CLIPPED_UPLINK
                 has_clipping_defaults = True
             if isinstance(feedback, _Default) and uplink is not None:
@@ -176,7 +176,7 @@ class Settings:
             who, preset, strategy, feedback
         )
         link = None
-        if is_default := downlinks.is_auto(uplink):
+        if is_default := downlink_setting.is_auto(uplink):
             uplink = default_uplink
         if isinstance(uplink, Uplink):
             link = uplink
@@ -189,9 +189,9 @@ class Settings:
             who=who,
             uplink=link,
             feedback=feedback,
-            downlink=downlinks.parse_setting(downlink, link, default_downlink),
-            auto_downlink=downlinks.is_auto(downlink),
-            has_default_downlink=downlinks.is_auto(downlink)
+            downlink=downlink_setting.parse_setting(downlink, link, default_downlink),
+            auto_downlink=downlink_setting.is_auto(downlink),
+            has_default_downlink=downlink_setting.is_auto(downlink)
             or defaults.selects_default_downlink(downlink),
             scale_key=scale_key,
             linear=linear,
@@ -265,7 +265,7 @@ def _select_defaults(
 
 def _parse_replays(who: str, given: bool | str | None) -> bool | None:
     """Parse the setting ``replays``; return None for ``"auto"``."""
-    if given is None or downlinks.is_auto(given):
+    if given is None or downlink_setting.is_auto(given):
         return None
     return values.parse_bool(who, "replays", given)
 

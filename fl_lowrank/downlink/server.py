@@ -88,8 +88,6 @@ class Downlink:
         Patterns of the arrays that are sent losslessly, as values.
     seed : int
         Random seed of the compressors.
-    min_bytes : int
-        Smaller models are sent uncompressed.
     replays : bool
         Whether every client may see every model. Only then may a message lead through
         models that its client was not sent, so that more clients share an encoding.
@@ -109,7 +107,6 @@ class Downlink:
     requirements: Requirements
     exact: tuple[str, ...]
     seed: int
-    min_bytes: int = 0
     replays: bool = False
     misses_replays: bool = False
     store: ReferenceStore = field(default_factory=ReferenceStore)

@@ -28,7 +28,7 @@ CORRECTIONS = 8
 KEPT = 9
 #: Release 0.10: a refusal says whether the client lacks its reference model; clients
 #: follow `Request.max_bits`.
-RESENDS = 10
+RESENDS = BIT_LIMIT = 10
 #: The protocol version of this release.
 NEWEST = 10
 

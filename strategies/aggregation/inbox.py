@@ -14,7 +14,6 @@ from flwr.app import ArrayRecord, Message
 from torch import Tensor
 
 from fl_lowrank.compat.clients import check_zero_step, may_lack_model
-from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.errors import CompressionError, ProtocolError, WireError
 from fl_lowrank.feedback import named
 from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
@@ -39,7 +38,6 @@ from fl_lowrank.wire.requests import GRADIENTS_KEY, OMITTED_KEY
 
 from ..ledger import Purpose
 from ..links.run_state import RunState
-from ..links.variates import returns_variates
 from ..matching import (
     NO_REQUEST,
     MatchedReply,
@@ -135,7 +133,7 @@ class Inbox:
         matched = [(awaited[request], reply) for request, reply in valid.items()]
         matched.sort(key=lambda pair: run_state.registry.sort_key(pair[0].client))
         for pending, reply in matched:
-            if pending.is_open and run_state.downlink is not None:
+            if pending.is_open:
                 run_state.downlink.record_reply(pending.client)
             if pending.purpose == "evaluate":
                 run_state.in_flight.app_evaluates = True
@@ -158,7 +156,7 @@ class Inbox:
             refusal = Refusal.UNREADABLE
         if refusal is None:  # the app's update was not finite, for example
             return
-        if self.run_state.record_refusal(pending.client, refusal):
+        if self.run_state.downlink.record_refusal(pending.client, refusal):
             self.has_lost_references = True
         if pending.purpose == "train":  # the message may have passed an evaluation
             self.run_state.in_flight.overlaps_evaluation = False
@@ -344,19 +342,10 @@ class Inbox:
         run_state.advice.warn_of_error_floor(answer)
         spec = answer.pending.request.codec
         run_state.advice.warn_of_exceeded_limit("up", ModelCodec(spec), answer.costs)
-        if isinstance(run_state.downlink, Downlink):
-            identities = answer.pending.sent.identities
-            run_state.downlink.planner.record_reply(answer.parts.plans, identities)
-            if not run_state.is_private and (rms := answer.measure_update_rms()):
-                activity = run_state.downlink.activity
-                activity.record_update(answer.pending.client, round_, rms)
-        if not (run_state.has_variates or run_state.is_private):
-            run_state.has_variates = returns_variates(answer)
-        if run_state.uplink is not None and run_state.uplink.has_shared_step:
-            if not run_state.is_private:
-                run_state.rate_controller.record_reply(answer)
-            if reply.manifest.nmse:
-                run_state.ledger.add_error(round_, reply.manifest.nmse)
+        run_state.downlink.record_update(answer)
+        run_state.precision.observe_update(answer, run_state.uplink)
+        if run_state.uplink.has_shared_step and reply.manifest.nmse:
+            run_state.ledger.add_error(round_, reply.manifest.nmse)
         if run_state.moment_average is not None and not answer.pending.is_overtaken:
             run_state.moment_average.accept_moments(answer, run_state.ledger)
 
@@ -428,9 +417,7 @@ class Inbox:
     def fall_back(self, errors: Sequence[Message]) -> ArrayRecord | None:
         """Handle the failure of all clients; see `Recovery`."""
         run_state = self.run_state
-        lossy = list[str]()
-        if isinstance(run_state.downlink, Downlink):
-            lossy = run_state.downlink.list_lossy_arrays()
+        lossy = run_state.downlink.list_lossy_arrays()
         feedback = run_state.feedback_state.feedback
         return run_state.recovery.record_failure(
             run_state.advice.who, errors, lossy, feedback

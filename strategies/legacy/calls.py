@@ -111,10 +111,10 @@ class Calls:
     def __init__(self, run: Run) -> None:
         self.run = run
         self.round = max(run.progress.round, 1)
-        uplink = run.settings.uplink
-        is_lossy = uplink is not None and not uplink.is_lossless
-        rules = () if uplink is None else uplink.patterns.rules
-        self.namer = ModelNamer(keeps_dtypes=is_lossy, rules=rules)
+        uplink = run.state.uplink
+        self.namer = ModelNamer(
+            keeps_dtypes=not uplink.is_lossless, rules=uplink.patterns.rules
+        )
         #: By cid: the key of each client of this round, and the form of its model.
         self._trained: dict[str, tuple[str, Form]] = {}
         self._num_model_arrays = 0  # in the initial model; 0 while that is unknown
@@ -144,11 +144,11 @@ class Calls:
 
     def begin(self, model: ArrayRecord) -> None:
         """Begin the run with its initial model, whose indices the settings refer to."""
-        if (uplink := self.run.state.uplink) is not None:
-            self.run.select_arrays(
-                resolve_indices("exact", uplink.exact, model),
-                resolve_indices("personal", uplink.personal, model),
-            )
+        uplink = self.run.state.uplink
+        self.run.select_arrays(
+            resolve_indices("exact", uplink.exact, model),
+            resolve_indices("personal", uplink.personal, model),
+        )
         self.run.begin(model)
         self.run.log_settings()
 
@@ -176,7 +176,7 @@ class Calls:
             model = self.read_model(getattr(ins, "parameters", None))
             if not self.run.has_begun and 0 < self._num_model_arrays <= len(model):
                 self.begin(model)
-            return bool(model and self.run.has_begun and self.run.state.uplink)
+            return bool(model) and self.run.has_begun and self.run.compresses
 
     @cpu_by_default()
     def open(

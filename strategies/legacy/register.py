@@ -16,7 +16,6 @@ from typing import Any
 
 from flwr.common import GetPropertiesIns
 
-from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.flower.internals import log
 from fl_lowrank.wire.protocol_versions import RESENDS
 from fl_lowrank.wire.requests import REFUSAL_KEY, REQUEST_KEY
@@ -75,8 +74,7 @@ def register_clients(
                 registry.exclude(node, str(answer.get(REFUSAL_KEY, _NOT_WRAPPED)))
             # A client that reconnects may have lost its reference. Before release 0.10
             # it cannot ask for the request again, and would miss the round.
-            is_old = not registry.capabilities(node).supports(RESENDS)
-            if is_old and isinstance(run_state.downlink, Downlink):
+            if not registry.capabilities(node).supports(RESENDS):
                 run_state.downlink.forget_clients([registry.client_key(node)])
     if count := sum(map(registry.is_registered, new)):
         run_state.advice.warn_once(_REGISTERED, count, level=INFO)

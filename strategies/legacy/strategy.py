@@ -129,7 +129,7 @@ class LegacyStrategy(Strategy):
 
         results = argument(args, kwargs, 1, "results")
         linear = self._arguments["linear"]
-        if linear is not False and calls.run.state.uplink is not None:
+        if linear is not False and calls.run.compresses:
             if linear:
                 check(args, kwargs)
             elif calls.find_odd_results(results):
@@ -177,7 +177,7 @@ class LegacyStrategy(Strategy):
             run.state.advice.is_legacy = True
             run.log_summary_after(run)  # if the last round is not recognized
             linear = self._arguments["linear"]
-            run.state.is_averaged = (
+            run.outbox.requests.is_averaged = (
                 is_flower_mean(self.inner) if linear is None else linear
             )
             self._transport = transport = Transport(Calls(run))

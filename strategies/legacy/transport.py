@@ -126,7 +126,7 @@ class Transport:
         if state != self._recorded:
             self._recorded = state
             with self.calls.run.lock:
-                self.calls.run.state.record_connected(state[1])
+                self.calls.run.outbox.record_connected(state[1])
 
     def rebuild_refused(self, call: Call, result: Any) -> Parameters | None:
         """See `Calls.rebuild_refused`."""

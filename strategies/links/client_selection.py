@@ -13,13 +13,11 @@ from typing import Any
 from flwr.app import Message
 from flwr.serverapp import Grid
 
-from fl_lowrank.downlink.server import Downlink
-
 from ..aggregation.inbox import Inbox
 from ..ledger import Direction
 from ..matching import purpose_of
 from ..nodes.waiting import ForwardingGrid
-from .run_state import RunState
+from .outbox import Outbox
 
 
 class ClientSelectionGrid(ForwardingGrid):
@@ -31,21 +29,21 @@ class ClientSelectionGrid(ForwardingGrid):
     ----------
     grid : Grid
         Connection to the nodes.
-    run_state : RunState
-        Server state of the run.
+    outbox : Outbox
+        Prepares the messages of the run.
     round_ : int
         Number of the round.
-    number : int
+    completed_rounds : int
         Number of rounds that have produced the global model.
     """
 
     def __init__(
-        self, grid: Grid, run_state: RunState, round_: int, number: int
+        self, grid: Grid, outbox: Outbox, round_: int, completed_rounds: int
     ) -> None:
         super().__init__(grid)
-        self._run_state = run_state
+        self._outbox = outbox
         self._round = round_
-        self._number = number
+        self._completed_rounds = completed_rounds
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
         """Send messages unchanged."""
@@ -60,21 +58,20 @@ class ClientSelectionGrid(ForwardingGrid):
     ) -> Iterable[Message]:
         """Send messages and wait for their replies."""
         messages = list(messages)
-        run_state = self._run_state
-        compresses = isinstance(run_state.downlink, Downlink)
-        if not compresses or not any(map(purpose_of, messages)):
+        run_state = self._outbox.state
+        if not run_state.downlink.compresses or not any(map(purpose_of, messages)):
             messages = self._count(messages, "down")
             return self._count(
                 super().send_and_receive(messages, timeout=timeout), "up"
             )
         self._count((m for m in messages if not purpose_of(m)), "down")
-        asked = [copy(m) if purpose_of(m) else m for m in messages]
-        ours = [m for m in asked if purpose_of(m)]
-        run_state.record_connected(list(self.get_node_ids()))
-        run_state.attach_requests(
-            ours, "evaluate", self._round, self._number, reads_replies=True
+        outgoing = [copy(m) if purpose_of(m) else m for m in messages]
+        ours = [m for m in outgoing if purpose_of(m)]
+        self._outbox.record_connected(list(self.get_node_ids()))
+        self._outbox.compress_messages(
+            ours, "evaluate", self._round, self._completed_rounds, needs_arrays=True
         )
-        replies = super().send_and_receive(asked, timeout=timeout)
+        replies = super().send_and_receive(outgoing, timeout=timeout)
         ids = {m.metadata.message_id for m in ours}
         return Inbox(run_state).decompress_replies(replies, ids, self._round)
 
@@ -83,5 +80,5 @@ class ClientSelectionGrid(ForwardingGrid):
     ) -> list[Message]:
         messages = list(messages)
         for message in messages:
-            self._run_state.count_other_message(message, direction, self._round)
+            self._outbox.state.count_other_message(message, direction, self._round)
         return messages

@@ -27,6 +27,8 @@ from fl_lowrank.types import Additive
 from fl_lowrank.wire.payloads import Layout
 from fl_lowrank.wire.requests import Request
 
+#: The compressor of lossless updates.
+LOSSLESS = "identity()"
 _DEFAULT = parse_scheduled(DEFAULT_UPLINK)
 
 
@@ -96,7 +98,7 @@ class Uplink:
         return Patterns(self.exact, self.personal, self.codecs[0].patterns)
 
     def get_default_nmse(self, round_: int) -> float:
-        """Return `Request.default_nmse` for a round."""
+        """Return `Request.default_nmse` for a round; only "compact" sets it."""
         if not self.is_default or str(self.codec) != PRESETS["compact"].uplink:
             return 0.0
         return _compute_default_nmse(round_)
@@ -151,7 +153,9 @@ class Uplink:
 
 def _compute_default_nmse(round_: int) -> float:
     default = ModelCodec(_DEFAULT.at(round_)).shared_compressor
-    return (default.nmse if default else None) or 0.0
+    assert default is not None
+    assert default.nmse is not None
+    return default.nmse
 
 
 @lru_cache(maxsize=8)  # all messages of a run have the same names

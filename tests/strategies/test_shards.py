@@ -81,7 +81,7 @@ def test_many_shards_train_like_one(
     for is_sharded in (True, False):
         strategy = compress(inner, feedback=feedback)
         result = strategy.start(make_grid(tmp_path), ArrayRecord(START), 3)
-        store = strategy._current_run.state.downlink.store
+        store = strategy._current_run.state.downlink.server.store
         reference = store.read(store.references[store.last_id])
         assert isinstance(reference, LazyTensors) == is_sharded
         rounds = strategy.ledger.rounds()

@@ -229,7 +229,7 @@ def test_the_controller_counts_headers(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def begin(round_: int, _: ArrayRecord) -> None:
         if round_ == 0:
-            run_state_of(strategy).rate_controller.step = StepController(0.5)
+            run_state_of(strategy).precision.rate_controller.step = StepController(0.5)
 
     grid, headers = LoopbackGrid(app([CompressionMod()]), NUM_NODES), []
     grid.on_reply = lambda reply: headers.extend(

@@ -32,9 +32,7 @@ ALL_UNCOMPRESSED = [(node, True) for node in range(NUM_NODES)]
 
 
 def downlink_of(strategy: Compressed) -> Downlink:
-    downlink = run_state_of(strategy).downlink
-    assert isinstance(downlink, Downlink)
-    return downlink
+    return run_state_of(strategy).downlink.server
 
 
 def broadcast_in(message: Message) -> Broadcast | None:

@@ -105,7 +105,8 @@ def test_the_server_withholds_the_limit(cause, monkeypatch):
         )
     elif cause == "variates":
         monkeypatch.setattr(
-            "fl_lowrank.strategies.links.run_state.sends_new_variates", lambda _: True
+            "fl_lowrank.strategies.links.precision_policy.sends_new_variates",
+            lambda _: True,
         )
     _, requests = run(OneClient(0, 0), 2, START[:6000])
     assert requests[-1].max_bits == (0.0 if cause else 1.0)

@@ -243,7 +243,7 @@ def test_a_node_that_is_awaited_is_listed_before_it_has_registered():
 
 
 def count_models(grid):
-    return grid._run.state.downlink.store.ram_bytes / WEIGHTS.nbytes
+    return grid._run.state.downlink.server.store.ram_bytes / WEIGHTS.nbytes
 
 
 def visit(fleet, grid, clients, round_):
@@ -266,7 +266,7 @@ def test_departed_clients_keep_as_many_references_as_were_connected(
     for first in range(7):
         visit(fleet, grid, [first, first + 1], first + 1)
     assert count_models(grid) == expected
-    assert len(grid._run.state.downlink.clients) == expected
+    assert len(grid._run.state.downlink.server.clients) == expected
     grid.evict("partition-7")
     assert count_models(grid) == expected - 1
 

@@ -8,13 +8,13 @@ it.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache
 
-from flwr.app import ArrayRecord, Message
+from flwr.app import ArrayRecord
 
 from fl_lowrank.downlink.message import Broadcast
+from fl_lowrank.downlink.precision import Observations
 from fl_lowrank.downlink.reference_model import fingerprint
 from fl_lowrank.downlink.target import Target
 from fl_lowrank.flower.arrays import Model, wrap_bytes_in_record
@@ -25,8 +25,7 @@ from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.protocol_versions import FIRST
 from fl_lowrank.wire.refusals import Refusal
 
-from ..matching import PendingRequest
-from .downlink import replace_model
+from .plain_downlink import Batch, Costs, PlainDownlink, list_plain_costs, replace_model
 
 #: Writing a model to disk takes at most 10% of the time of downloading it. Caching thus
 #: pays off if 10% of the evaluating clients train next, that is, at 10% participation.
@@ -34,7 +33,7 @@ MIN_PARTICIPATION = 0.1
 
 
 @dataclass
-class ClientModelCache:
+class CachedDownlink(PlainDownlink):
     """Tracks which model each client has cached, and avoids sending it again.
 
     Attributes
@@ -52,28 +51,32 @@ class ClientModelCache:
     fraction: float = 0.0
     _unanswered: dict[str, object] = field(default_factory=dict)
 
-    def send(
-        self,
-        messages: Mapping[str, Message],
-        asked: Mapping[str, PendingRequest],
-        num_nodes: int,
-    ) -> set[str]:
-        """Ask evaluating clients to cache their model, and omit it where it is cached.
+    def configure(self, exact: tuple[str, ...], observed: Observations) -> None:
+        """See `PlainDownlink`."""
+        self.exact = exact
 
-        Returns the clients for which it is omitted; see `compress_messages`.
-        """
+    def send(self, batch: Batch, completed_rounds: int) -> Costs:
+        """Ask evaluating clients to cache their model, and omit it if it is cached."""
         self._unanswered = {}
-        if trains := any(request.purpose == "train" for request in asked.values()):
-            self.fraction = len(asked) / max(num_nodes, 1)
-        keeps = not trains and self.fraction >= MIN_PARTICIPATION
+        if batch.trains:
+            self.fraction = len(batch.pending) / max(batch.num_nodes, 1)
+        should_cache = not batch.trains and self.fraction >= MIN_PARTICIPATION
         build_records = cache(self._build_records)
-        for client, request in asked.items():
-            if len(request.sent.records) == 1 and (keeps or client in self.held):
-                key, full, short = build_records(request.sent)
-                if (has_it := self.held.get(client) == key) or keeps:
-                    replace_model(messages[client], short if has_it else full)
-                    self._unanswered[client] = key
-        return {client for client, _ in self._unanswered.items() & self.held.items()}
+        costs = list_plain_costs(batch)
+        for client, pending in batch.pending.items():
+            if len(pending.sent.records) != 1:
+                continue
+            if not should_cache and client not in self.held:
+                continue  # without reading the model for its fingerprint
+            key, full, short = build_records(pending.sent)
+            if self.held.get(client) == key:
+                replace_model(batch.messages[client], short)
+                self._unanswered[client] = key
+                costs[client] = [cost._replace(size_bytes=0) for cost in costs[client]]
+            elif should_cache:
+                replace_model(batch.messages[client], full)
+                self._unanswered[client] = key
+        return costs
 
     def record_reply(self, client: str) -> None:
         """Record that a client has replied, and so has cached the model it was sent."""
@@ -85,7 +88,6 @@ class ClientModelCache:
 
         The client's next message contains the full model.
         """
-        del refusal
         self._unanswered.pop(client, None)
         return self.held.pop(client, None) is not None
 

@@ -1,0 +1,187 @@
+"""Puts compressed models into Flower's messages."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from fl_lowrank.compat.model_interpolation import interpolate_to_client_model
+from fl_lowrank.downlink.precision import Observations
+from fl_lowrank.downlink.server import Downlink
+from fl_lowrank.flower.arrays import Model, SentModel
+from fl_lowrank.model.exact_arrays import split_lossy_and_exact
+from fl_lowrank.plan.causes import Cause
+from fl_lowrank.plan.costs import ArrayCost, list_uncompressed
+from fl_lowrank.plan.facts import Patterns
+from fl_lowrank.plan.rules import Mode, Reason
+from fl_lowrank.wire.capabilities import Capabilities
+from fl_lowrank.wire.payloads import num_bytes
+from fl_lowrank.wire.protocol_versions import NEWEST, SEVERAL_RECORDS
+from fl_lowrank.wire.refusals import Refusal
+
+from ..advice import Advice
+from ..checkpoint.references import ReferenceFolder
+from ..replies import ParsedReply
+from .packing import ModelMessage, build_messages
+from .plain_downlink import Batch, Costs, PlainDownlink, replace_model
+
+
+@dataclass
+class CompressedDownlink(PlainDownlink):
+    """Connects `Downlink`, which knows only models and client keys, to messages.
+
+    Attributes
+    ----------
+    server : Downlink
+        Stores each client's reference, and encodes the deltas.
+    advice : Advice
+        Logs warnings about the settings.
+    min_bytes : int
+        Smaller models are sent uncompressed.
+    is_private : bool
+        Whether the strategy provides differential privacy.
+    """
+
+    server: Downlink
+    advice: Advice
+    min_bytes: int
+    is_private: bool
+    compresses = True
+
+    def describe(self, model: Model) -> str:
+        """See `PlainDownlink`."""
+        if model.num_bytes < self.min_bytes:
+            return super().describe(model)
+        return str(self.server.requirements.spec)
+
+    def configure(self, exact: tuple[str, ...], observed: Observations) -> None:
+        """See `PlainDownlink`."""
+        self.server.exact = exact
+        self.server.requirements = replace(self.server.requirements, observed=observed)
+
+    def send(self, batch: Batch, completed_rounds: int) -> Costs:
+        """See `PlainDownlink`."""
+        if batch.messages:
+            self.server.begin(completed_rounds, batch.messages, trains=batch.trains)
+        return self._compress_models(batch)
+
+    def resend(self, batch: Batch) -> Costs:
+        """See `PlainDownlink`."""
+        return self._compress_models(batch)
+
+    def _compress_models(self, batch: Batch) -> Costs:
+        costs = dict[str, Sequence[ArrayCost]]()
+
+        # Clients with the same model and release can share encodings.
+        groups = dict[tuple[Model, Capabilities], dict[str, Collection[int]]]()
+        for client, pending in batch.pending.items():
+            model: Model = pending.sent
+            receiver = Capabilities(min(pending.capabilities.protocol_version, NEWEST))
+            plain_costs = self._list_costs_if_plain(model, receiver)
+            if plain_costs is None:
+                group = groups.setdefault((model, receiver), {})
+                group[client] = pending.capabilities.initial
+            else:
+                costs[client] = plain_costs
+
+        encoded = dict[str, ModelMessage]()
+        for (model, receiver), group in groups.items():
+            sender, routes = self.server.send(
+                model, receiver, group, batch.num_nodes, batch.fallback
+            )
+            encoded |= build_messages(sender, routes)
+            self.server.finish(sender)
+
+        # The smallest messages come first, since their savings may pay for the others.
+        savings = batch.savings
+        for client, sent in sorted(encoded.items(), key=lambda pair: pair[1].excess):
+            if sent.excess > max(savings, 0):
+                self.server.withdraw_message(client)
+                costs[client] = [_as_uncompressed(cost) for cost in sent.costs]
+            else:
+                savings -= sent.excess
+                replace_model(batch.messages[client], sent.record)
+                costs[client] = sent.costs
+
+        self._give_advice(costs)
+        return costs
+
+    def _list_costs_if_plain(
+        self, model: Model, receiver: Capabilities
+    ) -> list[ArrayCost] | None:
+        """Return the costs of a model that is sent as it is; None to compress it."""
+        if len(model.records) != 1 and not receiver.supports(SEVERAL_RECORDS):
+            return list_uncompressed(model.sizes, Cause.OLD_CLIENT)
+        if num_bytes(model.layout) < self.min_bytes:
+            return list_uncompressed(model.sizes, Reason.SMALL_MODEL)
+        lossy, _ = split_lossy_and_exact(model.layout, self.server.exact)
+        if num_bytes(lossy) > 0:
+            return None
+        # All arrays are lossless, and their plans say why.
+        patterns = Patterns(self.server.exact)
+        plans = self.server.planner.plan(model.views, patterns, is_untrained=False)
+        costs = list_uncompressed(model.sizes, Reason.OFF)
+        return [cost.with_reason(plans[cost.name].reason) for cost in costs]
+
+    def _give_advice(self, costs: Costs) -> None:
+        if self.server.misses_replays:
+            self.advice.suggest_replays()
+        codec = self.server.create_current_codec()
+        if codec.size_limit is not None:
+            for of_client in costs.values():
+                self.advice.warn_of_exceeded_limit("down", codec, of_client)
+
+    def find_common_base(self, sent: SentModel) -> SentModel | None:
+        """See `PlainDownlink`. Only a run that began with release 0.5 has one."""
+        if not self.server.slopes:
+            return None
+        return interpolate_to_client_model(self.server, sent)
+
+    def record_reply(self, client: str) -> None:
+        """See `PlainDownlink`."""
+        self.server.record_reply(client)
+
+    def record_refusal(self, client: str, refusal: Refusal) -> bool:
+        """See `PlainDownlink`."""
+        helps = self.server.record_refusal(client, refusal)
+        if self.server.keeps_losing_state(client):
+            self.advice.warn_of_lost_state(client)
+        return helps
+
+    def record_update(self, answer: ParsedReply) -> None:
+        """See `PlainDownlink`."""
+        pending = answer.pending
+        self.server.planner.record_reply(answer.parts.plans, pending.sent.identities)
+        if self.is_private:  # other clients would learn the update's size from the step
+            return
+        if rms := answer.measure_update_rms():
+            self.server.activity.record_update(pending.client, pending.round, rms)
+
+    def record_connected(self, clients: Iterable[str]) -> list[str]:
+        """See `PlainDownlink`."""
+        # Sorted, since the order of the nodes differs between runs.
+        return self.server.record_connected(sorted(clients))
+
+    def forget_clients(self, clients: Iterable[str]) -> None:
+        """See `PlainDownlink`."""
+        self.server.forget_clients(clients)
+
+    def stop_replays(self) -> None:
+        """See `PlainDownlink`."""
+        self.server.stop_replays()
+
+    def list_lossy_arrays(self) -> list[str]:
+        """See `PlainDownlink`."""
+        return self.server.list_lossy_arrays()
+
+    def save(self, folder: ReferenceFolder) -> dict[str, Any]:
+        """See `PlainDownlink`."""
+        return folder.save(self.server)
+
+
+def _as_uncompressed(cost: ArrayCost) -> ArrayCost:
+    """Return an array's cost in a plain message; a lossless one keeps its reason."""
+    if cost.mode in (Mode.COMPRESSED, Mode.RELATIVE):
+        cost = cost.with_reason(Cause.WHOLE_MODEL)
+    return cost._replace(mode=Mode.EXACT, size_bytes=cost.dense_bytes)

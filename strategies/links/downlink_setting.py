@@ -1,0 +1,78 @@
+"""Parses the setting ``downlink``, and checks its compressors against the model."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from fl_lowrank import feedback as feedbacks
+from fl_lowrank.defaults import AUTO, resolve_downlink_setting
+from fl_lowrank.errors import SettingError
+from fl_lowrank.model.codec import ModelCodec
+from fl_lowrank.model.exact_arrays import split_lossy_and_exact
+from fl_lowrank.parsing.patterns import check_names
+from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
+from fl_lowrank.types import Compressor
+from fl_lowrank.wire.payloads import Layout
+
+from .uplink import Uplink
+
+
+def is_auto(setting: object) -> bool:
+    """Whether the setting is ``"auto"``."""
+    return isinstance(setting, str) and setting.strip().lower() == AUTO
+
+
+def parse_setting(
+    text: str | Compressor | bool | None, uplink: Uplink | None, default: str
+) -> Scheduled | None:
+    """Parse the downlink's compressor; return None if models are sent uncompressed.
+
+    ``"auto"`` selects ``default`` if the uplink is lossy.
+
+    Raises
+    ------
+    SettingError
+        If there is no uplink. Clients then receive no requests, which the downlink
+        needs.
+    """
+    if is_auto(text):
+        text = None if uplink is None or uplink.is_lossless else default
+    text = resolve_downlink_setting(text)
+    codec = None if text is None else parse_scheduled(text)
+    if codec is None or all(ModelCodec(text).is_lossless for text in codec.texts):
+        return None
+    if uplink is None:
+        msg = (
+            f'Compressed: downlink="{codec}" needs an uplink, since uplink=None leaves '
+            'all messages untouched; use uplink="identity()"'
+        )
+        raise SettingError(msg)
+    return codec
+
+
+def check_codec(codec: Scheduled, layout: Layout, exact: Sequence[str]) -> None:
+    """Reject compressors with which the reference could not track the global model.
+
+    Raises
+    ------
+    SettingError
+        If the distance to the reference could grow, or if a compressor needs importance
+        weights, which only clients can compute.
+    """
+    check_names(layout, rules={"downlink": codec})
+    lossy, _ = split_lossy_and_exact(layout, exact)
+    for text in codec.texts:
+        model_codec = ModelCodec(text)
+        for group in model_codec.groups(lossy):
+            what = f"{group.compressor}, which {group.names[0]!r} would use"
+            guarantee = group.compressor.guarantee(group.layout.shape)
+            reason = feedbacks.EF21().refusal(guarantee)
+            if reason is not None:
+                msg = f"Compressed: the downlink cannot use {what}: {reason}"
+                raise SettingError(msg)
+        if model_codec.importance(lossy):
+            msg = (
+                f"Compressed: the downlink cannot use {text}: the server has no "
+                "data from which to compute importance weights; use topk"
+            )
+            raise SettingError(msg)

@@ -1,0 +1,364 @@
+"""The server's pipeline for outgoing messages: compress, request and count."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from copy import deepcopy
+from dataclasses import replace
+from logging import INFO
+from typing import Any
+
+from flwr.app import ConfigRecord, Message, RecordDict
+
+from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
+from fl_lowrank.flower.arrays import Model, SentModel
+from fl_lowrank.flower.internals import log, make_message
+from fl_lowrank.plan.causes import Cause
+from fl_lowrank.plan.costs import list_uncompressed
+from fl_lowrank.plan.rules import Reason
+from fl_lowrank.wire import protocol_versions
+from fl_lowrank.wire.refusals import Refusal, read_refusal
+from fl_lowrank.wire.requests import (
+    REQUEST_KEY,
+    Request,
+)
+
+from ..ledger import Purpose
+from ..matching import NO_REQUEST, PendingRequest, read_refusal_reason
+from .in_flight import SentMessage
+from .plain_downlink import Batch, Costs
+from .requests import RequestBuilder
+from .run_state import RunState
+
+_NO_MODEL = SentModel({})
+_RESENT = "%s: sending %s its request again (%s)"
+
+
+class Outbox:
+    """Prepares the messages of a run for sending; `Inbox` processes their replies.
+
+    Attributes
+    ----------
+    state : RunState
+        The server state.
+    requests : RequestBuilder
+        Builds the request of each message.
+    num_nodes : int
+        The number of connected nodes; the downlink plans for those not sampled.
+    """
+
+    def __init__(self, state: RunState) -> None:
+        self.state = state
+        self.requests = RequestBuilder(state)
+        self.num_nodes = 0
+
+    def record_connected(self, nodes: Collection[int]) -> None:
+        """Record which nodes are connected, and free what departed clients held."""
+        state = self.state
+        self.num_nodes = len(nodes)
+        clients = map(state.registry.client_key, nodes)
+        state.forget_clients(state.downlink.record_connected(clients))
+
+    def compress_messages(
+        self,
+        messages: Sequence[Message],
+        purpose: Purpose,
+        round_: int,
+        completed_rounds: int,
+        *,
+        needs_arrays: bool = False,
+        counts_as: Purpose | None = None,
+    ) -> list[PendingRequest]:
+        """Compress each message's model, attach a request, and await the reply.
+
+        Parameters
+        ----------
+        messages : sequence of Message
+            Messages with the same purpose, which get a new content in place.
+        purpose : str
+            ``"train"`` or ``"evaluate"``.
+        round_ : int
+            The round that the messages belong to.
+        completed_rounds : int
+            The number of rounds that have produced the models.
+        needs_arrays : bool
+            Whether the caller reads the arrays of evaluation replies.
+        counts_as : str, optional
+            The purpose under which the ledger counts the messages, if not ``purpose``.
+        """
+        if not messages:
+            return []
+        state = self.state
+
+        # Select the messages whose clients can take a request now.
+        self._add_implied_patterns(messages)
+        awaited = self._describe_messages(messages, purpose, round_)
+        awaited = self._mark_bypassed(messages, awaited, purpose)
+        pairs = zip(messages, awaited, strict=True)
+        batch = self._create_batch([(m, p) for m, p in pairs if p.bypass is None])
+        self._overtake_requests(batch.messages)
+
+        # Adapt both directions to what the app has shown so far.
+        observed = state.precision.observe_model(awaited[0].sent, state.ledger)
+        state.uplink = state.precision.adapt_default(state.uplink)
+        state.downlink.configure(state.uplink.exact, observed)
+
+        # Requests come last: their deadlines start here, and compression can be slow.
+        costs = state.downlink.send(batch, completed_rounds)
+        awaited = self._attach_requests(
+            messages, awaited, batch, needs_arrays=needs_arrays
+        )
+        for message, pending in zip(messages, awaited, strict=True):
+            self._await_reply(message, pending, counts_as or purpose, costs)
+        return awaited
+
+    def count_messages(
+        self,
+        messages: Sequence[Message],
+        purpose: Purpose,
+        round_: int,
+        bypass: Reason | Cause,
+        counts_as: Purpose | None = None,
+    ) -> None:
+        """Count messages that stay unchanged for a reason, and await their replies."""
+        awaited = self._describe_messages(messages, purpose, round_)
+        for message, pending in zip(messages, awaited, strict=True):
+            pending = replace(pending, bypass=bypass)
+            self._await_reply(message, pending, counts_as or purpose, {})
+
+    def rebuild_refused(
+        self, replies: Sequence[Message]
+    ) -> list[tuple[SentMessage, RecordDict]]:
+        """Return the requests to send again, oldest first, each with its new content.
+
+        These are the open requests that were sent once, and whose replies all say that
+        the client's reference is missing or different.
+        """
+        refusals = dict[str, Refusal]()
+        answered = set[str]()
+        for reply in replies:
+            refusal = read_refusal(read_refusal_reason(reply) or "")
+            if refusal is Refusal.MISSING or refusal is Refusal.DIFFERENT:
+                refusals[reply.metadata.reply_to_message_id] = refusal
+            else:
+                answered.add(reply.metadata.reply_to_message_id)
+        refused = refusals.keys() - answered
+        if not refused:
+            return []
+        return [
+            (sent, self._rebuild_content(sent, refusals[sent.id]))
+            for sent in self.state.in_flight.select_resendable(refused)
+        ]
+
+    def _rebuild_content(self, sent: SentMessage, refusal: Refusal) -> RecordDict:
+        """Return a message's content with a model that needs no reference."""
+        state = self.state
+        pending = sent.pending
+        log(INFO, _RESENT, state.advice.who, pending.client, refusal)
+        state.downlink.record_refusal(pending.client, refusal)
+        content = RecordDict({**pending.sent.build_records()})
+        message = make_message(metadata=sent.metadata, content=content)
+        batch = self._create_batch([(message, pending)])
+        costs = state.downlink.resend(batch)[pending.client]
+        assert sent.other_records is not None
+        message.content.update(sent.other_records)
+        sent.other_records = None  # so that there is no third message
+        # Plain Flower sends the model once, so the uncompressed size counts once.
+        state.ledger.note(message, "down", replace(pending, purpose=sent.counts_as), 0)
+        state.ledger.add_arrays("down", [c._replace(dense_bytes=0) for c in costs])
+        return message.content
+
+    def _add_implied_patterns(self, messages: Iterable[Message]) -> None:
+        """Extend ``exact`` for statistics and appended arrays, whenever they appear."""
+        records = {id(r): r for m in messages for r in m.content.array_records.values()}
+        for record in records.values():
+            self.state.uplink = self.state.uplink.add_implied_patterns(record)
+
+    def _describe_messages(
+        self, messages: Iterable[Message], purpose: Purpose, round_: int
+    ) -> list[PendingRequest]:
+        """Return the recipient and the model of each message."""
+        registry = self.state.registry
+        patterns = self.state.uplink.patterns
+        if purpose == "evaluate":  # any arrays in these replies are lossless
+            patterns = replace(patterns, exact=("*",))
+        models: dict[tuple[int, ...], SentModel] = {}  # most strategies have one
+        awaited = []
+        for message in messages:
+            records = dict(message.content.array_records.items())
+            identity = tuple(map(id, records.values()))
+            if identity not in models:
+                models[identity] = SentModel(records, patterns)
+            node = message.metadata.dst_node_id
+            pending = PendingRequest(
+                client=registry.client_key(node),
+                round=round_,
+                purpose=purpose,
+                sent=models[identity],
+                capabilities=registry.capabilities(node),
+            )
+            awaited.append(pending)
+        return awaited
+
+    def _mark_bypassed(
+        self,
+        messages: Iterable[Message],
+        awaited: Sequence[PendingRequest],
+        purpose: Purpose,
+    ) -> list[PendingRequest]:
+        """Return ``awaited``, with a reason for each message that gets no request.
+
+        A client's error-feedback state belongs to one model and changes one update at a
+        time. A client therefore exchanges uncompressed models if it is sent several
+        messages at once, or has yet to answer an earlier one.
+        """
+        in_flight = self.state.in_flight
+        counts = Counter(pending.client for pending in awaited)
+        in_flight.drop_expired(counts)
+        busy = in_flight.list_busy_clients() & counts.keys()
+        if purpose == "train" and in_flight.overlaps_evaluation:
+            # These clients finish their evaluation first, and then hold its model.
+            for client in busy:
+                self.state.downlink.record_reply(client)
+            busy = set()
+
+        unregistered = self.state.registry.pending_nodes()
+        marked = []
+        for message, pending in zip(messages, awaited, strict=True):
+            is_old = not pending.capabilities.supports(protocol_versions.PLANS)
+            if message.metadata.dst_node_id in unregistered:
+                pending = replace(pending, bypass=Cause.NOT_REGISTERED)
+            elif is_old and pending.sent.has_opaque_arrays:
+                pending = replace(pending, bypass=Cause.OLD_CLIENT)
+            elif counts[pending.client] > 1 or pending.client in busy:
+                pending = replace(pending, bypass=Reason.SEVERAL_MESSAGES)
+            marked.append(pending)
+        return marked
+
+    def _create_batch(self, pairs: Sequence[tuple[Message, PendingRequest]]) -> Batch:
+        recovery = self.state.recovery
+        return Batch(
+            messages={pending.client: message for message, pending in pairs},
+            pending={pending.client: pending for _, pending in pairs},
+            num_nodes=self.num_nodes,
+            savings=self.state.ledger.count_savings("down"),
+            fallback=recovery.cause if recovery.fallback else None,
+        )
+
+    def _overtake_requests(self, clients: Collection[str]) -> None:
+        """Before new requests, keep the replies decodable that these clients owe."""
+        feedback_state = self.state.feedback_state
+        for sent in self.state.in_flight.aside.values():
+            pending = sent.pending
+            if pending.client not in clients or pending.is_overtaken:
+                continue
+            copy = None
+            if isinstance(feedback_state, PerClientFeedbackState):
+                applied = pending.request.applied
+                copy = feedback_state.keep_client_copy(pending.client, applied)
+            sent.pending = replace(pending, is_overtaken=True, client_copy=copy)
+
+    def _attach_requests(
+        self,
+        messages: Sequence[Message],
+        awaited: Sequence[PendingRequest],
+        batch: Batch,
+        *,
+        needs_arrays: bool,
+    ) -> list[PendingRequest]:
+        """Attach requests to the batch; return ``awaited`` with what decoding needs."""
+        state = self.state
+        first = awaited[0]
+        trains = first.purpose == "train"
+        individually = not state.settings.linear
+        base = None
+        if trains:
+            individually = individually or not _have_one_model(awaited)
+            base = state.downlink.find_common_base(first.sent)
+
+        common = self.requests.build_common(trains=trains, individually=individually)
+        if trains and state.moment_average is not None:
+            by_client = {pending.client: pending for pending in awaited}
+            state.moment_average.attach_requests(
+                batch.messages, by_client, common, state.ledger
+            )
+        of_round = self.requests.add_round(
+            common, first.round, messages, needs_arrays=needs_arrays
+        )
+
+        tightened = state.precision.explain_uplink(state.uplink)
+        completed = []
+        for message, pending in zip(messages, awaited, strict=True):
+            if pending.bypass is None:
+                request = self.requests.add_client(of_round, pending, message)
+                _attach_request(message, request)
+                bypass = self._explain_lossless_updates()
+                pending = replace(pending, request=request, bypass=bypass)
+            pending = replace(
+                pending,
+                sent=pending.sent if base is None else base,
+                needs_individual_update=individually,
+                known_masks=state.known_masks.by_client.get(pending.client, {}),
+                tightened=tightened,
+            )
+            completed.append(pending)
+        return completed
+
+    def _explain_lossless_updates(self) -> Reason | Cause | None:
+        """Return why requests ask for lossless updates, if they do."""
+        if self.state.uplink.is_lossless:
+            return Reason.OFF
+        recovery = self.state.recovery
+        return recovery.cause if recovery.uncompressed else None
+
+    def _await_reply(
+        self,
+        message: Message,
+        pending: PendingRequest,
+        counts_as: Purpose,
+        costs: Costs,
+    ) -> None:
+        """Count a message, and keep what its reply or a second message will need."""
+        ledger = self.state.ledger
+        counted = replace(pending, purpose=counts_as)
+        ledger.note(message, "down", counted, pending.sent.num_bytes)
+        sent = SentMessage(message.metadata, pending, counts_as)
+        if pending.request is NO_REQUEST:
+            assert pending.bypass is not None
+            plain = list_uncompressed(pending.sent.sizes, pending.bypass)
+            ledger.add_arrays("down", plain)
+            # The reply needs no model, and a loop may never pull it.
+            sent.pending = replace(pending, sent=_NO_MODEL)
+        else:
+            ledger.add_arrays("down", costs[pending.client])
+            sent.other_records = _copy_other_records(message, pending.sent)
+        self.state.in_flight.awaited.append(sent)
+
+
+def _have_one_model(awaited: Sequence[PendingRequest]) -> bool:
+    """Return whether all clients train the same model once, as a mean update needs."""
+    if any(pending.bypass is Reason.SEVERAL_MESSAGES for pending in awaited):
+        return False
+    return all(pending.sent is awaited[0].sent for pending in awaited)
+
+
+def _copy_other_records(message: Message, model: Model) -> dict[str, Any]:
+    """Return a copy of the records beside the model, which the app may yet change."""
+    of_model = {record.key for record in model.records}
+    return deepcopy({k: r for k, r in message.content.items() if k not in of_model})
+
+
+def _attach_request(message: Message, request: Request) -> None:
+    """Add a request to a message, which then expires at the request's deadline.
+
+    Flower shares one content among the messages of a round, so the message gets a copy.
+    The request goes into an existing ConfigRecord if there is one, because some mods
+    reject a second record.
+    """
+    content = RecordDict(dict(message.content.items()))
+    key = next(iter(message.content.config_records), REQUEST_KEY)
+    config = dict(message.content.config_records.get(key, {}))
+    content[key] = ConfigRecord(config | {REQUEST_KEY: request.pack()})
+    message.content = content
+    message.metadata.ttl = request.deadline - message.metadata.created_at

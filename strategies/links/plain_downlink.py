@@ -1,0 +1,122 @@
+"""The interface of all three kinds of downlink, as the kind that changes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple, TypeAlias
+
+from flwr.app import ArrayRecord, Message, RecordDict
+
+from fl_lowrank.downlink.precision import Observations
+from fl_lowrank.flower.arrays import Model, SentModel
+from fl_lowrank.plan.causes import Cause
+from fl_lowrank.plan.costs import ArrayCost, list_uncompressed
+from fl_lowrank.plan.rules import Reason
+from fl_lowrank.wire.refusals import Refusal
+
+from ..checkpoint.references import ReferenceFolder
+from ..matching import PendingRequest
+from ..replies import ParsedReply
+
+#: The bytes of each array in a client's message, by client key.
+Costs: TypeAlias = Mapping[str, Sequence[ArrayCost]]
+
+
+class Batch(NamedTuple):
+    """Messages with models that are sent together, at most one to each client.
+
+    Attributes
+    ----------
+    messages, pending : Mapping
+        The messages and their pending requests, by client key.
+    num_nodes : int
+        The number of connected nodes, sampled or not.
+    savings : int
+        The bytes that the downlink has saved so far. A client without a reference may
+        need more bytes than the model has, and gets them only out of these savings.
+    fallback : Cause, optional
+        Why all clients must get their models exactly, if they must.
+    """
+
+    messages: Mapping[str, Message]
+    pending: Mapping[str, PendingRequest]
+    num_nodes: int
+    savings: int
+    fallback: Cause | None
+
+    @property
+    def trains(self) -> bool:
+        """Whether the clients are to train, and not to evaluate."""
+        return any(pending.purpose == "train" for pending in self.pending.values())
+
+
+class PlainDownlink:
+    """Sends every model as it is, and so needs to record nothing.
+
+    `CachedDownlink` and `CompressedDownlink` override the methods that concern them.
+    """
+
+    #: Whether clients are sent deltas, so that the server tracks what they hold.
+    compresses = False
+
+    def describe(self, model: Model) -> str:
+        """Return how a model is sent, for the log."""
+        return "uncompressed"
+
+    def configure(self, exact: tuple[str, ...], observed: Observations) -> None:
+        """Take the lossless arrays and the observations, which change during a run."""
+
+    def send(self, batch: Batch, completed_rounds: int) -> Costs:
+        """Replace the model in each message by what its client needs of it."""
+        return list_plain_costs(batch)
+
+    def resend(self, batch: Batch) -> Costs:
+        """Do the same for clients that have just refused a message."""
+        return list_plain_costs(batch)
+
+    def find_common_base(self, sent: SentModel) -> SentModel | None:
+        """Return the model to which updates are added, if not to the one sent."""
+        return None
+
+    def record_reply(self, client: str) -> None:
+        """Record that a client holds what it was last sent."""
+
+    def record_refusal(self, client: str, refusal: Refusal) -> bool:
+        """Record that a client has no model; return whether a new message can help."""
+        return False
+
+    def record_update(self, answer: ParsedReply) -> None:
+        """Learn from an accepted update how precisely models must be sent."""
+
+    def record_connected(self, clients: Iterable[str]) -> list[str]:
+        """Record who is connected; return the other clients to be forgotten."""
+        return []
+
+    def forget_clients(self, clients: Iterable[str]) -> None:
+        """Free what the server stores for some clients."""
+
+    def stop_replays(self) -> None:
+        """From now on, reveal to each client only the models that it is sent."""
+
+    def list_lossy_arrays(self) -> list[str]:
+        """Return the arrays of the last model that clients received approximately."""
+        return []
+
+    def save(self, folder: ReferenceFolder) -> dict[str, Any] | None:
+        """Return the state for a checkpoint, if there is any."""
+        return None
+
+
+def list_plain_costs(batch: Batch) -> dict[str, list[ArrayCost]]:
+    """Return the costs of uncompressed models."""
+    return {
+        client: list_uncompressed(pending.sent.sizes, Reason.OFF)
+        for client, pending in batch.pending.items()
+    }
+
+
+def replace_model(message: Message, record: ArrayRecord) -> None:
+    """Give a message a new content, with one record in the place of all its arrays."""
+    first, *others = message.content.array_records
+    kept = {key: r for key, r in message.content.items() if key not in others}
+    message.content = RecordDict(kept | {first: record})

@@ -1,0 +1,167 @@
+"""Builds the `Request` that tells each client how to encode its reply."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from flwr.app import Message
+
+from fl_lowrank.compat.specs import strip_ahead_setting
+from fl_lowrank.compressors import plugins
+from fl_lowrank.defaults import (
+    DEFAULT_TIMEOUT,
+)
+from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
+from fl_lowrank.model.codec import ModelCodec
+from fl_lowrank.rng import stream
+from fl_lowrank.wire import protocol_versions
+from fl_lowrank.wire.requests import (
+    EVALUATE,
+    TRAIN,
+    Request,
+)
+
+from ..matching import PendingRequest
+from .run_state import RunState
+from .uplink import LOSSLESS
+
+_NUM_ROUND_SEEDS = 1 << 32
+
+
+@dataclass
+class RequestBuilder:
+    """Fills in a request in three steps: for the run, the round and the client.
+
+    Attributes
+    ----------
+    state : RunState
+        The server state.
+    timeout : float
+        Seconds after which a request expires.
+    is_averaged : bool
+        Whether Flower's own strategy averages the individual replies; see `Request`.
+    last_nonzero_lr : float
+        The last nonzero learning rate, by which updates are divided.
+    """
+
+    state: RunState
+    timeout: float = DEFAULT_TIMEOUT
+    is_averaged: bool = False
+    last_nonzero_lr: float = 1.0
+
+    def build_common(self, *, trains: bool, individually: bool) -> Request:
+        """Return the fields that the requests for updates and for moments share."""
+        has_share = self.state.feedback_state.feedback.has_share
+        # A reply can hold slices of the arrays only if nothing adds it to others.
+        is_summed = not individually or self.is_averaged or has_share
+        return replace(
+            REQUEST_TEMPLATE,
+            protocol_version=protocol_versions.NEWEST,
+            purpose=TRAIN if trains else EVALUATE,
+            weight_key=self.state.uplink.weight_key,
+            personal=self.state.uplink.personal,
+            needs_individual_update=individually,
+            is_averaged=self.is_averaged,
+            takes_slices=trains and not is_summed,
+            deadline=time.time() + self.timeout,
+        )
+
+    def add_round(
+        self,
+        request: Request,
+        round_: int,
+        messages: Sequence[Message],
+        *,
+        needs_arrays: bool,
+    ) -> Request:
+        """Add the round's compressor, and for training its learning rate and step."""
+        state = self.state
+        uplink = state.uplink
+        trains = request.purpose == TRAIN
+        spec = uplink.codec.at(round_)
+        if trains and state.recovery.uncompressed:
+            spec = LOSSLESS
+        spec = state.precision.adapt_spec(spec, uplink)
+        request = replace(
+            request,
+            codec=spec,
+            plugins=plugins.needs(spec),
+            exact=uplink.exact,
+            compresses_statistics=uplink.names_statistics,
+            metrics_only=uplink.metrics_only and not needs_arrays,
+            learning_rate=self.last_nonzero_lr,
+        )
+        if not trains:
+            return request
+
+        request = replace(request, default_nmse=uplink.get_default_nmse(round_))
+        rates = [rate for rate in map(self._read_learning_rate, messages) if rate > 0.0]
+        if not rates:
+            # Residuals and the step are in units of the rate, so this round skips both.
+            return replace(request, zero_step=True)
+        self.last_nonzero_lr = rates[0]
+        request = replace(request, learning_rate=rates[0])
+        if not uplink.has_shared_step:
+            return request
+
+        codec = ModelCodec(spec)
+        controller = state.precision.rate_controller
+        step_options: dict[str, Any] = controller.request_options(round_, codec)
+        last_error = state.ledger.error(max(state.ledger.errors, default=0))
+        state.advice.warn_of_small_budget(codec, last_error)
+        return replace(request, **step_options)
+
+    def add_client(
+        self, request: Request, pending: PendingRequest, message: Message
+    ) -> Request:
+        """Open a client's request, which acknowledges its last applied update."""
+        state = self.state
+        request = state.feedback_state.open_request(pending.client, request)
+        if state.recovery.exact_model:  # the step-ahead would change the model too
+            request = replace(request, feedback=strip_ahead_setting(request.feedback))
+        if request.purpose == TRAIN:
+            request = self._add_training(request, pending, message)
+        _, serial = request.request_id
+        return replace(
+            request,
+            seed=stream(state.settings.seed, pending.client, pending.round, serial).key,
+            deadline=time.time() + self.timeout,
+        )
+
+    def _add_training(
+        self, request: Request, pending: PendingRequest, message: Message
+    ) -> Request:
+        state = self.state
+        client = pending.client
+        weight = state.feedback_state.client_weight(
+            client, individually=request.needs_individual_update
+        )
+        masks = " ".join(state.known_masks.by_client.get(client, ()))
+        request = replace(request, weight=weight, known_masks=masks)
+        if client.startswith("node-"):
+            # Node IDs are random, so a seed from this key would differ between runs.
+            key = stream(state.settings.seed, "", pending.round, 0).key
+            request = replace(request, round_seed=1 + key % _NUM_ROUND_SEEDS)
+        if state.feedback_state.feedback.has_share:
+            return request  # an aggregated state needs one rate, and has no bit limit
+
+        own_rate = self._read_learning_rate(message)
+        if own_rate > 0.0:
+            request = replace(request, learning_rate=own_rate)
+        # The limit leaves more in the residual, which is of no use after a refactoring.
+        follows_limit = pending.capabilities.supports(protocol_versions.BIT_LIMIT)
+        if follows_limit and not state.precision.refactoring.is_found:
+            layout = pending.sent.layout
+            request = state.uplink.add_bit_limit(request, pending.round, layout)
+        return request
+
+    def _read_learning_rate(self, message: Message) -> float:
+        """Return the learning rate in a message's config, or 1 if there is none."""
+        for record in message.content.config_records.values():
+            value = record.get(self.state.settings.scale_key)
+            if isinstance(value, int | float) and 0.0 <= value < float("inf"):
+                return float(value)
+        return 1.0

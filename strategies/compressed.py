@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import fields, replace
 from functools import wraps
@@ -325,7 +325,8 @@ class Compressed(Strategy):
         )
         self._current_run: Run | None = None
         self._patience = Patience()
-        self._has_warned = self._is_running = False
+        self._has_warned = False
+        self._is_running = False
         self._reported_clashes: set[str] = set()
         self._is_initialized = True
 
@@ -441,43 +442,45 @@ class Compressed(Strategy):
                 "that the ServerApp receives"
             )
             raise SettingError(msg)
-        self._patience = Patience()
-        settings = replace(
-            self._run_settings.with_uplink(
-                metrics_only=traits.ignores_evaluation_arrays(self.inner)
-            ),
-            resume=values.parse_path(resume) or self._run_settings.resume,
+
+        # Create the server's state, or restore it from the checkpoint.
+        settings = self._run_settings.with_uplink(
+            metrics_only=traits.ignores_evaluation_arrays(self.inner)
         )
-        continues_run = settings.resume is not None or self._is_called_in_loop(
-            initial_arrays
-        )
-        overlaps = (
-            needs_liveness_polling(grid)
-            and should_stop is None
-            and traits.can_defer_evaluation(self.inner)
-            and type(self).aggregate_evaluate is Compressed.aggregate_evaluate
-        )
-        is_single = num_rounds == 1 and not continues_run
+        settings.resume = values.parse_path(resume) or settings.resume
+        is_new = settings.resume is None and not self._is_called_in_loop(initial_arrays)
+        overlaps = self._can_overlap_evaluation(grid, should_stop)
         run = Run(
             settings,
             self.inner,
             overlaps=overlaps,
-            is_single_round=is_single,
+            is_single_round=is_new and num_rounds == 1,
             samples_freely=self._samples_freely(),
         )
-        run_state = run.state
-        # A client may have to evaluate before it trains.
-        run.set_timeout(timeout and timeout * (1 + overlaps))
+        if overlaps and timeout is not None:
+            run.set_timeout(2 * timeout)  # a client may have to evaluate first
+        else:
+            run.set_timeout(timeout)
         run.progress = run.begin(initial_arrays, grid)
         self._current_run = run
-        if is_deployed():
-            run.cache_models_on_clients()
+        self._patience = Patience()
+
+        # Connect to the clients.
         grid = with_nonblocking_pull(grid)
         if run.compresses:
             # Subclasses need the fitted uplink to read replies.
-            self._run_settings.uplink = run_state.uplink
-            grid = ResendingGrid(with_coalescing(grid, run_state.registry), run)
-        plan = RunArguments(
+            self._run_settings.uplink = run.state.uplink
+            grid = ResendingGrid(with_coalescing(grid, run.state.registry), run)
+        if is_deployed():
+            run.cache_models_on_clients()
+
+        self._log_start(run, num_rounds)
+        if evict:
+            run.state.evict(evict)
+        run.save_checkpoint()  # so that no request ID is ever used twice
+
+        # The loop calls configure_train, aggregate_train and so on, as Flower's does.
+        arguments = RunArguments(
             grid,
             num_rounds,
             timeout,
@@ -486,21 +489,37 @@ class Compressed(Strategy):
             evaluate_fn,
             should_stop,
         )
-        if run.progress.round < num_rounds:
-            note = "" if not run.compresses else "; " + _SAMPLING % settings.seed
+        with device_of_app(), self._running():  # subclasses may override those methods
+            result = run_rounds(
+                self,
+                arguments,
+                run.progress,
+                run.save_checkpoint,
+                overlaps=run.state.in_flight.can_overlap_evaluation,
+            )
+        run.state.log_summary()
+        return result
+
+    def _can_overlap_evaluation(
+        self, grid: Grid, should_stop: ShouldStop | None
+    ) -> bool:
+        """Return whether a round may begin before the last evaluation has ended.
+
+        That saves time in a deployment, but no code may need the evaluation's result.
+        """
+        return (
+            needs_liveness_polling(grid)
+            and should_stop is None
+            and traits.can_defer_evaluation(self.inner)
+            and type(self).aggregate_evaluate is Compressed.aggregate_evaluate
+        )
+
+    def _log_start(self, run: Run, num_rounds: int) -> None:
+        if run.progress.round < num_rounds:  # a resumed run may be complete
+            note = "; " + _SAMPLING % run.settings.seed if run.compresses else ""
             text = "Compressed: starting with round %s%s"
             log(INFO, text, run.progress.round + 1, note)
         self.summary()
-        if evict:
-            run_state.evict(evict)
-        run.save_checkpoint()  # so that no request ID is ever used twice
-        with device_of_app(), self._running():  # subclasses may override methods
-            arguments = self, plan, run.progress, run.save_checkpoint
-            result = run_rounds(
-                *arguments, overlaps=run_state.in_flight.can_overlap_evaluation
-            )
-        run_state.log_summary()
-        return result
 
     def _samples_freely(self) -> bool:
         """Return whether neither the strategy nor a subclass chooses the recipients."""
@@ -511,7 +530,7 @@ class Compressed(Strategy):
         if self._current_run is None:
             return False
         last = self._current_run.progress
-        is_loop = bool(last.round) and is_same(initial, last.arrays)
+        is_loop = last.round > 0 and is_same(initial, last.arrays)
         if is_loop and not self._has_warned:
             self._has_warned = True
             log(WARNING, _START_IN_LOOP)
@@ -523,47 +542,48 @@ class Compressed(Strategy):
         A resumed strategy starts from the model that was last sent to the clients, and
         counts its rounds from 1 again. `FedBuff` resumes from its last model version.
         """
-        resume = (
-            values.parse_path(given.pop("resume", None)) or self._run_settings.resume
-        )
+        settings = replace(self._run_settings, who="CompressedGrid", linear=False)
+        resume = values.parse_path(given.pop("resume", None))
+        settings.resume = resume or settings.resume
         evict = given.pop("evict", ())
-        every = [*args, *given.values()]
-        grid: CompressedGrid | None = None
-        for i, value in enumerate(every):
-            if isinstance(value, Grid):
-                settings = replace(
-                    self._run_settings,
-                    who="CompressedGrid",
-                    linear=False,
-                    resume=resume,
-                )
-                grid = CompressedGrid._from_settings(
-                    value, settings, self.inner, samples_freely=self._samples_freely()
-                )
-                every[i] = grid
-                self._current_run = grid._run
-        if grid is not None and resume is not None:
-            every = [
-                (grid.last_model or value) if isinstance(value, ArrayRecord) else value
-                for value in every
-            ]
-        if grid is not None and evict:
-            grid.evict(*([evict] if isinstance(evict, str) else evict))
-        given = dict(zip(given, every[len(args) :], strict=True))
-        if grid is not None and isinstance(self.inner, FedBuff):
-            given["progress"] = grid.lead()  # checkpoints need its versions
-            if self._run_settings.uplink is not None:
-                log(INFO, "Compressed: " + _SAMPLING, self._run_settings.seed)
-        with self._running():
-            result = self.inner.start(*every[: len(args)], **given)
-        if grid is not None and isinstance(result, Result):
-            grid.save(result.arrays)
-        ledger = Ledger() if grid is None else grid.ledger
+
+        # The app's start() may have any signature, so arguments are found by type.
+        grids = list[CompressedGrid]()
+
+        def wrap(grid: Grid) -> CompressedGrid:
+            wrapped = CompressedGrid._from_settings(
+                grid, settings, self.inner, samples_freely=self._samples_freely()
+            )
+            grids.append(wrapped)
+            return wrapped
+
+        args, given = _replace_arguments(args, given, Grid, wrap)
+        if not grids:
+            with self._running():
+                return self.inner.start(*args, **given)
+        grid = grids[-1]
+        self._current_run = grid._run
+
+        # Continue from the checkpoint.
+        model = grid.last_model
+        if model is not None:
+            args, given = _replace_arguments(args, given, ArrayRecord, lambda _: model)
+        if evict:
+            grid._run.evict(evict)
         if isinstance(self.inner, FedBuff):
-            for number, metrics in result.train_metrics_clientapp.items():
-                metrics.update(ledger.round(number))
-        if grid is not None:
-            grid._run.state.log_summary()
+            given["progress"] = grid.lead()  # checkpoints need its versions
+            if grid._run.compresses:
+                log(INFO, "Compressed: " + _SAMPLING, settings.seed)
+
+        with self._running():
+            result = self.inner.start(*args, **given)
+
+        if isinstance(result, Result):  # the app's start() may return anything
+            grid.save(result.arrays)
+        if isinstance(self.inner, FedBuff):
+            for version, metrics in result.train_metrics_clientapp.items():
+                metrics.update(grid.ledger.round(version))
+        grid._run.state.log_summary()
         return result
 
     @contextmanager
@@ -742,6 +762,20 @@ class Compressed(Strategy):
             feedback = run.state.feedback_state.feedback
             traits.check_individual_updates(type(inner).__name__, feedback)
         return messages
+
+
+def _replace_arguments(
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    kind: type,
+    change: Callable[[Any], object],
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the arguments of a call, with ``change`` applied to those of a type."""
+
+    def convert(value: object) -> object:
+        return change(value) if isinstance(value, kind) else value
+
+    return tuple(map(convert, args)), {k: convert(v) for k, v in kwargs.items()}
 
 
 def _with_legacy_api(cls: type[Compressed]) -> type[Compressed]:

@@ -26,7 +26,7 @@ from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
 from fl_lowrank.types import Compressor
 
 from .inner import traits
-from .links import downlink_setting
+from .links.downlink_setting import is_auto, parse_downlink
 from .links.uplink import Uplink
 
 if TYPE_CHECKING:
@@ -142,56 +142,44 @@ class Settings:
         SpecError, SettingError
             If a setting is invalid, or cannot work with the strategy.
         """
+        # The strategy decides what the defaults stand for.
         has_clipping_defaults = False
         if traits.is_or_wraps(strategy, traits.CLIPPED_BY_CLIENTS):
-            if downlink_setting.is_auto(uplink):
+            if is_auto(uplink):
                 uplink = _CLIPPED_UPLINK
                 has_clipping_defaults = True
             if isinstance(feedback, _Default) and uplink is not None:
-                feedback = "plain"
+                feedback = "plain"  # a residual could exceed the clipping norm
                 has_clipping_defaults = True
         if not isinstance(feedback, Feedback):
             feedback = feedbacks.named(feedback)
-        if isinstance(downlink, Scheduled):
-            downlink = str(downlink)
-        mode = parse_memory_mode(memory)
-        if strategy is None or wraps_grid:
-            linear = False
-        elif traits.is_legacy(strategy):
-            linear = False
-            mode = "per-node"  # the strategy receives individual replies
-        elif traits.overrides_start(strategy):
-            mode = "per-node"
-        if linear is None:
-            linear = traits.is_linear(strategy)
         if isinstance(weight_key, _Default):
             weight_key = traits.weight_key(strategy)
+        default_uplink, default_downlink = _select_defaults(
+            who, preset, strategy, feedback
+        )
+
+        # The strategy also decides whether the server needs each client's own update.
+        linear, mode = _select_aggregation(
+            None if wraps_grid else strategy, linear, parse_memory_mode(memory)
+        )
         file = values.parse_path(checkpoint)
         folder = values.parse_path(memory_dir)
         if feedback.has_share or folder is not None:
             folder = choose_state_folder(mode, folder, file)
+
         max_norm = values.parse_optional(values.parse_float, who, "max_norm", max_norm)
         NormLimit(max_norm)  # validates the range
-        default_uplink, default_downlink = _select_defaults(
-            who, preset, strategy, feedback
-        )
-        link = None
-        if is_default := downlink_setting.is_auto(uplink):
-            uplink = default_uplink
-        if isinstance(uplink, Uplink):
-            link = uplink
-        elif uplink is not None and not values.is_none(uplink, empty=False):
-            patterns = _parse_patterns(exact), _parse_patterns(personal)
-            link = Uplink(
-                parse_scheduled(uplink), weight_key, *patterns, is_default=is_default
-            )
+        uplink = _parse_uplink(uplink, default_uplink, weight_key, exact, personal)
+        if isinstance(downlink, Scheduled):
+            downlink = str(downlink)
         settings = cls(
             who=who,
-            uplink=link,
+            uplink=uplink,
             feedback=feedback,
-            downlink=downlink_setting.parse_setting(downlink, link, default_downlink),
-            auto_downlink=downlink_setting.is_auto(downlink),
-            has_default_downlink=downlink_setting.is_auto(downlink)
+            downlink=parse_downlink(downlink, uplink, default_downlink),
+            auto_downlink=is_auto(downlink),
+            has_default_downlink=is_auto(downlink)
             or defaults.selects_default_downlink(downlink),
             scale_key=scale_key,
             linear=linear,
@@ -205,7 +193,7 @@ class Settings:
                 values.parse_int, who, "evict_after", evict_after, least=1
             ),
             max_norm=max_norm,
-            moments=_parse_moments(who, moments, link),
+            moments=_parse_moments(who, moments, uplink),
             registration=values.parse_bool(who, "registration", registration),
             replays=_parse_replays(who, replays),
             has_server_optimizer=traits.has_server_optimizer(strategy),
@@ -238,7 +226,45 @@ class Settings:
 
     def with_uplink(self, **changes: Any) -> Self:
         """Return a copy in which some fields of the `Uplink` are replaced."""
-        return replace(self, uplink=self.uplink and replace(self.uplink, **changes))
+        if self.uplink is None:
+            return replace(self)
+        return replace(self, uplink=replace(self.uplink, **changes))
+
+
+def _select_aggregation(
+    strategy: Strategy | None, linear: bool | None, memory: MemoryMode
+) -> tuple[bool, MemoryMode]:
+    """Return the values of ``linear`` and ``memory`` for whoever gets the replies."""
+    if strategy is None:  # a loop of the app, which gets each reply
+        return False, memory
+    if traits.is_legacy(strategy):
+        return False, "per-node"
+    if linear is None:
+        linear = traits.is_linear(strategy)
+    if traits.overrides_start(strategy):  # its loop runs over a CompressedGrid
+        return linear, "per-node"
+    return linear, memory
+
+
+def _parse_uplink(
+    given: str | Compressor | Uplink | None,
+    default: str,
+    weight_key: str,
+    exact: ArraySelection,
+    personal: ArraySelection,
+) -> Uplink | None:
+    """Parse the setting ``uplink``; return None if messages are to stay unchanged."""
+    if isinstance(given, Uplink):
+        return given
+    if given is None or values.is_none(given, empty=False):
+        return None
+    return Uplink(
+        parse_scheduled(default if is_auto(given) else given),
+        weight_key,
+        exact=_parse_patterns(exact),
+        personal=_parse_patterns(personal),
+        is_default=is_auto(given),
+    )
 
 
 def _select_defaults(
@@ -259,13 +285,14 @@ def _select_defaults(
         dict(feedback.rules).values() if isinstance(feedback, ByName) else [feedback]
     )
     if not all(method.has_memory for method in methods):
+        # Without a residual, no error is delivered later, so the target stays tight.
         return defaults.MOMENTUM_UPLINK, preset.downlink
     return preset
 
 
 def _parse_replays(who: str, given: bool | str | None) -> bool | None:
     """Parse the setting ``replays``; return None for ``"auto"``."""
-    if given is None or downlink_setting.is_auto(given):
+    if given is None or is_auto(given):
         return None
     return values.parse_bool(who, "replays", given)
 

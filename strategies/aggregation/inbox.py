@@ -169,6 +169,7 @@ class Inbox:
             return
         model = Model(dict(reply.content.array_records.items()))
         ledger.note(reply, "up", pending, model.num_bytes)
+        # Arrays that the client has left out count toward the uncompressed size.
         if OMITTED_KEY in reply.content.config_records:
             size = reply.content.config_records.pop(OMITTED_KEY).get(OMITTED_KEY)
             if type(size) is int and size > 0:
@@ -188,10 +189,11 @@ class Inbox:
         answers = list[ReceivedReply]()
         for pending, message in matched:
             try:
-                answers.append(answer := self.parse_reply(pending, message))
+                answer = self.parse_reply(pending, message)
             except CompressionError as error:
                 self.reject(pending, message, error)
                 continue
+            answers.append(answer)
             if isinstance(answer, ParsedReply) and answer.has_own_layout:
                 self.run_state.ledger.correct(pending, num_bytes(answer.parts.layout))
         answers = self._reject_all(answers, self.find_inconsistent(answers))
@@ -200,7 +202,10 @@ class Inbox:
         compressed = [answer for answer in answers if isinstance(answer, ParsedReply)]
         self.sums = self.create_sum(compressed)
         decoded = self._decode_updates(compressed)
-        yield from decoded if self.sums is None else self._sum(decoded, self.sums)
+        if self.sums is None:
+            yield from decoded
+        else:
+            yield from self._sum(decoded, self.sums)
         yield from (a for a in answers if not isinstance(a, ParsedReply))
 
     def parse_reply(self, pending: PendingRequest, message: Message) -> ReceivedReply:
@@ -250,7 +255,8 @@ class Inbox:
                 # Updates for an aggregated feedback state are already weighted. Others
                 # are weighted by their examples here, and converted to model units,
                 # because each client may have its own learning rate.
-                factor, request = 1.0, answer.pending.request
+                request = answer.pending.request
+                factor = 1.0
                 if request.zero_step or not named(request.feedback).has_share:
                     factor = answer.num_examples * request.unit / answer.weight
                     factor *= answer.scale
@@ -269,7 +275,7 @@ class Inbox:
     def _detect_clipping(self, answers: Sequence[ParsedReply]) -> None:
         """Look for a bound to which clients clip their lossy updates."""
         run_state = self.run_state
-        if run_state.limit.factor is None:
+        if run_state.limit.factor is None:  # max_norm=None turns this off too
             return
         lossy = (a.reply.norms for a in answers if not a.pending.bypass)
         run_state.clipping.observe([norms for norms in lossy if norms])
@@ -279,12 +285,13 @@ class Inbox:
 
     def _keep_clipping_bound(self, answer: ParsedReply) -> None:
         """Scale an update down if its residual makes it exceed the clients' bound."""
-        clipping, request = self.run_state.clipping, answer.pending.request
+        clipping = self.run_state.clipping
+        request = answer.pending.request
         if not (answer.reply.norms and any(clipping.bounds)):
             return
         update = answer.update
         if not update and not named(request.feedback).has_share:
-            update = answer.decode_update()
+            update = answer.decode_update()  # the running sum has not kept it
         norm = _compute_norm(update) * request.unit / answer.weight
         limit = clipping.compute_limit(answer.reply.norms)
         limit = math.sqrt(max(limit**2 - answer.measure_corrections() ** 2, 0.0))
@@ -311,7 +318,7 @@ class Inbox:
             answer.update = _complete_overtaken_update(answer, update)
             return
         feedback_state.close_request(answer.pending.client, answer.reply)
-        if isinstance(update, ParsedUpdate):
+        if isinstance(update, ParsedUpdate):  # only the running sum needs it
             return
         if isinstance(feedback_state, PerClientFeedbackState) and not zero_step:
             examples = 1.0 if individually else answer.num_examples / answer.weight
@@ -319,7 +326,7 @@ class Inbox:
             update = feedback_state.update_client_copy(
                 answer.pending.client, update_id, update, examples
             )
-            if not individually:
+            if not individually:  # the feedback state has added it to its sum
                 return
         answer.update = update
 
@@ -395,7 +402,8 @@ class Inbox:
         staged = []
         last = None
         for answer in self.accept_replies(matched):
-            restored.append(message := answer.reconstruct_message())
+            message = answer.reconstruct_message()
+            restored.append(message)
             if not isinstance(answer, ParsedReply):
                 continue
             if answer.pending.is_open and not answer.pending.request.zero_step:

@@ -43,6 +43,7 @@ from fl_lowrank.wire.requests import REQUEST_KEY, STYPE
 from ..ledger import Purpose
 from ..matching import is_compressed
 from ..run import Run
+from ..settings import DEFAULT_SCALE_KEY
 from ..value_sizes import measure_value
 from .inbox import Exchange, LegacyInbox
 from .pending import PendingParameters, release_parameters
@@ -117,7 +118,7 @@ class Calls:
         )
         #: By cid: the key of each client of this round, and the form of its model.
         self._trained: dict[str, tuple[str, Form]] = {}
-        self._num_model_arrays = 0  # in the initial model; 0 while that is unknown
+        self._num_model_arrays: int | None = None  # in the initial model
         self._last_read = Parameters([], ""), ArrayRecord()
         #: The instructions that have yet to be sent.
         self._announced = set[tuple[int, Purpose]]()
@@ -127,7 +128,8 @@ class Calls:
 
     def read_model(self, parameters: Any) -> ArrayRecord:
         """Return parameters as a named model; empty if they cannot be compressed."""
-        if not (parameters := copy_parameters(parameters)).tensors:
+        parameters = copy_parameters(parameters)
+        if not parameters.tensors:
             return ArrayRecord()
         if parameters != self._last_read[0]:
             record = to_record(parameters.tensors, parameters.tensor_type)
@@ -138,7 +140,8 @@ class Calls:
     def note_global_model(self, parameters: Any) -> None:
         """Note the global model, which the app may now send in calls of its own."""
         model = copy_parameters(parameters)
-        self._num_model_arrays = self._num_model_arrays or len(model.tensors)
+        if self._num_model_arrays is None and model.tensors:
+            self._num_model_arrays = len(model.tensors)
         if record := to_record(model.tensors, model.tensor_type):
             self.namer.note_global_model(record)
 
@@ -162,10 +165,11 @@ class Calls:
             self._announced = {(node, purpose) for node in models}
             self._trained = {}
             self._has_result = False
-            if not self.run.has_begun and (
-                model := next(filter(None, map(self.read_model, models.values())), None)
-            ):
-                self.begin(model)
+            for parameters in models.values():  # the first model begins the run
+                if self.run.has_begun:
+                    break
+                if model := self.read_model(parameters):
+                    self.begin(model)
             if purpose == "train" and self.run.has_begun:
                 self.run.state.evict_inactive(self.round - 1)
 
@@ -174,7 +178,10 @@ class Calls:
         """Return whether an instruction could carry a request; if so, begin the run."""
         with self.run.lock:
             model = self.read_model(getattr(ins, "parameters", None))
-            if not self.run.has_begun and 0 < self._num_model_arrays <= len(model):
+            # A call with fewer arrays than the initial model cannot hold that model.
+            expected = self._num_model_arrays
+            is_model = expected is not None and len(model) >= expected
+            if is_model and not self.run.has_begun:
                 self.begin(model)
             return bool(model) and self.run.has_begun and self.run.compresses
 
@@ -229,9 +236,11 @@ class Calls:
         """Return the parameters to send again, if the client lacks its reference."""
         if (refusal := _read_refusal(call, result)) is None:
             return None
-        for _, content in self.run.rebuild_refused([refusal]):
-            return self._pack_request(call, content)
-        return None
+        rebuilt = self.run.rebuild_refused([refusal])
+        if not rebuilt:
+            return None
+        _, content = rebuilt[0]
+        return self._pack_request(call, content)
 
     def _pack_request(self, call: Call, content: RecordDict) -> Parameters:
         request = content.config_records["config"][REQUEST_KEY]
@@ -286,9 +295,11 @@ class Calls:
 
     def find_odd_results(self, results: Any) -> list[tuple[Any, str, str]]:
         """Return the results whose shapes differ from most, with client and reason."""
+        if not isinstance(results, list):  # a custom Server may pass anything
+            return []
         known = [
             (pair[-1], *self._trained[str(pair[0].cid)])
-            for pair in (results if isinstance(results, list) else ())
+            for pair in results
             if type(pair) is tuple
             and str(getattr(pair[0], "cid", None)) in self._trained
             and hasattr(pair[-1], "parameters")
@@ -351,7 +362,8 @@ class Calls:
             elif reply.has_error():
                 _mark_rejected(call, str(reply.error.reason))
             else:
-                self._has_result |= call.trains
+                if call.trains:
+                    self._has_result = True
                 if call.reply is not None and is_compressed(call.reply):
                     records = reply.content.array_records.values()
                     tensors = [t for record in records for t in to_tensors(record)]
@@ -366,11 +378,13 @@ class Calls:
         """Return an instruction as a message; the protocol reads only its rate."""
         key = self.run.settings.scale_key
         rates = ConfigRecord()
-        for name in (key, "learning_rate", "learning-rate") if key == "lr" else (key,):
+        names = [key]
+        if key == DEFAULT_SCALE_KEY:
+            names += "learning_rate", "learning-rate"
+        for name in names:
             with suppress(KeyError, TypeError, ValueError):
                 rates.setdefault(key, float(config[name]))
-        ids = str(next(self._ids)), 0, node, "", ""
-        metadata = Metadata(0, *ids, time.time(), DEFAULT_TTL, purpose)
+        metadata = _create_metadata(purpose, id_=str(next(self._ids)), destination=node)
         config = ConfigRecord({**replace_by_blanks(config), **rates})
         content = RecordDict({"arrays": model, "config": config})
         return make_message(metadata=metadata, content=content)
@@ -389,7 +403,9 @@ def copy_parameters(parameters: Any) -> Parameters:
 
 def replace_by_blanks(values: object) -> ConfigRecord:
     """Return a config or metrics of any types as blanks that the ledger can count."""
-    items = values.items() if isinstance(values, Mapping) else ()
+    if not isinstance(values, Mapping):
+        return ConfigRecord()
+    items = values.items()
     return ConfigRecord({str(key): bytes(measure_value(x)) for key, x in items})
 
 
@@ -435,10 +451,33 @@ def _to_reply(call: Call) -> Message:
 
 def _reply_to(call: Call, **body: Any) -> Message:
     """Build a reply; Flower's constructor fails outside a task, or after the TTL."""
-    asked = call.message.metadata
-    ids = "", call.node, 0, asked.message_id, ""
-    metadata = Metadata(0, *ids, time.time(), DEFAULT_TTL, asked.message_type)
+    sent = call.message.metadata
+    metadata = _create_metadata(
+        sent.message_type, source=call.node, reply_to=sent.message_id
+    )
     return make_message(metadata=metadata, **body)
+
+
+def _create_metadata(
+    message_type: str,
+    *,
+    id_: str = "",
+    source: int = 0,
+    destination: int = 0,
+    reply_to: str = "",
+) -> Metadata:
+    """Return the metadata of a message that never leaves the server."""
+    return Metadata(
+        run_id=0,
+        message_id=id_,
+        src_node_id=source,
+        dst_node_id=destination,
+        reply_to_message_id=reply_to,
+        group_id="",
+        created_at=time.time(),
+        ttl=DEFAULT_TTL,
+        message_type=message_type,
+    )
 
 
 def _has_succeeded(call: Call) -> bool:

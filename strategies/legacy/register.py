@@ -55,7 +55,9 @@ def register_clients(
     timeout : float, optional
         The timeout of the app's call; ``node_timeout`` applies if it is shorter.
     """
-    run_state, registry, present = run.state, run.state.registry, connected.keys()
+    run_state = run.state
+    registry = run_state.registry
+    present = connected.keys()
     seconds = min(timeout or TIMEOUT_MAX, run.settings.node_timeout, TIMEOUT_MAX)
     with run.lock:
         new = {n: connected.get(n) for n in nodes if registry.mark_asked(n, present)}
@@ -76,7 +78,7 @@ def register_clients(
             # it cannot ask for the request again, and would miss the round.
             if not registry.capabilities(node).supports(RESENDS):
                 run_state.downlink.forget_clients([registry.client_key(node)])
-    if count := sum(map(registry.is_registered, new)):
+    if count := sum(1 for node in new if registry.is_registered(node)):
         run_state.advice.warn_once(_REGISTERED, count, level=INFO)
 
 

@@ -154,7 +154,8 @@ class LegacyStrategy(Strategy):
                 transport.rounds_before = self._last_round
             # A custom Server may aggregate the results itself.
             self._last_round = max(self._last_round, self._round_of(args, kwargs))
-            self._last_model, transport.is_idle = copy_parameters(parameters), True
+            self._last_model = copy_parameters(parameters)
+            transport.is_idle = True
         if self._is_done("evaluate", self._round_of(args, kwargs)):
             return None
         return self.inner.evaluate(*args, **kwargs)
@@ -211,12 +212,16 @@ class LegacyStrategy(Strategy):
     def _round_of(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> int:
         """Return the round of the run that a method of the strategy is called for."""
         before = 0 if self._transport is None else self._transport.rounds_before
-        number = argument(args, kwargs, 0, "server_round")
-        return before + (int(number) if isinstance(number, Integral) else 0)
+        server_round = argument(args, kwargs, 0, "server_round")
+        return before + (int(server_round) if isinstance(server_round, Integral) else 0)
 
     def _is_done(self, purpose: Purpose, round_: int) -> bool:
         """Return whether the checkpoint covers a step; Flower always starts at 1."""
-        return 0 < self._resumed_round >= round_ + (purpose == "evaluate")
+        if self._resumed_round == 0:
+            return False
+        if purpose == "evaluate":  # a checkpoint precedes the evaluation of its round
+            return round_ < self._resumed_round
+        return round_ <= self._resumed_round
 
     def _configure(
         self,
@@ -329,8 +334,8 @@ def _log_summary_if_last(
     """
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
         if frame.f_code.co_name == "fit" and "num_rounds" in frame.f_code.co_varnames:
-            number = argument(args, kwargs, 0, "server_round")
-            if number == frame.f_locals.get("num_rounds"):
+            server_round = argument(args, kwargs, 0, "server_round")
+            if server_round == frame.f_locals.get("num_rounds"):
                 transport.calls.run.state.log_summary()
             return
 

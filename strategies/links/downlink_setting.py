@@ -22,7 +22,7 @@ def is_auto(setting: object) -> bool:
     return isinstance(setting, str) and setting.strip().lower() == AUTO
 
 
-def parse_setting(
+def parse_downlink(
     text: str | Compressor | bool | None, uplink: Uplink | None, default: str
 ) -> Scheduled | None:
     """Parse the downlink's compressor; return None if models are sent uncompressed.

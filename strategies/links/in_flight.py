@@ -218,11 +218,12 @@ class InFlight:
 
         A loop that pulls gets the replies of one exchange in several parts.
         """
-        self._has_update |= has_update
+        if has_update:
+            self._has_update = True
         self._errors += errors
         if self._has_update or self.is_asynchronous:
             self._errors = []
-        if self.count_training():
+        if self.count_training() > 0:
             return []
         failures = self._errors
         self._errors = []

@@ -32,8 +32,10 @@ class RateController:
     step: StepController = field(default_factory=StepController)
     max_numel: int = 0
     _last_numel: int = 0  # the same before that
-    _reset_round: int = 0  # round of the last reset, whose replies used the old step
-    _options: tuple[int, dict[str, float]] = 0, {}
+    #: The round of the last reset, whose replies used the old step.
+    _reset_round: int | None = None
+    _options_round: int | None = None
+    _options: dict[str, float] = field(default_factory=dict)
 
     def request_options(self, round_: int, codec: ModelCodec) -> dict[str, float]:
         """Return the request options, which stay fixed within a round.
@@ -41,12 +43,14 @@ class RateController:
         A push-and-pull loop sends many messages per round. Adjusting the step after
         every reply would make it oscillate.
         """
-        last_round, options = self._options
-        if round_ != last_round or not any(options.values()):
-            self._last_numel = self.max_numel or self._last_numel
+        has_step = any(self._options.values())
+        if round_ != self._options_round or not has_step:
+            if self.max_numel > 0:
+                self._last_numel = self.max_numel
             self.max_numel = 0
-            self._options = round_, self.step.next_request_options(codec)
-        return self._options[1]
+            self._options = self.step.next_request_options(codec)
+            self._options_round = round_
+        return self._options
 
     def record_reply(self, answer: ParsedReply) -> None:
         """Record the size and the compression error of an update.
@@ -62,15 +66,15 @@ class RateController:
             t.numel for n, t in layout.items() if plans[n].mode is Mode.COMPRESSED
         )
         known = max(self.max_numel, self._last_numel)
-        if 0 < _RESET_FACTOR * known < numel:
+        if known > 0 and numel > _RESET_FACTOR * known:
             self.step = StepController()
             self._reset_round = pending.round
-            self._options = 0, {}
+            self._options = {}
         self.max_numel = max(numel, self.max_numel)
-        is_informative = (
-            pending.round != self._reset_round and _RESET_FACTOR * numel >= known
-        )
-        if not is_informative or pending.request.zero_step:
+        # A custom legacy Server may train in a round 0, before the first proper round.
+        if pending.round in (0, self._reset_round) or pending.request.zero_step:
+            return
+        if _RESET_FACTOR * numel < known:  # too few values to say much about the step
             return
         is_refined = any(p.reason is Reason.LARGE_UPDATE for p in plans.values())
         if is_refined or reply.reaches_bit_limit:

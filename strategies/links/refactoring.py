@@ -36,18 +36,22 @@ class RefactoringDetector:
         """Look at a model that is about to be sent."""
         matrices = (n for n, x in model.items() if x.ndim > 1 and x.dtype.kind == "f")
         samples = {name: Sample.of(model[name]) for name in matrices}
-        changed = {True: 0, False: 0}
+        num_refactored = 0
+        num_trained = 0
         for name, new in samples.items():
             old = self._last.get(name)
-            if (
-                old is not None
-                and old.shape == new.shape
-                and (old.entries != new.entries).any()
-            ):
-                is_suspect = self.is_found or _has_moved_far(old, new)
-                changed[is_suspect and is_orthogonal(model[name])] += new.size
-        if any(changed.values()):
-            self.is_found = changed[True] > changed[False]
+            if old is None or old.shape != new.shape:
+                continue
+            if (old.entries == new.entries).all():
+                continue
+            # Factors change less as the run converges, so they need to move far once.
+            is_suspect = self.is_found or _has_moved_far(old, new)
+            if is_suspect and is_orthogonal(model[name]):
+                num_refactored += new.size
+            else:
+                num_trained += new.size
+        if num_refactored + num_trained > 0:  # the same model again shows nothing
+            self.is_found = num_refactored > num_trained
         self._last = samples
 
     def state_dict(self) -> dict[str, Any]:

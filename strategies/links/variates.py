@@ -1,7 +1,7 @@
 """Detects control variates, as in SCAFFOLD, beside the model's arrays.
 
 A client keeps its own variate, and the server the mean of all. An undelivered error of
-either link biases the gradients until that client's next round, so both links need more
+either direction biases the gradients until that client's next round, so both need more
 precise defaults.
 """
 

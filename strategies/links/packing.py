@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -13,6 +14,7 @@ from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.downlink.reference_model import split_link
 from fl_lowrank.downlink.routes import Route
 from fl_lowrank.downlink.store import ZEROS
+from fl_lowrank.downlink.target import Target
 from fl_lowrank.flower.arrays import tensors_to_record, wrap_bytes_in_record
 from fl_lowrank.flower.coalescing import unique_array_data
 from fl_lowrank.model.codec import read_sizes
@@ -97,22 +99,30 @@ def _build_message(sender: Sender, route: Route) -> ModelMessage:
     return ModelMessage(ArrayRecord(arrays), costs, size - plain - _HEADER_BYTES)
 
 
-def _list_costs(
-    sender: Sender, route: Route, sent: Broadcast, whole: Tensors
-) -> list[ArrayCost]:
-    """Return each array's bytes and plan; links of an earlier layout are left out."""
-    lossy = sender.target.lossy
-    dense = sender.target.model.sizes
+def _measure_encoded_arrays(
+    target: Target, route: Route, sent: Broadcast
+) -> Counter[str]:
+    """Return each array's encoded bytes; deltas of an earlier layout are left out."""
+    lossy = target.lossy
+    dense = target.model.sizes
     groups = list_sizes(sent.rest, lossy)
     if sent.exact:
         names = [n for n in dense if n not in lossy and n not in route.unchanged]
         groups += read_sizes(sent.exact, names).items()
     for link in reversed(sent.links):
-        manifest, data = split_link(link.data)
-        if manifest is not None:
+        new_layout, data = split_link(link.data)
+        if new_layout is not None:
             break
         groups += list_sizes(data, lossy)
-    sizes = divide_group_sizes(groups, dense)
+    return divide_group_sizes(groups, dense)
+
+
+def _list_costs(
+    sender: Sender, route: Route, sent: Broadcast, whole: Tensors
+) -> list[ArrayCost]:
+    """Return each array's bytes, with the mode and the reason that the log shows."""
+    dense = sender.target.model.sizes
+    sizes = _measure_encoded_arrays(sender.target, route, sent)
     is_fallback = sender.cause is not None and sender.cause.reason is Reason.FALLBACK
     if route.encoding.plans:
         plans, tightened = route.encoding.plans, route.encoding.reason

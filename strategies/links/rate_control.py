@@ -71,7 +71,8 @@ class RateController:
             self._reset_round = pending.round
             self._options = {}
         self.max_numel = max(numel, self.max_numel)
-        # A custom legacy Server may train in a round 0, before the first proper round.
+        # A legacy Server without round numbers stays in round 0, where a step would
+        # never be adjusted again.
         if pending.round in (0, self._reset_round) or pending.request.zero_step:
             return
         if _RESET_FACTOR * numel < known:  # too few values to say much about the step

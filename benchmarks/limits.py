@@ -1,0 +1,184 @@
+"""Two kinds of app that the defaults harm, and the settings that prevent the harm.
+
+``python -m benchmarks.limits frozen`` trains a head on a frozen backbone that clients
+load themselves. ``python -m benchmarks.limits regression`` trains a linear model that
+clients nearly solve in each round. Both compare some settings with plain Flower.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from statistics import fmean
+from typing import Any, NamedTuple, TypeAlias
+
+import torch
+from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAvg
+from torch.nn.functional import mse_loss
+
+from fl_lowrank.clients import CompressionMod
+from fl_lowrank.strategies import Compressed
+from fl_lowrank.tools.testing import LoopbackGrid
+
+from .manual.results import SEEDS, TIMES, format_mean, format_table
+
+_NUM_SAMPLED, _NUM_ROUNDS = 3, 8
+#: With so many clients, few train twice and can notice that they keep an array.
+_NUM_RARE_CLIENTS = 100
+_NUM_INPUTS, _NUM_EXAMPLES, _BATCH_SIZE = 256, 512, 64
+
+_Model: TypeAlias = dict[str, torch.Tensor]
+#: The arguments of `Compressed`; None for plain Flower.
+_Settings: TypeAlias = Mapping[str, Any] | None
+
+PERSONAL = {"personal": ["backbone.*"]}
+EXACT = {"exact": ["backbone.*"]}
+PRECISE = {"uplink": "waterfill(nmse=0.0001)", "downlink": "waterfill(nmse=0.0001)"}
+
+
+class Outcome(NamedTuple):
+    """A run's error, as its task defines it, and the bytes of all its messages."""
+
+    error: float
+    bytes_up: int
+    bytes_down: int
+
+
+def _federate(
+    initial: _Model,
+    train: Callable[[_Model, int], _Model],
+    settings: _Settings,
+    num_clients: int,
+    client_arrays: _Model | None = None,
+) -> tuple[_Model, LoopbackGrid]:
+    """Run FedAvg, in which each client calls ``train(model, partition)``."""
+    mod = CompressionMod(initial_arrays=client_arrays)
+    app = ClientApp(mods=[] if settings is None else [mod])
+
+    @app.train()
+    def reply(message: Message, context: Context) -> Message:
+        received = message.content.array_records["arrays"].to_torch_state_dict()
+        trained = train(received, int(context.node_config["partition-id"]))
+        metrics = MetricRecord({"num-examples": _NUM_EXAMPLES})
+        content = RecordDict({"arrays": ArrayRecord(trained), "metrics": metrics})
+        return Message(content, reply_to=message)
+
+    grid = LoopbackGrid(app, num_clients)
+    inner = FedAvg(fraction_train=_NUM_SAMPLED / num_clients, fraction_evaluate=0.0)
+    strategy = inner if settings is None else Compressed(inner, **settings)
+    result = strategy.start(grid, ArrayRecord(initial), _NUM_ROUNDS)
+    return result.arrays.to_torch_state_dict(), grid
+
+
+def _fit_linear(weight: torch.Tensor, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+    """Return the weight after one epoch of a new Adam optimizer."""
+    weight = weight.clone().requires_grad_()
+    optimizer = torch.optim.Adam([weight], 0.006, fused=True)
+    for start in range(0, len(x), _BATCH_SIZE):
+        inputs, targets = x[start : start + _BATCH_SIZE], y[start : start + _BATCH_SIZE]
+        (weight.grad,) = torch.autograd.grad(mse_loss(inputs @ weight, targets), weight)
+        optimizer.step()
+    return weight.detach()
+
+
+def _draw_data(seed: int, num_outputs: int) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return inputs and noisy linear targets: three training sets and a test set."""
+    torch.manual_seed(seed)
+    x = torch.randn(_NUM_SAMPLED + 1, _NUM_EXAMPLES, _NUM_INPUTS)
+    y = x @ torch.randn(_NUM_INPUTS, num_outputs) / 16
+    return x, y + 0.1 * torch.randn_like(y)
+
+
+def run_frozen(seed: int, settings: _Settings, *, declares: bool = False) -> Outcome:
+    """Measure how far the server's frozen backbone moves, relative to its norm.
+
+    A client that ``declares`` its backbone passes it as ``initial_arrays``.
+    """
+    x, y = _draw_data(seed, 32)
+    backbone = torch.randn(_NUM_INPUTS, _NUM_INPUTS) / 16
+    own = {"backbone.weight": backbone}
+
+    def train(model: _Model, partition: int) -> _Model:
+        i = partition % _NUM_SAMPLED
+        return own | {"head": _fit_linear(model["head"], x[i] @ backbone, y[i])}
+
+    initial = own | {"head": torch.randn(_NUM_INPUTS, 32) / 16}
+    final, grid = _federate(
+        initial, train, settings, _NUM_RARE_CLIENTS, own if declares else None
+    )
+    change = (final["backbone.weight"] - backbone).norm() / backbone.norm()
+    return Outcome(float(change), grid.bytes_up, grid.bytes_down)
+
+
+def run_regression(seed: int, settings: _Settings, num_outputs: int = 4096) -> Outcome:
+    """Measure the final test loss of a linear regression."""
+    x, y = _draw_data(seed, num_outputs)
+
+    def train(model: _Model, i: int) -> _Model:
+        return {"weight": _fit_linear(model["weight"], x[i], y[i])}
+
+    initial = {"weight": torch.empty(_NUM_INPUTS, num_outputs).uniform_(-1, 1) / 16}
+    final, grid = _federate(initial, train, settings, _NUM_SAMPLED)
+    loss = mse_loss(x[-1] @ final["weight"], y[-1])
+    return Outcome(float(loss), grid.bytes_up, grid.bytes_down)
+
+
+def _format_settings(settings: Mapping[str, Any]) -> str:
+    text = ", ".join(f"{name}={value!r}" for name, value in settings.items())
+    return f"`{text}`".replace("'", '"') if text else "default"
+
+
+def _format_ratios(plain: Sequence[Outcome], runs: Sequence[Outcome]) -> list[str]:
+    up = sum(x.bytes_up for x in plain) / sum(x.bytes_up for x in runs)
+    down = sum(x.bytes_down for x in plain) / sum(x.bytes_down for x in runs)
+    return [f"{up:.1f}{TIMES}", f"{down:.1f}{TIMES}"]
+
+
+def tabulate_frozen(seeds: Sequence[int]) -> str:
+    """Return the backbone's change and the compression ratios, for each setting."""
+    plain, rows = [run_frozen(seed, None) for seed in seeds], []
+    cases = [({}, False), (PERSONAL, False), (PERSONAL, True), (EXACT, False)]
+    for settings, declares in cases:
+        runs = [run_frozen(seed, settings, declares=declares) for seed in seeds]
+        label = _format_settings(settings)
+        if declares:
+            label += ", and the backbone in `initial_arrays`"
+        change = fmean(run.error for run in runs)
+        rows.append((label, f"{change:.1%}", *_format_ratios(plain, runs)))
+    headings = "Settings", "Change of the backbone", "Uplink ratio", "Downlink ratio"
+    return format_table(headings, rows)
+
+
+def tabulate_regression(seeds: Sequence[int]) -> str:
+    """Return the additional loss and the compression ratios, for each setting."""
+    plain, rows = [run_regression(seed, None) for seed in seeds], []
+    cases: list[Mapping[str, Any]] = [{}, {"downlink": None}, PRECISE]
+    for settings in cases:
+        runs = [run_regression(seed, settings) for seed in seeds]
+        pairs = zip(runs, plain, strict=True)
+        gaps = [100.0 * (run.error / base.error - 1.0) for run, base in pairs]
+        gap = f"{format_mean(gaps, '+.2f')}%"
+        rows.append((_format_settings(settings), gap, *_format_ratios(plain, runs)))
+    return format_table(
+        ("Settings", "Test loss", "Uplink ratio", "Downlink ratio"), rows
+    )
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Print the table of one app."""
+    tables = {"frozen": tabulate_frozen, "regression": tabulate_regression}
+    parser = argparse.ArgumentParser("python -m benchmarks.limits", description=__doc__)
+    parser.add_argument("app", choices=tables)
+    parser.add_argument("--seeds", type=int, nargs="+", default=SEEDS[:3])
+    args = parser.parse_args(arguments)
+    if len(args.seeds) == 1:
+        parser.error("expected two or more seeds for a standard error, found one")
+    logging.getLogger("flwr").setLevel(logging.ERROR)
+    print(tables[args.app](args.seeds))
+
+
+if __name__ == "__main__":
+    main()

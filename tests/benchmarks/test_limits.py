@@ -1,0 +1,27 @@
+"""The limitations in docs/downlink.md exist, and their settings remove them."""
+
+from __future__ import annotations
+
+import pytest
+
+from benchmarks import limits
+
+
+def test_the_defaults_change_a_backbone_that_clients_load_themselves():
+    assert 0.01 < limits.run_frozen(0, {}).error < 0.04
+
+
+@pytest.mark.parametrize("settings", [limits.PERSONAL, limits.EXACT], ids=str)
+def test_a_listed_backbone_stays_unchanged(settings):
+    assert limits.run_frozen(0, settings).error == 0.0
+
+
+def test_precise_messages_remove_the_higher_loss_of_a_nearly_solved_task():
+    plain, default, precise = (
+        limits.run_regression(0, settings, num_outputs=128)
+        for settings in (None, {}, limits.PRECISE)
+    )
+    assert default.error > 1.05 * plain.error
+    assert precise.error < 1.01 * plain.error
+    assert 3 * precise.bytes_up < plain.bytes_up
+    assert 3 * precise.bytes_down < plain.bytes_down

@@ -2,9 +2,10 @@
 
 The source folder is the root of the repository, so that the relative links of the
 Markdown files work both on the site and on a Git host. The README is the home page,
-and its list of pages is the navigation.
+and the list of pages in docs/index.md is the navigation.
 """
 
+import posixpath
 import re
 import shutil
 import sys
@@ -49,21 +50,21 @@ html_math_renderer = "mathml"
 html_copy_source = False
 html_show_copyright = False
 
-_ENTRY = re.compile(r"^(?:- \*\*(.+?):\*\*|  \[(.+?)\]\((.+?)\.\w+\),?)$", re.MULTILINE)
+_INDEX = Path(__file__).with_name("index.md")
+_ENTRY = re.compile(r"^(?:## (.+)|- \[(.+?)\]\((.+?)\.\w+\))", re.MULTILINE)
 
 
 def add_navigation(app: Sphinx, name: str, source: list[str]) -> None:
-    """Append a hidden toctree to the README for each group in its list of pages."""
+    """Append a hidden toctree to the README for each section of the manual's index."""
     if name != "README":
         return
-    toctrees = []
-    for group, title, page in _ENTRY.findall(
-        source[0].partition("## Documentation")[2]
-    ):
+    toctrees = [":hidden:\n\ndocs/index\n"]
+    for group, title, page in _ENTRY.findall(_INDEX.read_text("utf-8")):
         if group:
             toctrees.append(f":hidden:\n:caption: {group}\n\n")
         else:
-            toctrees[-1] += f"{title.replace('`', '')} <{page}>\n"
+            path = posixpath.normpath(f"docs/{page}")
+            toctrees[-1] += f"{title.replace('`', '')} <{path}>\n"
     source[0] += "".join(f"\n```{{toctree}}\n{tree}```\n" for tree in toctrees)
 
 

@@ -46,3 +46,9 @@ def test_links_resolve(path: Path) -> None:
         if anchor:
             there = set(anchors(target.read_text(encoding="utf-8")))
             assert anchor in there, f"{link}: no such heading, found {sorted(there)}"
+
+
+def test_the_index_lists_every_page() -> None:
+    listed = _LINK.findall((ROOT / "docs" / "index.md").read_text(encoding="utf-8"))
+    pages = {path.name for path in ROOT.glob("docs/*.md")}
+    assert pages - set(listed) == {"index.md"}

@@ -115,12 +115,12 @@ def _restore_shared_model(
     client_state, model = apply_broadcast(
         slot.memory, request, sent, provide_tensors(views_of(whole)), notes, initial
     )
-    if not sent.is_uncompressed and not sent.manifest.new:
+    if not sent.describes_layout:  # an earlier message has marked the complex arrays
         notes = client_state.state
     marked = {name for name in model if _COMPLEX + name in notes}
     arrays = _read_arrays(model, marked)
     if client_state is not slot.memory:
-        if sent.is_uncompressed or sent.manifest.new:
+        if sent.describes_layout:  # no other message can bring a new array
             lossy, _ = split_lossy_and_exact(layout_of(model), request.exact)
             views = views_of({name: arrays[name] for name in lossy})
             first_copies = record_first_copies(client_state.findings, views)

@@ -16,7 +16,7 @@ import torch
 
 from ..errors import ProtocolError, WireError
 from ..feedback_state.client import REFERENCE, ClientState
-from ..model.codec import layout_of
+from ..model.codec import Layout, layout_of
 from ..model.exact_arrays import decode_exact, split_lossy_and_exact
 from ..model.lazy import from_sources, merge, provide_zeros, select, sources_of
 from ..types import State, Tensors
@@ -75,69 +75,119 @@ def apply_broadcast(
         If the message is corrupted.
     """
     before = _stored_reference(client_state, request)
-    new = sent.manifest.new
-    if new and sent.is_uncompressed and new != layout_of(whole):
-        raise WireError("downlink: its manifest does not describe the model's arrays")
-    if new and not sent.continues:
-        before = _begin_reference(before, sent, initial)
-    model = whole if sent.is_uncompressed else _with_exact_arrays(before)
-    lossy, exact = split_lossy_and_exact(new or layout_of(model), request.exact)
-    is_approximate = sent.is_approximate or _APPROXIMATE in before.state
+    new_layout = sent.manifest.new  # empty if the client knows the layout
     if sent.is_uncompressed:
-        computed = match_fingerprint(select(model, lossy), sent.reference)
-        is_approximate = False
-        if computed != sent.reference:
-            msg = (
-                f"expected a model with fingerprint {sent.reference:016x}, found "
-                f"{computed:016x}; the message is corrupted"
-            )
-            raise WireError(msg)
-    else:
-        advanced = _advance_reference(before, request, sent, whole, is_approximate)
+        _verify_uncompressed(whole, sent, request)
+
+    # Find the arrays on which the message builds.
+    if new_layout and not sent.continues:
+        before = _begin_reference(before, sent, initial)
+    reference = whole if sent.is_uncompressed else _with_exact_arrays(before)
+    layout = new_layout or layout_of(reference)
+    lossy, exact = split_lossy_and_exact(layout, request.exact)
+
+    # Add the deltas to the compressed arrays, and replace the changed exact arrays.
+    if not sent.is_uncompressed:
+        advanced = _advance_reference(before, request, sent, whole)
         if advanced.keys() != lossy.keys():
-            raise WireError("downlink: its links do not lead to the model's arrays")
-        same = sent.manifest.unchanged
-        bits = sent.manifest.bits
-        resized = sent.manifest.resized
-        changed = {n: resized.get(n, t) for n, t in exact.items() if n not in same}
-        model = merge(model, advanced, decode_exact(sent.exact, changed, bits))
-        model = select(model, filter(model.__contains__, new)) if new else model
-    reconstructed = merge(
-        model, apply_delta(model, sent.rest, lossy) if sent.rest else {}
-    )
-    is_new = sent.is_uncompressed or bool(new)
-    if _read_position(before) == sent.reference and not is_new:
-        return before, reconstructed
-    # Clients with the same reference share one file, regardless of when they joined.
-    # The exact arrays differ between messages, so they are stored outside that file.
-    base = sent.reference
-    state = notes if is_new else before.state
-    state = state | {_EXACT + name: model[name] for name in exact}
-    empty = {name: model[name].new_empty(0) for name in exact}
-    tensors = merge(model, empty)
-    if is_approximate or _POSITION in state or sent.continues:
-        # The file is named by its content, which the server's fingerprint does not
-        # determine here: the values differ, or the list of exact arrays does.
-        position = np.array([sent.reference], "<u8").view(np.uint8)
-        state[_POSITION] = torch.from_numpy(position)
-        described = {repr(layout_of(tensors)): state[_POSITION]}
-        base = fingerprint(tensors if is_approximate else described, NEWEST)
-    if is_approximate:
+            raise WireError("downlink: its deltas do not lead to the model's arrays")
+        reference = merge(reference, advanced, _decode_changed_exact(sent, exact))
+        if new_layout:  # it may drop or reorder arrays
+            reference = select(reference, (n for n in new_layout if n in reference))
+
+    # The app's model may differ from the reference by a delta that is not stored.
+    beyond_reference = apply_delta(reference, sent.rest, lossy) if sent.rest else {}
+    model = merge(reference, beyond_reference)
+
+    # Store the reference, unless the client has it already.
+    if sent.describes_layout:
+        state = notes
+    elif _read_position(before) != sent.reference:
+        state = before.state
+    else:
+        return before, model
+    stored = _replace_reference(before, sent, reference, exact, state)
+    return replace(stored, seen=request.request_id), model
+
+
+def _verify_uncompressed(model: Tensors, sent: Broadcast, request: Request) -> None:
+    """Raise `WireError` unless an uncompressed model is the one that was announced."""
+    layout = sent.manifest.new or layout_of(model)
+    if layout != layout_of(model):
+        raise WireError("downlink: its manifest does not describe the model's arrays")
+    lossy, _ = split_lossy_and_exact(layout, request.exact)
+    computed = match_fingerprint(select(model, lossy), sent.reference)
+    if computed != sent.reference:
+        msg = (
+            f"expected a model with fingerprint {sent.reference:016x}, found "
+            f"{computed:016x}; the message is corrupted"
+        )
+        raise WireError(msg)
+
+
+def _decode_changed_exact(sent: Broadcast, exact: Layout) -> Tensors:
+    """Decode a message's exact arrays; it omits those that have not changed."""
+    manifest = sent.manifest
+    changed = {
+        name: manifest.resized.get(name, t)
+        for name, t in exact.items()
+        if name not in manifest.unchanged
+    }
+    return decode_exact(sent.exact, changed, manifest.bits)
+
+
+def _is_approximate(before: ClientState, sent: Broadcast) -> bool:
+    """Return whether the reference after a message only approximates the server's.
+
+    Only a server of release 0.8 causes this. Later deltas do not remove the difference.
+    """
+    if sent.is_uncompressed:
+        return False
+    return sent.is_approximate or _APPROXIMATE in before.state
+
+
+def _replace_reference(
+    before: ClientState,
+    sent: Broadcast,
+    reference: Tensors,
+    exact: Layout,
+    state: State,
+) -> ClientState:
+    """Return the state that stores a reference; `_with_exact_arrays` reads it again.
+
+    Clients with the same ``base`` share one file of ``tensors``, regardless of when
+    they joined, so ``base`` must identify that file's content.
+    """
+    # The exact arrays differ between messages, so the file only marks their places.
+    state = state | {_EXACT + name: reference[name] for name in exact}
+    tensors = merge(reference, {name: reference[name].new_empty(0) for name in exact})
+
+    position = torch.from_numpy(np.array([sent.reference], "<u8").view(np.uint8))
+    if _is_approximate(before, sent):
+        # The server's fingerprint stands for other values than the client's.
+        state[_POSITION] = position
         state[_APPROXIMATE] = torch.empty(0)
-    stored = replace(
-        before, seen=request.request_id, base=base, tensors=tensors, state=state
-    )
-    return stored, reconstructed
+        base = fingerprint(tensors, NEWEST)
+    elif sent.continues or _POSITION in state:
+        # The layout has changed, now or earlier, and the server's fingerprint does not
+        # cover the list of exact arrays.
+        state[_POSITION] = position
+        base = fingerprint({repr(layout_of(tensors)): position}, NEWEST)
+    else:
+        base = sent.reference
+    return replace(before, base=base, tensors=tensors, state=state)
 
 
 def _begin_reference(
     before: ClientState, sent: Broadcast, initial: Callable[[], Tensors]
 ) -> ClientState:
-    """Return what the first link applies to: zeros, or the client's initial arrays."""
+    """Return the base of the first delta: zeros, or the client's initial arrays."""
     base = sent.links[0].before if sent.links else sent.reference
     new = sent.manifest.new
     own = {} if base == ZERO_MODEL else initial()
-    if wanted := sent.manifest.renamed:  # older servers match arrays by name
+    # The server identifies initial arrays by their content, since the client may name
+    # them differently. Older servers match arrays by name.
+    if wanted := sent.manifest.renamed:
         names = {f"{fingerprint_content(x):x}": name for name, x in own.items()}
         found = ((n, names[text]) for n, text in wanted.items() if text in names)
         own = from_sources({name: sources_of(own)[key] for name, key in found})
@@ -178,14 +228,11 @@ def _stored_reference(
 
 
 def _advance_reference(
-    before: ClientState,
-    request: Request,
-    sent: Broadcast,
-    whole: Tensors,
-    is_approximate: bool,
+    before: ClientState, request: Request, sent: Broadcast, whole: Tensors
 ) -> Tensors:
     """Advance the stored reference to the server's."""
-    if not before.base and (sent.continues or not sent.manifest.new):
+    needs_stored_reference = sent.continues or not sent.manifest.new
+    if needs_stored_reference and before.base == ZERO_MODEL:
         msg = (
             f"{Refusal.MISSING}: this client has no reference model for this run, or "
             "has lost it; the server will send the model again"
@@ -199,5 +246,5 @@ def _advance_reference(
         sent.links,
         sent.reference,
         whole if sent.manifest.new else None,
-        is_approximate=is_approximate,
+        is_approximate=_is_approximate(before, sent),
     )

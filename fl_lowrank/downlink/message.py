@@ -100,6 +100,11 @@ class Broadcast:
     is_approximate: bool = False
     continues: bool = False
 
+    @property
+    def describes_layout(self) -> bool:
+        """Whether the message lists all arrays, instead of assuming the stored ones."""
+        return self.is_uncompressed or bool(self.manifest.new)
+
     def pack(self) -> bytes:
         """Serialize the header, its checksum and the payloads."""
         exact = (

@@ -21,6 +21,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
+from enum import IntEnum
 from functools import cached_property, lru_cache
 from typing import TypeAlias
 
@@ -74,6 +75,22 @@ _SPARE_ENTRIES = 64
 #: than this are not packed, because coding the symbols one by one is faster.
 _MIN_PACKED_ENTRIES, _MIN_PACKED_SYMBOLS = 1 << 17, 1 << 15
 _MAX_INTEGERS = 64  # per VARINTS field, plus four per entry
+
+
+class _Speed(IntEnum):
+    """How much encoding time matters; a nested payload inherits this."""
+
+    #: Search for the shortest code.
+    THOROUGH = 0
+    #: The payload's kind is ``hasty``.
+    FAST = 1
+    #: The payload also has fewer than `_MIN_PACKED_ENTRIES` entries.
+    FAST_AND_SMALL = 2
+
+    @property
+    def patience(self) -> int:
+        """The ``patience`` of the codecs; see `codecs.planning`."""
+        return PATIENCE if self is _Speed.THOROUGH else LITTLE_PATIENCE
 
 
 @dataclass(frozen=True)
@@ -156,7 +173,7 @@ def pack_body(payload: Payload) -> bytes:
 
 
 def pack_body_parts(
-    payload: Payload, protocol_version: int = CLASSED, speed_level: int = 0
+    payload: Payload, protocol_version: int = CLASSED, speed: _Speed = _Speed.THOROUGH
 ) -> list[bytes]:
     """Like `pack_body`, but return the parts unjoined, which avoids a copy.
 
@@ -166,14 +183,14 @@ def pack_body_parts(
         The payload.
     protocol_version : int
         Protocol version of the receiver.
-    speed_level : int
-        1 if an enclosing payload has a ``hasty`` kind, 2 if that payload is also small,
-        otherwise 0.
+    speed : _Speed
+        The speed of the enclosing payload, if there is one.
     """
     kind, numel = payload.kind, payload.numel
     if kind.hasty:
-        speed_level = max(speed_level, 2 if numel < _MIN_PACKED_ENTRIES else 1)
-    forms = min(protocol_version, CLASSED), speed_level
+        is_small = numel < _MIN_PACKED_ENTRIES
+        speed = max(speed, _Speed.FAST_AND_SMALL if is_small else _Speed.FAST)
+    forms = min(protocol_version, CLASSED), speed
     if forms in payload.written:
         return payload.written[forms]
     if tuple(payload.fields) != kind.fields or not all(
@@ -193,7 +210,7 @@ def pack_body_parts(
         write_varint(kind.code),
     ]
     for field in payload.fields.values():
-        data = _pack_field_parts(field, numel, protocol_version, speed_level)
+        data = _pack_field_parts(field, numel, protocol_version, speed)
         parts += [bytes([field.coding]), write_varint(sum(map(len, data))), *data]
     payload.written[forms] = parts
     return parts
@@ -306,35 +323,51 @@ def _read_header(
 
 
 def _pack_field_parts(
-    field: Field, numel: int, protocol_version: int = CLASSED, speed_level: int = 0
+    field: Field,
+    numel: int,
+    protocol_version: int = CLASSED,
+    speed: _Speed = _Speed.THOROUGH,
 ) -> list[bytes]:
+    """Serialize one field of a payload with ``numel`` entries; see `_read_field`."""
     if isinstance(field.value, Payload):
-        return pack_body_parts(field.value, protocol_version, speed_level)
-    values = field.tensor if field.coding == Coding.SYMBOLS else field.value
-    assert isinstance(values, Tensor)
-    patience = LITTLE_PATIENCE if speed_level else PATIENCE
-    if field.coding == Coding.SYMBOLS:
-        data = None
-        is_few = speed_level == 2 or (
-            speed_level and values.numel() < _MIN_PACKED_SYMBOLS
-        )
-        if protocol_version >= CLASSED and speed_level:
-            data = encode_classed_symbols(values, patience)
-        if data is None and protocol_version >= PACKED and not is_few:
-            data = encode_packed_symbols(values, patience)
-        if data is None:
-            data = symbols.encode_symbols(values, patience)
-        return [write_varint(values.numel()), data]
-    if field.coding == Coding.RAW:
-        data = encode_raw(values)  # rejects dtypes without a wire code
-        return [bytes([DTYPE_CODES[values.dtype]]), data]
-    if isinstance(field, PackedBits):
-        return [write_varint(field.count), encode_raw(values)]
-    if field.coding == Coding.BITS:
-        return [write_varint(values.numel()), pack_mask(values.numpy(force=True))]
-    if field.coding == Coding.INDICES:
-        return [indices.encode_indices(values, numel, patience)]
+        return pack_body_parts(field.value, protocol_version, speed)
+    if isinstance(field, PackedBits):  # `Field.tensor` would unpack the bits
+        assert isinstance(field.value, Tensor)
+        return [write_varint(field.count), encode_raw(field.value)]
+    values = field.tensor
+    match field.coding:
+        case Coding.SYMBOLS:
+            data = _encode_symbols(values, protocol_version, speed)
+            return [write_varint(values.numel()), data]
+        case Coding.BITS:
+            return [write_varint(values.numel()), pack_mask(values.numpy(force=True))]
+        case Coding.RAW:
+            data = encode_raw(values)  # rejects dtypes without a wire code
+            return [bytes([DTYPE_CODES[values.dtype]]), data]
+        case Coding.INDICES:
+            return [indices.encode_indices(values, numel, speed.patience)]
     return [write_varint(zigzag(int(v))) for v in values.tolist()]
+
+
+def _encode_symbols(values: Tensor, protocol_version: int, speed: _Speed) -> bytes:
+    """Encode symbols in the first form that suits both them and the receiver.
+
+    The forms are: by magnitude class, several to a byte, and one by one.
+    """
+    if protocol_version >= CLASSED and speed is not _Speed.THOROUGH:
+        data = encode_classed_symbols(values, speed.patience)
+        if data is not None:
+            return data
+
+    is_faster_unpacked = speed is _Speed.FAST_AND_SMALL or (
+        speed is _Speed.FAST and values.numel() < _MIN_PACKED_SYMBOLS
+    )
+    if protocol_version >= PACKED and not is_faster_unpacked:
+        data = encode_packed_symbols(values, speed.patience)
+        if data is not None:
+            return data
+
+    return symbols.encode_symbols(values, speed.patience)
 
 
 def _read_field(coding: Coding, reader: Reader, numel: int) -> Field:

@@ -194,7 +194,7 @@ def compress_update(
     model: Model,
     codec: ModelCodec,
     weight: float,
-    weighing: ImportanceUpdater | None,
+    importance: ImportanceUpdater | None,
 ) -> Reply:
     """Compute the update, add the residual, encode the sum, and save the state.
 
@@ -208,7 +208,7 @@ def compress_update(
         Codec of the request's compressor.
     weight : float
         The client's weight, by which the update is multiplied.
-    weighing : ImportanceUpdater, optional
+    importance : ImportanceUpdater, optional
         Refreshes the importance weights, if a compressor needs them.
 
     Raises
@@ -244,8 +244,8 @@ def compress_update(
         client_state, to_send, known = add_residual(
             client_state, request, update, trained.plans, trained.list_settled
         )
-        if weighing is not None and not request.zero_step:
-            state = weighing.refresh_weights(
+        if importance is not None and not request.zero_step:
+            state = importance.refresh_weights(
                 trained, client_state.state, to_send, known
             )
             client_state = replace(client_state, state=state)

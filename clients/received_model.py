@@ -123,10 +123,10 @@ def _restore_shared_model(
         if sent.describes_layout:  # no other message can bring a new array
             lossy, _ = split_lossy_and_exact(layout_of(model), request.exact)
             views = views_of({name: arrays[name] for name in lossy})
-            first_copies = record_first_copies(client_state.findings, views)
-            client_state = replace(client_state, findings=first_copies)
+            first_copies = record_first_copies(client_state.first_copies, views)
+            client_state = replace(client_state, first_copies=first_copies)
         slot.save(client_state)
-    return arrays, client_state.findings
+    return arrays, client_state.first_copies
 
 
 def _read_arrays(model: Tensors, pairs: Collection[str]) -> dict[str, Array]:

@@ -283,6 +283,7 @@ def _same_body(before: ClientState, after: ClientState) -> bool:
         _same_tensors(before.tensors, after.tensors)
         and _same_tensors(before.state, after.state)
         and before.findings == after.findings
+        and before.first_copies == after.first_copies
         and (
             after.pending is None
             or (

@@ -6,9 +6,12 @@ bytes   contents
 8       ``FLM1`` and the length n of the header, little-endian
 n       header: JSON with the protocol state and the sizes of the body's parts
 4       CRC-32 of the above, little-endian
-...     body: tensors in native byte order, each padded to 8 bytes; findings; payload
+...     body: tensors in native byte order, each padded to 8 bytes; notes; payload
 4       CRC-32 of the body
 ======  ==========================================================================
+
+The notes are `ClientState.first_copies` for a reference model, and otherwise
+`ClientState.findings`. The header has their size under the key ``findings``.
 
 A file with only a header holds a newer protocol state for the body with the same
 ``ident``. Tensors that are in a previous file need not be written again: the header
@@ -60,14 +63,6 @@ _ALIGNMENT = 8
 _MODEL_DTYPES = {str(t).removeprefix("torch."): t for t in DTYPES.values()}
 _FLOATS = {n: _MODEL_DTYPES[n] for n in ("float16", "bfloat16", "float32", "float64")}
 
-#: Fields of a `ClientState` that the header stores, by their names there.
-_STATE = {
-    "feedback": "feedback",
-    "epoch": "generation",
-    "seen": "seen",
-    "base": "base",
-    "gave_up": "error_dropped",
-}
 #: Fields of a `ClientState` that hold tensors, by their names in the header. A field
 #: that is None is omitted.
 _PARTS = {"tensors": "tensors", "before": "before", "codec": "state"}
@@ -142,9 +137,15 @@ def serialize_state(
         "ident": ident,
         "owner": owner,
         "fid": client_state.run_id.hex(),
+        "feedback": client_state.feedback,
+        "epoch": client_state.generation,
+        "seen": client_state.seen,
+        "base": client_state.base,
+        "gave_up": client_state.error_dropped,
     }
-    head |= {key: getattr(client_state, field) for key, field in _STATE.items()}
-    head["pending"], payload = client_state.pending or (0, b"")
+    head["pending"], payload = client_state.pending or (0, b"")  # no update has ID 0
+    is_reference = client_state.feedback == REFERENCE
+    notes = client_state.first_copies if is_reference else client_state.findings
     body = list[Tensors]()
     if with_body:
         head["order"] = sys.byteorder
@@ -162,10 +163,10 @@ def serialize_state(
                 raise InputError(msg)
             head[part] = [(k, names[t.dtype], [*t.shape]) for k, t in layout.items()]
             body.append(tensors)
-        head["findings"], head["payload"] = len(client_state.findings), len(payload)
+        head["findings"], head["payload"] = len(notes), len(payload)
     text = json.dumps(head).encode()
     framed = FRAME.pack(_MAGIC, len(text)) + text
-    tail = client_state.findings + payload if with_body else None
+    tail = notes + payload if with_body else None
     return SerializedState(framed + checksum(framed), body, tail, has_checksum)
 
 
@@ -190,8 +191,8 @@ class Header:
         file.
     names : list of str
         Names of the tensors in that file.
-    findings_size, payload_size : int
-        Number of bytes of `ClientState.findings` and of a pending payload in the body.
+    notes_size, payload_size : int
+        Number of bytes of the notes and of a pending payload in the body.
     """
 
     ident: str
@@ -201,7 +202,7 @@ class Header:
     body_size: int
     earlier: str = ""
     names: list[str] = field(default_factory=list)
-    findings_size: int = 0
+    notes_size: int = 0
     payload_size: int = 0
 
 
@@ -254,21 +255,20 @@ def _parse_header(plain: Mapping[str, Any]) -> Header:
         raise TypeError(f"expected strings, found {texts}")
     if not isinstance(plain["gave_up"], bool):
         raise TypeError(f"expected true or false, found {plain['gave_up']!r}")
-    inc, seq = plain["seen"]
-    findings = plain.get("findings", 0)
-    payload = plain.get("payload", 0)
-    numbers = [plain[name] for name in ("epoch", "base", "pending")]
-    for number in chain(
-        numbers, (inc, seq, findings, payload), *(shape for *_, shape in entries)
-    ):
-        if type(number) is not int or not 0 <= number < 2**64:
-            raise ValueError(f"expected an unsigned 64-bit integer, found {number!r}")
+    start, sequence = plain["seen"]
+    notes_size = plain.get("findings", 0)
+    payload_size = plain.get("payload", 0)
+    generation, base, update_id = plain["epoch"], plain["base"], plain["pending"]
+    integers = generation, base, update_id, start, sequence, notes_size, payload_size
+    for value in chain(integers, *(shape for *_, shape in entries)):
+        if type(value) is not int or not 0 <= value < 2**64:
+            raise ValueError(f"expected an unsigned 64-bit integer, found {value!r}")
     run_id = bytes.fromhex(plain["fid"])
     if len(run_id) != 16:
         raise ValueError(f"expected a run id of 16 bytes, found {len(run_id)}")
     sizes = [prod(shape) * dtype.itemsize for _, dtype, shape in entries]
     filled = sum(size + -size % _ALIGNMENT for size in sizes)
-    generation, base, update_id = numbers
+    has_body = "payload" in plain
     return Header(
         plain["ident"],
         plain["owner"],
@@ -276,17 +276,17 @@ def _parse_header(plain: Mapping[str, Any]) -> Header:
             run_id,
             plain["feedback"],
             generation,
-            (inc, seq),
+            (start, sequence),
             base,
             pending=(update_id, b"") if update_id else None,
             error_dropped=plain["gave_up"],
         ),
         parts,
-        filled + findings + payload + CHECKSUM_SIZE if "payload" in plain else 0,
+        filled + notes_size + payload_size + CHECKSUM_SIZE if has_body else 0,
         earlier,
         names,
-        findings,
-        payload,
+        notes_size,
+        payload_size,
     )
 
 
@@ -307,7 +307,7 @@ def read_body(
         for name, dtype, shape in entries:
             count = prod(shape)
             flat = torch.empty(0, dtype=dtype)
-            if count:
+            if count:  # `frombuffer` rejects a count of 0
                 flat = torch.frombuffer(body, dtype=dtype, count=count, offset=place)
             parts[part][name] = _reshape(flat, name, shape)
             place += flat.nbytes + -flat.nbytes % _ALIGNMENT
@@ -328,7 +328,7 @@ def index_body(
             layout = TensorLayout(tuple(shape), dtype)
             if not layout.numel:
                 sources[name] = _reshape(torch.empty(0, dtype=dtype), name, shape)
-            elif part == "state":
+            elif part == "state":  # compressors expect their state in a plain dict
                 file.seek(place)
                 sources[name] = read_tensor(file, layout)
             else:
@@ -343,12 +343,14 @@ def index_body(
 
 def _with_tail(head: Header, parts: Mapping[str, Any], tail: Buffer) -> ClientState:
     """Complete a state with its tensors, and with the bytes that follow them."""
-    pending, end = head.client_state.pending, head.findings_size
+    pending, end = head.client_state.pending, head.notes_size
     if pending is not None:
         pending = (pending[0], bytes(tail[end:-CHECKSUM_SIZE]))
-    return replace(
-        head.client_state, pending=pending, findings=bytes(tail[:end]), **parts
-    )
+    client_state = replace(head.client_state, pending=pending, **parts)
+    notes = bytes(tail[:end])
+    if client_state.feedback == REFERENCE:
+        return replace(client_state, first_copies=notes)
+    return replace(client_state, findings=notes)
 
 
 def _reshape(flat: Tensor, name: str, shape: list[int]) -> Tensor:

@@ -64,8 +64,10 @@ class ClientState:
     state : dict
         State of the compressors (warm starts, importance weights).
     findings : bytes
-        What earlier updates have shown about the arrays; see `plan.findings`. With a
-        reference model, the checksums of the arrays as they were first received.
+        What earlier updates have shown about the arrays; see `plan.findings`.
+    first_copies : bytes
+        Checksums of the arrays as they were first received; see `clients.first_copies`.
+        Only a `REFERENCE` state has them, and such a state has no findings.
     """
 
     run_id: bytes
@@ -79,6 +81,7 @@ class ClientState:
     error_dropped: bool = False
     state: dict[str, Tensor] = field(default_factory=dict)
     findings: bytes = b""
+    first_copies: bytes = b""
 
 
 def new_update_id() -> int:

@@ -48,8 +48,6 @@ _MIN_SIZE = 0.5  # minimum target relative to the requested size, for any defici
 #: Fraction of the requested size to aim for, so that a run ends within its budget.
 _SIZE_TARGET = 0.99
 _MAX_HEADER_SHARE = 0.25  # maximum fraction of the requested size charged for headers
-#: Checkpoint keys of the fields that are stored under a different name.
-_STORED_AS = {"balance": "due", "size": "share", "replies": "found", "largest": "room"}
 
 
 @dataclass
@@ -137,7 +135,13 @@ class StepController:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the controller's state for a checkpoint."""
-        return {_STORED_AS.get(name, name): x for name, x in vars(self).items()}
+        return {
+            "value": self.value,
+            "due": self.balance,
+            "share": self.size,
+            "found": self.replies,
+            "room": self.largest,
+        }
 
     @classmethod
     def from_state_dict(cls, plain: Mapping[str, Any] | None) -> Self:
@@ -145,11 +149,17 @@ class StepController:
 
         Before release 0.4, the step was missing or in other units; clients then search.
         """
-        if plain is None or "found" not in plain:
-            return cls(balance=(plain or {}).get("due", 0.0))
-        names = {key: name for name, key in _STORED_AS.items()}
+        if plain is None:
+            return cls()
+        if "found" not in plain:
+            return cls(balance=plain.get("due", 0.0))
         return cls(
-            **{names.get(k, k): x for k, x in plain.items() if k != "is_earlier"}
+            value=plain["value"],
+            balance=plain["due"],
+            # Early checkpoints lack "share" and "room".
+            size=plain.get("share", 0.0),
+            replies=plain["found"],
+            largest=plain.get("room", 0.0),
         )
 
 

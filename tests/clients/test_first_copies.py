@@ -97,7 +97,7 @@ def test_a_reference_without_checksums_opens() -> None:
     client = KeepingClient()
     client.send_from_zeros(FROZEN, EVALUATE)
     with ContextHome().open(client.context, FID, "reference") as slot:
-        slot.save(replace(slot.memory, findings=b""))
+        slot.save(replace(slot.memory, first_copies=b""))
     same = Broadcast(slot.memory.base, FROZEN.nbytes, exact=NO_EXACT)
     assert reply_in(client.send(same.pack())).lossy
     assert np.array_equal(client.given[-1], FROZEN)

@@ -27,7 +27,9 @@ def record_first_copies(known: bytes, arrays: Arrays) -> bytes:
     """Add to the packed checksums those of the arrays that have none yet."""
     checksums = json.loads(known or b"{}")
     for name, x in arrays.items():
-        if not is_small(x.shape) and (key := f"{name} {x.shape}") not in checksums:
+        key = f"{name} {x.shape}"
+        # The first copy of a small array is exact, so no better one follows.
+        if not is_small(x.shape) and key not in checksums:
             checksums[key] = _compute_checksum(sample_entries(x)), _compute_checksum(x)
     return json.dumps(checksums).encode()
 

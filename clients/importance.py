@@ -142,4 +142,5 @@ def _is_due(state: State, where: Importance, x: Tensor) -> bool:
     """Return whether a tensor's weights are missing, of another size, or expired."""
     weights, age = state.get(where.weights), state.get(where.age)
     fits = weights is not None and weights.numel() == x.numel()
+    # The compressor counts the age modulo its refresh period, so 0 means expired.
     return not fits or age is None or not bool(age.any())

@@ -54,7 +54,10 @@ class InitialArrays:
         record = self.source
         if not isinstance(record, ArrayRecord):
             with _loading, device_of_app():
-                record = _to_record(record(*[context] * _takes_context(record)))
+                if _takes_context(self.source):
+                    record = _to_record(self.source(context))
+                else:
+                    record = _to_record(self.source())
         return provide_tensors(views_of(record))
 
     def keep(self, context: Context, run_id: bytes) -> None:
@@ -66,6 +69,7 @@ class InitialArrays:
         """Return arrays that include those with the ``wanted`` fingerprints."""
         kept = get_run_cache(run_id)
         found = from_sources({key: kept[key] for key in wanted if key in kept})
+        # A server before release 0.8 lists no fingerprints, and needs arrays by name.
         if wanted and found.keys() >= set(wanted):
             return found
         return merge(found, self.load(context))

@@ -82,9 +82,8 @@ class TrainingResult:
         For a delta, these are the pruned weights that it leaves at zero.
         """
         after = self.arrays.after[name]
-        if not self.planner.settings.receiver.supports(CORRECTIONS) or not has_zeros(
-            after
-        ):
+        server = self.planner.settings.receiver
+        if not server.supports(CORRECTIONS) or not has_zeros(after):
             return None
         zeros = np.asarray(after == 0.0)
         if self.planner.is_delta(name):
@@ -188,9 +187,10 @@ def compute_update(
     before, after = dict(arrays.before), arrays.after
     for name, plan in trained.plans.items():
         if plan.reason is Reason.RECOMPUTED and plan.mode is Mode.EXACT:
+            # An exact array has no update, but diverged training must be rejected.
             t = replace(layout[name], dtype=torch.float64)
             weighted_update(before, after, {name: t}, 1.0)[name]  # raises for NaN
-        elif plan.base is None:
+        elif plan.base is None:  # a delta or a new array is its own update
             before[name] = _zeros_like(after[name])
     return trained, weighted_update(before, after, trained.lossy, factor)
 
@@ -248,6 +248,7 @@ def _match_arrays(
         or plan_by_name(NameFacts(name, True, settings.patterns)).reason
         is Reason.DEFAULT
     }
+    # In a list that omits arrays, an index no longer names the received array.
     if len(returned) < len(sent) and all(name[:1].isdigit() for name in returned):
         sources |= relations.find_sources_in_subset(old, new, sources)
     if settings.allows_renaming:
@@ -257,6 +258,7 @@ def _match_arrays(
     copies = {flat[n] for n, found in sources.items() if flat[n] not in found}
     masked = relations.find_masked(old, {flat[name]: x for name, x in new.items()})
     after = _restore_dtypes(sent, {flat[n]: x for n, x in returned.items()}, masked)
+    # A personalized array counts as unchanged, so its values stay on the client.
     for name in after:
         if matches(name, request.personal):
             after[name] = sent.get(name, _zeros_like(after[name]))
@@ -332,9 +334,8 @@ def drop_residual_if_negative(
     endangered = find_endangered(after[name], decoded, before[name])
     if not (len(endangered) or violates_non_negativity(after[name], decoded)):
         return with_residual
-    return weighted_update(before, after, layout_of({name: with_residual}), factor)[
-        name
-    ]
+    layout = layout_of({name: with_residual})
+    return weighted_update(before, after, layout, factor)[name]
 
 
 def _zeros_like(view: NDArray[Any]) -> NDArray[Any]:

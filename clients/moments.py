@@ -61,16 +61,17 @@ def load_moments(optimizer: Optimizer, model: nn.Module, content: RecordDict) ->
         if not all(n in record for n in names):
             continue  # loading only one of the moments would diverge
         steps, *values = (torch.from_numpy(record[n].numpy()) for n in names)
-        if not float(steps) or _lacks_imaginary_part(values[0], parameter):
+        # Without a step, the moments are the zeros that `moments_of` fills in.
+        if float(steps) == 0.0 or _lacks_imaginary_part(values[0], parameter):
             continue
-        if len(values) == 2:
+        if SECOND in keys:
             least = _min_second_moment(values[0], betas[i])
             values[1] = _avoid_underflow(
                 torch.maximum(values[1], least), parameter.dtype
             )
         fitted = (_match_parameter(x, parameter, name) for x in values)
         state[i] = dict(zip(keys.values(), fitted, strict=True))
-        if len(values) == 2:
+        if SECOND in keys:
             state[i]["step"] = steps.reshape(())
     optimizer.load_state_dict({"state": state, "param_groups": groups})
 

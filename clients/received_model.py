@@ -52,7 +52,9 @@ def restore_model(
     Returns the packed checksums of the arrays' first copies; see `first_copies`.
     """
     records = list(message.content.array_records.items())
-    key, record = records[0] if len(records) == 1 else ("", ArrayRecord())
+    if len(records) != 1:  # the server packs all records of a model into one
+        return b""
+    key, record = records[0]
     packed = {
         name: record[name].data
         for name in (REQUEST_KEY, OWN_KEY)
@@ -92,7 +94,9 @@ def restore_model(
                 slot.save(client_state)
     manifest.layout(layout_of_views(views_of(arrays)))  # raises for unknown names
     del message.content[key]
-    for listed in manifest.records or [Record(key, tuple(arrays))]:
+    # A manifest need not list a single record.
+    app_records = manifest.records or [Record(key, tuple(arrays))]
+    for listed in app_records:
         message.content[listed.key] = restored = ArrayRecord()
         for name in listed.names:
             restored[name] = arrays[listed.prefix + name]
@@ -106,6 +110,7 @@ def _restore_shared_model(
     whole: ArrayRecord,
     initial: Callable[[], Tensors],
 ) -> tuple[dict[str, Array], bytes]:
+    """Apply a broadcast and save the reference; return arrays and first copies."""
     # The reference stores complex arrays as pairs of reals, so record their names.
     pairs = {name for name, x in whole.items() if x.dtype.startswith("complex")}
     notes = {

@@ -108,7 +108,8 @@ class RequestMod(ABC):
         data = configs[name].pop(self.key)
         if name == self.key and not configs[name]:
             del message.content[name]  # the server added the record for the request
-        request, asked = None, _is_serving.set(True)
+        request = None
+        token = _is_serving.set(True)
         try:
             request = Request.unpack(data if isinstance(data, bytes) else b"")
             if request.purpose == HELLO:
@@ -119,10 +120,11 @@ class RequestMod(ABC):
             check_deadline(request)
             return self._serve(message, context, call_next, request)
         except CompressionError as error:
+            # An unreadable request does not show the server's release.
             as_error = request is None or servers.is_first_release(request)
             return self._reject(message, error, as_error=as_error)
         finally:
-            _is_serving.reset(asked)
+            _is_serving.reset(token)
 
     def _forward_to_app(
         self, message: Message, context: Context, call_next: ClientAppCallable
@@ -131,13 +133,14 @@ class RequestMod(ABC):
 
         Warns once per run if the server sends a model to train without any request.
         """
-        is_asked = _is_serving.get() or any(
+        # The request may be for another of our mods, before or after this one.
+        has_request = _is_serving.get() or any(
             name.startswith(REQUEST_KEY)
             for record in message.content.config_records.values()
             for name in record
         )
         trains = message.metadata.message_type.startswith(MessageType.TRAIN)
-        lacks_request = trains and not is_asked and _has_weights(message)
+        lacks_request = trains and not has_request and _has_weights(message)
         if lacks_request and not _may_be_warm_up(message, context):
             log_once(context, WARNING, self._no_request_warning)
         return call_next(message, context)
@@ -230,6 +233,7 @@ def _may_be_warm_up(message: Message, context: Context) -> bool:
         return False
     # A client of start_client has the node ID -1, and a thread of its own.
     client = get_ident() if context.node_id < 0 else context.node_id
+    # Each call sets the first mark that is still free, until none is left.
     return any(_mark_logged(context, f"{client} {i}") for i in range(_WARM_UP_CALLS))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
@@ -75,14 +76,14 @@ def add_residual(
     neither an update nor a residual.
     """
     feedback = feedbacks.named(request.feedback)
-    # Nothing can be removed from an aggregated feedback state.
-    exact = (
-        name
-        for name, plan in plans.items()
-        if plan.mode is Mode.EXACT
-        and plan.reason is not Reason.UNCHANGED
-        and not feedback.has_share
-    )
+    # An exact array makes its residual obsolete, unless the array is only unchanged.
+    exact = []
+    if not feedback.has_share:  # nothing can leave an aggregated feedback state
+        exact = [
+            name
+            for name, plan in plans.items()
+            if plan.mode is Mode.EXACT and plan.reason is not Reason.UNCHANGED
+        ]
     stored = drop_residuals(client_state.tensors, feedback, exact)
     shapes = {key: t.shape for key, t in layout_of(stored).items()}
     store = TensorStore(layout_of(update))
@@ -91,12 +92,14 @@ def add_residual(
         keys = feedback.keys([name])
         fits = all(shapes.get(key) == value.shape for key in keys)
         own = {k: stored[k] for k in keys} if fits else feedback.init({name: value})
-        for settled in () if feedback.has_share else list_settled(name):
-            own = {key: zero_entries(x, settled) for key, x in own.items()}
-            value = zero_entries(value, settled)
+        if not feedback.has_share:  # a share must stay equal to the server's copy
+            for settled in list_settled(name):
+                own = {key: zero_entries(x, settled) for key, x in own.items()}
+                value = zero_entries(value, settled)
         state, sent = feedback.prepare(own, {name: value})
         sources[name] = store.add(sent[name])
         for key, x in state.items():
+            # The state may be the very tensor to send, which is stored only once.
             kept[key] = sources[name] if x is sent[name] else store.add(x)
         for key in (slot + name for slot in feedback.residual_slots):
             backups[protocol.ROLLBACK + key] = store.add(own[key])
@@ -171,30 +174,37 @@ class UpdateDraft(Draft):
         self.plans = self.trained.plans
         self.model = self.trained.arrays.before
         self.limits_error = self.trained.planner.settings.has_error_target
-        self.default_nmse = self.request.default_nmse
+        self.default_nmse = self.request.default_nmse or None  # 0 on the wire
         shared = ModelCodec(self.request.codec).shared_compressor
+        # Under a size limit, the error may exceed the spec string's own target.
         if shared and shared.nmse and (shared.most or self.request.max_bits):
             self.default_nmse = shared.nmse
         self._feedback = feedbacks.named(self.request.feedback)
 
     def encode(self, codec: ModelCodec) -> None:
         """See `Draft`."""
+        # The review of the last encoding may have made more arrays exact.
         if exact := self.to_send.keys() & self.select_names(Mode.EXACT):
             self.to_send = select(self.to_send, self.trained.lossy)
             kept = drop_residuals(self.start.tensors, self._feedback, exact)
             self.start = replace(self.start, tensors=kept)
-        for name in () if self.known else self.select_names(Mode.LOSSLESS):
-            x = self.to_send[name]
-            if (safe := drop_residual_if_negative(self.trained, name, x)) is not x:
-                self.to_send = merge(self.to_send, {name: safe})
+        # With an aggregated feedback state, the stored tensors are not residuals.
+        uses_residuals = not self.known
+        if uses_residuals:
+            for name in self.select_names(Mode.LOSSLESS):
+                x = self.to_send[name]
+                safe = drop_residual_if_negative(self.trained, name, x)
+                if safe is not x:
+                    self.to_send = merge(self.to_send, {name: safe})
         self.pending, self.reply, self.encoded = encode_update(
             self.start, self.request, self.to_send, codec, self.plans
         )
         self.data = self.encoded[0]
         self.signal = self.encoded.squared_norm / self.trained.factor**2
-        keys = () if self.known else self._feedback.keys(self.to_send)
+        keys = self._feedback.keys(self.to_send) if uses_residuals else ()
         self._residuals = select(self.pending.tensors, keys)
-        vars(self).pop("_decoded", None)
+        with suppress(AttributeError):  # nothing may be cached yet
+            del self._decoded
 
     @cached_property
     def _decoded(self) -> Tensors:
@@ -294,6 +304,7 @@ class UpdateDraft(Draft):
     def _find_correction(
         self, name: str, unchanged: NDArray[np.bool_] | None
     ) -> Correction:
+        """Return what restores an array's zeros, unchanged entries and variances."""
         trained = self.trained
         settings = trained.planner.settings
         after = trained.arrays.after[name]
@@ -304,15 +315,10 @@ class UpdateDraft(Draft):
             return Correction(after.size)
         zeros = trained.find_zeros(name)
         if settings.is_summed:
+            # The server cannot replace entries of one update within its sum.
             return Correction(after.size, None if zeros is None else zeros.reshape(-1))
-        is_delta = trained.planner.is_delta(name)
-        has_runs = (
-            not settings.patterns.is_named(name)
-            and (settings.receiver.supports(KEPT) or not is_delta)
-            and find_positive_runs(self.model[name] >= 0.0 if is_delta else after)
-            is not None
-        )
-        if not has_runs and zeros is None and unchanged is None:
+        has_variances = self._has_protected_variances(name)
+        if not has_variances and zeros is None and unchanged is None:
             return Correction(after.size)
         change = self._read_change(name)
         kept = None
@@ -321,12 +327,25 @@ class UpdateDraft(Draft):
             change = np.where(unchanged, 0.0, change)
         decoded = np.asarray(trained.read_base(name) + change)
         mask = None if zeros is None else self._find_mask(name, zeros, decoded)
-        if not has_runs:
+        if not has_variances:
             return Correction(after.size, mask, kept=kept)
+        is_delta = trained.planner.is_delta(name)
         find = find_endangered_in_delta if is_delta else find_endangered
         places = find(after, decoded, self.model[name])
         values, updates = (x.reshape(-1)[places] for x in (after, change))
         return Correction(after.size, mask, places, values, updates, kept)
+
+    def _has_protected_variances(self, name: str) -> bool:
+        """Return whether an array may hold variances that must stay positive."""
+        planner = self.trained.planner
+        if planner.settings.patterns.is_named(name):  # the user's rule comes first
+            return False
+        if not planner.is_delta(name):
+            return find_positive_runs(self.trained.arrays.after[name]) is not None
+        if not planner.settings.receiver.supports(KEPT):
+            return False
+        # A delta has either sign, so the received array shows where variances can be.
+        return find_positive_runs(self.model[name] >= 0.0) is not None
 
     def _find_mask(
         self, name: str, zeros: NDArray[np.bool_], decoded: NDArray[Any]

@@ -108,10 +108,12 @@ def _recall_findings(
     If an index now names another array, its residual belongs to that array too.
     """
     stored = unpack_findings(client_state.findings)
-    stored = stored or convert_findings(client_state.state, received, request)
+    if not stored:  # earlier releases kept findings in the state of the compressors
+        stored = convert_findings(client_state.state, received, request)
     valid = select_valid(stored, received.identities)
     feedback = feedbacks.named(request.feedback)
     moved = (stored.keys() & received.identities.keys()) - valid.keys()
+    # Nothing can be removed from an aggregated feedback state.
     if moved and not feedback.has_share:
         client_state = replace(
             client_state, tensors=drop_residuals(client_state.tensors, feedback, moved)
@@ -134,9 +136,10 @@ def apply_step_ahead(group: ArrayGroup, received: Model, message: Message) -> bo
     request = group.request
     feedback = feedbacks.named(group.request.feedback)
     if request.zero_step or feedback.has_share or not feedback.has_memory:
-        return False
+        return False  # no residual is sent in this round
     own = received.records[0]  # the record whose arrays have no prefix
     record = None
+    # Convert the residual from the units of an update to those of the model.
     factor = request.unit / (request.weight or 1.0)
     names = {*own.names}
     with group.open_state() as slot:  # nothing is saved until training has succeeded
@@ -147,7 +150,7 @@ def apply_step_ahead(group: ArrayGroup, received: Model, message: Message) -> bo
                 name not in group.layout
                 or name not in names  # in another record, as control variates are
                 or received.layout[name].shape != t.shape
-                or (name in last and last[name].is_delta)
+                or (name in last and last[name].is_delta)  # a delta omits the shift
                 or not plan_received_array(name, received.views).is_lossy
             ):
                 continue
@@ -221,7 +224,7 @@ def compress_update(
     begin = time.perf_counter()
     request = group.request
     with group.open_state() as slot:
-        client_state = kept = protocol.commit_or_roll_back(
+        client_state = committed = protocol.commit_or_roll_back(
             slot.memory, request, group.layout
         )
         client_state, last = _recall_findings(client_state, received, request)
@@ -260,6 +263,7 @@ def compress_update(
         if request.max_bits and draft.encoded.reaches_bit_limit(request.max_bits):
             reply = replace(reply, reaches_bit_limit=True)
         reply = complete_reply(reply, trained, model, request)
+        # The server's rate control sets the next step from these measurements.
         if codec.shared_compressor is not None and not request.zero_step:
             loss = draft.encoded.measure_distortion()
             step = loss.step / weight
@@ -269,7 +273,7 @@ def compress_update(
             )
             reply = replace(reply, manifest=manifest)
         seconds = time.perf_counter() - begin
-        slot.save(kept if request.zero_step else client_state)
+        slot.save(committed if request.zero_step else client_state)
     return replace(reply, encode_seconds=seconds)
 
 
@@ -307,6 +311,11 @@ def complete_reply(
         name: detect_clamp_range(after[name], before[name])
         for name in sorted(trained.planner.list_models())
     }
+    complex_names = [
+        trained.renamed.get(name, name)
+        for name, array in model.arrays.items()
+        if array.dtype.startswith("complex")
+    ]
     is_listed = not has_request_layout(arrays, trained.renamed, model)
     manifest = Manifest(
         records=model.records if is_listed else (),
@@ -315,12 +324,7 @@ def complete_reply(
         plans=trained.planner.list_unexpected(),
         bits=bits,
         zero_step=request.zero_step,
-        complex=frozenset(
-            flat
-            for name, array in model.arrays.items()
-            if (flat := trained.renamed.get(name, name)) in new
-            and array.dtype.startswith("complex")
-        ),
+        complex=frozenset(name for name in complex_names if name in new),
         ranges={name: ends for name, ends in ranges.items() if ends != UNBOUNDED},
         ruled=frozenset(n for n, t in lossy.items() if is_exact(n, t.dtype)),
         renamed=trained.renamed,

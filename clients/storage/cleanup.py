@@ -37,11 +37,11 @@ def remove_temporary_files(folder: Path) -> None:
 
 
 def remove_unused_models(shared: Path) -> None:
-    """Remove half-written models and those without a link, unless a client is there."""
+    """Remove half-written and unused models, unless a client holds the lock."""
     with suppress(OSError, ProtocolError), locked_files.locked(shared / LOCK, 0.0):
         remove_temporary_files(shared)
         for path in shared.glob(f"*{MEMORY}"):
-            if path.stat().st_nlink == 1:
+            if path.stat().st_nlink == 1:  # no client has a hard link to the file
                 path.unlink()
 
 

@@ -78,8 +78,9 @@ def choose(
     """
     if home == "auto":
         setting = str(context.node_config.get(NODE_KEY, ""))
-        if named := parse_path(setting) or parse_path(os.environ.get(VARIABLE)):
-            home = FileHome(named)
+        folder = parse_path(setting) or parse_path(os.environ.get(VARIABLE))
+        if folder:
+            home = FileHome(folder)
     if is_on_cluster():
         return _choose_on_cluster(home, context, fid)
     if home != "auto":

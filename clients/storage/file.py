@@ -145,6 +145,7 @@ class FileHome(Home):
                 slot = ReferenceSlot(
                     slot, fid, durable=self.durable, patience=self.patience
                 )
+            # On a full disk there may be no lock, and cleaning up would not be safe.
             if lock is not None:
                 with suppress(OSError):
                     remove_temporary_files(path.parent)

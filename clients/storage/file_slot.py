@@ -157,6 +157,7 @@ class FileSlot(Slot):
                 locked_files.open_regular_file(self._state_path) as state_file,
             ):
                 newer = self._read_header(state_file)
+                # A header with another ID is left over from an earlier body.
                 if newer.ident == head.ident:
                     head = replace(head, client_state=newer.client_state)
             if not with_body:
@@ -185,10 +186,10 @@ class FileSlot(Slot):
         stored = head.client_state
         last_update = stored.pending[0] if stored.pending else stored.base
         if (
-            request.applied != last_update
+            request.applied != last_update  # a rollback or a reset changes the tensors
             or request.feedback != stored.feedback
             or named(request.feedback).has_share
-            or head.payload_size
+            or head.payload_size > 0  # the commit must decode that payload
         ):
             return False
         self.memory = stored
@@ -209,11 +210,9 @@ class FileSlot(Slot):
         is_new = self.memory is None or not _same_body(self.memory, client_state)
         path = self.path if is_new else self._state_path
         ident = secrets.token_hex(16) if is_new else self._ident
-        earlier = (
-            self._keep_rollback_file(client_state.before)
-            if is_new and client_state.before
-            else ""
-        )
+        earlier = ""
+        if is_new and client_state.before:
+            earlier = self._keep_rollback_file(client_state.before)
         parts = state_format.serialize_state(
             client_state,
             owner=self._owner,

@@ -23,7 +23,7 @@ from .file_slot import FileSlot
 
 
 class ReferenceSlot(Slot):
-    """A client's reference: a link to the shared model, and a file with the rest.
+    """A client's reference: a hard link to the shared model, and its own file.
 
     Parameters
     ----------
@@ -57,14 +57,14 @@ class ReferenceSlot(Slot):
                 self.memory = replace(self.memory, tensors=model.memory.tensors)
 
     def save(self, client_state: ClientState) -> None:
-        """Link to the shared model, writing it if necessary, and save the rest."""
+        """Hard-link the shared model, writing it if necessary, and save the rest."""
         link = self._link_path(client_state)
         shared = link.parent.parent / SHARED
         try:
             locked_files.make_folder(shared, durable=self._durable)
             with locked_files.locked(shared / LOCK, self._patience):
                 self._link_to_shared(client_state, link, shared / link.name)
-        except (OSError, ProtocolError):
+        except (OSError, ProtocolError):  # no hard link or no lock: keep a private copy
             self._model_slot(link).save(_shared_part(client_state))
         if not link.exists():  # on a full disk the previous reference is kept
             return
@@ -81,7 +81,7 @@ class ReferenceSlot(Slot):
     def _link_to_shared(
         self, client_state: ClientState, link: Path, shared: Path
     ) -> None:
-        """Link to a shared model file; the caller must hold the lock."""
+        """Hard-link a shared model file; the caller must hold the lock."""
         if link.exists():
             if self.memory is not None and self.memory.base == client_state.base:
                 return

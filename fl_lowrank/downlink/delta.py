@@ -71,9 +71,9 @@ def encode_losslessly(changes: Tensors, layout: Layout) -> bytes:
 
 def join_delta(corrections: bytes, update: bytes) -> bytes:
     """Return a delta with its packed corrections, which may be empty."""
-    return (
-        _CORRECTED + prefix_with_length(corrections) + update if corrections else update
-    )
+    if not corrections:
+        return update
+    return _CORRECTED + prefix_with_length(corrections) + update
 
 
 def split_delta(data: bytes) -> tuple[Buffer, Buffer]:
@@ -121,6 +121,7 @@ def add_change(reference: Tensors, name: str, change: Tensor) -> Tensor:
     """Return an array of the reference plus a change; the reference stays as it is."""
     source, old = sources_of(reference)[name], reference[name]
     wide = old.to(change.dtype)
+    # A tensor that was just read from disk can be overwritten, which saves RAM.
     is_copy = isinstance(source, Deferred) and source.loads_copy
     total = wide if is_copy else allocate(old.shape, change.dtype)
     # Add in this thread, since PyTorch's workers may flush subnormal numbers.

@@ -4,7 +4,7 @@ A header with a CRC-32 is followed by three kinds of payload, each with its own
 checksum:
 
 =========  =========================================================================
-links      deltas that advance the client's reference to the server's, in order
+``links``  deltas that advance the client's reference to the server's, in order
 ``rest``   delta from that reference to the model of this message; not stored, and
            empty if the model is the reference itself
 ``exact``  losslessly encoded arrays; for clients that support manifests, a preceding
@@ -12,8 +12,8 @@ links      deltas that advance the client's reference to the server's, in order
            since the last complete model
 =========  =========================================================================
 
-A client that holds no reference gets links from zeros or from its own initial arrays,
-or else the reference as ordinary arrays, next to a broadcast without links.
+A client that holds no reference gets deltas from zeros or from its own initial arrays,
+or else the reference as ordinary arrays, next to a broadcast without deltas.
 
 References are identified by a hash of their content (`reference_model.fingerprint`).
 """
@@ -29,8 +29,8 @@ from ..wire.framing import CHECKSUM_SIZE, Reader, open_sealed, seal
 from ..wire.manifest import Manifest
 from ..wire.requests import VERSION
 
-#: Maximum number of links in a message. Each costs a pass over the model, however small
-#: its payload is.
+#: Maximum number of deltas in a message. Each costs a pass over the model, however
+#: small its payload is.
 MAX_LINKS = 256
 
 _MAGIC = b"FD"
@@ -69,12 +69,12 @@ class Broadcast:
     Attributes
     ----------
     reference : int
-        Fingerprint of the reference after all links.
+        Fingerprint of the reference after all deltas.
     model_bytes : int
         Size of the model, from which a client decides where to store the reference.
     is_uncompressed : bool
         Whether the reference accompanies the message as uncompressed arrays. There are
-        no links in that case.
+        no deltas in that case.
     links : tuple of Link
         Deltas of the reference, starting from the oldest one that the client may hold.
     rest, exact : bytes
@@ -84,10 +84,10 @@ class Broadcast:
         is in ``new``; ``renamed`` then has the fingerprints of the client's own initial
         arrays, in hexadecimal.
     is_approximate : bool
-        Only from servers of release 0.8: the link approximates the reference, so the
+        Only from servers of release 0.8: the delta approximates the reference, so the
         client cannot verify fingerprints.
     continues : bool
-        Whether the links apply to the stored reference although the layout is new.
+        Whether the deltas apply to the stored reference although the layout is new.
     """
 
     reference: int
@@ -107,14 +107,19 @@ class Broadcast:
 
     def pack(self) -> bytes:
         """Serialize the header, its checksum and the payloads."""
-        exact = (
-            self.manifest.pack_framed() + self.exact if self.manifest else self.exact
-        )
+        flags = 0
+        exact = self.exact
+        if self.manifest:
+            flags |= _HAS_MANIFEST
+            exact = self.manifest.pack_framed() + exact
+        if self.is_uncompressed:
+            flags |= _IS_UNCOMPRESSED
+        if self.is_approximate:
+            flags |= _IS_APPROXIMATE
+        if self.continues:
+            flags |= _CONTINUES
         header = _HEADER.pack(
-            _IS_UNCOMPRESSED * self.is_uncompressed
-            | _HAS_MANIFEST * bool(self.manifest)
-            | _IS_APPROXIMATE * self.is_approximate
-            | _CONTINUES * self.continues,
+            flags,
             self.reference,
             self.model_bytes,
             len(self.links),
@@ -129,19 +134,23 @@ class Broadcast:
     @staticmethod
     def unpack(data: bytes) -> Broadcast:
         """Parse a broadcast; raise `WireError` if the data are invalid."""
+        # The checksum follows the table of deltas, so their count is read unverified.
+        # `open_sealed` rejects data that are too short to have one.
         num_links = 0
         end = _HEADER_START + _HEADER.size
         if len(data) >= end:
             num_links = _HEADER.unpack_from(data, _HEADER_START)[3]
         end += num_links * _LINK.size + CHECKSUM_SIZE
         header = open_sealed(data[:end], _MAGIC, VERSION)
-        flags, reference, model_bytes, _, change_bytes, exact = _HEADER.unpack(
+        flags, reference, model_bytes, _, rest_size, exact_size = _HEADER.unpack(
             header.take(_HEADER.size)
         )
-        is_whole = bool(flags & _IS_UNCOMPRESSED)
-        if flags >= 2 * _CONTINUES or (is_whole and num_links) or num_links > MAX_LINKS:
+        is_uncompressed = bool(flags & _IS_UNCOMPRESSED)
+        has_unknown_flags = flags >= 2 * _CONTINUES
+        max_deltas = 0 if is_uncompressed else MAX_LINKS
+        if has_unknown_flags or num_links > max_deltas:
             msg = (
-                f"downlink: invalid header with flags {flags} and {num_links} links; "
+                f"downlink: invalid header with flags {flags} and {num_links} deltas; "
                 "the message is corrupted or from a newer release"
             )
             raise WireError(msg)
@@ -151,8 +160,8 @@ class Broadcast:
             Link(before, reader.take(length))
             for before, length in _LINK.iter_unpack(table)
         )
-        change = reader.take(change_bytes)
-        exact_data = reader.take(exact)
+        rest = reader.take(rest_size)
+        exact_data = reader.take(exact_size)
         reader.finish()
         manifest = Manifest()
         if flags & _HAS_MANIFEST:
@@ -161,9 +170,9 @@ class Broadcast:
         return Broadcast(
             reference,
             model_bytes,
-            is_whole,
+            is_uncompressed,
             links,
-            change,
+            rest,
             exact_data,
             manifest,
             bool(flags & _IS_APPROXIMATE),

@@ -37,7 +37,7 @@ from .message import Link
 
 #: Fingerprint that stands for an all-zero reference, which need not be sent.
 ZERO_MODEL = 0
-#: Begins a link that changes the reference's layout; see `rearrange`.
+#: Begins a delta that changes the reference's layout; see `rearrange`.
 _REARRANGED = b"FB"
 _MIN_CHECKSUM_BYTES = 1 << 14
 
@@ -45,7 +45,7 @@ _MIN_CHECKSUM_BYTES = 1 << 14
 def fingerprint(tensors: Tensors, protocol_version: int = FIRST) -> int:
     """Return a 64-bit hash of a model's names, shapes, dtypes and values.
 
-    The hash is never 0. If the protocol version allows it, a large array
+    The hash is never `ZERO_MODEL`. If the protocol version allows it, a large array
     enters by its CRC-32, which is five times as fast as BLAKE2b.
     """
     digest = hashlib.blake2b(digest_size=8)
@@ -69,7 +69,7 @@ def fingerprints(tensors: Tensors) -> dict[str, int]:
 
 
 def split_link(data: bytes) -> tuple[Manifest | None, bytes]:
-    """Return the manifest of a link that changes the layout, and the link's delta."""
+    """Split a delta into its change of layout, if any, and its change of values."""
     if not data.startswith(_REARRANGED):
         return None, data
     packed, delta = split_by_length(memoryview(data)[len(_REARRANGED) :])
@@ -82,7 +82,9 @@ def _collect_arrays(reference: Tensors, manifest: Manifest, others: Tensors) -> 
     layout = layout_of(reference)
     sources = manifest.renamed
     if any(layout.get(old) != manifest.new.get(n, ()) for n, old in sources.items()):
-        raise WireError("downlink: a link takes over an array that the reference lacks")
+        raise WireError(
+            "downlink: a delta takes over an array that the reference lacks"
+        )
     taken = from_sources({name: held[old] for name, old in sources.items()})
     return select(merge(taken, others), manifest.new)
 
@@ -100,7 +102,7 @@ def _apply_link(reference: Tensors, data: bytes) -> Tensors:
 def rearrange(
     reference: Tensors, layout: Layout, sources: Mapping[str, str]
 ) -> tuple[bytes, Tensors]:
-    """Return a link to another layout, and its result.
+    """Return a delta to another layout, and its result.
 
     Each array in ``sources`` takes over an array of the reference. All others are zero.
     """
@@ -127,7 +129,7 @@ def apply_links(
     reference : Mapping
         The reference that the client holds.
     held : int
-        Its fingerprint, which may occur anywhere in the chain. Earlier links are
+        Its fingerprint, which may occur anywhere in the chain. Earlier deltas are
         skipped.
     links : sequence of Link
         Deltas of the reference, in order.
@@ -155,13 +157,17 @@ def apply_links(
             "model again"
         )
         raise ProtocolError(msg)
+    # A reference may occur twice in the chain; its last occurrence saves work.
     start = len(chain) - 1 - chain[::-1].index(held)
     tensors = reference
     for link in links[start:]:
         tensors = _apply_link(tensors, link.data)
     tensors = merge(tensors, whole or {})
-    verifies = not is_approximate and (start < len(links) or whole is not None)
-    if verifies and (computed := match_fingerprint(tensors, end)) != end:
+    was_verified = start == len(links) and whole is None  # when it was stored
+    if is_approximate or was_verified:
+        return tensors
+    computed = match_fingerprint(tensors, end)
+    if computed != end:
         msg = (
             f"{Refusal.DIFFERENT}: expected fingerprint {end:016x} after applying the "
             f"deltas, found {computed:016x}; either this machine's arithmetic differs "

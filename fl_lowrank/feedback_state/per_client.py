@@ -54,10 +54,12 @@ class PerClientFeedbackState(ServerFeedbackState):
             log(WARNING, text, len(gone))
             self.reset()
 
-    def open_request(self, client: str, asked: Request = REQUEST_TEMPLATE) -> Request:
+    def open_request(
+        self, client: str, template: Request = REQUEST_TEMPLATE
+    ) -> Request:
         """Open a request; only its reply shows whether the client's state is lost."""
         self._lost.discard(client)
-        return super().open_request(client, asked)
+        return super().open_request(client, template)
 
     def _handle_state_mismatch(self, client: str, base: int, applied: int) -> None:
         """Let a client with an empty state rejoin; reject any other mismatch."""

@@ -172,14 +172,16 @@ class ServerFeedbackState:
             return member.num_examples
         return 1.0 if individually else self.examples.of(client)
 
-    def open_request(self, client: str, asked: Request = REQUEST_TEMPLATE) -> Request:
+    def open_request(
+        self, client: str, template: Request = REQUEST_TEMPLATE
+    ) -> Request:
         """Open a request for a client's next update, and close its previous request."""
         if self._reset:  # still due if no round has ended since
             self.reset()
         self._seq += 1
         request_id = self._open[client] = self.start, self._seq
         return replace(
-            asked,
+            template,
             run_id=self.run_id,
             generation=self.generation,
             request_id=request_id,

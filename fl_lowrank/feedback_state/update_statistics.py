@@ -95,11 +95,11 @@ class TypicalNumExamples:
 
     def record(self, examples: Mapping[str, float]) -> None:
         """Update the means with the numbers of examples of one round."""
-        for client, number in examples.items():
-            usual, count = self.clients.get(client, (number, 0))
+        for client, num_examples in examples.items():
+            usual, count = self.clients.get(client, (num_examples, 0))
             weight = max(1.0 / (count + 1), _MIN_WEIGHT)
             self.clients[client] = (
-                number * (usual / number) ** (1.0 - weight),
+                num_examples * (usual / num_examples) ** (1.0 - weight),
                 count + 1,
             )
 
@@ -179,7 +179,9 @@ class NormLimit:
         if others:
             concurrent = median(other.value for other in others)
             examples = median(other.num_examples for other in others) or 1.0
-            typical = max(self._recent_median(first=norm.first), concurrent) or math.inf
+            typical = max(self._recent_median(first=norm.first), concurrent)
+            if typical == 0.0:  # updates of zero give no scale either
+                typical = math.inf
             typical *= max(norm.num_examples / examples, 1.0)
         model_norm = 0.0 if norm.model_norm is None else norm.model_norm()
         least = _MIN_TYPICAL * max(model_norm, self._largest_accepted)
@@ -257,7 +259,8 @@ def decode_and_check_norms(
         norms, is_typical = norms_of(reply, update), True
         for norm in norms:
             together[norm.limit].append(norm)
-            is_typical &= norm.limit.accept_if_typical(norm.value, first=norm.first)
+            if not norm.limit.accept_if_typical(norm.value, first=norm.first):
+                is_typical = False
         if is_typical:
             yield reply, update
         else:

@@ -69,14 +69,20 @@ class Model:
     ----------
     records : Mapping
         ArrayRecords of the message.
-    asked : Model, optional
+    request_model : Model, optional
         If the message is a reply, the model of its request, whose prefixes are reused.
     """
 
     def __init__(
-        self, records: Mapping[str, Mapping[str, Array]], asked: Model | None = None
+        self,
+        records: Mapping[str, Mapping[str, Array]],
+        request_model: Model | None = None,
     ) -> None:
-        known = {} if asked is None else {r.key: r.prefix for r in asked.records}
+        known = (
+            {}
+            if request_model is None
+            else {r.key: r.prefix for r in request_model.records}
+        )
         first = None if known else next(iter(records), None)
         is_one = len(records) == 1 and len(known) <= 1
         self.records: tuple[Record, ...] = tuple(
@@ -261,7 +267,9 @@ class ReplyLayout:
             odd = next(
                 (n for n, t in self.layout.items() if most.layout.get(n, t) != t), None
             )
-            return odd and (
+            if not odd:
+                return None
+            return (
                 f"its array {odd!r} is {self.layout[odd]}, but in most replies it is "
                 f"{most.layout[odd]}; return the same names, shapes and dtypes"
             )

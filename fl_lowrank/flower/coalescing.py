@@ -121,22 +121,22 @@ def separate(content: RecordDict) -> RecordDict:
     try:
         own = dict[str, dict[str, Any]]()
         for mark, value in content[KEY].items():
-            number, _, key = mark.partition(":")
-            own.setdefault(number, {})[key] = value
+            position, _, key = mark.partition(":")
+            own.setdefault(position, {})[key] = value
         singles = {name: record for name, record in content.items() if name != KEY}
         records = dict[str, Record]()
         for i, (name, kind) in enumerate(_parse_rows(own.pop(KEY)[""])):
             if name in records:
                 raise ValueError(f"two records {name!r:.100}")
-            number = str(i)
-            if kind == _ARRAYS and isinstance(singles[number], ArrayRecord):
-                records[name] = singles.pop(number)
+            position = str(i)
+            if kind == _ARRAYS and isinstance(singles[position], ArrayRecord):
+                records[name] = singles.pop(position)
             elif kind == _PACKED:
-                (data,) = (own if number in own else singles).pop(number).values()
+                (data,) = (own if position in own else singles).pop(position).values()
                 records[name] = unpack(data.data if isinstance(data, Array) else data)
             else:
                 form = {_CONFIG: ConfigRecord, _METRICS: MetricRecord}[kind]
-                records[name] = form(own.pop(number, {}))
+                records[name] = form(own.pop(position, {}))
         if own or singles:
             raise ValueError(f"{len(own) + len(singles)} records that are not listed")
         return RecordDict(records)
@@ -156,9 +156,9 @@ def read_metrics(content: RecordDict) -> list[MetricRecord]:
         if kind == _METRICS
     }
     for mark, value in content[KEY].items():
-        number, _, key = mark.partition(":")
-        if number in found:
-            found[number][key] = value
+        position, _, key = mark.partition(":")
+        if position in found:
+            found[position][key] = value
     return [MetricRecord(metrics) for metrics in found.values()]
 
 
@@ -336,10 +336,10 @@ def estimate_socket_bytes(
     sizes = [150]
     if content is not None:
         sizes += _object_sizes(content, coalesced=coalesced)
-    number, total = len(sizes), sum(sizes)
+    num_objects, total = len(sizes), sum(sizes)
     if direction == "down":  # the client polls, downloads each object, and confirms
-        return SocketBytes(1800 + 931 * number, 500 + 198 * number + total)
-    return SocketBytes(1068 + 1043 * number + total, 240 + 196 * number)
+        return SocketBytes(1800 + 931 * num_objects, 500 + 198 * num_objects + total)
+    return SocketBytes(1068 + 1043 * num_objects + total, 240 + 196 * num_objects)
 
 
 def _object_sizes(content: RecordDict, *, coalesced: bool) -> Iterator[int]:

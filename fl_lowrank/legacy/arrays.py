@@ -145,7 +145,11 @@ def name_statistics(arrays: Sequence[NDArray[Any]]) -> list[str]:
         after = vectors[-1] + 1
         has_counter = after < len(arrays) and _is_count(arrays[after])
         # Keras may list several layers in a row, each with four vectors.
-        while len(vectors) >= 3 - has_counter and _is_variance(arrays[vectors[-1]]):
+        while vectors:
+            # Without a counter, two vectors alone are too little evidence.
+            min_vectors = 2 if has_counter else 3
+            if len(vectors) < min_vectors or not _is_variance(arrays[vectors[-1]]):
+                break
             names[vectors[-2]] += ".running_mean"
             names[vectors[-1]] += ".running_var"
             if has_counter:

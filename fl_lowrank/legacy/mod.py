@@ -161,8 +161,10 @@ def _translate_result(res: str, result: RecordDict, model: ArrayRecord) -> Recor
     content = RecordDict({"metrics": MetricRecord({"num-examples": examples})})
     record = result.array_records.get(f"{res}.parameters")
     is_ok = result.config_records[f"{res}.status"]["code"] == _OK
-    if record and is_ok and (trained := _read_trained(record, list(model))):
-        content["arrays"] = trained
+    if record and is_ok:
+        trained = _read_trained(record, list(model))
+        if trained:
+            content["arrays"] = trained
     return content
 
 

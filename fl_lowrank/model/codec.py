@@ -564,13 +564,17 @@ def _assign_compressors(
             else _select_small_tensors(layout)
         )
         used = bare, Identity() if exact else F16(), Identity()
-        numbers = {
-            name: int(name in small) if t.dtype.is_floating_point else 2
-            for name, t in layout.items()
-        }
+        positions = {}  # of each array's compressor in `used`
+        for name, t in layout.items():
+            if not t.dtype.is_floating_point:
+                positions[name] = 2
+            elif name in small:
+                positions[name] = 1
+            else:
+                positions[name] = 0
     else:
-        numbers = {name: _first_match(name, patterns) for name in layout}
-    return {name: (number, used[number]) for name, number in numbers.items()}
+        positions = {name: _first_match(name, patterns) for name in layout}
+    return {name: (i, used[i]) for name, i in positions.items()}
 
 
 def _first_match(name: str, patterns: Sequence[str]) -> int:

@@ -251,9 +251,11 @@ class Corrections(Mapping[str, Correction]):
 
 def pack_corrections(packed: Mapping[str, bytes], layout: Layout) -> bytes:
     """Join the results of `Correction.pack`; no corrections take no bytes."""
+    if not packed:
+        return b""
     parts = [
         write_varint(position) + prefix_with_length(packed[name])
-        for position, name in enumerate(layout if packed else ())
+        for position, name in enumerate(layout)
         if name in packed
     ]
     return seal(*parts) if parts else b""

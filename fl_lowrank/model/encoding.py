@@ -515,7 +515,8 @@ class UpdateWriter:
 
         def write(i: int, payload: Payload) -> tuple[Part, int]:
             part = self._serialize(shards[i], payload)
-            progress.extend(part.layout.numel * (i in written))
+            if i in written:  # encoding a shard again is work that was not planned
+                progress.extend(part.layout.numel)
             written.add(i)
             progress.advance(part.layout.numel)
             return part, len(part.body) + (0 if i else len(seal()))
@@ -664,10 +665,10 @@ def write_group_table(
 ) -> bytes:
     """Serialize the table that says which tensors are grouped, and which are tied."""
     merged = [g.names for g in groups if len(g.names) > 1]
-    number = {name: i for i, group in enumerate(merged, 1) for name in group}
+    group_ids = {name: i for i, group in enumerate(merged, 1) for name in group}
     width = len(merged).bit_length()
     sent = [name for name in names if name not in tied]
-    flags = [number.get(name, 0) >> bit & 1 for name in sent for bit in range(width)]
+    flags = [group_ids.get(name, 0) >> bit & 1 for name in sent for bit in range(width)]
     head = write_varint(len(names))
     if tied:
         head += write_varint(len(merged) + len(names) + 1) + write_tied(names, tied)
@@ -717,13 +718,13 @@ def _parse_group_flags(
     order: list[list[str]] = []
     for i, name in enumerate(names):
         own = flags[i * width : (i + 1) * width]
-        number = sum(flag << bit for bit, flag in enumerate(own))
-        if number in merged:
-            merged[number].append(name)
+        group_id = sum(flag << bit for bit, flag in enumerate(own))
+        if group_id in merged:
+            merged[group_id].append(name)
             continue
         order.append([name])
-        if number:
-            merged[number] = order[-1]
+        if group_id:
+            merged[group_id] = order[-1]
     if max(merged, default=0) > total:
         msg = (
             f"model: expected at most {total} merged vectors, found vector "

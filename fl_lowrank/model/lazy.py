@@ -155,7 +155,10 @@ class TensorStore:
 
     def add(self, x: Tensor) -> Source:
         """Store a CPU tensor, and return its source."""
-        if not self._is_large or (block := write_block(bytes_of(x))) is None:
+        if not self._is_large:
+            return x
+        block = write_block(bytes_of(x))
+        if block is None:  # it cannot be written, and so stays in RAM
             return x
         layout = TensorLayout(tuple(x.shape), x.dtype)
         return Deferred(layout, partial(self._read, block, layout), loads_copy=True)

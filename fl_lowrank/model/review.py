@@ -46,9 +46,9 @@ class Draft(ABC):
         The encoded update, and its packed corrections.
     signal : float
         The squared norm of the encoder's input, in the model's units.
-    default_nmse : float
-        The error target without a size limit or the compact preset; 0 if neither is in
-        use. A refined message is no finer than this target would have made it.
+    default_nmse : float, optional
+        The error target without a size limit or the compact preset; None if neither is
+        in use. A refined message is no finer than this target would have made it.
     """
 
     plans: Mapping[str, ArrayPlan]
@@ -57,7 +57,7 @@ class Draft(ABC):
     data: bytes = b""
     corrections: bytes = b""
     signal: float = 0.0
-    default_nmse: float = 0.0
+    default_nmse: float | None = None
 
     def select_names(self, mode: Mode) -> list[str]:
         """Return the arrays that are planned with a mode."""
@@ -93,14 +93,12 @@ def encode_and_review(draft: Draft, codec: ModelCodec) -> None:
     codec = _reserve_for_small_arrays(draft, codec)
     while True:
         draft.encode(codec)
-        if (
-            draft.limits_error
-            and not is_refined
-            and (finer := _find_finer(draft, codec))
-        ):
-            codec = codec.with_shared_compressor(finer)
-            is_refined = True
-            continue
+        if draft.limits_error and not is_refined:
+            finer = _find_finer(draft, codec)
+            if finer is not None:
+                codec = codec.with_shared_compressor(finer)
+                is_refined = True
+                continue
         modes = [plan.mode for plan in draft.plans.values()]
         draft.review(is_refined=is_refined)
         if modes == [plan.mode for plan in draft.plans.values()]:

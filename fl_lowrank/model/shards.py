@@ -2,7 +2,7 @@
 
 Encoding, decoding and summation work on one shard at a time, so the RAM that they need
 depends on the size of a shard and not on that of the model. A small model is a single
-shard. The two ends of a link need not use the same shard size.
+shard. Sender and receiver need not use the same shard size.
 """
 
 from __future__ import annotations

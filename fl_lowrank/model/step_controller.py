@@ -83,7 +83,9 @@ class StepController:
         step = manifest.overall or request.relative_step
         if step and (size or manifest.nmse):
             step = min(max(step, _MIN_STEP), _MAX_STEP)
-            nmse = manifest.nmse and min(max(manifest.nmse, _MIN_STEP**2), 1.0)
+            nmse = manifest.nmse
+            if nmse != 0.0:  # replies and checkpoints have 0 for an unknown error
+                nmse = min(max(nmse, _MIN_STEP**2), 1.0)
             self.replies.append((step, size, nmse))
             self.largest = largest
 
@@ -105,7 +107,7 @@ class StepController:
             step = median(steps)
             median_size = median(sizes)
             factors = list[float]()
-            error_ratio = 0.0
+            error_ratio = None  # the error over its target, if both are known
             requested = codec.shared_compressor
             if requested is not None and requested.nmse is not None and any(errors):
                 error_ratio = mean(errors) / requested.nmse
@@ -119,14 +121,14 @@ class StepController:
                 size = mean(sizes)
                 balance = self.balance + _SIZE_TARGET - size
                 # Repaying what an error target has cost would starve the later rounds.
-                deficit = 0.0 if error_ratio else _MAX_DEFICIT
+                deficit = _MAX_DEFICIT if error_ratio is None else 0.0
                 self.balance = min(max(balance, -deficit), _MAX_SURPLUS)
                 wanted = max(_SIZE_TARGET + _REPAYMENT_RATE * self.balance, _MIN_SIZE)
                 factors.append((size / wanted) ** (1.0 / _SIZE_POWER))
-                if error_ratio < _HIGH_ERROR_RATIO:
-                    needed = max(
-                        error_ratio * median_size, wanted, median_size / _MAX_CHANGE
-                    )
+                if error_ratio is None or error_ratio < _HIGH_ERROR_RATIO:
+                    needed = max(wanted, median_size / _MAX_CHANGE)
+                    if error_ratio is not None:
+                        needed = max(error_ratio * median_size, needed)
                     self.size = min(needed, median_size * _MAX_CHANGE)
             if factors:
                 most = _MAX_CHANGE if self.size else _MAX_CHANGE_WITHOUT_SIZE
@@ -186,13 +188,13 @@ def sizes_relative_to_target(
     sent_bytes = 0.0
     own = dict[tuple[str, ...], dict[str, TensorLayout]]()
     for part in update.parts:
-        if part.kind in _KINDS and (group := groups.get(part.names[0])):
+        if part.kind in _KINDS and part.names[0] in groups:
+            group = groups[part.names[0]]
             sent_bytes += len(part.body)
             own.setdefault(group, {}).update({n: layout[n] for n in part.names})
     wanted = sum(requested.asked_bytes(num_bytes(sent)) for sent in own.values())
     most = len(own) * (requested.most or 0)
     if not wanted:
         return 0.0, 0.0
-    return sent_bytes / wanted + min(
-        header_bytes / wanted, _MAX_HEADER_SHARE
-    ), most / wanted
+    header_share = min(header_bytes / wanted, _MAX_HEADER_SHARE)
+    return sent_bytes / wanted + header_share, most / wanted

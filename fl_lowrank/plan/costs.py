@@ -45,7 +45,7 @@ def divide_group_sizes(
 def explain_precision(
     costs: Iterable[ArrayCost], why: Reason | None
 ) -> list[ArrayCost]:
-    """Give the usual arrays the reason for which the server has tightened a link."""
+    """Give the usual arrays the reason for which the server has raised precision."""
     return [
         c.with_reason(why) if why and c.reason in USUAL_REASONS else c for c in costs
     ]

@@ -39,7 +39,7 @@ class Patterns:
     exact, personal : tuple of str
         Patterns of exact and of personalized arrays.
     rules : tuple of str
-        Patterns of the rules in the link's spec string, in order.
+        Patterns of the rules in this direction's spec string, in order.
     compresses_statistics : bool
         Whether such a rule may compress BatchNorm statistics.
     """
@@ -72,7 +72,7 @@ class NameFacts:
 
 @dataclass(frozen=True, kw_only=True)
 class ArrayFacts(NameFacts):
-    """What the sender knows about an array, on either link.
+    """What the sender knows about an array, in either direction.
 
     Attributes
     ----------

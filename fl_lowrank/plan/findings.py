@@ -106,11 +106,11 @@ def pack_findings(findings: Findings) -> bytes:
 
 def unpack_findings(data: bytes) -> dict[str, Finding]:
     """Invert `pack_findings`; its callers store the bytes with a checksum."""
-    rows, _, rest = data.partition(b"\n")
+    header, _, rest = data.partition(b"\n")
+    if not header:
+        return {}
     entries, findings = np.frombuffer(rest, "<f8"), dict[str, Finding]()
-    for name, identity, reason, is_delta, is_recomputed, size in json.loads(
-        rows or "[]"
-    ):
+    for name, identity, reason, is_delta, is_recomputed, size in json.loads(header):
         own, entries = entries[: 2 * size].reshape(2, size), entries[2 * size :]
         reason = REASONS.get(reason, Reason.DEFAULT)
         findings[name] = Finding(identity, reason, is_delta, is_recomputed, own)

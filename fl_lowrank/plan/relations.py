@@ -257,15 +257,15 @@ def find_masked(received: Samples, returned: Samples) -> set[str]:
     if 2 * sum(weight * np.count_nonzero(x) for weight, x in per_entry) <= total:
         return set()
     model = sum(weight * _square(x) for weight, x in per_entry) / total
-    return {
-        name
-        for name, new in returned.items()
-        if (old := received.get(name)) is not None
-        and old.shape == new.shape
-        and new.size >= _MIN_ENTRIES
-        and _square(new.entries - old.entries)
-        > _MASK_FACTOR * max(model * len(old.entries), _square(old.entries))
-    }
+    masked = set[str]()
+    for name, new in returned.items():
+        old = received.get(name)
+        if old is None or old.shape != new.shape or new.size < _MIN_ENTRIES:
+            continue
+        scale = max(model * len(old.entries), _square(old.entries))
+        if _square(new.entries - old.entries) > _MASK_FACTOR * scale:
+            masked.add(name)
+    return masked
 
 
 def find_moments(

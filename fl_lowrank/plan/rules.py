@@ -25,7 +25,7 @@ from .facts import APPENDED, ArrayFacts, DownlinkFacts, NameFacts, UplinkFacts, 
 class Mode(StrEnum):
     """How an array is sent."""
 
-    #: The update, with the link's compressor and error feedback.
+    #: The update, with its direction's compressor and error feedback.
     COMPRESSED = "compressed"
     #: The update, with each entry rounded relative to its own magnitude.
     RELATIVE = "relative precision"
@@ -50,8 +50,8 @@ class Rule:
     message, setting : str
         Describes such an array, and says what would change its mode.
     name, up, down : callable, optional
-        The predicates: on the name and dtype, for both links; on an array of a reply;
-        and on an array of the global model.
+        The predicates: on the name and dtype, in both directions; on an array of a
+        reply; and on an array of the global model.
     persists : callable, optional
         Tests the values for the evidence that keeps the rule's last finding valid.
     reads_result : bool
@@ -417,7 +417,7 @@ class Reason(StrEnum):
         is_expected=True,
     )
 
-    # Why the server has made a link more precise; these replace `USUAL_REASONS`.
+    # Why the server has raised the precision; these replace `USUAL_REASONS`.
 
     VARIATES = Rule(
         "variates",
@@ -448,7 +448,7 @@ class Reason(StrEnum):
     OFF = Rule(
         "off",
         Mode.EXACT,
-        "is on a link whose compression is turned off",
+        "is sent in a direction whose compression is turned off",
         "set uplink= or downlink=",
         is_expected=True,
     )
@@ -587,13 +587,14 @@ def plan_array(facts: ArrayFacts, earlier: Reason | None = None) -> ArrayPlan:
     ``earlier`` is the rule that applied before the array was encoded.
     """
     by_name = _apply_name_rules(NameFacts(facts.name, facts.is_float, facts.patterns))
-    known = by_name[0] if earlier is None else earlier
-    reason = next(
-        r
-        for r in Reason
-        if r is known
-        or ((earlier is None or r.rule.reads_result) and _applies(r, facts))
-    )
+    if earlier is None:
+        reason = next(r for r in Reason if r is by_name[0] or _applies(r, facts))
+    else:  # only rules that read the encoded result can have new evidence
+        reason = next(
+            r
+            for r in Reason
+            if r is earlier or (r.rule.reads_result and _applies(r, facts))
+        )
     mode = reason.rule.mode
     base = facts.name
     if isinstance(facts, UplinkFacts):
@@ -622,16 +623,18 @@ def _has_decayed(a: UplinkFacts) -> bool:
     )
 
 
-def _applies(reason: Reason, facts: ArrayFacts) -> object:
+def _applies(reason: Reason, facts: ArrayFacts) -> bool:
     """Return whether a rule finds new evidence, or still finds earlier evidence."""
     rule = reason.rule
     if facts.previous is reason and rule.persists and rule.persists(facts):
         return True
     if isinstance(facts, UplinkFacts):
-        return rule.up and rule.up(facts)
+        return rule.up is not None and bool(rule.up(facts))
     assert isinstance(facts, DownlinkFacts)
     # A mean of signs need not have few values itself.
     is_reported = facts.reported is reason and (
         reason is not Reason.FEW_VALUES or values.has_few_values(facts.values)
     )
-    return is_reported or (rule.down and rule.down(facts))
+    if is_reported:
+        return True
+    return rule.down is not None and bool(rule.down(facts))

@@ -53,7 +53,9 @@ def is_negligible(signal: float, model: Iterable[NDArray[Any]]) -> bool:
     return any(2.0 * signal < MAX_MODEL_NMSE * size for size in sizes)
 
 
-def compute_finer_nmse(error: float, signal: float, default_nmse: float) -> float:
+def compute_finer_nmse(
+    error: float, signal: float, default_nmse: float | None
+) -> float:
     """Return the error target for a message that has exceeded `MAX_MODEL_NMSE`.
 
     ``error`` and ``signal`` are the squared norms of the message's error and input,
@@ -65,7 +67,7 @@ def compute_finer_nmse(error: float, signal: float, default_nmse: float) -> floa
     at least what a first attempt at ``default_nmse`` would have led to.
     """
     nmse = MAX_MODEL_NMSE**2 / error / signal
-    if default_nmse:
+    if default_nmse is not None:
         refined = (MAX_MODEL_NMSE / signal) ** 2 / default_nmse
         nmse = max(nmse, min(default_nmse, refined))
     return min(nmse, 0.9)
@@ -227,7 +229,8 @@ def has_small_weights(a: ArrayFacts) -> bool:
         return False
     size = _sample_weights(a)
     size = size[np.isfinite(size) & (size > TINY)]
-    if not (count := len(size)):
+    count = len(size)
+    if count == 0:
         return False
     size.sort()  # far faster than np.median
     median = (size[count // 2] + size[(count - 1) // 2]) / 2.0

@@ -99,13 +99,13 @@ class NodeQueues:
     in_flight: dict[str, Message] = field(default_factory=dict)
     _rejected: list[Message] = field(default_factory=list)
     _poll_seconds: float = _MIN_POLL_SECONDS
-    _attendance: LivenessMonitor | None = field(init=False)
+    _liveness: LivenessMonitor | None = field(init=False)
 
     def __post_init__(self) -> None:
         if not isinstance(self.grid, CompressedGrid):  # which is non-blocking already
             self.grid = with_nonblocking_pull(self.grid)
         needs_polling = needs_liveness_polling(self.grid)
-        self._attendance = LivenessMonitor(self.grid) if needs_polling else None
+        self._liveness = LivenessMonitor(self.grid) if needs_polling else None
 
     def nodes(self, kind: str) -> set[int]:
         """Return the nodes with a queued or sent message of this type."""
@@ -121,11 +121,15 @@ class NodeQueues:
         self.queued = []
         for message in due:
             node = message.metadata.dst_node_id
-            (self.queued if node in busy else ready).append(message)
-            busy.add(node)
+            if node in busy:
+                self.queued.append(message)
+            else:
+                ready.append(message)
+                busy.add(node)
         if not ready:
             return
         for message in ready:
+            # Flower counts from the creation, but time in the queue must not count.
             age = time.time() - message.metadata.created_at
             message.metadata.ttl = age + (self.timeout or _DEFAULT_TIMEOUT)
         taken = set(self.grid.push_messages(ready))
@@ -141,7 +145,7 @@ class NodeQueues:
         self._rejected = []
         if self.in_flight:
             requests = dict(self.in_flight)
-            for reply in poll_replies(self.grid, self.in_flight, self._attendance):
+            for reply in poll_replies(self.grid, self.in_flight, self._liveness):
                 request = requests.pop(reply.metadata.reply_to_message_id, None)
                 if request is not None:
                     answered.append((request, reply))
@@ -157,6 +161,46 @@ class NodeQueues:
         await_delivery(self.grid, self.in_flight.values())
         if isinstance(self.grid, ForwardingGrid):
             self.grid.give_up(self.in_flight)
+
+
+@dataclass
+class _Evaluation:
+    """The clients' latest evaluation; only one runs at a time.
+
+    Attributes
+    ----------
+    version : int
+        The version at which the evaluation began, under which its metrics are recorded.
+    num_awaited : int
+        The number of requests that have no reply yet.
+    replies : list of Message
+        The replies that have not been aggregated.
+    """
+
+    version: int
+    num_awaited: int = 0
+    replies: list[Message] = field(default_factory=list)
+
+    def has_covered(self, version: int) -> bool:
+        """Return whether the evaluation has ended, and began at this version."""
+        return self.num_awaited == 0 and self.version == version
+
+    def add_reply(self, reply: Message) -> None:
+        """Keep a reply; a request that has failed has an error reply."""
+        self.replies.append(reply)
+        self.num_awaited -= 1
+
+    def aggregate_if_complete(
+        self, strategy: AsynchronousStrategy, result: Result
+    ) -> None:
+        """Add the metrics to the result once, when the last reply has arrived."""
+        if self.num_awaited > 0 or not self.replies:
+            return
+        metrics = strategy.aggregate_evaluate(self.version, self.replies)
+        self.replies = []
+        if metrics is not None:
+            log(INFO, "Evaluation of version %s by clients: %s", self.version, metrics)
+            result.evaluate_metrics_clientapp[self.version] = metrics
 
 
 def _seeded_sampling(
@@ -189,61 +233,66 @@ def run_versions(
     begin = time.monotonic()
     if isinstance(plan.grid, CompressedGrid):
         plan.grid.begin(progress.arrays)
-    mailbox = NodeQueues(plan.grid, plan.timeout)
+    queues = NodeQueues(plan.grid, plan.timeout)
     result = progress.result
     result.arrays = progress.arrays
-    if progress.round == 0:
+    if progress.round == 0:  # not a resumed run
         plan.evaluate(progress)
-    last = max(plan.rounds_left(progress), default=progress.round)
-    evaluated = progress.round
-    num_asked = 0
-    answers = list[Message]()
+    last_version = max(plan.rounds_left(progress), default=progress.round)
+    evaluation = _Evaluation(progress.round)  # clients skip the starting version
     num_jobs = 0  # training jobs; each is sampled from its own random stream
-    while progress.round < last or evaluated < progress.round or num_asked:
+
+    while progress.round < last_version or not evaluation.has_covered(progress.round):
+        version = progress.round
         messages = list[Message]()
-        if not num_asked and evaluated < progress.round:
-            evaluated = progress.round
-            with _seeded_sampling(plan.grid, "evaluate", evaluated):
+
+        # Step 1: begin to evaluate a new version, unless an evaluation is running.
+        if evaluation.num_awaited == 0 and evaluation.version < version:
+            with _seeded_sampling(plan.grid, "evaluate", version):
                 messages += strategy.configure_evaluate(
-                    evaluated, progress.arrays, plan.evaluate_config, plan.grid
+                    version, progress.arrays, plan.evaluate_config, plan.grid
                 )
-            num_asked = len(messages)
-        for message in mailbox.queued:
+            evaluation = _Evaluation(version, num_awaited=len(messages))
+
+        # Step 2: give the latest model to the messages that wait for a busy node.
+        for message in queues.queued:
             message.content = strategy.renewed(message.content, progress)
-        evaluating = mailbox.nodes(MessageType.EVALUATE)
+
+        # Step 3: sample clients to train. A node that has to evaluate is not idle.
+        evaluating = queues.nodes(MessageType.EVALUATE)
         strategy.evaluating = evaluating | {m.metadata.dst_node_id for m in messages}
-        if progress.round < last:
-            with _seeded_sampling(plan.grid, "train", progress.round + 1, num_jobs):
-                asked = strategy.configure_train(
-                    progress.round + 1, progress.arrays, plan.train_config, plan.grid
+        if version < last_version:
+            with _seeded_sampling(plan.grid, "train", version + 1, num_jobs):
+                jobs = strategy.configure_train(
+                    version + 1, progress.arrays, plan.train_config, plan.grid
                 )
-            num_jobs += len(asked)
-            messages += asked
-        mailbox.send(messages)
-        for request, reply in mailbox.receive():
+            num_jobs += len(jobs)
+            messages += jobs
+        queues.send(messages)
+
+        # Step 4: take the replies one by one, since any update may complete a version.
+        for request, reply in queues.receive():
             if request.metadata.message_type == MessageType.EVALUATE:
-                answers.append(reply)
-            elif progress.round < last:
-                arrays, metrics = strategy.aggregate_train(progress.round + 1, [reply])
-                if arrays is None:
-                    continue
-                progress.arrays = result.arrays = arrays
-                progress.round += 1
-                log(INFO, "")
-                log(INFO, "[VERSION %s/%s]", progress.round, plan.num_rounds)
-                progress.record_train_metrics(progress.round, metrics)
-                plan.evaluate(progress)
-                if plan.should_stop_after(progress.round, result):
-                    last = progress.round
-        if num_asked and len(answers) == num_asked:
-            metrics = strategy.aggregate_evaluate(evaluated, answers)
-            if metrics is not None:
-                text = "Evaluation of version %s by clients: %s"
-                log(INFO, text, evaluated, metrics)
-                result.evaluate_metrics_clientapp[evaluated] = metrics
-            num_asked = 0
-            answers = []
-    mailbox.close()
+                evaluation.add_reply(reply)
+                continue
+            if progress.round >= last_version:
+                continue  # training has ended, so this update is not needed
+            arrays, metrics = strategy.aggregate_train(progress.round + 1, [reply])
+            if arrays is None:
+                continue  # the next version needs more updates
+            progress.arrays = result.arrays = arrays
+            progress.round += 1
+            log(INFO, "")
+            log(INFO, "[VERSION %s/%s]", progress.round, plan.num_rounds)
+            progress.record_train_metrics(progress.round, metrics)
+            plan.evaluate(progress)
+            if plan.should_stop_after(progress.round, result):
+                last_version = progress.round  # clients have yet to evaluate it
+
+        # Step 5: record the evaluation if all its clients have replied.
+        evaluation.aggregate_if_complete(strategy, result)
+
+    queues.close()
     log(INFO, "")
     log(INFO, "Training finished in %.2f s", time.monotonic() - begin)
     return result

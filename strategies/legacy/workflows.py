@@ -60,6 +60,32 @@ _TASKS = (
 )
 
 
+class _Arrival(NamedTuple):
+    """A reply, parsed if it answers an open call.
+
+    Attributes
+    ----------
+    reply : Message
+        The reply as it has arrived.
+    task : _Task, optional
+        The task of the call; None if the reply answers no open call.
+    result : FitRes, EvaluateRes or GetParametersRes, optional
+        The result of the call.
+    failure : Message, optional
+        The error reply for the app, if the call has no readable result.
+    """
+
+    reply: Message
+    task: _Task | None = None
+    result: Any = None
+    failure: Message | None = None
+
+    @property
+    def request_id(self) -> str:
+        """The ID of the message that the reply answers."""
+        return self.reply.metadata.reply_to_message_id
+
+
 def _on_send_and_receive(
     transport: Transport,
     method: Any,
@@ -71,52 +97,77 @@ def _on_send_and_receive(
 
     From Flower 1.43 on, no error reply arrives when a message expires.
     """
-    messages, replies = list(messages), list[Message]()
+    messages = list(messages)
     is_legacy = [any(key.endswith("ins.config") for key in m.content) for m in messages]
     wait = timeout
     if timeout is None and messages and all(is_legacy):
         wait = max(message.metadata.ttl for message in messages) + _GRACE_SECONDS
-    while True:
+    replies = list[Message]()
+    while True:  # repeats only the calls that `Transport.fail` wants uncompressed
         send = partial(method, timeout=wait)
         begin = time.monotonic()
         arrived, ids = _send(transport, send, messages, timeout)
+        if transport.is_sending:
+            return arrived  # the outer hook restores these replies
         left = None if wait is None else wait - (time.monotonic() - begin)
+        arrivals = [_parse_reply(transport, reply) for reply in arrived]
         if ids and (left is None or left > 0.0):
-            arrived = _resend_refused(transport, partial(method, timeout=left), arrived)
-        arrived, messages = _receive(transport, arrived, ids)
-        replies += arrived
+            resend = partial(method, timeout=left)
+            arrivals = _resend_refused(transport, resend, arrivals)
+        restored, messages = _receive(transport, arrivals, awaited=ids)
+        replies += restored
         if not messages:
             return replies
 
 
+def _parse_reply(transport: Transport, reply: Message) -> _Arrival:
+    """Read the result in a reply, without ending its call."""
+    pushed = transport.pushed.get(reply.metadata.reply_to_message_id)
+    if pushed is None:
+        return _Arrival(reply)
+    _, message = pushed
+    task = _find_task(message)
+    if task is None:
+        return _Arrival(reply)
+    if reply.has_error():
+        return _Arrival(reply, task, failure=reply)
+    try:
+        return _Arrival(reply, task, result=task.read_result(reply.content))
+    except (KeyError, TypeError, ValueError) as error:
+        reason = f"Compressed: the reply is not a legacy result: {error!r}"
+        failure = make_message(
+            metadata=reply.metadata, error=Error(ErrorCode.UNKNOWN, reason)
+        )
+        return _Arrival(reply, task, failure=failure)
+
+
 def _resend_refused(
-    transport: Transport, send: Any, replies: list[Message]
-) -> list[Message]:
+    transport: Transport, send: Any, arrivals: list[_Arrival]
+) -> list[_Arrival]:
     """Replace each refusal for a missing reference by the reply to a second message."""
     again = dict[str, Message]()
-    for reply in replies:
-        if message := _rebuild_message(transport, reply):
-            again[reply.metadata.reply_to_message_id] = message
+    for arrival in arrivals:
+        if message := _rebuild_message(transport, arrival):
+            again[arrival.request_id] = message
     if not again:
-        return replies
+        return arrivals
     with transport.sending():
         arrived = list(send(list(again.values())))
     second_ids = {id_: message.metadata.message_id for id_, message in again.items()}
-    return restore_first_ids(replies + arrived, second_ids)
+    final = [arrival for arrival in arrivals if arrival.request_id not in again]
+    second_replies = restore_first_ids(arrived, second_ids)
+    return final + [_parse_reply(transport, reply) for reply in second_replies]
 
 
-def _rebuild_message(transport: Transport, reply: Message) -> Message | None:
+def _rebuild_message(transport: Transport, arrival: _Arrival) -> Message | None:
     """Return the message to send again after a reply, if there is one."""
-    call, first = transport.pushed.get(
-        reply.metadata.reply_to_message_id, (None, reply)
-    )
-    if call is None or reply.has_error() or (task := _find_task(first)) is None:
+    pushed = transport.pushed.get(arrival.request_id)
+    task = arrival.task
+    if pushed is None or task is None or arrival.failure is not None:
         return None
-    try:
-        result = task.read_result(reply.content)
-    except (KeyError, TypeError, ValueError):
-        return None  # `_receive` reports it
-    if (parameters := transport.rebuild_refused(call, result)) is None:
+    call, first = pushed
+    parameters = transport.rebuild_refused(call, arrival.result)
+    if parameters is None:
         return None
     record = records.parameters_to_arrayrecord(parameters, keep_input=True)
     content = RecordDict({**first.content, f"{task.name}ins.parameters": record})
@@ -130,7 +181,12 @@ def _on_push(
 
 
 def _on_pull(transport: Transport, method: Any, *args: Any, **kwargs: Any) -> Any:
-    return _receive(transport, list(method(*args, **kwargs)), ())[0]
+    replies = list(method(*args, **kwargs))
+    if transport.is_sending:
+        return replies  # the outer hook restores them
+    arrivals = [_parse_reply(transport, reply) for reply in replies]
+    restored, _ = _receive(transport, arrivals, awaited=())
+    return restored
 
 
 #: What replaces each method of a Grid.
@@ -152,10 +208,13 @@ def _send(
             output = list(send([message for message, _ in opened]))
     finally:
         for original, (message, call) in zip(messages, opened, strict=True):
-            if call is not None and (id_ := message.metadata.message_id):
+            if call is None:
+                continue
+            id_ = message.metadata.message_id
+            if id_:
                 transport.pushed[id_] = call, original
                 ids.add(id_)
-            elif call is not None:
+            else:  # only a message that Flower has accepted gets an ID
                 transport.fail(call, ErrorCode.NODE_UNAVAILABLE, "it was not sent")
     return output, ids
 
@@ -172,7 +231,7 @@ def _open(
     ins = task.read_instruction(message.content)
     if not transport.accepts(task.name, ins, metadata.group_id):
         return message, None
-    seconds = min(timeout or metadata.ttl, metadata.ttl)
+    seconds = min(timeout, metadata.ttl) if timeout else metadata.ttl
     call, ins = transport.open(metadata.dst_node_id, task.name, ins, seconds)
     if call.has_request:
         record = records.parameters_to_arrayrecord(ins.parameters, keep_input=True)
@@ -181,40 +240,35 @@ def _open(
 
 
 def _receive(
-    transport: Transport, replies: list[Message], awaited: Collection[str]
+    transport: Transport, arrivals: list[_Arrival], awaited: Collection[str]
 ) -> tuple[list[Message], list[Message]]:
     """Return the restored replies, and the messages that must be sent again.
 
     The calls whose IDs are ``awaited`` end here, with or without a reply.
     """
-    if transport.is_sending:
-        return replies, []
-    kept, again = list[tuple[Message, Callable[[], RecordDict] | None]](), []
-    for reply in replies:
-        id_ = reply.metadata.reply_to_message_id
-        call, message = transport.pushed.pop(id_, (None, reply))
-        if call is None or (task := _find_task(message)) is None:
+    # A result is written back last, because all results are checked together.
+    kept = list[tuple[Message, Callable[[], RecordDict] | None]]()
+    again = []
+    for arrival in arrivals:
+        reply, task, result, failure = arrival
+        pushed = transport.pushed.pop(arrival.request_id, None)
+        if pushed is None or task is None:
+            # Without its call, a compressed result cannot be decoded.
             if reply.has_error() or not _holds_compressed_result(reply):
                 kept.append((reply, None))
             else:
                 log(WARNING, "Compressed: discarded a late or repeated reply")
             continue
-        if not reply.has_error():
-            try:
-                result = task.read_result(reply.content)
-            except (KeyError, TypeError, ValueError) as error:
-                reason = f"Compressed: the reply is not a legacy result: {error!r}"
-                failure = Error(ErrorCode.UNKNOWN, reason)
-                reply = make_message(metadata=reply.metadata, error=failure)
-            else:
-                result = transport.close(call, result)
-                kept.append((reply, partial(task.write_result, result)))
-                continue
-        repeats = transport.fail(call, reply.error.code, str(reply.error.reason))
-        if repeats and id_ in awaited:
+        call, message = pushed
+        if failure is None:
+            result = transport.close(call, result)
+            kept.append((reply, partial(task.write_result, result)))
+            continue
+        repeats = transport.fail(call, failure.error.code, str(failure.error.reason))
+        if repeats and arrival.request_id in awaited:
             again.append(_renew(message))
         else:
-            kept.append((reply, None))
+            kept.append((failure, None))
     for id_ in transport.pushed.keys() & awaited:
         call, _ = transport.pushed.pop(id_)
         transport.fail(call, ErrorCode.MESSAGE_UNAVAILABLE, "no reply")
@@ -241,7 +295,10 @@ def _with_records(message: Message, changes: Mapping[str, Any]) -> Message:
 def _renew(message: Message) -> Message:
     """Return a message that can be sent again."""
     metadata = message.metadata
-    options: dict[str, Any] = {"ttl": metadata.ttl, "group_id": metadata.group_id}
     return Message(
-        message.content, metadata.dst_node_id, metadata.message_type, **options
+        message.content,
+        metadata.dst_node_id,
+        metadata.message_type,
+        ttl=metadata.ttl,
+        group_id=metadata.group_id,
     )

@@ -61,7 +61,7 @@ class ArraySpec(Literal):
     dtype: str = "float32"
     behavior: str = "trained"
     other: str = "trained"
-    who: str = "nobody"
+    who: str = "none"
     when: str = "always"
     start: str = "usual"
     role: str = "weight"
@@ -72,7 +72,7 @@ class ArraySpec(Literal):
 
     def select_behavior(self, client: int, round_: int) -> str:
         who = {
-            "nobody": False,
+            "none": False,
             "first": client == 0,
             "others": client > 0,
             "odd": client % 2 == 1,
@@ -122,12 +122,12 @@ class App(Literal):
         The number of clients that are connected at a time, if not all are. After each
         round, the next client replaces the one that has been connected longest.
     own_models : str
-        Who gets a personal model: ``nobody``, ``all``, or the ``first`` client. With
+        Who gets a personal model: ``none``, ``all``, or the ``first`` client. With
         ``head``, only the last array differs between clients. These are multiples of
         the global model, whereas a ``secret head`` differs at random. So do the models
         of two ``groups``, the even and the odd clients, which may also take ``turns``.
     initial_arrays : str
-        Who has the initial model: ``nobody``, ``all``, or the ``odd`` clients. With
+        Who has the initial model: ``none``, ``all``, or the ``odd`` clients. With
         ``body``, all lack its last array.
     rates : str
         The learning rate: ``constant``, ``decaying``, ``paused`` (0 in round 3), or
@@ -166,8 +166,8 @@ class App(Literal):
     is_sampled: bool = False
     absent: tuple[int, ...] = ()
     num_connected: int | None = None
-    own_models: str = "nobody"
-    initial_arrays: str = "nobody"
+    own_models: str = "none"
+    initial_arrays: str = "none"
     evaluates: bool = False
     rates: str = "constant"
     clips: bool = False
@@ -205,7 +205,7 @@ class App(Literal):
     def is_in_step(self) -> bool:
         """Whether all clients receive the same models, and miss none."""
         misses = self.is_sampled or self.absent or self.mishaps or self.resume_after
-        is_shared = self.own_models == "nobody" and self.front_end != "FedBuff"
+        is_shared = self.own_models == "none" and self.front_end != "FedBuff"
         return is_shared and not misses and self.num_connected is None
 
     @property

@@ -155,7 +155,7 @@ def create_model(app: App) -> Model:
 
 def select_initial_arrays(app: App, client: int) -> Model:
     """Return the arrays of the initial model that a client has by itself."""
-    if app.initial_arrays == "nobody" or (app.initial_arrays, client % 2) == ("odd", 0):
+    if app.initial_arrays == "none" or (app.initial_arrays, client % 2) == ("odd", 0):
         return {}
     pairs = list(create_model(app).items())
     return dict(pairs[:-1] if app.initial_arrays == "body" else pairs)
@@ -163,7 +163,7 @@ def select_initial_arrays(app: App, client: int) -> Model:
 
 def personalize_model(app: App, model: Model, client: int) -> Model:
     """Return the model that the server sends to a client."""
-    if app.own_models == "nobody" or (app.own_models == "first" and client > 0):
+    if app.own_models == "none" or (app.own_models == "first" and client > 0):
         return dict(model)
     indices = list(model)[-1:] if app.own_models.endswith("head") else list(model)
     return model | {

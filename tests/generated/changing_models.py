@@ -52,7 +52,7 @@ class Round(NamedTuple):
     """
 
     change: str = "none"
-    own: str = "nobody"
+    own: str = "none"
     absent: Sequence[int] = ()
     mishaps: Sequence[tuple[str, int, str]] = ()
 
@@ -75,7 +75,7 @@ def _select_model(arrays, own, client) -> Model:
         "first": [x if client else factor * x for x in arrays],
         "submodel": [x[: len(x) - 2 * client] for x in arrays],
     }.get(own, arrays)
-    return name_arrays([np.arange(5) + client * (own != "nobody"), *arrays])
+    return name_arrays([np.arange(5) + client * (own != "none"), *arrays])
 
 
 def _create_models(rounds: Sequence[Round]) -> Iterator[dict[int, Model]]:

@@ -37,7 +37,7 @@ _ARRAYS = st.builds(
     ),
     behavior=_choose(*BEHAVIORS, weight=14),
     other=_choose(*BEHAVIORS, "frozen", "frozen", "pruned", "recomputed"),
-    who=_choose("nobody", "first", "others", "odd", "all", weight=2),
+    who=_choose("none", "first", "others", "odd", "all", weight=2),
     when=_choose("always", "from 3", "until 2", "even"),
     start=_choose("usual", "zeros", "zeros", "infinite", weight=14),
     role=_choose(
@@ -82,8 +82,8 @@ _APPS = st.builds(
     num_rounds=_choose(1, 2, 3, 3, 4, 4, 4, 5, 5),
     is_sampled=_choose(False, True, weight=2),
     absent=_choose((), (1,), (1, 2), (2, 3), weight=9),
-    own_models=_choose("nobody", "all", "head", "first", *SECRET_MODELS, weight=14),
-    initial_arrays=_choose("nobody", "all", "body", "odd", weight=6),
+    own_models=_choose("none", "all", "head", "first", *SECRET_MODELS, weight=14),
+    initial_arrays=_choose("none", "all", "body", "odd", weight=6),
     evaluates=_choose(False, True, weight=3),
     rates=_choose("constant", "decaying", "decaying", "paused", "by client", weight=2),
     examples_vary=st.booleans(),
@@ -136,11 +136,11 @@ def make_valid(app: App) -> App:
     if app.front_end == "FedBuff":
         # A version has no moment at which all of its clients have trained.
         app = replace(app, strategy="FedAvg", is_killed=False)
-        if app.own_models != "nobody":  # a queued evaluation gets the global model
+        if app.own_models != "none":  # a queued evaluation gets the global model
             app = replace(app, evaluates=False)
         if app.rates == "by client":  # `App.compute_unit` needs rounds
             app = replace(app, rates="decaying")
-    if app.own_models != "nobody" and app.gets_mean:
+    if app.own_models != "none" and app.gets_mean:
         app = replace(app, strategy="custom")  # a personal model needs its own reply
     if app.front_end != "CompressedGrid":
         app = replace(app, polls=False)
@@ -214,7 +214,7 @@ def _make_array_valid(app: App, spec: ArraySpec, index: int) -> ArraySpec:
     }
     if not is_allowed.get(spec.role, True):
         spec = replace(spec, role="weight")
-    if spec.who == "nobody":
+    if spec.who == "none":
         spec = replace(spec, other="trained", when="always")
     if spec.other == "collapsed":  # a known fault; see `test_regressions`
         spec = replace(spec, other="decayed")

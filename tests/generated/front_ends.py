@@ -159,7 +159,7 @@ def _run_custom_loop(
         grid = server.wrapper = CompressedGrid(grid, strategy=strategy, **settings)
     if "resume" in settings:
         arrays, first_round = grid.last_model, app.resume_after + 1
-        if app.own_models != "nobody":  # the grid saves only a model that all have got
+        if app.own_models != "none":  # the grid saves only a model that all have got
             arrays = to_record(app, server.model)
     for round_ in range(first_round, num_rounds + 1):
         messages = strategy.configure_train(round_, arrays, ConfigRecord(), grid)

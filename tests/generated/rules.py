@@ -23,7 +23,7 @@ _IN_STEP = {
     "feedback": ["ef", "ef(ahead=0)", "ef(decay=0.5)", "plain"],
     "is_sampled": [False],
     "absent": [()],
-    "own_models": ["nobody"],
+    "own_models": ["none"],
     "mishaps": [()],
     "resume_after": [0],
     "num_rounds": [3, 4, 6],
@@ -162,7 +162,7 @@ FLEET_CHOICES: dict[str, dict[str, list[Any]]] = {
     "other group": _PRIVATE
     | {"own_models": ["turns", "groups"], "num_clients": [5], "num_rounds": [4, 5]},
     "missed round": _PRIVATE
-    | {"own_models": ["nobody"], "num_clients": [3, 4], "num_rounds": [5]},
+    | {"own_models": ["none"], "num_clients": [3, 4], "num_rounds": [5]},
     "other client": _PRIVATE
     | {
         "arrays": [(ArraySpec((72, 64)), ArraySpec((9, 40)))],
@@ -197,14 +197,14 @@ FLEET_CHOICES: dict[str, dict[str, list[Any]]] = {
             _repeat_mishap("divergence", range(2, 6)),
             (Mishap("late reply", 2, 1), *_repeat_mishap("reconnection", range(6, 9))),
         ],
-        "own_models": ["nobody"],
+        "own_models": ["none"],
         "evaluates": [False],
         "num_clients": [2],
         "num_rounds": [10],
     },
     "departed clients": _COMPRESSED
     | {
-        "own_models": ["nobody", "all"],
+        "own_models": ["none", "all"],
         "has_checkpoint": [True],
         "num_connected": [2, 3],
         "num_clients": [12, 8],

@@ -144,7 +144,7 @@ def create_strategy(server: Server, node_ids: Sequence[int]) -> flower.Strategy:
             client = node_ids.index(metadata.dst_node_id)
             own = server.create_job(client, metadata.message_type, round_, metadata)
             content["config"] = ConfigRecord({**content["config"], **own})
-            if app.own_models != "nobody":
+            if app.own_models != "none":
                 content["arrays"] = to_record(app, server.select_model(client))
             message.content = content
         return messages
@@ -227,7 +227,7 @@ def create_legacy_strategy(server: Server, fatal_round: int) -> legacy.Strategy:
             proxy, ins = by_client[client]
             config = ins.config | server.create_job(client, purpose, round_)
             ins = replace(ins, config=config)
-            if app.own_models != "nobody":
+            if app.own_models != "none":
                 ins.parameters = write_model(server.select_model(client))
             yield proxy, ins
 

@@ -26,7 +26,7 @@ MISHAPS = st.tuples(
 ROUNDS = st.builds(
     Round,
     st.sampled_from(["none", "none", "reverse", "drop", "add", "reshape"]),
-    st.sampled_from(["nobody", "nobody", "head", "all", "first", "submodel"]),
+    st.sampled_from(["none", "none", "head", "all", "first", "submodel"]),
     st.lists(OTHERS, max_size=2),
     st.lists(MISHAPS, max_size=2),
 )

@@ -67,7 +67,7 @@ def _uses_initial_arrays(app: App) -> bool:
     """Return whether the clients with initial arrays have nearly all of the model."""
     has_small_head = app.has_ordinary_weights and np.prod(app.arrays[-1].shape) < 400
     is_held = app.initial_arrays != "body" or has_small_head
-    return is_held and app.downlink is True and app.own_models == "nobody"
+    return is_held and app.downlink is True and app.own_models == "none"
 
 
 def check_initial_arrays(app: App, call: Call) -> Iterator[str]:
@@ -117,7 +117,7 @@ def _check_delta(app: App, call: Call, earlier: list[Call], last: int) -> str:
         is_precise |= all(_is_like_first(app, call, index) for index in call.sent)
         label = "catching up"
     require(is_precise, "a client keeps an error", f"{call}: {error:.3g} > {limit:.3g}")
-    return label if app.own_models == "nobody" else "own model"
+    return label if app.own_models == "none" else "own model"
 
 
 def _check_fresh_model(app: App, call: Call, calls: list[Call]) -> Iterator[str]:

@@ -242,7 +242,7 @@ def check_no_warning(record: Record) -> Iterator[str]:
     if is_ordinary and has_defaults and not has_cause:
         warnings = record.warnings
         # The manual promises this one if a client lacks a part of its first model.
-        if app.initial_arrays == "body" or app.own_models != "nobody":
+        if app.initial_arrays == "body" or app.own_models != "none":
             warnings = [w for w in warnings if "different initial arrays" not in w]
         require(not warnings, "an ordinary app gets a warning", warnings)
         yield "ordinary app"

@@ -133,7 +133,7 @@ def _check_model(
         if app.own_models in ("groups", "turns"):
             yield "other group"
         else:
-            yield "missed round" if app.own_models == "nobody" else "other client"
+            yield "missed round" if app.own_models == "none" else "other client"
 
 
 def check_isolation(record: Record) -> Iterator[str]:

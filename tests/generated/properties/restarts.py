@@ -129,7 +129,7 @@ def check_storage(record: Record) -> Iterator[str]:
     if not app.has_ordinary_weights:
         return
     limit = min(2 * len(app.list_connected_clients(1)), app.num_clients)
-    if app.initial_arrays != "nobody":
+    if app.initial_arrays != "none":
         limit += 1  # the model that new clients hold
     sizes = [[x.nbytes for x in job.model.values()] for job in record.sent_jobs]
     array_bytes, model_bytes = max(map(max, sizes)), max(map(sum, sizes))

@@ -94,8 +94,6 @@ class Totals(NamedTuple):
 
 
 _ZERO_TOTALS = Totals()
-#: Fields of `Ledger` that have a value for each round.
-_TABLES = "seconds", "dropped", "gradients", "moments", "errors"
 
 
 @dataclass
@@ -190,21 +188,38 @@ class Ledger:
     def plain(self) -> dict[str, Any]:
         """Return the totals as a state dict for a checkpoint."""
         rows = [
-            (round_, _DIRECTIONS.index(direction), _PURPOSES.index(purpose), *sums)
+            (
+                round_,
+                _DIRECTIONS.index(direction),
+                _PURPOSES.index(purpose),
+                sums.num_messages,
+                sums.size_bytes,
+                sums.dense_bytes,
+                sums.socket_up,
+                sums.socket_down,
+            )
             for (round_, direction, purpose), sums in self.totals.items()
         ]
         width = len(get_args(Kind)) + len(Totals._fields)
+        tables = {
+            "seconds": list(self.seconds.items()),
+            "dropped": list(self.dropped.items()),
+            "gradients": list(self.gradients.items()),
+            "moments": list(self.moments.items()),
+            "errors": list(self.errors.items()),
+        }
+        arrays = []
+        causes = []  # a separate list, which older checkpoints lack
+        for (direction, name, mode, reason, cause), sizes in self._arrays.items():
+            arrays.append((direction, name, mode, reason, *sizes))
+            causes.append(None if cause is None else cause.name)
         return {
             "clients": list(self.clients),
             "totals": np.array(rows, np.int64).reshape(len(rows), width),
             # One JSON string, because a checkpoint stores metadata for each value.
-            "tables": json.dumps(
-                {name: list(getattr(self, name).items()) for name in _TABLES}
-            ),
-            "arrays": json.dumps(
-                [(*kind[:-1], *sums) for kind, sums in self._arrays.items()]
-            ),
-            "causes": json.dumps([cause and cause.name for *_, cause in self._arrays]),
+            "tables": json.dumps(tables),
+            "arrays": json.dumps(arrays),
+            "causes": json.dumps(causes),
             "values": json.dumps([list(self._values.items()), self._without_entry]),
         }
 
@@ -214,20 +229,30 @@ class Ledger:
         plain = {**LEDGER_DEFAULTS, **plain}
         clients = plain["clients"]
         entries = [
-            Entry(round_, clients[i], _DIRECTIONS[link], _PURPOSES[purpose], *sizes)
-            for round_, i, link, purpose, *sizes in plain["entries"].tolist()
+            Entry(
+                round_, clients[i], _DIRECTIONS[direction], _PURPOSES[purpose], *sizes
+            )
+            for round_, i, direction, purpose, *sizes in plain["entries"].tolist()
         ]
         totals = {
-            (round_, _DIRECTIONS[link], _PURPOSES[purpose]): Totals(*sums)
-            for round_, link, purpose, *sums in plain["totals"].tolist()
+            (round_, _DIRECTIONS[direction], _PURPOSES[purpose]): Totals(*sums)
+            for round_, direction, purpose, *sums in plain["totals"].tolist()
         }
-        found = json.loads(plain["tables"]) if "tables" in plain else plain
-        tables = {name: dict(found.get(name, ())) for name in _TABLES}
-        ledger = cls(entries, totals=totals, clients=dict.fromkeys(clients), **tables)
-        rows, causes = (json.loads(plain[k]) for k in ("arrays", "causes"))
-        for (direction, name, mode, text, size, dense), key in zip_longest(
-            rows, causes
-        ):
+        # Older releases stored each table under its own key.
+        tables = json.loads(plain["tables"]) if "tables" in plain else plain
+        ledger = cls(
+            entries,
+            seconds=dict(tables.get("seconds", ())),
+            dropped=dict(tables.get("dropped", ())),
+            gradients=dict(tables.get("gradients", ())),
+            moments=dict(tables.get("moments", ())),
+            errors=dict(tables.get("errors", ())),
+            totals=totals,
+            clients=dict.fromkeys(clients),
+        )
+        causes = json.loads(plain["causes"])
+        for row, key in zip_longest(json.loads(plain["arrays"]), causes):
+            direction, name, mode, text, size, dense = row
             reason = REASONS.get(text, Reason.UNREPORTED)
             cause = Cause.__members__.get(key)
             cost = ArrayCost(name, Mode(mode), reason, size, dense, cause)
@@ -249,22 +274,23 @@ class Ledger:
         ``dense_bytes`` is the uncompressed size of its arrays.
         """
         content = message.content if message.has_content() else None
-        records = [] if content is None else content.array_records.values()
+        size_bytes = 0
+        if content is not None:
+            for record in content.array_records.values():
+                size_bytes += sum(map(len, unique_array_data(record)))
+        socket_up, socket_down = estimate_socket_bytes(
+            content, direction, coalesced=about.capabilities.coalesced
+        )
         self.add(
             Entry(
                 about.round,
                 about.client,
                 direction,
                 about.purpose,
-                sum(
-                    len(data)
-                    for record in records
-                    for data in unique_array_data(record)
-                ),
+                size_bytes,
                 dense_bytes,
-                *estimate_socket_bytes(
-                    content, direction, coalesced=about.capabilities.coalesced
-                ),
+                socket_up,
+                socket_down,
             )
         )
         if content is not None:
@@ -331,8 +357,8 @@ class Ledger:
         """
         sizes = self.moments.setdefault(round_, {})
         self._dense[direction] += dense
-        for what, number in ((direction, size), (f"{direction}_dense", dense)):
-            sizes[what] = sizes.get(what, 0) + number
+        sizes[direction] = sizes.get(direction, 0) + size
+        sizes[f"{direction}_dense"] = sizes.get(f"{direction}_dense", 0) + dense
 
     def add_dropped(self, round_: int) -> None:
         """Count a rejected reply."""
@@ -415,7 +441,7 @@ class Ledger:
         }
         replies = sums["up", "train"]
         dense_down = sum(sums["down", purpose].dense_bytes for purpose in _PURPOSES)
-        return {
+        metrics: dict[str, int | float] = {
             "round": round_,
             "bytes_up": replies.size_bytes,
             "bytes_down": sums["down", "train"].size_bytes,
@@ -430,12 +456,12 @@ class Ledger:
             "extra_gradients": self.gradients.get(round_, 0),
             "num_replies": replies.num_messages,
             "dropped": self.dropped.get(round_, 0),
-            **({"nmse": self.error(round_)} if round_ in self.errors else {}),
-            **{
-                f"bytes_{direction}_moments": size
-                for direction, size in moments.items()
-            },
         }
+        if round_ in self.errors:
+            metrics["nmse"] = self.error(round_)
+        for key, size in moments.items():
+            metrics[f"bytes_{key}_moments"] = size
+        return metrics
 
     def rounds(self) -> list[dict[str, int | float]]:
         """Return the metrics of every round, in order; see `round`."""
@@ -519,25 +545,22 @@ class Ledger:
 
     def compute_array_ratio(self, direction: Direction) -> float:
         """Return `compute_ratio` without metrics and config values."""
-        return self._dense[direction] / sent if (sent := self._sent[direction]) else 1.0
+        sent = self._sent[direction]
+        return self._dense[direction] / sent if sent else 1.0
 
     def summary(self) -> str:
         """Return one line with the traffic and the compression ratios of the run."""
-        sent, dense = zip(*map(self.count_traffic, _DIRECTIONS), strict=True)
-        text = (
-            f"{direction} {format_size(size)} instead of {format_size(whole)} "
-            f"({_format_ratio(size, whole)})"
-            for direction, size, whole in zip(
-                ("sent", "received"), sent, dense, strict=True
-            )
-        )
+        up, dense_up = self.count_traffic("up")
+        down, dense_down = self.count_traffic("down")
+        overall = _format_ratio(up + down, dense_up + dense_down)
         socket_up = sum(t.socket_up for t in self.totals.values())
         socket_down = sum(t.socket_down for t in self.totals.values())
         socket_up += self._without_entry["up"]
         socket_down += self._without_entry["down"]
         return (
-            f"Clients {' and '.join(text)}; overall compression ratio "
-            f"{_format_ratio(sum(sent), sum(dense))}. Estimated traffic including "
+            f"Clients sent {_format_traffic(up, dense_up)} and "
+            f"received {_format_traffic(down, dense_down)}; "
+            f"overall compression ratio {overall}. Estimated traffic including "
             f"Flower's overhead: {format_size(socket_up)} up, "
             f"{format_size(socket_down)} down"
         )
@@ -563,10 +586,20 @@ def format_size(size: int) -> str:
     return f"{value:.{3 - len(str(int(value)))}f} {unit}"
 
 
-def _format_ratio(size: int, whole: int) -> str:
+def _format_traffic(size: int, dense: int) -> str:
+    """Format the bytes of one direction, their uncompressed size and the ratio."""
+    ratio = _format_ratio(size, dense)
+    return f"{format_size(size)} instead of {format_size(dense)} ({ratio})"
+
+
+def _format_ratio(size: int, dense: int) -> str:
     """Format a compression ratio; below 1x, compression has added bytes."""
-    ratio = whole / size if size else 1.0
-    return f"{ratio:.{0 if ratio >= 9.95 else 1 if ratio >= 0.95 else 2}f}x"
+    ratio = dense / size if size else 1.0
+    if ratio >= 9.95:
+        return f"{ratio:.0f}x"
+    if ratio >= 0.95:
+        return f"{ratio:.1f}x"
+    return f"{ratio:.2f}x"
 
 
 #: Keys of `Ledger.round` that are omitted from the log.

@@ -94,7 +94,7 @@ _LEGACY_LINE = "CompressedClient(client, initial_arrays=model)"
 _LOW_RATIO = "%s: %s. These arrays cost most; ledger.arrays() lists all of them.\n%s"
 #: A direction with a lower compression ratio is explained.
 _MIN_RATIO = 5.0
-_LINKS: dict[Direction, str] = {"up": "uplink", "down": "downlink"}
+_DIRECTION_NAMES: dict[Direction, str] = {"up": "uplink", "down": "downlink"}
 _NUM_ROWS = 5  # for each direction
 #: Unexpected reasons with this share of the bytes are worth a warning.
 _WARNING_SHARE = 0.1
@@ -137,35 +137,43 @@ class Advice:
 
     def warn_of_small_budget(self, codec: ModelCodec, error: float) -> None:
         """Warn if the byte budget is so small that it slows down training."""
-        asked = codec.shared_compressor
-        if asked is not None and asked.nmse is None and error > _HIGH_NMSE:
-            better = replace(asked, nmse=_HIGH_NMSE / 2.0)
-            self.warn_once(_SMALL_BUDGET, asked, 100.0 * error, better)
+        used = codec.shared_compressor
+        if used is not None and used.nmse is None and error > _HIGH_NMSE:
+            better = replace(used, nmse=_HIGH_NMSE / 2.0)
+            self.warn_once(_SMALL_BUDGET, used, 100.0 * error, better)
 
     def warn_of_error_floor(self, answer: ParsedReply) -> None:
         """Warn if classic error feedback keeps the model from converging."""
-        asked = answer.pending
-        nmse = answer.reply.manifest.nmse
-        if _ERROR_FLOOR in self._logged or not isinstance(
-            named(asked.request.feedback), EF
-        ):
+        if _ERROR_FLOOR in self._logged:
             return
-        jitter = self._floor.observe(asked.round, asked.client, asked.sent.views)
+        pending = answer.pending
+        if not isinstance(named(pending.request.feedback), EF):
+            return
+        jitter = self._floor.observe(pending.round, pending.client, pending.sent.views)
+        if jitter is None:
+            return
         norms = answer.reply.norms
-        if not jitter or (
-            norms and jitter * asked.sent.norm > _MAX_JITTER * norms.encoded
-        ):
-            return
-        reports_nmse = ModelCodec(asked.request.codec).shared_compressor is not None
-        if nmse > _NEGLIGIBLE_NMSE if reports_nmse else answer.lossy_names:
+        if norms and jitter * pending.sent.norm > _MAX_JITTER * norms.encoded:
+            return  # the server causes this jitter, for example by adding noise
+        reports_nmse = ModelCodec(pending.request.codec).shared_compressor is not None
+        if reports_nmse:
+            is_lossy = answer.reply.manifest.nmse > _NEGLIGIBLE_NMSE
+        else:
+            is_lossy = bool(answer.lossy_names)
+        if is_lossy:
             self.warn_once(_ERROR_FLOOR, WINDOW, 100.0 * jitter)
 
     def warn_of_harmful_rules(self, answer: ParsedReply) -> None:
         """Warn that a rule of the spec string compresses arrays that need all bits."""
         plans, reason = answer.parts.plans, Reason.HARMFUL_RULE
         if names := [name for name, plan in plans.items() if plan.reason is reason]:
-            texts = format_array_names(names), reason.rule.message, reason.rule.setting
-            self.warn_once(_HARMFUL_RULE, answer.pending.client, *texts)
+            self.warn_once(
+                _HARMFUL_RULE,
+                answer.pending.client,
+                format_array_names(names),
+                reason.rule.message,
+                reason.rule.setting,
+            )
 
     def warn_of_exceeded_limit(
         self, direction: Direction, codec: ModelCodec, costs: Sequence[ArrayCost]
@@ -173,16 +181,20 @@ class Advice:
         """Warn that a message exceeds the limit of a `Budget`, and name the cause."""
         limit = codec.size_limit
         size = sum(cost.size_bytes for cost in costs)
-        if limit is not None and size > limit:
-            outside = [cost for cost in costs if cost.reason not in _WITHIN_LIMIT]
-            cause = _CATCHING_UP if direction == "down" else _LARGE_MASKS
-            kind = cause
-            if 2 * sum(cost.size_bytes for cost in outside) >= size - limit:
-                cost = max(outside, key=attrgetter("size_bytes"))
-                kind = (cost.cause or cost.reason.rule).message
-                cause = f"{cost.name[:_MAX_NAME]!r} {kind}"
-            template = _EXCEEDED_LIMIT.format(_LINKS[direction])
-            self.warn_once(template, size, limit, cause, kind=kind)
+        if limit is None or size <= limit:
+            return
+        outside = [cost for cost in costs if cost.reason not in _WITHIN_LIMIT]
+        if 2 * sum(cost.size_bytes for cost in outside) >= size - limit:
+            # Arrays that the limit does not cover explain at least half of the excess.
+            cost = max(outside, key=attrgetter("size_bytes"))
+            kind = (cost.cause or cost.reason.rule).message
+            cause = f"{cost.name[:_MAX_NAME]!r} {kind}"
+        elif direction == "down":
+            kind = cause = _CATCHING_UP
+        else:
+            kind = cause = _LARGE_MASKS
+        template = _EXCEEDED_LIMIT.format(_DIRECTION_NAMES[direction])
+        self.warn_once(template, size, limit, cause, kind=kind)
 
     def warn_of_clipping(self, bound: float, *, has_share: bool) -> None:
         """Warn that clients clip their updates, and say what becomes of the bound."""
@@ -211,7 +223,7 @@ class Advice:
 
     def _warn_of_large_values(self, ledger: Ledger) -> None:
         """Name the largest metric or config value, if such values cost much."""
-        for direction, link in _LINKS.items():
+        for direction, direction_name in _DIRECTION_NAMES.items():
             values = ledger.count_values(direction)
             sent, _ = ledger.count_traffic(direction)
             if values.total() <= max(_WARNING_SHARE * sent, _MIN_BYTES):
@@ -220,9 +232,13 @@ class Advice:
             count = sum(t.num_messages for (_, own, _), t in totals if own == direction)
             if values.total() > _MIN_VALUE_BYTES * count:
                 ((key, size),) = values.most_common(1)
-                sizes = map(format_size, (values.total(), sent))
-                template = _LARGE_VALUES.format(link)
-                self.warn_once(template, *sizes, key, format_size(size))
+                self.warn_once(
+                    _LARGE_VALUES.format(direction_name),
+                    format_size(values.total()),
+                    format_size(sent),
+                    key,
+                    format_size(size),
+                )
 
     def warn_of_low_ratios(self, ledger: Ledger, round_: int) -> None:
         """Warn once of arrays that keep a ratio low, by a cost that was not chosen.
@@ -236,11 +252,13 @@ class Advice:
         for direction, rows in self._list_low_ratios(ledger).items():
             later = [row for row in rows if row["reason"] != Reason.INITIAL]
             unexpected = [r for r in later if not REASONS[r["reason"]].rule.is_expected]
-            costs, total = (sum(r["bytes"] for r in x) for x in (unexpected, later))
+            costs = sum(row["bytes"] for row in unexpected)
+            total = sum(row["bytes"] for row in later)
             is_low = sum(row["bytes_dense"] for row in later) < _MIN_RATIO * total
             if is_low and costs > max(_WARNING_SHARE * total, _MIN_BYTES):
-                top = rows[:_NUM_ROWS]
-                shown[direction] = top + [r for r in unexpected[:1] if r not in top]
+                shown[direction] = rows[:_NUM_ROWS]
+                if unexpected[0] not in shown[direction]:  # the cause of the warning
+                    shown[direction].append(unexpected[0])
         self._log_table(WARNING, ledger, shown)
         self._warn_of_large_values(ledger)
 
@@ -252,29 +270,44 @@ class Advice:
             return
         low = self._list_low_ratios(ledger)
         rows = ledger.arrays()
-        total, dense = map(sum, zip(*map(ledger.count_traffic, _LINKS), strict=True))
+        sent_up, dense_up = ledger.count_traffic("up")
+        sent_down, dense_down = ledger.count_traffic("down")
+        total = sent_up + sent_down
         initial = ("down", Reason.INITIAL)
         size = sum(r["bytes"] for r in rows if (r["direction"], r["reason"]) == initial)
         if total > size > max(total // 2, _MIN_BYTES):
             line = _LEGACY_LINE if self.is_legacy else _MOD_LINE
-            arguments = *map(format_size, (size, total)), line, dense / (total - size)
-            self.warn_once(_INITIAL_MODEL, *arguments, level=INFO)
+            possible_ratio = (dense_up + dense_down) / (total - size)
+            self.warn_once(
+                _INITIAL_MODEL,
+                format_size(size),
+                format_size(total),
+                line,
+                possible_ratio,
+                level=INFO,
+            )
             low.pop("down", None)  # its table would say the same
-        self._log_table(INFO, ledger, {link: low[link][:_NUM_ROWS] for link in low})
+        shown = {direction: low[direction][:_NUM_ROWS] for direction in low}
+        self._log_table(INFO, ledger, shown)
         self._warn_of_large_values(ledger)
         log(INFO, "Compressed: %s", self._summary)
 
     def _list_low_ratios(self, ledger: Ledger) -> dict[Direction, _Rows]:
         """Return the rows of each direction with a low ratio that is not explained."""
         low = [
-            link
-            for link in _LINKS
-            if link not in self._explained
-            and ledger.compute_array_ratio(link) < _MIN_RATIO
+            direction
+            for direction in _DIRECTION_NAMES
+            if direction not in self._explained
+            and ledger.compute_array_ratio(direction) < _MIN_RATIO
         ]
-        every = [row for row in ledger.arrays() if row["bytes"]] if low else []
-        found = {link: [r for r in every if r["direction"] == link] for link in low}
-        return {link: rows for link, rows in found.items() if rows}
+        if not low:
+            return {}  # without sorting all arrays in every round
+        every = [row for row in ledger.arrays() if row["bytes"]]
+        found = {
+            direction: [r for r in every if r["direction"] == direction]
+            for direction in low
+        }
+        return {direction: rows for direction, rows in found.items() if rows}
 
     def _log_table(
         self, level: int, ledger: Ledger, shown: Mapping[Direction, _Rows]
@@ -282,7 +315,7 @@ class Advice:
         if shown:
             self._explained.update(shown)
             ratios = (
-                f"the {_LINKS[direction]}'s compression ratio is only "
+                f"the {_DIRECTION_NAMES[direction]}'s compression ratio is only "
                 f"{ledger.compute_ratio(direction):.1f}x"
                 for direction in shown
             )
@@ -300,17 +333,27 @@ def format_array_table(rows: Sequence[Mapping[str, Any]]) -> str:
         causes.setdefault(key, []).append(name)
         sizes = (format_size(row[key]) for key in ("bytes", "bytes_dense"))
         cells.append(
-            (_LINKS[row["direction"]], name, *sizes, row["mode"], row["reason"])
+            (
+                _DIRECTION_NAMES[row["direction"]],
+                name,
+                *sizes,
+                row["mode"],
+                row["reason"],
+            )
         )
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in cells]
     for (reason, explanation, setting), names in causes.items():
-        subject = "each of " * (len(set(names)) > 1) + ", ".join(dict.fromkeys(names))
-        advice = f" To change that: {setting}." * bool(setting)
-        lines.append(f"{reason}: {subject} {explanation}.{advice}")
+        subject = ", ".join(dict.fromkeys(names))
+        if len(set(names)) > 1:
+            subject = f"each of {subject}"
+        line = f"{reason}: {subject} {explanation}."
+        if setting:
+            line += f" To change that: {setting}."
+        lines.append(line)
     return "\n".join(f"\t{line}" for line in lines)
 
 
 def format_array_names(names: Sequence[str]) -> str:
     """Format the first five array names for the log."""
-    return ", ".join(map(repr, names[:5])) + (", ..." if names[5:] else "")
+    return ", ".join(map(repr, names[:5])) + (", ..." if len(names) > 5 else "")

@@ -77,9 +77,11 @@ class AsynchronousGossip(Decentralised):
             checkpoint=checkpoint,
         )
         n = topology.num_nodes
-        given_speeds = (
-            split_names(speeds) if isinstance(speeds, str) else speeds or [1.0] * n
-        )
+        given_speeds: Sequence[str | float]
+        if isinstance(speeds, str):
+            given_speeds = split_names(speeds)
+        else:
+            given_speeds = speeds or [1.0] * n
         self.speeds = tuple(
             values.parse_float(self.name, "speeds", speed) for speed in given_speeds
         )
@@ -125,7 +127,8 @@ class AsynchronousGossip(Decentralised):
 
     def steps_due(self, vertex: int, round_: int) -> tuple[int, int]:
         """Assign one local step to the node whose clock ticked, and none to others."""
-        return self._ticks[vertex], int(vertex == self.tick_at(round_ - 1).vertex)
+        num_steps = 1 if vertex == self.tick_at(round_ - 1).vertex else 0
+        return self._ticks[vertex], num_steps
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid

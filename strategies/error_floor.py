@@ -38,32 +38,31 @@ class ErrorFloorDetector:
     _previous_clients: set[str] = field(default_factory=set)
     _models: deque[Entries] = field(default_factory=lambda: deque(maxlen=WINDOW + 1))
 
-    def observe(self, round_: int, client: str, model: Arrays) -> float:
+    def observe(self, round_: int, client: str, model: Arrays) -> float | None:
         """Record that a client trained a model; return the jitter if the run stalls.
 
         The jitter is the root mean square change per round, relative to the model's
-        norm. The result is 0 while the run makes progress.
+        norm. The result is None while the run makes progress.
         """
-        if round_ <= self._round:
+        if round_ <= self._round:  # one model per round is examined
             self._clients.add(client)
-            return 0.0
+            return None
         parts = [sample_entries(x) for x in model.values() if x.dtype.kind == "f"]
         entries = np.concatenate([np.empty(0), *parts])
         entries = np.nan_to_num(entries, posinf=0.0, neginf=0.0)
-        if self._clients != self._previous_clients or (
-            self._models and len(self._models[-1]) != len(entries)
-        ):
+        is_resized = bool(self._models) and len(self._models[-1]) != len(entries)
+        if is_resized or self._clients != self._previous_clients:
             self._models.clear()
         self._round = round_
         self._previous_clients, self._clients = self._clients, {client}
         self._models.append(entries)
-        return self._jitter() if len(self._models) > WINDOW else 0.0
+        return self._jitter() if len(self._models) > WINDOW else None
 
-    def _jitter(self) -> float:
+    def _jitter(self) -> float | None:
         models = np.stack(self._models)
         with np.errstate(all="ignore"):  # a model may be zero, or huge
             steps = np.square(np.diff(models, axis=0)).sum()
             progress = np.square(models[-1] - models[0]).sum() / steps
             jitter = np.sqrt(steps / WINDOW / np.square(models[-1]).sum())
         is_stalled = progress < _MAX_PROGRESS and _MIN_JITTER < jitter < np.inf
-        return float(jitter) if is_stalled else 0.0
+        return float(jitter) if is_stalled else None

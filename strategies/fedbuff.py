@@ -158,7 +158,7 @@ class FedBuff(FedAvg):
         if self.version.arrays is not arrays or self.version.number != server_round:
             self.version = Version(server_round, arrays)
         nodes = list(grid.get_node_ids())
-        busy = {begun.message.metadata.dst_node_id for begun in self.under_way}
+        busy = {job.message.metadata.dst_node_id for job in self.under_way}
         idle = [node for node in nodes if node not in busy | self.evaluating]
         count = min(self.concurrency - len(self.under_way), len(idle))
         if len(nodes) < self.min_available_nodes:
@@ -173,12 +173,12 @@ class FedBuff(FedAvg):
         content = RecordDict(
             {self.arrayrecord_key: arrays, self.configrecord_key: config}
         )
-        asked = [
+        messages = [
             Message(content, node, MessageType.TRAIN)
             for node in random.sample(idle, count)
         ]
-        self.under_way += [TrainingJob(message, self.version) for message in asked]
-        return asked
+        self.under_way += [TrainingJob(message, self.version) for message in messages]
+        return messages
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
@@ -192,13 +192,13 @@ class FedBuff(FedAvg):
         """
         for reply in replies:
             request = reply.metadata.reply_to_message_id
-            ids = [begun.message.metadata.message_id for begun in self.under_way]
+            ids = [job.message.metadata.message_id for job in self.under_way]
             if request not in ids:
                 continue  # late or repeated
-            begun = self.under_way.pop(ids.index(request))
-            reason = self._add_to_buffer(reply, begun.version, server_round)
+            job = self.under_way.pop(ids.index(request))
+            reason = self._add_to_buffer(reply, job.version, server_round)
             if reason:
-                node = begun.message.metadata.dst_node_id
+                node = job.message.metadata.dst_node_id
                 text = "%s: no usable update from node %s: %s"
                 log(WARNING, text, type(self).__name__, node, reason)
             errors = [reply] if reply.has_error() else []
@@ -215,7 +215,7 @@ class FedBuff(FedAvg):
         self._empty_buffer()
         return arrays, metrics
 
-    def _add_to_buffer(self, reply: Message, begun: Version, server_round: int) -> str:
+    def _add_to_buffer(self, reply: Message, base: Version, server_round: int) -> str:
         """Add an update to the buffer; return the reason for a rejection, if any."""
         if reply.has_error():
             return str(reply.error.reason)
@@ -227,14 +227,15 @@ class FedBuff(FedAvg):
         new = {
             name: array.numpy() for record in records for name, array in record.items()
         }
-        shapes = {name: tuple(array.shape) for name, array in begun.arrays.items()}
+        shapes = {name: tuple(array.shape) for name, array in base.arrays.items()}
         if len(records) != 1 or {name: x.shape for name, x in new.items()} != shapes:
             return "expected one ArrayRecord with the arrays of the model"
-        age, examples = server_round - begun.number, float(weights[0])
+        age, examples = server_round - base.number, float(weights[0])
         weight = examples * self.staleness(age)
         for name, value in new.items():
-            before, factor = begun.arrays[name].numpy(), self.server_learning_rate
+            before, factor = base.arrays[name].numpy(), self.server_learning_rate
             if _is_averaged(name, before, value):
+                # A sum of stale deltas could make a variance negative.
                 before, factor = self.version.arrays[name].numpy(), 1.0
             change = value.astype(np.result_type(value, np.float32)) - before
             change *= factor * weight
@@ -248,14 +249,16 @@ class FedBuff(FedAvg):
 
     def _new_version(self) -> ArrayRecord:
         """Return the global model plus the weighted mean of the buffered updates."""
-        total, arrays = sum(self.examples) or 1.0, {}
+        total = sum(self.examples) or 1.0  # without examples, the sums are zero too
+        arrays = {}
         for name, array in self.version.arrays.items():
             old = array.numpy()
             new = old + self.buffered[name] / total
             # An integer array stays integer only if clients return it so: counters do,
             # weights that were initialized with integers do not.
             dtype = old.dtype if old.dtype.kind == "f" else np.dtype(self.dtypes[name])
-            new = np.rint(new) if dtype.kind in "iu" else new
+            if dtype.kind in "iu":
+                new = np.rint(new)
             arrays[name] = Array(np.asarray(new, dtype))
         return ArrayRecord(arrays)
 

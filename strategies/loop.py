@@ -92,9 +92,9 @@ class TrainingProgress:
     def _serialize_table(self, table: str) -> NDArray[np.uint8]:
         """Return a metrics table as JSON lines; each round is serialized only once."""
         lines = self._lines.setdefault(table, {})
-        for number, metrics in getattr(self.result, table).items():
-            if number not in lines:
-                lines[number] = json.dumps([number, dict(metrics.items())]).encode()
+        for round_, metrics in getattr(self.result, table).items():
+            if round_ not in lines:
+                lines[round_] = json.dumps([round_, dict(metrics.items())]).encode()
         return np.frombuffer(b"\n".join(lines.values()), np.uint8)
 
     @classmethod
@@ -102,12 +102,17 @@ class TrainingProgress:
         """Restore the progress from its state in a checkpoint."""
         result = Result()
         for table, rows in zip(_TABLES, plain["metrics"], strict=True):
-            for number, metrics in map(json.loads, rows.tobytes().splitlines()):
-                getattr(result, table)[number] = MetricRecord(metrics)
+            for round_, metrics in map(json.loads, rows.tobytes().splitlines()):
+                getattr(result, table)[round_] = MetricRecord(metrics)
         if plain["aggregated"]:
             result.arrays = plain["arrays"]
-        first, is_evaluated = list(plain["first"]), plain["evaluated"]
-        return cls(plain["arrays"], plain["round"], result, first, is_evaluated)
+        return cls(
+            arrays=plain["arrays"],
+            round=plain["round"],
+            result=result,
+            first=list(plain["first"]),
+            is_evaluated=plain["evaluated"],
+        )
 
 
 @dataclass
@@ -137,16 +142,16 @@ class Patience:
         usable: bool,
         answered: bool = False,
         errors: Sequence[Message] = (),
-        number: int = 1,
+        count: int = 1,
     ) -> None:
-        """Count ``number`` more rounds or requests, with or without a usable reply.
+        """Count ``count`` more rounds or requests, with or without a usable reply.
 
         Raises
         ------
         ProtocolError
             If too many in a row had no usable reply.
         """
-        self.num_empty = 0 if usable else self.num_empty + number
+        self.num_empty = 0 if usable else self.num_empty + count
         if self.num_empty < self.most:
             return
         why = "no node answered; check that the nodes are running, or raise the timeout"
@@ -244,7 +249,7 @@ def run_rounds(
 
     def evaluate() -> None:
         nonlocal evaluating
-        if progress.round:
+        if progress.round > 0:  # as in Flower, clients skip the initial model
             evaluating = list(
                 strategy.configure_evaluate(
                     progress.round, progress.arrays, plan.evaluate_config, plan.grid
@@ -263,35 +268,38 @@ def run_rounds(
             return replies
         ids = {request.metadata.message_id for request in evaluating}
         evaluating = None
-        parts = (list[Message](), list[Message]())
+        updates = []
+        evaluations = []
         for reply in replies:
-            is_trained = trains and reply.metadata.reply_to_message_id not in ids
-            parts[is_trained].append(reply)
-        metrics = strategy.aggregate_evaluate(progress.round, parts[False])
+            if trains and reply.metadata.reply_to_message_id not in ids:
+                updates.append(reply)
+            else:
+                evaluations.append(reply)
+        metrics = strategy.aggregate_evaluate(progress.round, evaluations)
         if metrics is not None:
             text = "Evaluation of round %s by clients: %s"
             log(INFO, text, progress.round, metrics)
             result.evaluate_metrics_clientapp[progress.round] = metrics
-        return parts[True]
+        return updates
 
     if not progress.is_evaluated:
         evaluate()
-    for number in plan.rounds_left(progress):
+    for round_ in plan.rounds_left(progress):
         log(INFO, "")
-        log(INFO, "[ROUND %s/%s]", number, plan.num_rounds)
+        log(INFO, "[ROUND %s/%s]", round_, plan.num_rounds)
         requests = strategy.configure_train(
-            number, progress.arrays, plan.train_config, plan.grid
+            round_, progress.arrays, plan.train_config, plan.grid
         )
         clients.send(requests)
-        arrays, metrics = strategy.aggregate_train(number, receive_replies(trains=True))
+        arrays, metrics = strategy.aggregate_train(round_, receive_replies(trains=True))
         if arrays is not None:
             progress.arrays = result.arrays = arrays
-        progress.record_train_metrics(number, metrics)
-        progress.round = number
+        progress.record_train_metrics(round_, metrics)
+        progress.round = round_
         progress.is_evaluated = False
         save()
         evaluate()
-        if plan.should_stop_after(number, result):
+        if plan.should_stop_after(round_, result):
             break
     if evaluating is not None:
         receive_replies()

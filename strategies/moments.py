@@ -71,6 +71,15 @@ class _Means:
 
 
 @dataclass(frozen=True)
+class _SentRequest:
+    """The request for a client's moments, and the means that were sent with it."""
+
+    round: int
+    request: Request
+    means: _Means
+
+
+@dataclass(frozen=True)
 class _ClientMoments:
     """The moments of one client, not yet decoded."""
 
@@ -140,8 +149,8 @@ class MomentAverage:
     trained: dict[str, int] = field(default_factory=dict)
     _round: int = 0
     _model_bytes: int = 0
-    #: Round, request and means of the last message to each client.
-    _asked: dict[str, tuple[int, Request, _Means]] = field(default_factory=dict)
+    #: The last request to each client.
+    _requests: dict[str, _SentRequest] = field(default_factory=dict)
     _received: dict[str, bytes] = field(default_factory=dict)
     _answers: list[_ClientMoments] = field(default_factory=list)
     _limits: dict[str, NormLimit] = field(default_factory=dict)
@@ -170,7 +179,7 @@ class MomentAverage:
     def attach_requests(
         self,
         messages: Mapping[str, Message],
-        asked: Mapping[str, PendingRequest],
+        pending: Mapping[str, PendingRequest],
         shared: Request,
         ledger: Ledger,
     ) -> None:
@@ -178,7 +187,7 @@ class MomentAverage:
 
         Parameters
         ----------
-        messages, asked : Mapping
+        messages, pending : Mapping
             The messages and their pending requests, by client key. Clients of releases
             without support for moments get none.
         shared : Request
@@ -191,17 +200,18 @@ class MomentAverage:
         SettingError
             If the strategy uses a record of the same name.
         """
-        pending = next(iter(asked.values()))
+        first = next(iter(pending.values()))
         # A custom loop does not signal the end of a round.
-        if pending.round != self._round:
+        if first.round != self._round:
             self.average(ledger)
-        self._round, self._model_bytes = pending.round, pending.sent.num_bytes
+        self._round = first.round
+        self._model_bytes = first.sent.num_bytes
         draws = stream(self.seed, "moments", self._round)
         written: dict[tuple[Moments, int, tuple[str, ...]], _Means] = {}
         averaged = self.settings.averaged(self._round)
         stay = [f"{k}*" for k in (FIRST, SECOND, STEPS) if k not in averaged]
         for client, message in messages.items():
-            settings = moments_for(asked[client].capabilities, self.settings)
+            settings = moments_for(pending[client].capabilities, self.settings)
             if settings is None:
                 self.advice.warn_once(_OLD, client)
                 continue
@@ -212,12 +222,19 @@ class MomentAverage:
                     "reserved for optimizer moments; rename it, or remove moments="
                 )
                 raise SettingError(msg)
-            last = self.trained.get(client, 0)
-            kinds = tuple(k for k, made in self.averaged.items() if made >= last)
-            encoding_key = settings, asked[client].capabilities.protocol_version, kinds
-            if encoding_key not in written:
-                written[encoding_key] = self._compress_means(*encoding_key, draws)
-            means, codec = written[encoding_key], settings.up(self._round)
+            # The client already has the means from before its last round.
+            last = self.trained.get(client)
+            kinds = tuple(
+                kind
+                for kind, round_ in self.averaged.items()
+                if last is None or round_ >= last
+            )
+            version = pending[client].capabilities.protocol_version
+            key = settings, version, kinds
+            if key not in written:
+                written[key] = self._compress_means(settings, version, kinds, draws)
+            means = written[key]
+            codec = settings.up(self._round)
             opened = self.feedback_state.open_request(client, shared)
             request = replace(
                 opened,
@@ -227,7 +244,7 @@ class MomentAverage:
                 personal=(*shared.personal, *stay),
                 weight=self.feedback_state.client_weight(client, individually=True),
             )
-            self._asked[client] = self._round, request, means
+            self._requests[client] = _SentRequest(self._round, request, means)
             data = MomentsMessage(request.pack(), means.layout, means.payload).pack()
             ledger.add_moments(
                 self._round, "down", len(data), dense=num_bytes(means.layout)
@@ -273,30 +290,29 @@ class MomentAverage:
         client = answer.pending.client
         num_examples = answer.num_examples
         data = self._received.pop(client, None)
-        asked = self._asked.pop(client, None)
-        self.trained[client] = self._round if asked is None else asked[0]
+        sent = self._requests.pop(client, None)
+        self.trained[client] = self._round if sent is None else sent.round
         kinds = self.settings.averaged(self._round)
         # Clients do not store averaged moments, so if no new mean is computed they must
         # be sent the previous one again.
         self.averaged |= dict.fromkeys(self.averaged.keys() & kinds, self._round)
-        if asked is None or not num_examples or not kinds:
+        if sent is None or not num_examples or not kinds:
             return
         if data is None:
             self.advice.warn_once(_MISSING, client)
             return
-        _, request, sent = asked
         try:
             reply = Reply.unpack(data)
-            layout = reply.manifest.new or sent.layout
+            layout = reply.manifest.new or sent.means.layout
             _check_layout(layout, self._model_bytes)
         except CompressionError as error:
             self._log_discarded(client, error)
             return
         ledger.add_moments(self._round, "up", dense=num_bytes(layout))
         ledger.add_seconds(self._round, "encode", reply.encode_seconds)
-        weight = read_weight(request, reply, num_examples)
+        weight = read_weight(sent.request, reply, num_examples)
         self._answers.append(
-            _ClientMoments(client, reply, layout, num_examples, weight, sent)
+            _ClientMoments(client, reply, layout, num_examples, weight, sent.means)
         )
 
     def average(self, ledger: Ledger) -> None:
@@ -304,7 +320,8 @@ class MomentAverage:
         answers, self._answers = self._answers, []
         if not answers:
             return
-        begin, total = time.perf_counter(), 0.0
+        begin = time.perf_counter()
+        total = 0.0
         forms = Counter(tuple(answer.layout.items()) for answer in answers)
         usual = dict(forms.most_common(1)[0][0])
         sums = {n: torch.zeros(t.shape, dtype=torch.float64) for n, t in usual.items()}

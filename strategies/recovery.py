@@ -104,16 +104,19 @@ class Recovery:
         A large last good model would double each checkpoint, so it is stored only after
         clients have failed.
         """
-        read = self.last_good_model if self.fallback or not self._is_large else None
+        stores_model = self.fallback is not Fallback.NONE or not self._is_large
+        model = None
+        if stores_model and self.last_good_model is not None:
+            model = self.last_good_model()
         has_failed = self.cause is Cause.CLIENTS_FAILED
         return {
             "exact": list(exact),
-            "fallback": int(self.fallback) if has_failed else 0,
+            "fallback": int(self.fallback if has_failed else Fallback.NONE),
             "permanent": int(self._permanent),
             "worked": self._has_worked,
             "given_up": self._has_given_up,
             "lossy": list(self.lossy),
-            "model": read() if read else None,
+            "model": model,
         }
 
     def load_state_dict(
@@ -129,16 +132,18 @@ class Recovery:
         self._permanent = Fallback(plain["permanent"])
         self._has_worked = plain["worked"]
         self._has_given_up = plain["given_up"]
-        if self._permanent:
+        if self._permanent is not Fallback.NONE:
             what = "compression" if self.uncompressed else "downlink compression"
             log(WARNING, _RESUMED, who, what)
 
     @property
     def fallback(self) -> Fallback:
         """The fallback of the next round."""
-        return (
-            Fallback.UNCOMPRESSED if self.uncompressed else Fallback(self.exact_model)
-        )
+        if self.uncompressed:
+            return Fallback.UNCOMPRESSED
+        if self.exact_model:
+            return Fallback.EXACT_MODEL
+        return Fallback.NONE
 
     def _set_fallback(self, fallback: Fallback) -> None:
         self.uncompressed = fallback >= Fallback.UNCOMPRESSED
@@ -193,6 +198,7 @@ class Recovery:
         if not raised or not names or self._has_given_up:
             return None
         period = "for one round" if self._has_worked else "from now on"
+        # Placeholders show whether a step-ahead changes the models that clients train.
         residuals = dict.fromkeys(self.lossy, torch.zeros(1, dtype=torch.float32))
         model, action = None, ""
         if not self.exact_model and (sent_lossy or feedback.begin(residuals)):

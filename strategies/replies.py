@@ -60,9 +60,8 @@ def replace_reply_records(
     if weight is not None:
         key = next(iter(message.content.metric_records))
         metrics = MetricRecord(dict(message.content.metric_records[key].items()))
-        old = metrics[weight[0]]
-        value = weight[1]
-        metrics[weight[0]] = int(value) if isinstance(old, int) else value
+        name, value = weight
+        metrics[name] = int(value) if isinstance(metrics[name], int) else value
         content[key] = metrics
     other = copy(message)
     other.content = content
@@ -153,10 +152,13 @@ class ParsedReply(ReceivedReply):
         reply = Reply.unpack(reply_bytes(message))
         metrics = message.content.metric_records
         request = pending.request
-        optional = request.needs_individual_update
-        number = read_num_examples(metrics, request.weight_key, optional=optional)
-        weight = read_weight(request, reply, number)
-        if not weight or not (number or optional):
+        # A strategy that gets individual updates may weight them in its own way.
+        is_individual = request.needs_individual_update
+        num_examples = read_num_examples(
+            metrics, request.weight_key, optional=is_individual
+        )
+        weight = read_weight(request, reply, num_examples)
+        if weight == 0 or (num_examples == 0 and not is_individual):
             raise WireError(_NO_EXAMPLES)
         if request.takes_slices and reply.manifest.resized:
             sliced = cut_model(pending.sent, reply.manifest.resized)
@@ -175,10 +177,21 @@ class ParsedReply(ReceivedReply):
         )
         replaced = pending.sent.find_replaced_arrays(parts)
         degenerate = find_degenerate_arrays(replaced, NumpyViews(exact))
-        if optional:
+        if is_individual:  # the strategy judges arrays that the server did not send
             degenerate = degenerate.intersection(replaced)
-        decoded = reply, parts, encoded, corrections, exact, costs
-        return cls(pending, message, degenerate, *decoded, number, weight)
+        return cls(
+            pending=pending,
+            message=message,
+            degenerate=degenerate,
+            reply=reply,
+            parts=parts,
+            encoded=encoded,
+            corrections=corrections,
+            exact=exact,
+            costs=costs,
+            num_examples=num_examples,
+            weight=weight,
+        )
 
     @property
     def staged_update(self) -> StagedUpdate:
@@ -199,17 +212,19 @@ class ParsedReply(ReceivedReply):
     @property
     def deltas(self) -> list[str]:
         """Arrays of the model that were compressed without the model as their base."""
-        known = filter(self.pending.sent.arrays.__contains__, self.parts.lossy)
+        known = (name for name in self.parts.lossy if name in self.pending.sent.arrays)
         return [name for name in known if self.parts.plans[name].base is None]
 
     @cached_property
     def opaque(self) -> tuple[str, ...]:
         """Arrays that the strategy receives as text or bytes."""
-        views, names = self.pending.sent.views, list[str]()
+        views = self.pending.sent.views
+        names = list[str]()
         for name, t in self.parts.layout.items():
             if t.dtype.itemsize == 1:
                 x = self.exact[name].numpy() if name in self.exact else views[name]
-                names += [name] * is_opaque(x)
+                if is_opaque(x):
+                    names.append(name)
         return tuple(names)
 
     @property
@@ -297,7 +312,8 @@ class ParsedReply(ReceivedReply):
         """
 
         def read_update(name: str) -> Tensor:
-            self.update = self.update or self.decode_update()
+            if not self.update:
+                self.update = self.decode_update()
             return self.update[name]
 
         records = self.reconstruct(read_update).create_records()
@@ -336,7 +352,8 @@ def _list_costs(
     ``bypass`` is the reason why the arrays are not compressed, if there is one for all.
     """
     dense = {name: t.numel * t.dtype.itemsize for name, t in parts.layout.items()}
-    sizes, costs = divide_group_sizes(groups, dense), []
+    sizes = divide_group_sizes(groups, dense)
+    costs = []
     for name, plan in parts.plans.items():
         cost = ArrayCost(name, plan.mode, plan.reason, sizes[name], dense[name])
         if bypass and (plan.is_lossy or bypass is Reason.OTHER_MESSAGE):

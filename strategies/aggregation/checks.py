@@ -30,15 +30,15 @@ def find_degenerate_arrays(sent: Arrays, returned: Arrays) -> frozenset[str]:
     """
     names = set()
     for name, x in returned.items():
-        old, limit = sent.get(name, np.empty(0)).reshape(-1), _MAX_PLAUSIBLE
+        old = sent.get(name, np.empty(0)).reshape(-1)
+        limit = _MAX_PLAUSIBLE
         if old.dtype.kind == "f":
             limit = min(limit, float(np.finfo(old.dtype).max))
         if not x.size or (-limit <= float(x.min()) and float(x.max()) <= limit):
             continue
-        if (
-            len(old) != x.size
-            or (_are_within(old, limit) > _are_within(x, limit)).any()
-        ):
+        # Entries that were out of range before, as in an attention mask, may stay so.
+        is_resized = len(old) != x.size
+        if is_resized or (_are_within(old, limit) & ~_are_within(x, limit)).any():
             names.add(name)
     return frozenset(names)
 
@@ -51,7 +51,9 @@ def _are_within(x: NDArray[Any], limit: float) -> NDArray[np.bool_]:
 def check_correction(name: str, correction: Correction, *, is_delta: bool) -> None:
     """Raise `WireError` unless a reply's correction sets plausible variances."""
     values, updates = correction.values, correction.updates
-    is_valid = ((values > 0.0) | is_delta) & (abs(values) <= _MAX_PLAUSIBLE)
+    is_valid = abs(values) <= _MAX_PLAUSIBLE
+    if not is_delta:  # a variance is positive, but its change need not be
+        is_valid &= values > 0.0
     is_plausible = (
         len(updates) == len(values) and (abs(updates) <= _MAX_PLAUSIBLE).all()
     )
@@ -86,8 +88,12 @@ def find_minority(
     first. If that singles out none of three or more different replies, the app is at
     fault, and all of them are left for Flower to report.
     """
-    counts, as_sent = Counter(forms), as_sent or [False] * len(forms)
-    if len(counts) <= 1 or (len(counts) == len(forms) > 2 and sum(as_sent) != 1):
+    counts = Counter(forms)
+    if len(counts) <= 1:
+        return {}
+    as_sent = as_sent or [False] * len(forms)
+    all_differ = len(counts) == len(forms)
+    if all_differ and len(forms) > 2 and as_sent.count(True) != 1:
         return {}
     usual = max(range(len(forms)), key=lambda i: (counts[forms[i]], as_sent[i]))
     return {i: usual for i, form in enumerate(forms) if form != forms[usual]}

@@ -22,6 +22,7 @@ _STRICT_TOLERANCE = 1e-5
 #: Repeated updates and updates of signs have equal norms without clipping.
 _DIFFERENT, _MIN_DIFFERENCE = 10.0, 1e-5
 _HISTORY_LENGTH = 64  # for rounds with few clients, and replies that arrive one by one
+_TOTAL = 1  # the index of `UpdateNorms.total`, and of its bound
 
 
 @dataclass
@@ -44,11 +45,14 @@ class ClippingBound:
         """Look for evidence in new updates; one above a bound disproves that bound."""
         self._history.extend(updates)
         for i, bound in enumerate(self.bounds):
-            if any(norms[i] > (1.0 + _TOLERANCE) * bound for norms in updates):
-                bound = 0.0
             # An adaptive bound may have fallen, so the newest updates come first.
-            found = _find_bound(updates, i) or _find_bound(self._history, i)
-            self.bounds[i] = found or bound
+            found = _find_bound(updates, i)
+            if found is None:
+                found = _find_bound(self._history, i)
+            if found is not None:
+                self.bounds[i] = found
+            elif any(norms[i] > (1.0 + _TOLERANCE) * bound for norms in updates):
+                self.bounds[i] = 0.0
 
     def compute_limit(self, norms: UpdateNorms) -> float:
         """Return the largest norm that an update's encoded arrays may arrive with."""
@@ -60,21 +64,22 @@ class ClippingBound:
         return math.sqrt(min(squares, default=math.inf))
 
 
-def _find_bound(updates: Sequence[UpdateNorms], i: int) -> float:
-    """Return the largest norm if several different updates share it, or else 0."""
+def _find_bound(updates: Sequence[UpdateNorms], i: int) -> float | None:
+    """Return the largest norm if several different updates share it, or else None."""
     top = max((norms[i] for norms in updates), default=0.0)
     equal = [norms for norms in updates if norms[i] > (1.0 - _TOLERANCE) * top]
     if len(equal) < _NUM_EQUAL:
-        return 0.0
+        return None
     spread = _measure_spread([norms[i] for norms in equal], top)
     if len(equal) == _NUM_EQUAL and spread > 2.0 * _STRICT_TOLERANCE:
-        return 0.0
-    if i:  # equal counters may outweigh the encoded arrays, and hide their differences
+        return None
+    if i == _TOTAL:
+        # Equal counters may outweigh the encoded arrays, and hide their differences.
         difference = _measure_spread([norms.encoded for norms in equal], top)
     else:
         quartic = [norms.quartic for norms in equal]
         difference = _measure_spread(quartic, max(quartic))
-    return top if difference > max(_DIFFERENT * spread, _MIN_DIFFERENCE) else 0.0
+    return top if difference > max(_DIFFERENT * spread, _MIN_DIFFERENCE) else None
 
 
 def _measure_spread(norms: Sequence[float], scale: float) -> float:

@@ -101,13 +101,12 @@ def _layout_of_means(returned: Layout, sent: Layout) -> Layout:
     The mean of integer arrays is float64, unless the sent model has integers there too,
     as with step counters.
     """
-    return {
-        name: t
-        if t.dtype.is_floating_point
-        or (name in sent and not sent[name].dtype.is_floating_point)
-        else replace(t, dtype=torch.float64)
-        for name, t in returned.items()
-    }
+    layout = dict(returned)
+    for name, t in returned.items():
+        was_integer = name in sent and not sent[name].dtype.is_floating_point
+        if not t.dtype.is_floating_point and not was_integer:
+            layout[name] = replace(t, dtype=torch.float64)
+    return layout
 
 
 def _intersect_zeros(accepted: Sequence[ParsedReply], name: str) -> Correction:
@@ -116,7 +115,10 @@ def _intersect_zeros(accepted: Sequence[ParsedReply], name: str) -> Correction:
     for a in accepted:
         if name in a.parts.lossy:
             own = a.corrections[name].zeros if name in a.corrections else None
-            zeros &= False if own is None else own
+            if own is None:  # without a mask, no entry is known to be zero
+                zeros.fill(False)
+            else:
+                zeros &= own
         else:
             x = a.exact[name].numpy() if name in a.exact else a.pending.sent.views[name]
             zeros &= x.reshape(-1) == 0.0
@@ -127,9 +129,11 @@ def _add_corrected_entries(
     accepted: Sequence[ParsedReply], lossy: Layout, changes: dict[str, Tensor]
 ) -> None:
     """Add to the mean ``changes`` what the replaced entries differ by from the sum."""
-    everybody = sum(a.num_examples for a in accepted)
+    total_examples = sum(a.num_examples for a in accepted)
     for a in accepted:
-        for name in filter(lossy.__contains__, a.corrections):
+        for name in a.corrections:
+            if name not in lossy:
+                continue  # decoded separately, with its corrections
             own, shape = a.corrections[name], lossy[name].shape
             summed = a.read_base(name)[own.places].astype(np.float64)
             summed += a.scale * own.updates
@@ -137,7 +141,7 @@ def _add_corrected_entries(
             if name not in changes:
                 changes[name] = torch.zeros(shape, dtype=torch.float64)
             flat = changes[name].view(-1).numpy()
-            flat[own.places] += more * (a.num_examples / everybody)
+            flat[own.places] += more * (a.num_examples / total_examples)
 
 
 def _iter_values(a: ParsedReply, decoded: set[str]) -> Iterator[tuple[str, Tensor]]:
@@ -168,18 +172,18 @@ def _average_values(
             part = value.to(torch.float64) * weight
             total[name] = total[name] + part if name in total else part
             weights[name] = weights.get(name, 0.0) + weight
-    everybody = sum(a.num_examples for a in accepted)
+    total_examples = sum(a.num_examples for a in accepted)
     means, changes = {}, {}
     for name, value in total.items():
         old = torch.zeros(())  # if the server did not send this array
-        if name in sent.views and (name in lossy or weights[name] < everybody):
+        if name in sent.views and (name in lossy or weights[name] < total_examples):
             old = torch.from_numpy(sent.views[name].astype(np.float64))
             old = old.reshape(value.shape)
         if name in lossy:
-            change = (value - weights[name] * old) / everybody
+            change = (value - weights[name] * old) / total_examples
             changes[name] = change.where(old.isfinite(), 0.0).contiguous()
         else:
-            if weights[name] < everybody:
-                value += (everybody - weights[name]) * old
-            means[name] = value / everybody
+            if weights[name] < total_examples:
+                value += (total_examples - weights[name]) * old
+            means[name] = value / total_examples
     return means, changes

@@ -81,9 +81,8 @@ class Reconstruction:
         sent = self.sent
         parts = self.parts
         before = sent.arrays.get(name)
-        if before is not None and (
-            name in sent.personal or not (name in self.exact or name in parts.lossy)
-        ):
+        is_unchanged = name not in self.exact and name not in parts.lossy
+        if before is not None and (is_unchanged or name in sent.personal):
             return copy_array(before)  # the strategy may assign to its data
         if name in parts.lossy:
             values = self.compute_values(name)
@@ -117,11 +116,9 @@ class Reconstruction:
         make them overflow their dtype.
         """
         largest = torch.finfo(self.parts.layout[name].dtype).max
-        base = (
-            self.sent.views.get(name)
-            if self.parts.plans[name].base is not None
-            else None
-        )
+        base = None
+        if self.parts.plans[name].base is not None:
+            base = self.sent.views.get(name)
         for part in _add_slices(base, update, self.factor):
             if name in self.ranges:
                 part.clamp_(*self.ranges[name])
@@ -134,7 +131,9 @@ def _add_slices(
     entries: NDArray[Any] | None, update: Iterable[Tensor], factor: float
 ) -> Iterator[Tensor]:
     """Add ``factor`` times an update to an array, slice by slice, in float64."""
-    begin, entries = 0, None if entries is None else entries.reshape(-1)
+    if entries is not None:
+        entries = entries.reshape(-1)
+    begin = 0
     for part in chain.from_iterable(torch.split(x, SLICE) for x in update):
         change = part.to(torch.float64).mul(factor)
         if entries is not None:

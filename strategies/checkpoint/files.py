@@ -69,7 +69,7 @@ def write_checkpoint(
         if place not in _last_write_succeeded and not is_out_of_space(error):
             msg = f"{who}: cannot write the checkpoint {refusal}; {_ADVICE}"
             raise SettingError(msg) from error
-        if _last_write_succeeded.get(place, True):
+        if _last_write_succeeded.get(place, True):  # warn once for a series of failures
             text = "%s: cannot write the checkpoint %s; the previous one is kept; %s"
             log(WARNING, text, who, refusal, _ADVICE)
         _last_write_succeeded[place] = False
@@ -121,9 +121,8 @@ def read_progress(
     """Return a checkpoint's progress; raise `SettingError` if its model differs."""
     progress = TrainingProgress.from_state_dict(state["progress"])
     form = progress.first or describe_layout(progress.arrays)
-    if form and form != describe_layout(
-        initial
-    ):  # loops with several models store none
+    # A loop with several models stores none of them, so its form is empty.
+    if form and form != describe_layout(initial):
         msg = (
             f"{who}: the model in {path} ({len(progress.arrays)} arrays) has other "
             f"names, shapes or dtypes than the initial model ({len(initial)} arrays); "

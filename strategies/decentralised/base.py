@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from abc import abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from logging import INFO, WARNING
@@ -137,7 +138,7 @@ class Decentralised(Clocked):
         self.evaluation = Evaluation()
         self._edges = torch.zeros(0, dtype=torch.int64)
         self._trained = [0] * topology.num_nodes
-        self._num_asked = 0
+        self._num_requests = 0
 
     @property
     def name(self) -> str:
@@ -342,8 +343,9 @@ class Decentralised(Clocked):
         for vertex in range(self.topology.num_nodes):
             first, count = self.steps_due(vertex, server_round)
             silent = vertex not in senders
-            if silent and not (count and self.attempts_after(server_round)):
-                continue
+            if silent and (count == 0 or self.attempts_after(server_round) == 0):
+                continue  # its local steps can wait until it mixes or is evaluated
+            # A disconnected node skips these steps, and does not make up for them.
             self._trained[vertex] = server_round
             if vertex not in connected:
                 continue
@@ -363,9 +365,9 @@ class Decentralised(Clocked):
         if senders and not connected:
             # Each such round has waited the full node timeout, so allow only three of
             # them.
-            third = -(-self._patience.most // 3)
-            self._patience.record_outcome(usable=False, number=third)
-        self._num_asked = len(requests)
+            third = math.ceil(self._patience.most / 3)
+            self._patience.record_outcome(usable=False, count=third)
+        self._num_requests = len(requests)
         return exchange.attach_requests(server_round, requests, TRAIN)
 
     def aggregate_train(
@@ -380,20 +382,21 @@ class Decentralised(Clocked):
         found = []
         for vertex, message in valid.items():
             reply = exchange.read(server_round, vertex, message)
+            if reply is None:
+                continue
             try:
-                if reply is not None and reply.lossy:
+                if reply.lossy:  # empty if the node has only trained
                     relay.enter(vertex, reply)
             except CompressionError as error:
                 exchange.reject(server_round, vertex, error)
                 continue
-            if reply is not None:
-                found.append(scalar_metrics(message))
+            found.append(scalar_metrics(message))
         mixed = relay.mix(self._edges)
         self._patience.record_outcome(
             usable=bool(found),
             answered=bool(valid),
             errors=errors,
-            number=self._num_asked,
+            count=self._num_requests,
         )
         # Skip nodes that only mixed.
         trained = [numbers for numbers in found if numbers]
@@ -441,14 +444,17 @@ class Decentralised(Clocked):
     def steps_due(self, vertex: int, round_: int) -> tuple[int, int]:
         """Return the index of a node's first due local step, and how many are due."""
         period = self.train_periods[vertex]
-        first, end = (-(-k // period) for k in (self._trained[vertex], round_))
+        first = math.ceil(self._trained[vertex] / period)
+        end = math.ceil(round_ / period)
         return first, end - first
 
     def attempts_after(self, round_: int) -> int:
         """Return the number of evaluation attempts after a round; 0 for none."""
         if round_ == self._last_round:
             return _LAST_ATTEMPTS
-        return int(bool(self.evaluate_every) and round_ % self.evaluate_every == 0)
+        if self.evaluate_every > 0 and round_ % self.evaluate_every == 0:
+            return 1
+        return 0
 
     def _new_patience(self) -> Patience:
         for_each, least = _MAX_EMPTY_REQUESTS
@@ -467,13 +473,13 @@ def _check_mixable(
 ) -> None:
     """Reject arrays that cannot be averaged, before training starts."""
     for name, array in arrays.items():
-        is_complex = array.dtype.startswith("complex")
-        if is_complex or not all_finite(tensors[name]):
-            what = "complex numbers" if is_complex else "NaN or infinite numbers"
-            todo = (
-                "send them as pairs of real numbers (torch.view_as_real)"
-                if is_complex
-                else "exclude this buffer from the state dict (persistent=False)"
-            )
-            msg = f"{who}: array {name!r} holds {what}, which cannot be mixed; {todo}"
-            raise SettingError(msg)
+        if array.dtype.startswith("complex"):
+            what = "complex numbers"
+            todo = "send them as pairs of real numbers (torch.view_as_real)"
+        elif not all_finite(tensors[name]):
+            what = "NaN or infinite numbers"
+            todo = "exclude this buffer from the state dict (persistent=False)"
+        else:
+            continue
+        msg = f"{who}: array {name!r} holds {what}, which cannot be mixed; {todo}"
+        raise SettingError(msg)

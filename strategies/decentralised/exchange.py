@@ -163,12 +163,12 @@ class RelayExchange:
         self, round_: int, replies: Iterable[Message], purpose: int
     ) -> tuple[dict[int, Message], list[Message]]:
         """Return the valid replies, sorted by vertex, and the error replies."""
-        asked = {m.metadata.message_id: v for v, m in self._sent.items()}
-        found, errors = match_by_request_id(self._who, asked, replies)
+        vertex_of = {m.metadata.message_id: v for v, m in self._sent.items()}
+        found, errors = match_by_request_id(self._who, vertex_of, replies)
         for request, message in errors.items():
-            client = f"partition-{asked[request]}"
+            client = f"partition-{vertex_of[request]}"
             log(WARNING, "%s: %s: %s", self._who, client, message.error.reason)
-        valid = {asked[request]: message for request, message in found.items()}
+        valid = {vertex_of[request]: message for request, message in found.items()}
         for vertex, message in valid.items():
             self._record(round_, vertex, message, "up", purpose)
         self._sent = {}

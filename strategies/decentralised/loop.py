@@ -74,17 +74,17 @@ def run_decentralised_rounds(
         return list(send_and_receive(plan.grid, requests, timeout=plan.timeout))
 
     def evaluate_nodes(attempts: int) -> None:
-        number = progress.round
+        round_ = progress.round
         for _ in range(attempts):
             config = plan.evaluate_config
-            replies = exchange(strategy.configure_evaluate, number, config)
+            replies = exchange(strategy.configure_evaluate, round_, config)
             if replies is not None:
-                found = strategy.aggregate_evaluate(number, replies)
-                _record_metrics(result.evaluate_metrics_clientapp, number, found)
+                found = strategy.aggregate_evaluate(round_, replies)
+                _record_metrics(result.evaluate_metrics_clientapp, round_, found)
         if attempts and strategy.evaluation.models:
             mean = tensors_to_record(strategy.evaluation.mean(), initial)
             progress.arrays = result.arrays = mean
-            log(INFO, "Evaluated after round %s of %s", number, plan.num_rounds)
+            log(INFO, "Evaluated after round %s of %s", round_, plan.num_rounds)
             plan.evaluate(progress)
 
     if progress.round == 0:
@@ -92,16 +92,16 @@ def run_decentralised_rounds(
     elif progress.round not in result.evaluate_metrics_clientapp:
         # The server stopped before evaluating this round.
         evaluate_nodes(strategy.attempts_after(progress.round))
-    for number in plan.rounds_left(progress):
-        replies = exchange(strategy.configure_train, number, plan.train_config)
-        progress.round = number
+    for round_ in plan.rounds_left(progress):
+        replies = exchange(strategy.configure_train, round_, plan.train_config)
+        progress.round = round_
         if replies is not None:
-            _, metrics = strategy.aggregate_train(number, replies)
-            _record_metrics(result.train_metrics_clientapp, number, metrics)
+            _, metrics = strategy.aggregate_train(round_, replies)
+            _record_metrics(result.train_metrics_clientapp, round_, metrics)
             save()
-        evaluate_nodes(strategy.attempts_after(number))
-        if plan.should_stop_after(number, result):
-            if number not in result.evaluate_metrics_clientapp:
+        evaluate_nodes(strategy.attempts_after(round_))
+        if plan.should_stop_after(round_, result):
+            if round_ not in result.evaluate_metrics_clientapp:
                 evaluate_nodes(strategy.attempts_after(plan.num_rounds))
             break
     save()

@@ -131,7 +131,9 @@ def _save_attributes(strategy: object, initial: dict[str, Any]) -> dict[str, Any
             saved[name] = plain
         else:
             unsaved.append(name)
-    return saved | {_UNSAVED: unsaved} if unsaved else saved
+    if unsaved:
+        saved[_UNSAVED] = unsaved
+    return saved
 
 
 def _restore_attributes(strategy: object, saved: dict[str, Any]) -> None:
@@ -178,10 +180,8 @@ def _restore_into(current: Any, saved: Any) -> Any:
     """
     if isinstance(current, torch.Tensor) and isinstance(saved, torch.Tensor):
         is_trainable = current.is_leaf and current.requires_grad and saved.requires_grad
-        if is_trainable and (current.shape, current.dtype) == (
-            saved.shape,
-            saved.dtype,
-        ):
+        has_same_layout = current.shape == saved.shape and current.dtype == saved.dtype
+        if is_trainable and has_same_layout:
             current.detach().copy_(saved.detach())
             return current
     elif isinstance(current, dict) and isinstance(saved, dict):

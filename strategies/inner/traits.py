@@ -116,7 +116,7 @@ def has_adaptive_optimizer(strategy: object) -> bool:
 
 
 def _is_positive(strategy: object, attribute: str) -> bool:
-    value = getattr(strategy, attribute, 0)
+    value = getattr(strategy, attribute, None)
     return isinstance(value, int | float) and value > 0
 
 
@@ -273,8 +273,10 @@ def _is_unmodified_builtin(strategy: Strategy) -> bool:
     for layer in unwrap_strategies(strategy):
         cls = type(layer)
         is_known = cls.__module__.startswith("flwr.") or cls is DiLoCo
-        if not is_known or any(callable(getattr(cls, name, 0)) for name in vars(layer)):
+        if not is_known:
             return False
+        if any(callable(getattr(cls, name, None)) for name in vars(layer)):
+            return False  # an attribute of the instance replaces a method
     return True
 
 

@@ -13,7 +13,7 @@ module          purpose
 `transport`     the steps that both ways share
 `register`      asks clients, through ``get_properties``, whether they are wrapped
 `calls`         compresses an instruction, and decompresses its result
-`checks`        rejects results that would end or spoil the run
+`inbox`         rejects results that would end or spoil the run
 ==============  ===============================================================
 
 Only ``Compressed`` imports this package, when it meets a legacy strategy.

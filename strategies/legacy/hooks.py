@@ -43,15 +43,15 @@ class _Hook:
 
     Attributes
     ----------
-    round : int
-        The round of the last call.
+    round : int, optional
+        The round of the last call; None before the first.
     """
 
     def __init__(
         self, transport: Transport, method: Any, handler: Callable[..., Any]
     ) -> None:
         self.transport, self.method, self.handler = ref(transport), method, handler
-        self.round = 0
+        self.round: int | None = None
         update_wrapper(self, method, updated=())
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
@@ -76,13 +76,15 @@ def watch(transport: Transport, manager: Any, others: Iterable[Any] = ()) -> Non
         _hook(transport, manager, "unregister", _on_unregister)
         proxies = [*manager.all().values(), *proxies]
         transport.proxies = {node_id_of(proxy): proxy for proxy in proxies}
-    ended = max((_watch_proxy(transport, proxy) for proxy in proxies), default=0)
-    if 0 < ended <= _SHORT_RUN:
-        log(WARNING, _RESTARTED, ended)
+    earlier_rounds = []
+    for proxy in proxies:
+        earlier_rounds += _watch_proxy(transport, proxy)
+    if earlier_rounds and 0 < max(earlier_rounds) <= _SHORT_RUN:
+        log(WARNING, _RESTARTED, max(earlier_rounds))
 
 
-def _watch_proxy(transport: Transport, proxy: Any) -> int:
-    """Intercept a proxy's calls; return the last round of another run that used it."""
+def _watch_proxy(transport: Transport, proxy: Any) -> list[int]:
+    """Intercept a proxy's calls; return the rounds of another run's last calls."""
     node = node_id_of(proxy)
     transport.proxies[node] = proxy
     rounds = [
@@ -90,22 +92,30 @@ def _watch_proxy(transport: Transport, proxy: Any) -> int:
         for task in ("fit", "evaluate", "get_parameters")
     ]
     _hook(transport, proxy, "get_properties", _on_properties)
-    if isinstance(grid := getattr(proxy, "grid", None), Grid):
-        rounds += [_hook(transport, grid, *pair) for pair in workflows.HANDLERS.items()]
-    return max(rounds)
+    grid = getattr(proxy, "grid", None)
+    if isinstance(grid, Grid):
+        for name, handler in workflows.HANDLERS.items():
+            rounds.append(_hook(transport, grid, name, handler))
+    return [round_ for round_ in rounds if round_ is not None]
 
 
 def _hook(
     transport: Transport, owner: Any, name: str, handler: Callable[..., Any]
-) -> int:
-    """Wrap a method once; return the last round of another run that had wrapped it."""
-    hook, ended = vars(owner).get(name), 0
+) -> int | None:
+    """Wrap a method once; return the last round of another run that has called it."""
+    hook = vars(owner).get(name)
     if not isinstance(hook, _Hook):
-        if callable(method := getattr(owner, name, None)):
+        method = getattr(owner, name, None)
+        if callable(method):
             vars(owner)[name] = _Hook(transport, method, handler)
-    elif hook.transport() is not transport:
-        hook.transport, hook.round, ended = ref(transport), 0, hook.round
-    return ended
+        return None
+    if hook.transport() is transport:
+        return None
+    # This run takes over the hook of an earlier run.
+    last_round = hook.round
+    hook.transport = ref(transport)
+    hook.round = None
+    return last_round
 
 
 def _on_register(transport: Transport, method: Any, *args: Any, **kwargs: Any) -> Any:
@@ -151,17 +161,18 @@ def _on_call(
         with transport.sending():
             return method(instruction, *rest, **named)
 
-    while True:
+    while True:  # repeats only if `Transport.fail` asks for an uncompressed call
         call, sent = transport.open(node, task, ins, timeout)
         begin = time.monotonic()
         try:
             result = send(sent, timeout)
             left = timeout - (time.monotonic() - begin) if timeout else None
-            has_time = left is None or left > 0.0
-            if has_time and (parameters := transport.rebuild_refused(call, result)):
-                second = copy(sent)
-                second.parameters = parameters
-                result = send(second, left)
+            if left is None or left > 0.0:
+                parameters = transport.rebuild_refused(call, result)
+                if parameters is not None:  # the client lacks its reference model
+                    second = copy(sent)
+                    second.parameters = parameters
+                    result = send(second, left)
         except BaseException as error:
             code = ErrorCode.CLIENT_APP_RAISED_EXCEPTION
             if timeout and time.monotonic() - begin >= timeout:

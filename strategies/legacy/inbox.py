@@ -55,24 +55,19 @@ class LegacyInbox(Inbox):
             return ParsedReply.parse(pending, message)
         if (exchange := self._find_exchange(message)) is None:
             return ReceivedReply(pending, message, frozenset())
-        sides = read_valid_arrays(exchange.sent), self._read_result(pending, message)
-        names = exchange.names or [str(i) for i in range(len(sides[0]))]
-        sent, returned = (
-            {
-                name: as_real(x) if x.dtype.kind == "c" else x
-                for name, x in zip(names, side, strict=False)
-                if x is not None
-            }
-            for side in sides
+        sent = read_valid_arrays(exchange.sent)
+        returned = self._read_result(pending, message)
+        names = exchange.names or [str(i) for i in range(len(sent))]
+        return ReceivedReply.inspect(
+            pending, message, _name_arrays(names, sent), _name_arrays(names, returned)
         )
-        return ReceivedReply.inspect(pending, message, sent, returned)
 
     def restore_evaluation_reply(
         self, pending: PendingRequest, message: Message
     ) -> Message:
         """See `Inbox`. The result of ``get_parameters`` counts as an evaluation too."""
         if self._find_exchange(message) is not None and not is_compressed(message):
-            self._read_result(pending, message)
+            self._read_result(pending, message)  # raises if the result is invalid
         return super().restore_evaluation_reply(pending, message)
 
     def _find_exchange(self, message: Message) -> Exchange | None:
@@ -108,6 +103,17 @@ def is_flower_mean(strategy: object) -> bool:
     method = getattr(strategy, "aggregate_fit", None)
     owner = getattr(method, "__qualname__", "").partition(".")[0]
     return owner in _AVERAGING and method.__module__.startswith("flwr.")
+
+
+def _name_arrays(
+    names: Sequence[str], arrays: Sequence[NDArray[Any] | None]
+) -> dict[str, NDArray[Any]]:
+    """Return the numeric arrays by name, with complex ones as real numbers."""
+    return {
+        name: as_real(x) if x.dtype.kind == "c" else x
+        for name, x in zip(names, arrays, strict=False)
+        if x is not None
+    }
 
 
 def _read_arrays(parameters: Parameters) -> list[NDArray[Any] | None]:

@@ -40,9 +40,8 @@ class PendingParameters(Parameters):
 
 
 def _wait_for(pending: Parameters) -> None:
-    if (
-        settle := object.__getattribute__(pending, "__dict__").get("_settle")
-    ) is not None:
+    settle = object.__getattribute__(pending, "__dict__").get("_settle")
+    if settle is not None:
         settle()
 
 

@@ -66,7 +66,9 @@ class Transport:
         self.proxies: dict[int, Any] = {}
         self.sampled: list[int] = []
         self.pushed: dict[str, tuple[Call, Message]] = {}
-        self.rounds_before, self.is_idle, self.is_replaced = 0, False, False
+        self.rounds_before = 0
+        self.is_idle = False
+        self.is_replaced = False
         self.error: Exception | None = None
         self._thread = local()
         self._recorded: tuple[int, list[int]] | None = None  # a round and its nodes
@@ -87,10 +89,12 @@ class Transport:
         if self.is_sending or tensor_type == wire.REQUEST_TYPE:
             return False
         if task == "fit" and self.is_idle and not self.is_replaced:
-            number = self.calls.round - self.rounds_before
-            self.is_replaced = str(group_id) == "1" and number > 1
-            if str(group_id) == str(number + 1):
-                self.calls.round, self.is_idle = self.calls.round + 1, False
+            app_round = self.calls.round - self.rounds_before
+            if str(group_id) == "1" and app_round > 1:  # another strategy has started
+                self.is_replaced = True
+            elif str(group_id) == str(app_round + 1):  # a custom Server's next round
+                self.calls.round += 1
+                self.is_idle = False
         return hasattr(ins, "config") and not self.is_replaced
 
     @contextmanager
@@ -147,8 +151,9 @@ class Transport:
         NumPy reports as pickled data. Such a mod cannot be recognized in advance.
         """
         is_unread = call.has_request and call.node not in self._has_trained
+        repeats = is_unread and "pickled" in reason
         with self.calls.run.lock, self._keeping_errors():
-            if repeats := is_unread and "pickled" in reason:
+            if repeats:
                 registry = self.calls.run.state.registry
                 registry.exclude(call.node, _READ_TOO_EARLY, permanently=True)
             self.calls.fail(call, Error(code, reason[:1000]))

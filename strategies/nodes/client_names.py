@@ -11,13 +11,13 @@ from .registry import ClientRegistry
 
 
 def resolve_client_names(
-    asked: str | Iterable[object] | None, known: Collection[str]
+    given: str | Iterable[object] | None, known: Collection[str]
 ) -> list[str]:
     """Return the client keys for the names that a user has passed.
 
     Parameters
     ----------
-    asked : str or iterable, optional
+    given : str or iterable, optional
         Client keys, or comma-separated strings of keys. The number at the end of a key
         is enough if it is unique.
     known : collection of str
@@ -28,14 +28,24 @@ def resolve_client_names(
     SettingError
         If the run has never seen a client of this name.
     """
-    texts = [asked] if isinstance(asked, str) else map(str, asked or ())
-    wanted = [p for t in texts for p in ([t] if t in known else names.split_names(t))]
+    if isinstance(given, str):
+        given = [given]
+    if not given:
+        return []
+    wanted = []
+    for text in map(str, given):
+        if text in known:  # a key may itself contain a comma
+            wanted.append(text)
+        else:
+            wanted += names.split_names(text)
     return list(dict.fromkeys(_resolve_name(text, known) for text in wanted))
 
 
 def _resolve_name(text: str, known: Collection[str]) -> str:
     numbered = [key for key in known if key.rpartition("-")[2] == text]
-    client = names.find(text, known) or (numbered[0] if len(numbered) == 1 else None)
+    client = names.find(text, known)
+    if client is None and len(numbered) == 1:
+        client = numbered[0]
     if client is None:
         keys = sorted(known, key=ClientRegistry.sort_key)
         hint = f"its clients are {names.format_names(keys)}"

@@ -64,14 +64,17 @@ class CoalescingGrid(ForwardingGrid):
 
     def _coalesce_copies(self, messages: Iterable[Message]) -> list[Message]:
         """Return coalesced copies, which share metadata and IDs with the originals."""
-        shared: dict[bool, Shared] = {False: {}, True: {}}
+        # Older clients cannot read tied arrays, so their messages share other objects.
+        shared_with_ties: Shared = {}
+        shared_without_ties: Shared = {}
         coalesced = []
         for message in messages:
             capabilities = self._registry.capabilities(message.metadata.dst_node_id)
             if capabilities.coalesced:
                 message, content = copy(message), message.content
                 tied = capabilities.supports(TIED)
-                message.content = coalesce(content, shared[tied], tied=tied)
+                shared = shared_with_ties if tied else shared_without_ties
+                message.content = coalesce(content, shared, tied=tied)
             coalesced.append(message)
         return coalesced
 

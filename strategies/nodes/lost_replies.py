@@ -104,8 +104,10 @@ class LostReplyDetector:
 
     def _answered_probes(self, now: float) -> list[_Sent]:
         """Return the probes that were answered, and forget those that have expired."""
+        if not self._probes:
+            return []
         answered = []
-        for reply in self._grid.pull_messages([*self._probes]) if self._probes else ():
+        for reply in self._grid.pull_messages(list(self._probes)):
             probe = self._probes.pop(reply.metadata.reply_to_message_id, None)
             if probe is not None and not is_unanswered(reply):
                 answered.append(probe)

@@ -42,16 +42,17 @@ class NonBlockingGrid(ForwardingGrid):
     ) -> Iterable[Message]:
         """Return the replies whose upload is complete."""
         given = read_message_ids(message_ids, others)
-        requests = () if given is None else (given,)
         if hasattr(self._grid, "pull_whole"):
-            return list(self._grid.pull_whole(*requests))
-        # Up to 1.42 the SuperLink deletes a request once it has listed the reply.
-        asked = [[i for i in ids if i not in self._arriving] for ids in requests]
-        found, replies = find_replies(self._grid, *asked) if asked != [[]] else ([], [])
+            if given is None:
+                return list(self._grid.pull_whole())
+            return list(self._grid.pull_whole(given))
+        found, replies = self._find_replies(given)
         # From 1.43 on a reply is listed until its receipt is confirmed.
         begun = [reply for reply in found if reply.request not in self._arriving]
         self._arriving |= {reply.request: reply for reply in begun}
-        wanted = {*self._arriving}.intersection(*requests)
+        wanted = set(self._arriving)
+        if given is not None:
+            wanted = wanted.intersection(given)
         until = time.monotonic() + _SMALL_REPLY_SECONDS
         while True:
             replies += self._pull_complete(wanted)
@@ -59,6 +60,18 @@ class NonBlockingGrid(ForwardingGrid):
             if not small or time.monotonic() > until:
                 return replies
             time.sleep(_POLL_SECONDS)
+
+    def _find_replies(
+        self, requests: list[str] | None
+    ) -> tuple[list[UploadingReply], list[Message]]:
+        """Call `find_replies` for the requests without a known reply; None for all."""
+        if requests is None:
+            return find_replies(self._grid)
+        # Up to 1.42 the SuperLink deletes a request once it has listed the reply.
+        unanswered = [id_ for id_ in requests if id_ not in self._arriving]
+        if not unanswered:
+            return [], []
+        return find_replies(self._grid, unanswered)
 
     def _pull_complete(self, requests: Iterable[str]) -> list[Message]:
         """Download and return the complete replies to these requests."""

@@ -70,7 +70,7 @@ class ClientRegistry:
     ----------
     who, mod : str
         Names of the strategy and of the mod that it requires, for logs and errors.
-    client_key : str
+    key : str
         Key of the mod's requests in a message's config.
     asks : bool
         Whether deployed nodes must register. If False, all are assumed to run this
@@ -115,24 +115,19 @@ class ClientRegistry:
         A resumed run then skips their registration. Nodes with local initial arrays are
         omitted and register again, because their fingerprints would take much space.
         """
-        nodes = [
-            n
-            for n in self._started_at
-            if self.is_registered(n) and not self.capabilities(n).initial
-        ]
-        rows = (
-            (n, self._started_at[n], self._keys[n], self.capabilities(n)) for n in nodes
-        )
-        return json.dumps([[*who, r.protocol_version, r.coalesced] for *who, r in rows])
+        rows = []
+        for node, started in self._started_at.items():
+            capabilities = self.capabilities(node)
+            if self.is_registered(node) and not capabilities.initial:
+                key = self._keys[node]
+                version = capabilities.protocol_version
+                rows.append([node, started, key, version, capabilities.coalesced])
+        return json.dumps(rows)
 
     def load_state_json(self, plain: str) -> None:
         """Restore the output of `state_json`; restarted nodes register again."""
-        for node, started, key, level, coalesced in json.loads(plain):
-            self._checkpointed[node] = (
-                started,
-                key,
-                Capabilities(level, coalesced),
-            )
+        for node, started, key, version, coalesced in json.loads(plain):
+            self._checkpointed[node] = started, key, Capabilities(version, coalesced)
 
     def client_key(self, node_id: int) -> str:
         """Return a node's client key, derived from its ID if it has not registered."""
@@ -192,9 +187,11 @@ class ClientRegistry:
         self, node: int, answer: Mapping[str, object], connected: Set[int]
     ) -> bool:
         """Register a node; return False if its answer is not a registration."""
-        if (registration := _parse_answer(answer)) is not None:
-            self._store_registrations({node: registration}, connected)
-        return registration is not None
+        registration = _parse_answer(answer)
+        if registration is None:
+            return False
+        self._store_registrations({node: registration}, connected)
+        return True
 
     def exclude(self, node: int, reason: str, *, permanently: bool = False) -> None:
         """Leave a node unregistered until it is asked again; log each reason once."""
@@ -203,7 +200,7 @@ class ClientRegistry:
         self._keys.pop(node, None)
         self._without_mod[node] = reason
         if permanently:
-            self._asked_at[node] = math.inf
+            self._asked_at[node] = math.inf  # never due again
 
     def refresh(
         self,
@@ -245,7 +242,8 @@ class ClientRegistry:
         self._select_message_type(message_type)
         if needs_liveness_polling(grid):
             return self._refresh_by_polling(grid, run_id, timeout, _MIN_GRACE_SECONDS)
-        timeout = min(timeout, round_timeout or timeout)
+        if round_timeout:
+            timeout = min(timeout, round_timeout)
         self._collect_late_replies(grid, connected)
         new = self._nodes_to_ask(grid, connected)
         errors = self._register(grid, new, connected, run_id, timeout)
@@ -282,6 +280,7 @@ class ClientRegistry:
         if not new:
             return []
         if self._keys and all(self._tries[node] for node in new):
+            # Nodes that have failed before must not delay the registered ones for long.
             timeout = min(timeout, _RETRY_TIMEOUT)
         registered, errors = self._request_and_wait(grid, new, run_id, timeout)
         self._asked_at |= dict.fromkeys(new, time.monotonic())
@@ -459,12 +458,15 @@ class ClientRegistry:
             if not self._asks:
                 self._assume_registered(self._started_at.keys() - self._keys.keys())
         connected = list(self._started_at or grid.get_node_ids())
-        silent = set() if again else {*self._pending.values()}
-        if new := sorted({*self._nodes_to_ask(grid, connected)} - silent):
+        due = set(self._nodes_to_ask(grid, connected))
+        if not again:
+            due -= set(self._pending.values())
+        if due:
+            new = sorted(due)
             hellos = self._make_requests(new, run_id, timeout)
             taken = set(grid.push_messages(hellos))
-            asked = {m.metadata.message_id: m.metadata.dst_node_id for m in hellos}
-            self._pending |= {i: node for i, node in asked.items() if i in taken}
+            sent_to = {m.metadata.message_id: m.metadata.dst_node_id for m in hellos}
+            self._pending |= {i: node for i, node in sent_to.items() if i in taken}
             self._asked_at |= dict.fromkeys(new, time.monotonic())
             self._tries.update(new)
         self._collect_late_replies(grid, connected)
@@ -484,7 +486,8 @@ class ClientRegistry:
     def _collect_late_replies(self, grid: Grid, connected: Sequence[int]) -> None:
         """Register the nodes whose replies arrived after the wait had ended."""
         waiting = {i: n for i, n in self._pending.items() if n not in self._keys}
-        self._pending, now = waiting, time.monotonic()
+        self._pending = waiting
+        now = time.monotonic()
         if waiting:
             replies = list(grid.pull_messages(list(self._pending)))
             registered, _ = self._parse_replies(self._pending, replies)
@@ -494,6 +497,7 @@ class ClientRegistry:
                 node: (registration, now) for node, registration in registered.items()
             }
         if self._claims:
+            # A node whose key is in use waits, because the holder may be its former ID.
             held = {self._keys[node] for node in connected if node in self._keys}
             due = {
                 node: registration
@@ -531,12 +535,12 @@ class ClientRegistry:
         key, mark, _ = self._keys.get(node, "").rpartition(f"@{node}")
         if mark and not is_held(key):
             del self._keys[node], self._asked_at[node], self._tries[node]
-        return (
-            node not in self._keys
-            and node not in self._claims
-            and time.monotonic() - self._asked_at.get(node, -math.inf)
-            >= RETRY_SECONDS * 2.0 ** (self._tries[node] - 1)
-        )
+        if node in self._keys or node in self._claims:
+            return False
+        if node not in self._asked_at:
+            return True
+        backoff = RETRY_SECONDS * 2.0 ** (self._tries[node] - 1)
+        return time.monotonic() - self._asked_at[node] >= backoff
 
     def _infer_registrations(self, simulated: Sequence[int]) -> bool:
         """Register all nodes of a simulation like those that have replied, if any.
@@ -553,10 +557,8 @@ class ClientRegistry:
         ):
             return False
         if capabilities:
-            self._keys, self._capabilities = (
-                keys,
-                dict.fromkeys(keys, capabilities.pop()),
-            )
+            self._keys = keys
+            self._capabilities = dict.fromkeys(keys, capabilities.pop())
             text = "%s: these registrations apply to all %s simulated nodes"
             log(INFO, text, self._who, len(keys))
         return True
@@ -607,16 +609,18 @@ class ClientRegistry:
         """
         hellos = self._make_requests(nodes, run_id, timeout)
         replies = list(send_and_receive(grid, hellos, timeout=timeout))
-        asked = {m.metadata.message_id: m.metadata.dst_node_id for m in hellos}
-        answered = {"", *(reply.metadata.reply_to_message_id for reply in replies)}
-        self._pending |= {i: n for i, n in asked.items() if i not in answered}
-        return self._parse_replies(asked, replies)
+        sent_to = {m.metadata.message_id: m.metadata.dst_node_id for m in hellos}
+        answered = {reply.metadata.reply_to_message_id for reply in replies}
+        answered.add("")  # a request that Flower has rejected has no ID
+        self._pending |= {i: n for i, n in sent_to.items() if i not in answered}
+        return self._parse_replies(sent_to, replies)
 
     def _make_requests(
         self, nodes: Sequence[int], run_id: bytes, timeout: float
     ) -> list[Message]:
         """Return a registration request for each node."""
-        request, hellos = self.pack_request(run_id, timeout), []
+        request = self.pack_request(run_id, timeout)
+        hellos = []
         for node in nodes:
             content = RecordDict({self._key: ConfigRecord({self._key: request})})
             ttl = max(timeout, _MIN_TTL_SECONDS)
@@ -624,13 +628,14 @@ class ClientRegistry:
         return hellos
 
     def _parse_replies(
-        self, asked: Mapping[str, int], replies: Iterable[Message]
+        self, sent_to: Mapping[str, int], replies: Iterable[Message]
     ) -> tuple[dict[int, Registration], list[str]]:
-        """Return registrations and errors; ``asked`` maps request IDs to nodes."""
-        valid, failures = match_by_request_id(self._who, asked, replies)
-        answers = {asked[request]: m for request, m in (valid | failures).items()}
+        """Return registrations and errors; ``sent_to`` maps request IDs to nodes."""
+        valid, failures = match_by_request_id(self._who, sent_to, replies)
+        answers = {sent_to[request]: m for request, m in (valid | failures).items()}
         registered: dict[int, Registration] = {}
-        errors, by_reason = [], dict[str, list[int]]()
+        errors = []
+        by_reason = dict[str, list[int]]()
         for node, reply in sorted(answers.items()):
             if (registration := _parse_registration(reply)) is not None:
                 registered[node] = registration

@@ -64,7 +64,7 @@ class OrderedGrid(ForwardingGrid):
     ) -> None:
         super().__init__(grid)
         self._registry = registry
-        self._fid = run_id
+        self._run_id = run_id
         self._wait, self._round_timeout = wait, round_timeout
         self._message_type = MessageType.TRAIN
         self._deadline = time.monotonic() + wait
@@ -82,7 +82,7 @@ class OrderedGrid(ForwardingGrid):
             try:
                 nodes = self._registry.refresh(
                     self._grid,
-                    self._fid,
+                    self._run_id,
                     wait,
                     self._message_type,
                     round_timeout=self._round_timeout,
@@ -96,9 +96,8 @@ class OrderedGrid(ForwardingGrid):
                 f"Compressed: waited {self._wait:.0f} s for enough nodes to connect, "
                 f"found {len(nodes)}; start more nodes or lower min_available_nodes"
             )
-            if silent := self._registry.describe_silent_nodes(
-                self._grid.get_node_ids()
-            ):
+            silent = self._registry.describe_silent_nodes(self._grid.get_node_ids())
+            if silent:
                 msg = (
                     f"Compressed: waited {self._wait:.0f} s for enough clients, "
                     f"{len(nodes)} have answered. {silent}"
@@ -146,7 +145,7 @@ class OrderedGrid(ForwardingGrid):
         if not all(registry.is_registered(m.metadata.dst_node_id) for m in messages):
             registry.refresh(
                 self._grid,
-                self._fid,
+                self._run_id,
                 self._wait / 4,
                 messages[0].metadata.message_type,
                 round_timeout=self._round_timeout,

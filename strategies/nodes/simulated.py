@@ -34,5 +34,7 @@ def nodes_by_partition(grid: Grid, more_than: int = MAX_ASKED_NODES) -> list[int
 
 def select_representatives(nodes: Sequence[int]) -> list[int]:
     """Return evenly spaced nodes of a list, including the first and the last."""
+    if not nodes:
+        return []
     last, steps = len(nodes) - 1, NUM_REPRESENTATIVES - 1
-    return [nodes[i * last // steps] for i in range(NUM_REPRESENTATIVES) if nodes]
+    return [nodes[i * last // steps] for i in range(NUM_REPRESENTATIVES)]

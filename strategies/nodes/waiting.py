@@ -139,12 +139,10 @@ class InFlightMessages:
 
     def __init__(self, grid: Grid) -> None:
         self._grid = grid
-        self._attendance = (
-            LivenessMonitor(grid) if needs_liveness_polling(grid) else None
-        )
-        self._polls = self._attendance is not None or can_poll(grid)
+        self._liveness = LivenessMonitor(grid) if needs_liveness_polling(grid) else None
+        self._polls = self._liveness is not None or can_poll(grid)
         self._poll_seconds = _POLL_SECONDS
-        if self._attendance is None:
+        if self._liveness is None:
             self._poll_seconds = getattr(grid, "pull_interval", _POLL_SECONDS)
         self._unsent: Iterable[Message] = ()
         self._waiting: dict[str, Message] = {}
@@ -176,25 +174,26 @@ class InFlightMessages:
         replies, waiting = self._rejected, self._waiting
         self._rejected, self._waiting = [], {}
         seconds = math.inf if timeout is None else self._num_tasks * timeout
-        deadline, self._num_tasks = time.monotonic() + seconds, 0
+        deadline = time.monotonic() + seconds
+        self._num_tasks = 0
         while waiting and time.monotonic() < deadline:
-            replies += poll_replies(self._grid, waiting, self._attendance)
+            replies += poll_replies(self._grid, waiting, self._liveness)
             if waiting:
                 time.sleep(self._poll_seconds)
         return replies
 
 
 def poll_replies(
-    grid: Grid, waiting: dict[str, Message], attendance: LivenessMonitor | None
+    grid: Grid, waiting: dict[str, Message], liveness: LivenessMonitor | None
 ) -> list[Message]:
     """Pull replies once, and remove their requests from ``waiting``.
 
-    A request gets an error reply if its time-to-live has ended, or if ``attendance``
+    A request gets an error reply if its time-to-live has ended, or if ``liveness``
     finds that its node will not answer. From Flower 1.43 on, the SuperLink deletes
     expired requests without an error reply.
     """
     # Checked before the pull, which then still finds replies that arrived in time.
-    absent = [] if attendance is None else attendance.find_unanswerable(waiting)
+    absent = [] if liveness is None else liveness.find_unanswerable(waiting)
     now = read_clock(grid)
     replies = list(grid.pull_messages(list(waiting)))
     for reply in replies:

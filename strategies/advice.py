@@ -325,7 +325,7 @@ class Advice:
 
 def format_array_table(rows: Sequence[Mapping[str, Any]]) -> str:
     """Format rows of `Ledger.arrays`, followed by what each of their reasons means."""
-    cells = [("link", "array", "sent", "instead of", "mode", "reason")]
+    cells = [("direction", "array", "sent", "instead of", "mode", "reason")]
     causes = dict[tuple[str, str, str], list[str]]()  # with the names of their arrays
     for row in rows:
         name = repr(row["array"][:_MAX_NAME]) if row["array"] else "-"

@@ -263,8 +263,8 @@ class ParsedReply(ReceivedReply):
             square += compute_squared_norm([correction.apply(base) - base])
         return math.sqrt(square)
 
-    def measure_update_rms(self) -> float:
-        """Return the root mean square of the trained arrays' update; 0 if unknown."""
+    def measure_update_rms(self) -> float | None:
+        """Return the root mean square of the trained arrays' update, if it has one."""
         count = sum(
             part.layout.numel
             for part in self.encoded.parts
@@ -272,7 +272,9 @@ class ParsedReply(ReceivedReply):
         )
         count += sum(self.encoded.layout[n].numel for n in self.encoded.tied)
         norms = self.reply.norms
-        return norms.encoded / math.sqrt(count) if norms and count else 0.0
+        if norms is None or count == 0:  # older clients report no norms
+            return None
+        return norms.encoded / math.sqrt(count)
 
     def read_base(self, name: str) -> NDArray[Any]:
         """Return the flat array to which an update is added."""

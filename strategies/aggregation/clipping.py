@@ -31,15 +31,28 @@ class ClippingBound:
 
     Attributes
     ----------
-    bounds : list of float
+    bounds : list of float or None
         The bound on `UpdateNorms.encoded` and the one on `UpdateNorms.total`, since an
-        app may clip with or without running statistics; 0 where there is no evidence.
+        app may clip with or without running statistics; None without evidence.
     """
 
-    bounds: list[float] = field(default_factory=lambda: [0.0, 0.0])
+    bounds: list[float | None] = field(default_factory=lambda: [None, None])
     _history: deque[UpdateNorms] = field(
         default_factory=lambda: deque(maxlen=_HISTORY_LENGTH)
     )
+
+    @property
+    def largest(self) -> float | None:
+        """The larger of the bounds; None if clients do not seem to clip."""
+        return max((bound for bound in self.bounds if bound is not None), default=None)
+
+    def save_bounds(self) -> list[float]:
+        """Return the bounds for a checkpoint, which has 0 for None."""
+        return [0.0 if bound is None else bound for bound in self.bounds]
+
+    def load_bounds(self, stored: Sequence[float]) -> None:
+        """Restore the result of `save_bounds`."""
+        self.bounds = [None if bound == 0.0 else bound for bound in stored]
 
     def observe(self, updates: Sequence[UpdateNorms]) -> None:
         """Look for evidence in new updates; one above a bound disproves that bound."""
@@ -51,15 +64,17 @@ class ClippingBound:
                 found = _find_bound(self._history, i)
             if found is not None:
                 self.bounds[i] = found
-            elif any(norms[i] > (1.0 + _TOLERANCE) * bound for norms in updates):
-                self.bounds[i] = 0.0
+            elif bound is not None and any(
+                norms[i] > (1.0 + _TOLERANCE) * bound for norms in updates
+            ):
+                self.bounds[i] = None
 
     def compute_limit(self, norms: UpdateNorms) -> float:
         """Return the largest norm that an update's encoded arrays may arrive with."""
         squares = (
             norms.encoded**2 + max(bound**2 - norms[i] ** 2, 0.0)
             for i, bound in enumerate(self.bounds)
-            if bound
+            if bound is not None
         )
         return math.sqrt(min(squares, default=math.inf))
 

@@ -279,7 +279,8 @@ class Inbox:
             return
         lossy = (a.reply.norms for a in answers if not a.pending.bypass)
         run_state.clipping.observe([norms for norms in lossy if norms])
-        if bound := max(run_state.clipping.bounds):
+        bound = run_state.clipping.largest
+        if bound is not None:
             has_share = run_state.feedback_state.feedback.has_share
             run_state.advice.warn_of_clipping(bound, has_share=has_share)
 
@@ -287,7 +288,7 @@ class Inbox:
         """Scale an update down if its residual makes it exceed the clients' bound."""
         clipping = self.run_state.clipping
         request = answer.pending.request
-        if not (answer.reply.norms and any(clipping.bounds)):
+        if answer.reply.norms is None or clipping.largest is None:
             return
         update = answer.update
         if not update and not named(request.feedback).has_share:

@@ -155,7 +155,8 @@ class CompressedDownlink(PlainDownlink):
         self.server.planner.record_reply(answer.parts.plans, pending.sent.identities)
         if self.is_private:  # other clients would learn the update's size from the step
             return
-        if rms := answer.measure_update_rms():
+        rms = answer.measure_update_rms()
+        if rms is not None and rms > 0.0:  # an update of zeros gives no scale
             self.server.activity.record_update(pending.client, pending.round, rms)
 
     def record_connected(self, clients: Iterable[str]) -> list[str]:

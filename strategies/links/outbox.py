@@ -26,6 +26,7 @@ from fl_lowrank.wire.requests import (
 
 from ..ledger import Purpose
 from ..matching import NO_REQUEST, PendingRequest, read_refusal_reason
+from ..recovery import Fallback
 from .in_flight import SentMessage
 from .plain_downlink import Batch, Costs
 from .requests import RequestBuilder
@@ -243,7 +244,7 @@ class Outbox:
             pending={pending.client: pending for _, pending in pairs},
             num_nodes=self.num_nodes,
             savings=self.state.ledger.count_savings("down"),
-            fallback=recovery.cause if recovery.fallback else None,
+            fallback=None if recovery.fallback is Fallback.NONE else recovery.cause,
         )
 
     def _overtake_requests(self, clients: Collection[str]) -> None:

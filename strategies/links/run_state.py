@@ -123,7 +123,7 @@ class RunState:
             "masks": self.known_masks.state_dict(),
             "moments": None if moments is None else moments.state_dict(),
             "nodes": self.registry.state_json(),
-            "clipping": self.clipping.bounds,
+            "clipping": self.clipping.save_bounds(),
             **self.precision.state_dict(),
         }
 
@@ -132,7 +132,7 @@ class RunState:
         self.ledger = Ledger.resumed(stored["ledger"])
         self.registry.load_state_json(stored["nodes"])
         self.averages_statistics = stored["averages"]
-        self.clipping.bounds = list(stored["clipping"])
+        self.clipping.load_bounds(stored["clipping"])
         self.precision.load_state_dict(stored)
         self.known_masks = KnownMasks.from_state_dict(stored["masks"])
         if stored["recovery"] is not None:

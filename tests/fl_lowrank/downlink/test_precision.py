@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 import torch
 
 from fl_lowrank.defaults import DEFAULT_DOWNLINK
+from fl_lowrank.downlink.precision import Observations, Requirements, choose_precision
+from fl_lowrank.downlink.store import NO_HISTORY, History
+from fl_lowrank.downlink.target import Target
+from fl_lowrank.parsing.scheduled import parse_scheduled
+from fl_lowrank.plan.rules import Reason
+from fl_lowrank.wire.capabilities import CURRENT_PEER
 from tests.fl_lowrank.downlink.network import (
     UPDATE,
     Network,
     measure_nmse,
     normal,
+    to_model,
     train_model,
 )
 
@@ -126,3 +135,42 @@ def test_any_reported_update_gives_a_usable_step(reported):
     network.get(train_model(0), 0)
     network.server.activity.record_update("a", 1, reported)
     assert measure_nmse(network.get(train_model(9), 1)["w"], train_model(9)["w"]) < 5e-4
+
+
+def choose(update_rms, history=None, **given):
+    """Return the precision of the first round's spec string, for a trained model."""
+    old, new = (Target(to_model(train_model(i)), (), CURRENT_PEER) for i in (0, 1))
+    requirements = Requirements(parse_scheduled(DEFAULT_DOWNLINK), **given)
+    history = history or History(old.projections, (), {})
+    return choose_precision(requirements, new, history, update_rms, 1, is_first=False)
+
+
+@pytest.mark.parametrize(
+    ("observed", "is_default", "step", "reason"),
+    [
+        ({}, True, 0.5 * UPDATE, None),
+        ({"has_variates": True}, True, 0.1 * UPDATE, Reason.VARIATES),
+        ({"has_variates": True}, False, 0.5 * UPDATE, None),
+        ({"is_refactored": True}, True, math.inf, Reason.REFACTORED),
+        ({"reshaped_share": 0.5}, True, math.inf, Reason.RESHAPED_REPLIES),
+        ({"reshaped_share": 0.05}, True, 0.5 * UPDATE, None),
+    ],
+)
+def test_the_decision_names_its_step_and_reason(observed, is_default, step, reason):
+    found = choose(UPDATE, is_default=is_default, observed=Observations(**observed))
+    assert (found.step, found.reason, found.limits) == (pytest.approx(step), reason, {})
+
+
+def test_the_step_follows_the_model_if_the_updates_say_too_little():
+    by_model = pytest.approx(0.5 * UPDATE, rel=0.3)  # estimated from a projection
+    assert choose(None).step == by_model
+    assert choose(1e-6, is_default=True, has_adaptive_optimizer=True).step == by_model
+    assert choose(1e-6, is_default=True).step == pytest.approx(0.5e-6)
+
+
+def test_a_new_array_gets_the_smaller_of_two_limits():
+    w = train_model(1)["w"]
+    by_norm = 0.0005 * float(w.square().sum())
+    by_step = w.numel() * (0.5 * UPDATE) ** 2 / 12
+    assert choose(None, NO_HISTORY).limits == pytest.approx({"w": by_norm})
+    assert choose(UPDATE, NO_HISTORY).limits == pytest.approx({"w": by_step})

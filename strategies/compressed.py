@@ -182,9 +182,9 @@ class Compressed(Strategy):
         ``round_timeout`` is shorter.
     checkpoint : str or Path, optional
         A file that is replaced after every round, and from which a run can resume. It
-        is as large as the model plus the inner strategy's arrays. An aggregated
-        feedback state adds two more models. The downlink's references are stored in the
-        folder ``<checkpoint>.references``.
+        takes up to about twice the model's size, plus the inner strategy's arrays. An
+        aggregated feedback state adds two more models. The downlink's references are
+        stored in the folder ``<checkpoint>.references``.
     resume : str or Path, optional
         A checkpoint to resume from; the default of ``start(resume=...)``. In the legacy
         API, the rounds that the checkpoint covers are skipped, so ``num_rounds``

@@ -225,8 +225,7 @@ class Reason(StrEnum):
     SMALL = Rule(
         "small",
         Mode.EXACT,
-        "is short and has at most 16 distinct values, or is among the smallest trained "
-        "arrays, which add at most 5% to an uplink with a size and an error target",
+        "is so small that sending it exactly costs little",
         _OVERRIDE,
         up=lambda a: not a.is_unchanged and values.is_cheap(a),
         down=values.is_cheap,
@@ -383,8 +382,8 @@ class Reason(StrEnum):
         "large-update",
         Mode.COMPRESSED,
         "is part of an update that is large relative to the model, as with added "
-        "masks or noise; the update gets the bytes that keep its squared error below "
-        "1.5% of the model's squared norm",
+        "masks or noise; the update gets more bytes, so that its error stays small "
+        "against the model",
         "an uplink= without nmse has no such limit",
         up=lambda a: a.exceeds_error_limit,
         down=lambda a: a.exceeds_error_limit,
@@ -402,7 +401,7 @@ class Reason(StrEnum):
     INITIAL = Rule(
         "initial",
         Mode.COMPRESSED,
-        "is part of a client's first model, which takes about a fifth of its size",
+        "is part of a client's first message, which takes about a fifth of its size",
         "initial_arrays= on the clients lets them load it themselves",
         down=lambda a: a.is_initial,
         is_expected=True,
@@ -495,7 +494,7 @@ class Reason(StrEnum):
         "alternating",
         Mode.COMPRESSED,
         "has changed by far more than a round of training, as with models in turn; it "
-        "is sent as precisely as a first model",
+        "is sent as precisely as a first message",
         "send all models in each message, as separate ArrayRecords",
         is_expected=True,
     )

@@ -28,10 +28,10 @@ from fl_lowrank.plan.guarantees import find_endangered, find_untouched
 from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason, plan_by_name
 from fl_lowrank.plan.uplink import TrainedArrays, UplinkPlanner, UplinkSettings
 from fl_lowrank.plan.values import has_zeros, violates_non_negativity
+from fl_lowrank.protocol_versions import CORRECTIONS, KEPT
 from fl_lowrank.sampling import Arrays
 from fl_lowrank.types import Tensors, all_finite
 from fl_lowrank.wire.payloads import TensorLayout
-from fl_lowrank.wire.protocol_versions import CORRECTIONS, KEPT
 from fl_lowrank.wire.requests import Request, UpdateNorms
 
 from .first_copies import replace_first_copies

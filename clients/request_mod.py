@@ -26,8 +26,8 @@ from fl_lowrank.flower.internals import (
     log,
     running_mods,
 )
+from fl_lowrank.protocol_versions import NEWEST
 from fl_lowrank.runtime.default_device import cpu_by_default, device_of_app
-from fl_lowrank.wire.protocol_versions import NEWEST
 from fl_lowrank.wire.requests import (
     HELLO,
     REFUSAL_KEY,

@@ -41,9 +41,9 @@ from fl_lowrank.plan.guarantees import (
     find_positive_runs,
 )
 from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
+from fl_lowrank.protocol_versions import CORRECTIONS, KEPT
 from fl_lowrank.rng import Rng
 from fl_lowrank.sampling import Entries, sample_entries
-from fl_lowrank.wire.protocol_versions import CORRECTIONS, KEPT
 from fl_lowrank.wire.requests import Reply, Request
 
 from .model_delta import TrainingResult, drop_residual_if_negative

@@ -12,12 +12,12 @@ from typing import Any, Literal, NamedTuple, TypeAlias, get_args
 import numpy as np
 from flwr.app import Message, MetricRecord
 
+from fl_lowrank.capabilities import Capabilities
 from fl_lowrank.compat.checkpoints import LEDGER_DEFAULTS
 from fl_lowrank.flower.coalescing import estimate_socket_bytes, unique_array_data
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost
 from fl_lowrank.plan.rules import REASONS, Mode, Reason
-from fl_lowrank.wire.capabilities import Capabilities
 
 from .value_sizes import measure_content
 

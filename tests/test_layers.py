@@ -57,8 +57,8 @@ FOLDERS = {
 
 #: From the bottom up: a module imports from lower tiers, and from its own package.
 TIERS: tuple[tuple[str, ...], ...] = (
-    ("errors",),
-    ("runtime", "sampling"),
+    ("errors", "protocol_versions"),
+    ("capabilities", "runtime", "sampling"),
     ("rng", "codecs", "plan"),
     ("numerics",),
     ("types",),

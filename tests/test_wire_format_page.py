@@ -10,7 +10,7 @@ import torch
 
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.downlink.reference_model import apply_links, fingerprint
-from fl_lowrank.wire.protocol_versions import NEWEST
+from fl_lowrank.protocol_versions import NEWEST
 
 PAGE = (Path(__file__).parents[1] / "docs" / "wire-format.md").read_text("utf-8")
 

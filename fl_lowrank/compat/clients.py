@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+from .. import protocol_versions
+from ..capabilities import Capabilities
 from ..errors import WireError
-from ..wire import protocol_versions
-from ..wire.capabilities import Capabilities
 from ..wire.requests import Reply, Request
 
 if TYPE_CHECKING:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
+from .. import protocol_versions
 from ..compressors.plugins import BUILTIN_NAMES
-from ..wire import protocol_versions
 
 #: The built-in compressors that each protocol version added. Any other one needs the
 #: newest version, so a new compressor needs no entry until the version after its own.

@@ -16,9 +16,9 @@ from ..downlink.target import project_array
 from ..errors import WireError
 from ..model.lazy import TensorStore
 from ..model.shards import shard_bytes
+from ..protocol_versions import CORRECTIONS, FIRST
 from ..wire.framing import open_sealed
 from ..wire.payloads import layout_of, num_bytes
-from ..wire.protocol_versions import CORRECTIONS, FIRST
 
 _LARGE_LINK = 0.01  # as a fraction of a shard
 

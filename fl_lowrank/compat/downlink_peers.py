@@ -5,8 +5,8 @@ from __future__ import annotations
 from ..downlink.delta import difference, encode_losslessly
 from ..downlink.target import Target
 from ..plan.downlink import Plans
+from ..protocol_versions import CORRECTIONS
 from ..types import Tensors
-from ..wire.protocol_versions import CORRECTIONS
 
 
 def encode_remainder(target: Target, result: Tensors, plans: Plans) -> bytes:

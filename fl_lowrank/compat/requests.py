@@ -9,8 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
+from .. import protocol_versions
 from ..errors import WireError
-from ..wire import protocol_versions, requests
+from ..wire import requests
 from ..wire.framing import CHECKSUM_SIZE, Buffer, checksum, open_sealed
 from ..wire.manifest import Manifest
 from ..wire.requests import VERSION, RequestId, UpdateNorms

@@ -8,10 +8,10 @@ from ..flower.arrays import Model, check_same_model, copy_to_tensors
 from ..model.exact_arrays import encode_exact
 from ..plan.rules import Mode, Reason
 from ..plan.uplink import UplinkSettings
+from ..protocol_versions import CLIENT_PLANS, COALESCED, MANIFESTS, NEWEST
 from ..sampling import Arrays
 from ..wire.manifest import EARLIER_REASONS, Manifest
 from ..wire.payloads import Layout
-from ..wire.protocol_versions import CLIENT_PLANS, COALESCED, MANIFESTS, NEWEST
 from ..wire.requests import EVALUATE, Reply, Request
 
 #: How a registration declines coalesced messages. Servers up to release 0.4 read only

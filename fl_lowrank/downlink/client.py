@@ -19,8 +19,8 @@ from ..feedback_state.client import REFERENCE, ClientState
 from ..model.codec import Layout, layout_of
 from ..model.exact_arrays import decode_exact, split_lossy_and_exact
 from ..model.lazy import from_sources, merge, provide_zeros, select, sources_of
+from ..protocol_versions import NEWEST
 from ..types import State, Tensors
-from ..wire.protocol_versions import NEWEST
 from ..wire.refusals import Refusal
 from ..wire.requests import Request
 from .delta import apply_delta

@@ -13,10 +13,10 @@ from ..plan.downlink import DownlinkPlanner, Plans, plan_initial_arrays
 from ..plan.facts import Patterns
 from ..plan.relations import find_predictors
 from ..plan.rules import Mode, Reason
+from ..protocol_versions import CORRECTIONS, FIRST
 from ..rng import Rng
 from ..types import Tensors, all_finite
 from ..wire.payloads import Layout, layout_of
-from ..wire.protocol_versions import CORRECTIONS, FIRST
 from .delta import NotFiniteError
 from .encoder import Delta
 from .message import Link

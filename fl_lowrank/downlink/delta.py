@@ -23,12 +23,12 @@ from ..model.lazy import (
     spill,
 )
 from ..numerics.entries import allocate, working_dtype
+from ..protocol_versions import FIRST
 from ..rng import Rng
 from ..runtime.default_device import cpu_by_default
 from ..types import Tensors, all_finite
 from ..wire.framing import Buffer, prefix_with_length, split_by_length
 from ..wire.payloads import TensorLayout, num_bytes
-from ..wire.protocol_versions import FIRST
 
 #: Begins a delta whose corrections precede its update.
 _CORRECTED = b"FC"

@@ -31,9 +31,9 @@ from ..plan.facts import Patterns
 from ..plan.guarantees import find_distorted
 from ..plan.rules import Mode, Reason
 from ..plan.values import compute_squared_norm, has_zeros
+from ..protocol_versions import CORRECTIONS
 from ..rng import Rng
 from ..types import Compressor, State, Tensors, all_finite
-from ..wire.protocol_versions import CORRECTIONS
 from .delta import add_change, difference, join_delta
 from .precision import Precision, compute_rounding_error
 from .target import Target

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from ..errors import log
-from ..wire.protocol_versions import FIRST
+from ..protocol_versions import FIRST
 from .precision import MIN_MODEL_BYTES, START_RATIO
 from .reference_model import fingerprint, fingerprints
 from .target import Target

@@ -26,11 +26,11 @@ from ..model.lazy import (
     select,
     sources_of,
 )
+from ..protocol_versions import CORRECTIONS, FIRST
 from ..types import Tensors
 from ..wire.framing import checksum, prefix_with_length, split_by_length
 from ..wire.manifest import Manifest
 from ..wire.payloads import Layout, layout_of
-from ..wire.protocol_versions import CORRECTIONS, FIRST
 from ..wire.refusals import Refusal
 from .delta import apply_delta, encode_losslessly, working_layout
 from .message import Link

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from ..plan.rules import Reason
-from ..wire.protocol_versions import CORRECTIONS, MANIFESTS, ZERO_MODEL
+from ..protocol_versions import CORRECTIONS, MANIFESTS, ZERO_MODEL
 from .client_record import ClientRecord
 from .delivery import Encoding, Sender
 from .initial import OwnArrays

@@ -6,13 +6,13 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
+from ..capabilities import Capabilities
 from ..flower.arrays import Model
 from ..model.codec import Layout, ModelCodec
 from ..plan.causes import Cause
 from ..plan.downlink import DownlinkPlanner
 from ..plan.facts import Patterns
 from ..rng import stream
-from ..wire.capabilities import Capabilities
 from ..wire.refusals import Refusal
 from .client_record import ClientRecord
 from .delivery import MAX_ENCODINGS, Delivery, Sender

@@ -12,14 +12,14 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from ..capabilities import Capabilities
 from ..flower.arrays import Model, copy_to_tensors, view_as_tensor
 from ..model.exact_arrays import split_lossy_and_exact
 from ..plan.values import compute_squared_norm
+from ..protocol_versions import PLANS
 from ..sampling import sample_entries
 from ..types import Tensors
-from ..wire.capabilities import Capabilities
 from ..wire.payloads import Layout, num_bytes
-from ..wire.protocol_versions import PLANS
 from .reference_model import fingerprints
 
 #: A random projection of each array, which roughly preserves distances.

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 from ..compressors import Budget, Natural, Then, TopK
 from ..errors import InputError
+from ..protocol_versions import WATERFILL
 from ..types import Compressor
 from ..wire.framing import seal
-from ..wire.protocol_versions import WATERFILL
 from .encoding import Encoded, Group, UpdateWriter, raise_for_invalid_tensor
 
 #: The smallest informative encoding: one entry, rounded to a power of two.

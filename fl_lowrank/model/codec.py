@@ -36,12 +36,12 @@ from ..compressors import (
 from ..compressors.plugins import register_parts
 from ..errors import SpecError
 from ..parsing.rules import Rule, parse_rules
+from ..protocol_versions import CLASSED, TIED, cap_protocol_version
 from ..rng import Rng
 from ..runtime.default_device import cpu_by_default
 from ..runtime.mps import with_cpu_fallback
 from ..types import Compressor, Exact, Guarantee, Importance, State, weakest
 from ..wire.payloads import Layout, TensorLayout, layout_of, num_bytes
-from ..wire.protocol_versions import CLASSED, TIED, cap_protocol_version
 from .byte_budget import encode_within_budget
 from .encoding import (
     ALL_ZERO,
@@ -102,7 +102,7 @@ class ModelCodec:
         concatenated into one vector.
     reads : int
         Protocol version that the receiver can decode; see
-        `fl_lowrank.wire.protocol_versions`.
+        `fl_lowrank.protocol_versions`.
     told : Waterfill, optional
         Sets `server_compressor`.
     share : float

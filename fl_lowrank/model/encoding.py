@@ -43,6 +43,7 @@ from ..compressors.combinators.then import sub_state
 from ..compressors.dense import Identity
 from ..compressors.sparse.topk import TopK, empty_payload
 from ..errors import CompressionError, InputError, SettingError, WireError
+from ..protocol_versions import CLASSED, CORRECTIONS, TIED
 from ..rng import Rng
 from ..runtime.default_device import cpu_by_default
 from ..runtime.parallel import map_in_threads
@@ -63,7 +64,6 @@ from ..wire.payloads import (
     pack_body_parts,
     skip_body,
 )
-from ..wire.protocol_versions import CLASSED, CORRECTIONS, TIED
 from .lazy import TensorStore
 from .palette import Palette
 from .parts import (

@@ -17,11 +17,11 @@ from ..errors import WireError
 from ..numerics.entries import working_dtype
 from ..plan.facts import BUFFERS, OTHER_STATISTICS, NameFacts, Patterns, matches
 from ..plan.rules import Mode, plan_by_name
+from ..protocol_versions import CLASSED
 from ..rng import Rng
 from ..types import all_finite
 from ..wire.framing import DTYPES, Buffer
 from ..wire.payloads import Layout, TensorLayout
-from ..wire.protocol_versions import CLASSED
 from .codec import ModelCodec
 from .encoding import split_update
 from .parts import SplitUpdate

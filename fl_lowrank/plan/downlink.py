@@ -10,8 +10,8 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
+from ..capabilities import CURRENT_PEER, Capabilities
 from ..sampling import Arrays, Entries, sample_entries
-from ..wire.capabilities import CURRENT_PEER, Capabilities
 from .facts import DownlinkFacts, NameFacts, Patterns
 from .findings import Finding, identify_arrays, is_same_array, select_valid
 from .relations import find_companions

@@ -9,8 +9,8 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from ..capabilities import CURRENT_PEER, Capabilities
 from ..sampling import Entries
-from ..wire.capabilities import CURRENT_PEER, Capabilities
 
 #: BatchNorm running statistics, by their names in PyTorch.
 BUFFERS = ("*running_mean", "*running_var", "*num_batches_tracked")

@@ -17,7 +17,7 @@ from functools import lru_cache
 from typing import Self
 
 from ..compat import pruning
-from ..wire.protocol_versions import CORRECTIONS, KEPT
+from ..protocol_versions import CORRECTIONS, KEPT
 from . import values
 from .facts import APPENDED, ArrayFacts, DownlinkFacts, NameFacts, UplinkFacts, matches
 

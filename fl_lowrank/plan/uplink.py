@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ..capabilities import CURRENT_PEER, Capabilities
 from ..sampling import Arrays, Entries
-from ..wire.capabilities import CURRENT_PEER, Capabilities
 from . import relations, values
 from .facts import NameFacts, Patterns, UplinkFacts
 from .findings import Finding, Findings, find_added, find_recomputed, identify_arrays

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ..protocol_versions import CORRECTIONS
 from ..sampling import Entries, find_levels, sample_entries
-from ..wire.protocol_versions import CORRECTIONS
 from .facts import ArrayFacts, UplinkFacts
 from .guarantees import find_endangered
 

@@ -43,6 +43,7 @@ from ..codecs.numbers import (
 from ..codecs.packed_symbols import encode_packed_symbols
 from ..codecs.planning import LITTLE_PATIENCE, PATIENCE
 from ..errors import WireError
+from ..protocol_versions import CLASSED, PACKED, cap_protocol_version
 from ..types import (
     MAX_KIND,
     Coding,
@@ -61,7 +62,6 @@ from .framing import (
     open_sealed,
     seal,
 )
-from .protocol_versions import CLASSED, PACKED, cap_protocol_version
 
 #: Maximum number of entries of a tensor that is read without an expected layout.
 MAX_ENTRIES = 1 << 31

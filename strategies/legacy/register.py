@@ -17,7 +17,7 @@ from typing import Any
 from flwr.common import GetPropertiesIns
 
 from fl_lowrank.flower.internals import log
-from fl_lowrank.wire.protocol_versions import RESENDS
+from fl_lowrank.protocol_versions import RESENDS
 from fl_lowrank.wire.requests import REFUSAL_KEY, REQUEST_KEY
 
 from ..run import Run

@@ -13,16 +13,16 @@ from functools import cache
 
 from flwr.app import ArrayRecord
 
+from fl_lowrank.capabilities import Capabilities
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.downlink.precision import Observations
 from fl_lowrank.downlink.reference_model import fingerprint
 from fl_lowrank.downlink.target import Target
 from fl_lowrank.flower.arrays import Model, wrap_bytes_in_record
 from fl_lowrank.model.exact_arrays import encode_exact
-from fl_lowrank.wire.capabilities import Capabilities
+from fl_lowrank.protocol_versions import FIRST
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.payloads import num_bytes
-from fl_lowrank.wire.protocol_versions import FIRST
 from fl_lowrank.wire.refusals import Refusal
 
 from .plain_downlink import Batch, Costs, PlainDownlink, list_plain_costs, replace_model

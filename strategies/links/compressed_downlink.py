@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from fl_lowrank.capabilities import Capabilities
 from fl_lowrank.compat.model_interpolation import interpolate_to_client_model
 from fl_lowrank.downlink.precision import Observations
 from fl_lowrank.downlink.server import Downlink
@@ -15,9 +16,8 @@ from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost, list_uncompressed
 from fl_lowrank.plan.facts import Patterns
 from fl_lowrank.plan.rules import Mode, Reason
-from fl_lowrank.wire.capabilities import Capabilities
+from fl_lowrank.protocol_versions import NEWEST, SEVERAL_RECORDS
 from fl_lowrank.wire.payloads import num_bytes
-from fl_lowrank.wire.protocol_versions import NEWEST, SEVERAL_RECORDS
 from fl_lowrank.wire.refusals import Refusal
 
 from ..advice import Advice

@@ -11,13 +11,13 @@ from typing import Any
 
 from flwr.app import ConfigRecord, Message, RecordDict
 
+from fl_lowrank import protocol_versions
 from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
 from fl_lowrank.flower.arrays import Model, SentModel
 from fl_lowrank.flower.internals import log, make_message
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import list_uncompressed
 from fl_lowrank.plan.rules import Reason
-from fl_lowrank.wire import protocol_versions
 from fl_lowrank.wire.refusals import Refusal, read_refusal
 from fl_lowrank.wire.requests import (
     REQUEST_KEY,

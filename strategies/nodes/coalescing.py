@@ -12,7 +12,7 @@ from flwr.serverapp import Grid
 from fl_lowrank.errors import WireError
 from fl_lowrank.flower.coalescing import Shared, coalesce, is_coalesced, separate
 from fl_lowrank.flower.internals import is_deployed
-from fl_lowrank.wire.protocol_versions import TIED
+from fl_lowrank.protocol_versions import TIED
 
 from ..matching import error_reply
 from .registry import ClientRegistry

@@ -27,13 +27,13 @@ from flwr.app import ConfigRecord, Message, MessageType, RecordDict
 from flwr.serverapp import Grid
 
 import fl_lowrank
+from fl_lowrank import protocol_versions
+from fl_lowrank.capabilities import Capabilities
 from fl_lowrank.compat.clients import read_versions
 from fl_lowrank.errors import ProtocolError
 from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
 from fl_lowrank.flower.internals import activation_times, log
 from fl_lowrank.parsing.names import format_names
-from fl_lowrank.wire import protocol_versions
-from fl_lowrank.wire.capabilities import Capabilities
 from fl_lowrank.wire.requests import CONTENTS_KEY, HELLO, INITIAL_KEY, REQUEST_KEY
 
 from ..matching import is_unanswered, match_by_request_id

@@ -7,14 +7,14 @@ from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordD
 from flwr.clientapp import ClientApp
 from flwr.clientapp.mod import message_size_mod
 
+from fl_lowrank.capabilities import Capabilities
 from fl_lowrank.clients import CompressionMod, ConsensusMod
 from fl_lowrank.flower.coalescing import KEY, coalesce, is_coalesced, separate
 from fl_lowrank.flower.internals import Mod
+from fl_lowrank.protocol_versions import NEWEST
 from fl_lowrank.research.consensus import CONSENSUS_KEY
 from fl_lowrank.strategies.nodes.registry import ClientRegistry
 from fl_lowrank.tools.testing import LoopbackGrid
-from fl_lowrank.wire.capabilities import Capabilities
-from fl_lowrank.wire.protocol_versions import NEWEST
 from fl_lowrank.wire.requests import REFUSAL_KEY, REQUEST_KEY
 
 

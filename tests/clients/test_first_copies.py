@@ -17,12 +17,12 @@ from fl_lowrank.clients import CompressedClient, ContextHome, FileHome
 from fl_lowrank.downlink.message import Broadcast, Link
 from fl_lowrank.downlink.reference_model import ZERO_MODEL, fingerprint
 from fl_lowrank.model.codec import ModelCodec, layout_of
+from fl_lowrank.protocol_versions import NEWEST
 from fl_lowrank.rng import Rng
 from fl_lowrank.sampling import sample_entries
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.manifest import Manifest
-from fl_lowrank.wire.protocol_versions import NEWEST
 from fl_lowrank.wire.requests import EVALUATE, TRAIN
 from tests.clients.test_compression import FID, reply_in
 from tests.clients.test_downlink import NO_EXACT, DownlinkClient

@@ -12,8 +12,8 @@ import torch
 from fl_lowrank.clients import ContextHome, FileHome
 from fl_lowrank.clients.storage import state_format
 from fl_lowrank.downlink import reference_model
+from fl_lowrank.protocol_versions import NEWEST
 from fl_lowrank.wire.manifest import Manifest
-from fl_lowrank.wire.protocol_versions import NEWEST
 from fl_lowrank.wire.requests import EVALUATE
 from tests.clients.test_compression import FID, Client, reply_in
 from tests.clients.test_downlink import CHAIN, LAYOUT, SECOND, DownlinkClient

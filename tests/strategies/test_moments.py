@@ -19,6 +19,7 @@ from fl_lowrank.compat.checkpoints import upgrade_checkpoint
 from fl_lowrank.errors import SettingError
 from fl_lowrank.feedback import EF, Plain
 from fl_lowrank.model.codec import ModelCodec
+from fl_lowrank.protocol_versions import NEWEST
 from fl_lowrank.research.moments import MomentsMessage
 from fl_lowrank.research.moments.settings import COMPACT
 from fl_lowrank.rng import stream
@@ -26,7 +27,6 @@ from fl_lowrank.strategies import Compressed, CompressedGrid, Moments
 from fl_lowrank.strategies.moments import MomentAverage
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.faults import RandomFaults
-from fl_lowrank.wire.protocol_versions import NEWEST
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
 from tests.strategies import moments_federation as federation
 from tests.strategies.federation import (

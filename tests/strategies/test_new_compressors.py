@@ -8,7 +8,7 @@ import pytest
 
 from fl_lowrank.compat.compressors import downgrade_downlink_spec
 from fl_lowrank.errors import ProtocolError
-from fl_lowrank.wire.protocol_versions import FIRST, PLANS, TIED, WATERFILL
+from fl_lowrank.protocol_versions import FIRST, PLANS, TIED, WATERFILL
 from tests.fl_lowrank.downlink.network import Network, train_model
 from tests.releases.app import Model, train_uncompressed
 from tests.releases.peers import Peer, start_release, train

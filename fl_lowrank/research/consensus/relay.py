@@ -36,11 +36,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ... import protocol_versions
 from ...compressors.plugins import needs
 from ...errors import ProtocolError, WireError
 from ...feedback_state.client import new_update_id
 from ...model.codec import ModelCodec, layout_of
-from ...wire import protocol_versions
 from ...wire.requests import Reply, Request, RequestId
 from .edge_bytes import EdgeBytes
 from .flat_model import Rows

@@ -5,12 +5,12 @@ from __future__ import annotations
 import numpy as np
 from flwr.app import Array, ArrayRecord
 
+from fl_lowrank.capabilities import Capabilities
 from fl_lowrank.compat.model_interpolation import interpolate_to_client_model
 from fl_lowrank.downlink.precision import Requirements
 from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.flower.arrays import Model, SentModel
 from fl_lowrank.parsing.scheduled import parse_scheduled
-from fl_lowrank.wire.capabilities import Capabilities
 
 
 def test_resumed_old_runs_interpolate_towards_the_clients_model() -> None:

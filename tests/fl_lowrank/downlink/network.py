@@ -5,6 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from fl_lowrank.capabilities import Capabilities
 from fl_lowrank.defaults import DEFAULT_DOWNLINK
 from fl_lowrank.downlink.client import apply_broadcast
 from fl_lowrank.downlink.message import Broadcast
@@ -13,10 +14,9 @@ from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.flower.arrays import Model, record_of_views, record_to_tensors
 from fl_lowrank.flower.serialization import pack, unpack
 from fl_lowrank.parsing.scheduled import parse_scheduled
+from fl_lowrank.protocol_versions import NEWEST
 from fl_lowrank.strategies.checkpoint.references import ReferenceFolder
 from fl_lowrank.strategies.links.packing import build_messages
-from fl_lowrank.wire.capabilities import Capabilities
-from fl_lowrank.wire.protocol_versions import NEWEST
 from fl_lowrank.wire.requests import REQUEST_KEY, TRAIN, Request
 
 #: The root mean square of the updates that clients report.

@@ -7,13 +7,13 @@ import math
 import pytest
 import torch
 
+from fl_lowrank.capabilities import CURRENT_PEER
 from fl_lowrank.defaults import DEFAULT_DOWNLINK
 from fl_lowrank.downlink.precision import Observations, Requirements, choose_precision
 from fl_lowrank.downlink.store import NO_HISTORY, History
 from fl_lowrank.downlink.target import Target
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.plan.rules import Reason
-from fl_lowrank.wire.capabilities import CURRENT_PEER
 from tests.fl_lowrank.downlink.network import (
     UPDATE,
     Network,

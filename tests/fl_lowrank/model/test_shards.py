@@ -32,11 +32,11 @@ from fl_lowrank.model.lazy import LazyTensors, provide, spill
 from fl_lowrank.model.parts import Part
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE, split_into_shards
 from fl_lowrank.model.step_controller import sizes_relative_to_target
+from fl_lowrank.protocol_versions import TIED
 from fl_lowrank.rng import Rng
 from fl_lowrank.runtime import blocks
 from fl_lowrank.wire.framing import open_sealed, seal
 from fl_lowrank.wire.payloads import num_bytes
-from fl_lowrank.wire.protocol_versions import TIED
 
 SHAPE, NUM_LAYERS = (160, 96), 12
 SHARD = 4 * (160 * 96 + 160)  # one layer

@@ -11,9 +11,9 @@ from fl_lowrank.codecs.numbers import write_varint
 from fl_lowrank.errors import WireError
 from fl_lowrank.model.codec import layout_of, read_sizes
 from fl_lowrank.model.compressed_sum import UpdateSum
+from fl_lowrank.protocol_versions import CLASSED, TIED
 from fl_lowrank.rng import stream
 from fl_lowrank.wire.framing import seal
-from fl_lowrank.wire.protocol_versions import CLASSED, TIED
 from tests.instances import INSTANCES
 
 DRAWS = stream(1, "tied")

@@ -12,13 +12,13 @@ from fl_lowrank.defaults import DEFAULT_UPLINK
 from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.parsing.scheduled import parse_scheduled
+from fl_lowrank.protocol_versions import KEPT
 from fl_lowrank.rng import Rng
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.strategies.links.refactoring import RefactoringDetector
 from fl_lowrank.strategies.links.uplink import Uplink
 from fl_lowrank.strategies.nodes.registry import ClientRegistry
 from fl_lowrank.tools.testing import LoopbackGrid
-from fl_lowrank.wire.protocol_versions import KEPT
 from tests.strategies.federation import app_of, record_of, record_requests, train
 
 START = np.random.default_rng(0).normal(size=(20_000, 24)).astype("f4")

@@ -10,6 +10,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
 import fl_lowrank
+from fl_lowrank.capabilities import Capabilities
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.errors import ProtocolError
 from fl_lowrank.flower.internals import ClientAppCallable, ErrorCode
@@ -24,7 +25,6 @@ from fl_lowrank.tools.testing import (
     ScriptedFaults,
 )
 from fl_lowrank.tools.testing.transport import set_metadata
-from fl_lowrank.wire.capabilities import Capabilities
 from fl_lowrank.wire.requests import REQUEST_KEY
 from tests.strategies.federation import NUM_NODES, logged, quadratic_app, train
 

@@ -17,7 +17,7 @@ class Capabilities:
     Attributes
     ----------
     protocol_version : int
-        See `fl_lowrank.wire.protocol_versions`.
+        See `fl_lowrank.protocol_versions`.
     coalesced : bool
         Whether a client accepts coalesced messages. It does not if a third-party mod
         runs before the mod of fl-lowrank.

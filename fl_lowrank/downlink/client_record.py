@@ -21,7 +21,8 @@ class ClientRecord:
 
     Replies need not identify the reference, because a client can only reply after it
     has applied the message. Until then it may hold any reference from ``held`` to
-    ``sent``, so the next message repeats all links between them.
+    ``sent``, so the next message repeats all links between them. If training overlaps
+    an evaluation, the server assumes that reply early, and a refusal corrects it.
 
     Attributes
     ----------

@@ -178,22 +178,24 @@ class Sender:
             completed_rounds=initial.completed_rounds,
             history=initial.history._replace(projections=projections),
         )
-        return self._encode(self.store.add(base), held, is_first=False)
+        return self._encode(self.store.add(base), held, is_joining=False)
 
     def encode_from(
-        self, base: Reference, *, is_first: bool = False
+        self, base: Reference, *, is_joining: bool = False
     ) -> Encoding | None:
         """Return the target as a delta from a reference; None if that is impossible.
 
-        With ``is_first``, a new client reaches ``base`` by a replay, and this delta
+        With ``is_joining``, a new client reaches ``base`` by a replay, and this delta
         makes its first model precise.
         """
         encodings = self.delivery.encodings
-        if (base.id, is_first) not in encodings:
-            encodings[base.id, is_first] = self._find_encoding(base, is_first=is_first)
-        return encodings[base.id, is_first]
+        if (base.id, is_joining) not in encodings:
+            encodings[base.id, is_joining] = self._find_encoding(
+                base, is_joining=is_joining
+            )
+        return encodings[base.id, is_joining]
 
-    def _find_encoding(self, base: Reference, *, is_first: bool) -> Encoding | None:
+    def _find_encoding(self, base: Reference, *, is_joining: bool) -> Encoding | None:
         """Reuse a stored reference if there is a fitting one, or else encode."""
         is_same_model = base.digest == self.target.digest
         if is_same_model and base.parent is None:  # an exact copy
@@ -202,22 +204,22 @@ class Sender:
             return self.copy_target()
         if is_same_model and base.completed_rounds == self.delivery.completed_rounds:
             return Encoding(base)  # the client has evaluated the model that it trains
-        if not is_first and (known := self._find_result(base.id)):
+        if not is_joining and (known := self._find_result(base.id)):
             return known
 
         if base.id != ZEROS:
             if not base.arrays:  # released to make room
                 return None
             bases = self.delivery.bases
-            if not is_first and base.id not in bases:
+            if not is_joining and base.id not in bases:
                 is_costly = self.target.num_bytes >= MIN_MODEL_BYTES
                 if is_costly and len(bases) >= MAX_ENCODINGS:
                     return None
                 bases.append(base.id)
-        return self._encode(base, self.store.read(base), is_first=is_first)
+        return self._encode(base, self.store.read(base), is_joining=is_joining)
 
     def _encode(
-        self, base: Reference, held: Tensors, *, is_first: bool
+        self, base: Reference, held: Tensors, *, is_joining: bool
     ) -> Encoding | None:
         """Compress the difference to the held arrays; None if there can be no delta."""
         target = self.target
@@ -228,7 +230,7 @@ class Sender:
         if base.id == ZEROS:
             held = merge(provide_zeros(layout), select_infinite(target.tensors))
         elif not _has_layout(held, layout):
-            if is_first or not target.receiver.supports(CORRECTIONS):
+            if is_joining or not target.receiver.supports(CORRECTIONS):
                 return None  # neither a new client nor an old release can rearrange
             sources = find_predictors(NumpyViews(held), NumpyViews(target.tensors))
             if not sources:
@@ -238,7 +240,7 @@ class Sender:
             base = self._add_reference(held, None, base, data)
 
         age = max(target.completed_rounds - base.completed_rounds, 1)
-        delta = self._create_delta(held, history, age, is_first=is_first)
+        delta = self._create_delta(held, history, age, is_joining=is_joining)
         try:
             data = delta.compress()
         except NotFiniteError:
@@ -252,7 +254,7 @@ class Sender:
         precision = delta.precision
         remainder = encode_remainder(target, delta.result, delta.plans)
         is_due = age >= self.delivery.interval or not base.arrays or delta.has_limits
-        if (is_first or not is_due) and not remainder:
+        if (is_joining or not is_due) and not remainder:
             return Encoding(base, data, delta.plans, precision.new, precision.reason)
         history = History(target.projections, precision.frozen, delta.state)
         result = self._add_reference(delta.result, history, base, data)
@@ -268,7 +270,7 @@ class Sender:
             self.planner.remember(plans, self.target.model.views)
 
     def _create_delta(
-        self, held: Tensors, history: History, age: int, *, is_first: bool
+        self, held: Tensors, history: History, age: int, *, is_joining: bool
     ) -> Delta:
         """Choose the precision and plans, for arrays that are ``age`` rounds old."""
         target = self.target
@@ -284,7 +286,7 @@ class Sender:
             history,
             delivery.update_rms,
             rounds,
-            is_first=is_first,
+            is_joining=is_joining,
         )
         plans = dict(self.delivery.plans)
         plans |= plan_initial_arrays(

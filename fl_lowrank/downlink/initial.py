@@ -75,9 +75,10 @@ class InitialModel:
     digest: str | None = None
     has_logged: bool = False
 
-    def is_held(self, target: Target, own: Collection[Collection[int]]) -> bool:
-        """Return whether a target is the initial model, and a client has most of it.
+    def register_model(self, target: Target, own: Collection[Collection[int]]) -> bool:
+        """Note a model that is sent; return whether to store it as `reference` now.
 
+        That is the case if it is the initial model, and a client has most of it.
         ``own`` holds the fingerprints of each client's own initial arrays. The others
         are sent exactly, and must cost less than a first message.
         """

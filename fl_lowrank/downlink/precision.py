@@ -1,8 +1,8 @@
 """Decides how precisely a delta sends each array.
 
 `choose_precision` makes the decision, and nothing in this module has state. The encoder
-meets the limits that result. Afterwards, `fl_lowrank.model.review` checks the decoded
-arrays, as it does for an update, and can only make them more precise.
+meets the limits that result, and takes the step as an upper bound: the compressor's
+other targets, and the checks of `fl_lowrank.model.review`, can only make it finer.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ REFACTORED_NMSE = 0.0002
 _RESHAPED_NMSE = 0.01
 #: That target applies above this share of the uplink, so a small array cannot cause it.
 _RESHAPED_SHARE = 0.1
-#: Multiplies the step if clients evaluate, since the error then shows in their metrics.
+#: Multiplies the step once clients are asked to evaluate: the error shows in metrics.
 _EVALUATION_FACTOR = 0.625
 #: For the step, a delta counts as at most this fraction of the weights. Training with
 #: larger updates undoes much of the last error, which thereby enters the next model.
@@ -145,12 +145,12 @@ class Requirements:
         return codec
 
     def estimate_update_rms(
-        self, codec: ModelCodec, sizes: Collection[float], *, clients_evaluate: bool
+        self, codec: ModelCodec, sizes: Collection[float], *, sends_evaluations: bool
     ) -> float | None:
         """Return the size of an update that deltas are measured by; None if unknown.
 
-        ``sizes`` holds the root mean square of each update of the last round. One
-        faulty client cannot move their median.
+        ``sizes`` holds the root mean square of each update of the last round, as its
+        client reports it. With three or more, one faulty client cannot set the median.
         """
         if not sizes:
             return None
@@ -158,7 +158,7 @@ class Requirements:
             # The size then only serves to notice jumps, which an optimizer would mimic.
             return None if self.has_server_optimizer else median(sizes)
         # With a server optimizer, the default step is finer already.
-        if clients_evaluate and not self.has_server_optimizer:
+        if sends_evaluations and not self.has_server_optimizer:
             return median(sizes) * _EVALUATION_FACTOR
         return median(sizes)
 
@@ -205,7 +205,7 @@ def choose_precision(
     update_rms: float | None,
     num_rounds: float,
     *,
-    is_first: bool,
+    is_joining: bool,
 ) -> Precision:
     """Choose the precision of the delta from a reference to a target.
 
@@ -218,8 +218,8 @@ def choose_precision(
         None, since a step that follows the updates would reveal their size.
     num_rounds : float
         The rounds of training that the delta is meant to cover.
-    is_first : bool
-        Whether the delta is part of a client's first message.
+    is_joining : bool
+        Whether the client is new, and reaches the reference by a replay.
     """
     codec = requirements.create_codec(target)
     shared = codec.shared_compressor
@@ -250,7 +250,7 @@ def choose_precision(
         stepped = set(filter(codec.is_common, target.lossy))
 
     # An array also counts as new if the client's copy is no useful start.
-    if is_first:
+    if is_joining:
         new.update(moves)
     elif _has_jumped(target, moves, update_rms, num_rounds, has_step=bool(stepped)):
         new.update(moved)

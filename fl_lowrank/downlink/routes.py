@@ -58,8 +58,8 @@ class Route(NamedTuple):
         return self.start in (None, ZEROS) or self.own is not None
 
 
-def find_route(sender: Sender, record: ClientRecord, own: OwnArrays | None) -> Route:
-    """Return a client's route, and record that it was sent."""
+def assign_route(sender: Sender, record: ClientRecord, own: OwnArrays | None) -> Route:
+    """Choose and encode a client's route, and record that it was sent."""
     target = sender.target
     route = _choose_route(sender, record, own)
 
@@ -75,6 +75,7 @@ def find_route(sender: Sender, record: ClientRecord, own: OwnArrays | None) -> R
         if target.receiver.supports(MANIFESTS):
             unchanged = frozenset(record.constant)
 
+    # The ledger shows this reason only for new arrays; an ordinary delta has none.
     if record.sent_form is None:
         reason = Reason.INITIAL
     elif record.sent_form != target.form:
@@ -223,7 +224,7 @@ def _encode_first(sender: Sender) -> Encoding:
     if target.num_bytes < MIN_MODEL_BYTES or not target.receiver.supports(ZERO_MODEL):
         return sender.copy_target()
     entry = find_entry(sender)
-    if entry is not None and (joined := sender.encode_from(entry, is_first=True)):
+    if entry is not None and (joined := sender.encode_from(entry, is_joining=True)):
         return joined
     return sender.encode_from_zeros()
 

@@ -18,7 +18,7 @@ from .client_record import ClientRecord
 from .delivery import MAX_ENCODINGS, Delivery, Sender
 from .initial import InitialModel
 from .precision import Requirements, follows_updates
-from .routes import Route, find_entry, find_route
+from .routes import Route, assign_route, find_entry
 from .store import ZEROS, ReferenceStore
 from .target import Target
 
@@ -168,7 +168,7 @@ class Downlink:
             # The run may only evaluate, so no later delta would correct an error.
             cause = Cause.NOT_TRAINED
         sender = self._open_delivery(target, len(clients), num_nodes, cause)
-        if self.initial.is_held(target, clients.values()):
+        if self.initial.register_model(target, clients.values()):
             self.initial.reference = sender.copy_target().reference.id
 
         routes = {}
@@ -177,7 +177,7 @@ class Downlink:
         holders = Counter(record.sent for record in records.values())
         for client in sorted(clients, key=lambda c: -holders[records[c].sent]):
             initial = self.initial.match(client, clients[client], target)
-            routes[client] = find_route(sender, records[client], initial)
+            routes[client] = assign_route(sender, records[client], initial)
 
         sender.delivery.recipients.update(dict.fromkeys(clients))
         audience = len(sender.delivery.recipients)
@@ -339,7 +339,7 @@ class Downlink:
         if shares and audience > 1:
             interval = max(self._compute_interval(num_nodes), 1.0)
         update_rms = self.requirements.estimate_update_rms(
-            codec, activity.updates.values(), clients_evaluate=activity.has_evaluated
+            codec, activity.updates.values(), sends_evaluations=activity.has_evaluated
         )
         return Delivery(
             target.completed_rounds,

@@ -142,7 +142,7 @@ def commit_or_roll_back(
 
     A residual that cannot be kept is discarded, and every reply reports this until one
     is acknowledged. The state is reset if its pending update was written by an older
-    release and cannot be read.
+    release and cannot be read. A state that is missing restarts without such a report.
 
     Returns
     -------

@@ -183,7 +183,7 @@ class Inbox:
         """Parse, compare and decode training replies, and yield the usable ones.
 
         Each compressed reply keeps its update, or has added it to ``sums``. A yielded
-        reply counts as delivered, whatever the caller does with it. Individual updates
+        reply has closed its request, and the caller commits it. Individual updates
         are decoded one at a time, so that the caller can release each.
         """
         answers = list[ReceivedReply]()

@@ -142,7 +142,7 @@ def choose(update_rms, history=None, **given):
     old, new = (Target(to_model(train_model(i)), (), CURRENT_PEER) for i in (0, 1))
     requirements = Requirements(parse_scheduled(DEFAULT_DOWNLINK), **given)
     history = history or History(old.projections, (), {})
-    return choose_precision(requirements, new, history, update_rms, 1, is_first=False)
+    return choose_precision(requirements, new, history, update_rms, 1, is_joining=False)
 
 
 @pytest.mark.parametrize(

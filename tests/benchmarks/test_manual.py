@@ -17,12 +17,13 @@ from fl_lowrank import defaults
 
 ADVICE = "run python -m benchmarks"
 OUTDATED = pytest.mark.xfail(reason="the stored runs are of release 0.9", strict=True)
+OUTDATED_RUNS = "large-models", "overhead", "slow-links"
 
 
 @pytest.mark.parametrize(
     "name",
     [
-        name if name == "large-training" else pytest.param(name, marks=OUTDATED)
+        pytest.param(name, marks=OUTDATED) if name in OUTDATED_RUNS else name
         for name in BENCHMARKS
     ],
 )
@@ -44,7 +45,6 @@ def test_the_pages_show_the_stored_figures(path: Path) -> None:
     assert pages.fill_blocks(text) == text, ADVICE
 
 
-@OUTDATED
 def test_the_picture_shows_the_stored_figures(tmp_path: Path) -> None:
     results = load_results("comparison")
     picture.draw_comparison(results, tmp_path / "new.png")
@@ -52,14 +52,12 @@ def test_the_picture_shows_the_stored_figures(tmp_path: Path) -> None:
         assert stored.info[picture.DIGEST_KEY] == new.info[picture.DIGEST_KEY], ADVICE
 
 
-@OUTDATED
 def test_the_stored_runs_meet_the_accuracy_bar() -> None:
     gaps = training.list_gaps(load_results("training"))
     assert -fmean(gaps) <= accuracy.MAX_MEAN_LOSS
     assert -min(gaps) <= accuracy.MAX_TASK_LOSS
 
 
-@OUTDATED
 def test_the_compact_preset_meets_its_bars_on_trained_models() -> None:
     runs, tuning = load_results("comparison"), load_results("pretrained")
     assert runs.average("quality", task="cifar10", **comparison.PLAIN.settings) >= 70.0
@@ -98,7 +96,6 @@ def test_an_unknown_benchmark_is_rejected(capsys: pytest.CaptureFixture[str]) ->
 
 
 @pytest.mark.slow
-@OUTDATED
 def test_a_stored_run_can_be_reproduced() -> None:
     """Fails if a change other than of the defaults moves the results."""
     run = {"task": "lr_decay", "seed": 100, "compressed": True}

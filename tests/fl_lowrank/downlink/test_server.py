@@ -168,7 +168,7 @@ def test_a_checkpoint_with_one_shared_reference_opens(version: int, tmp_path) ->
     client = Network(WATERFILL)
     client.get(model, 0, version=version, trains=False)
     state = {
-        **{"exact": [], "tensors": model, "links": [], "number": 0, "version": version},
+        **{"exact": [], "tensors": model, "links": [], "number": 0, "reads": version},
         **{"held": {"a": fingerprint(model, version)}, "refusals": {}, "state": {}},
     }
     client.server = Network(WATERFILL).server

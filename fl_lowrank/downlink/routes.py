@@ -178,7 +178,7 @@ def _encode_from_own_arrays(
     has all of it. Otherwise the client gets a start of its own.
     """
     is_target = initial.digest == sender.target.digest
-    if is_target or (sender.replays and not own.missing):
+    if is_target or (not own.missing and _can_catch_up(sender, initial)):
         encoding = _encode_after_replay(sender, initial, [])
         if encoding is not None:
             return initial.id, encoding
@@ -186,6 +186,26 @@ def _encode_from_own_arrays(
     if encoding is None:
         return None, None
     return encoding.reference.parent, encoding
+
+
+def _can_catch_up(sender: Sender, initial: Reference) -> bool:
+    """Return whether a replay and a delta give a client as good a model as the others.
+
+    Late in a run, the links from the initial model are gone. A codec that is sized for
+    one round would then leave a large error in the client's first model.
+    """
+    if not sender.replays:
+        return False
+    if follows_updates(sender.codec):
+        return True
+    path = _find_replay(sender, initial)
+    return _is_current(sender, path[-1] if path else initial)
+
+
+def _is_current(sender: Sender, reference: Reference) -> bool:
+    """Return whether a reference is so recent that clients may still share it."""
+    age = sender.delivery.completed_rounds - reference.completed_rounds
+    return age < sender.delivery.interval + 1
 
 
 def _get_readable(sender: Sender, id_: int) -> Reference | None:
@@ -235,8 +255,7 @@ def find_entry(sender: Sender) -> Reference | None:
         return None
     for entry in reversed(sender.store.references.values()):
         # Whoever joined a reference that the others have left would have to catch up.
-        age = sender.delivery.completed_rounds - entry.completed_rounds
-        if not entry.arrays or age >= sender.delivery.interval + 1:
+        if not entry.arrays or not _is_current(sender, entry):
             continue
         path = sender.store.find_path(ZEROS, entry.id)
         if (

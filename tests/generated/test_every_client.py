@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.generated.app import App, ArraySpec
+from tests.generated.app import App, ArraySpec, Mishap
 from tests.generated.checking import Tally, check_app
 from tests.generated.process import observe_app
 from tests.generated.properties import every_client
@@ -33,3 +33,24 @@ def test_a_client_is_not_sent_its_initial_arrays(holders: str, num_rounds: int) 
     app = replace(APP, downlink=True, initial_arrays=holders, num_rounds=num_rounds)
     first = next(call for call in observe_app(app).calls if call.client == 1)
     assert list(every_client.check_initial_arrays(app, first))
+
+
+@pytest.mark.parametrize("replays", [False, True])
+@pytest.mark.parametrize(
+    "late", [{"absent": tuple(range(1, 10))}, {"mishaps": (Mishap("restart", 10, 2),)}]
+)
+def test_initial_arrays_do_not_make_a_late_first_model_coarse(late, replays) -> None:
+    """The links from the initial model are gone, and momentum hides the jump."""
+    app = App(
+        (ArraySpec((72, 64)),),
+        strategy="FedAvgM",
+        downlink="topk(fraction=0.3)",
+        replays=replays,
+        initial_arrays="all",
+        num_clients=3,
+        num_rounds=10,
+        **late,
+    )
+    (call,) = (c for c in observe_app(app).calls if (c.round, c.client) == (10, 2))
+    error = call.restored[0] - call.sent[0]
+    assert (error**2).sum() <= 0.0005 * (call.sent[0] ** 2).sum()

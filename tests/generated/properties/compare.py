@@ -10,6 +10,8 @@ from tests.generated.record import Call
 
 #: The bytes of a message beyond its compressed arrays: headers, manifest and checksums.
 FRAMING_BYTES = 400
+#: An entry that must not be zero is at least this large.
+TINY = 2.0**-40
 
 
 class Violation(AssertionError):
@@ -34,8 +36,7 @@ def compute_rounding(spec: ArraySpec, *terms: np.ndarray | float) -> float:
     largest = max(size.max(initial=0.0, where=np.isfinite(size)) for size in sizes)
     if spec.dtype == "float16":
         return 2.0**-10 * largest + 2.0**-24
-    # An entry that must not be zero is at least 2^-40.
-    return 8.0 * float(np.finfo(spec.dtype).eps) * largest + 2.0**-40
+    return 8.0 * float(np.finfo(spec.dtype).eps) * largest + TINY
 
 
 def find_close(found: np.ndarray, expected: np.ndarray, tolerance: float) -> np.ndarray:
@@ -97,8 +98,11 @@ def find_corrected(call: Call, index: int) -> np.ndarray:
     return is_exact | (np.abs(decoded) <= 2.0**-24)
 
 
-def may_be_delta(app: App, call: Call) -> bool:
-    """Return whether a reply may count as deltas, which have no step-ahead or base."""
+def may_be_delta(app: App, call: Call, *, follows_delta: bool) -> bool:
+    """Return whether a reply may count as deltas, which have no step-ahead or base.
+
+    After a reply of deltas, a client keeps that guess unless it is clearly wrong.
+    """
     if app.gets_mean or app.has_share:
         return False
     shapes = set()
@@ -110,7 +114,7 @@ def may_be_delta(app: App, call: Call) -> bool:
             y, change = (np.nan_to_num(v, posinf=0, neginf=0) for v in (y, y - x))
             # A recomputed array may be about as near to zero as to the received one.
             spec = app.arrays[index]
-            is_unclear = "recomputed" in (spec.behavior, spec.other)
+            is_unclear = follows_delta or "recomputed" in (spec.behavior, spec.other)
             factor = 4.0 if is_repeated else 2.0 if is_unclear else 1.0
             if np.linalg.norm(to_real(y)) < factor * np.linalg.norm(to_real(change)):
                 return True

@@ -151,7 +151,9 @@ def _check_residual(app: App, turn: Turn, index: int) -> None:
     before = rate * np.where(waits | ("decay" not in app.feedback), 1.0, 0.5) * stored
     after = rate * read_state(call, index)
     tolerance = compute_rounding(spec, decoded, trained, sent, received, before, after)
-    bases = [(sent, received)] + [(0.0, 0.0)] * may_be_delta(app, call)
+    bases = [(sent, received)]
+    if may_be_delta(app, call, follows_delta=turn.follows_delta):
+        bases.append((0.0, 0.0))
     candidates = [to + trained - start + before - after for to, start in bases]
     if "bfloat16" in app.feedback:  # the sum and the residual are rounded to 8 bits
         sums = (np.abs(trained - start + before) + np.abs(after) for _, start in bases)

@@ -14,7 +14,9 @@ from tests.generated.app import App
 from tests.generated.behaviors import Model, to_real
 from tests.generated.properties.compare import (
     FRAMING_BYTES,
+    TINY,
     compute_rounding,
+    find_close,
     is_equal,
     is_identical,
     require,
@@ -85,6 +87,10 @@ def check_unchanged(record: Record) -> Iterator[str]:
             origins.append(call.sent[index].clip(trained.min(), trained.max()))
         decoded = call.decoded[index][same]
         is_kept = any(is_equal(app, index, decoded, x[same]) for x in origins)
+        if not is_kept and "non-negative" in (spec.behavior, spec.other):
+            # The same at a bound of 0, which only the client's own zeros reach.
+            clamped = to_real(call.sent[index][same]).clip(0.0)
+            is_kept = find_close(to_real(decoded), clamped, TINY).all()
         require(is_kept, "unchanged entries have changed", where)
         if same.all():
             has_residual = np.any(call.state.get("", {}).get(index))

@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from tests.generated.properties.compare import may_be_delta
 from tests.generated.record import Call, Record
 
 
@@ -18,8 +19,6 @@ class Turn:
     ----------
     last : Call, optional
         The client's last committed call, whose state this call must start from.
-    previous : Call, optional
-        The client's last call at a nonzero learning rate, committed or not.
     weight : float
         The weight of the client in an aggregated feedback state.
     is_accepted : bool
@@ -27,14 +26,16 @@ class Turn:
     members : dict
         By client, the last committed turn that is in the aggregated feedback state
         when this call begins.
+    follows_delta : bool
+        Whether the client's last reply, committed or not, may have counted as deltas.
     """
 
     call: Call
     last: Call | None
-    previous: Call | None
     weight: float
     is_accepted: bool
     members: dict[int, Turn]
+    follows_delta: bool
 
 
 def _compute_typical(numbers: list[int]) -> float:
@@ -49,8 +50,9 @@ def list_turns(record: Record) -> Iterator[Turn]:
     """Follow the commits, rollbacks and resets that the manual describes."""
     app = record.app
     members: dict[int, Turn] = {}
-    previous: dict[int, Call] = {}
+    previous: dict[int, Call] = {}  # the last calls at a nonzero learning rate
     reported = defaultdict[int, list[int]](list)  # the examples of accepted replies
+    deltas: set[Call] = set()  # the calls whose replies may have counted as deltas
     lost: set[int] = set()  # members that have lost their state
     reset_after = None  # the round in which the server has learned of such a loss
     for call in record.trainings:
@@ -72,9 +74,10 @@ def list_turns(record: Record) -> Iterator[Turn]:
             if is_accepted:
                 reported[client].append(examples)
         last = member and member.call
-        turn = Turn(
-            call, last, previous.get(client), weight, is_accepted, dict(members)
-        )
+        follows_delta = last in deltas or previous.get(client) in deltas
+        if may_be_delta(app, call, follows_delta=follows_delta):
+            deltas.add(call)
+        turn = Turn(call, last, weight, is_accepted, dict(members), follows_delta)
         yield turn
         if call.unit:  # at rate 0, no state changes
             if call.is_saved:

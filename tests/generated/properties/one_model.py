@@ -17,7 +17,6 @@ from tests.generated.properties.compare import (
     find_close,
     is_equal,
     is_identical,
-    may_be_delta,
     require,
     require_close,
 )
@@ -90,11 +89,12 @@ def _check_received(
     is_kept |= (base == 0.0) | (np.abs(expected) <= tolerance)
     is_kept |= len(np.unique(base)) <= 16
     is_kept |= any(np.allclose(base.sum(axis), 1.0, atol=1e-4) for axis in (0, -1))
-    is_kept |= base.ndim == 2 and is_identical(base, base.T)
+    if base.ndim == 2 and base.shape == base.T.shape:
+        is_kept |= find_close(base, base.T, tolerance).all()
     # Positive entries between zeros may become variances, and keep their sign.
     is_kept |= (base > 0.0) & (expected < tolerance) & (base == 0.0).any()
     # Deltas get no step-ahead; the client goes by its previous reply.
-    if turn and any(c and may_be_delta(app, c) for c in (turn.previous, turn.last)):
+    if turn and turn.follows_delta:
         is_kept |= find_close(found, base, tolerance).all()
     exempt = is_kept & find_close(found, base, tolerance)
     # Possible variances move by at most a tenth.

@@ -15,7 +15,7 @@ import numpy as np
 from fl_lowrank.defaults import MOMENTUM_DOWNLINK, MOMENTUM_UPLINK, PRESETS
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from tests.generated.app import OPTIMIZERS, App
-from tests.generated.behaviors import Model, to_real
+from tests.generated.behaviors import Model, create_model, to_real
 from tests.generated.properties.compare import FRAMING_BYTES, require
 from tests.generated.properties.conservation import read_state
 from tests.generated.properties.history import Turn, list_turns
@@ -34,8 +34,9 @@ class Target(NamedTuple):
     ratio: float = 0.0
     num_bytes: int = 0
 
-    def compute_size(self, model: Model) -> float:
-        dense = sum(x.nbytes for x in model.values())
+    def compute_size(self, app: App) -> float:
+        """Return the size target, which stays if FedAdam widens the arrays."""
+        dense = sum(x.nbytes for x in create_model(app).values())
         return max(self.ratio * dense, 1000) if self.ratio else self.num_bytes
 
 
@@ -118,7 +119,7 @@ def check_uplink_targets(record: Record) -> Iterator[str]:
         error = compute_distance(exact, call.decoded)
         nmse = error / compute_distance(exact, call.sent)
         target = _find_uplink_target(app, call.round)
-        size = target.compute_size(call.received)  # FedAdam widens the arrays
+        size = target.compute_size(app)
         messages.append(Measurement(nmse, target.nmse, call.bytes_up, size))
         if call.round == 1 and app.front_end != "FedBuff":
             yield from _check_messages(messages[-1:], "uplink", call)
@@ -146,7 +147,7 @@ def check_downlink_targets(record: Record) -> Iterator[str]:
             continue
         error = compute_distance(call.sent, call.restored)
         nmse = error / compute_distance(call.sent, last.restored)
-        size = target.compute_size(call.restored)
+        size = target.compute_size(app)
         message = Measurement(nmse, target.nmse, call.bytes_down, size)
         yield from _check_messages([message], "downlink", call)
 

@@ -16,17 +16,9 @@ from benchmarks.manual.results import FOLDER, Results, pair_runs
 from fl_lowrank import defaults
 
 ADVICE = "run python -m benchmarks"
-OUTDATED = pytest.mark.xfail(reason="the stored runs are of release 0.9", strict=True)
-OUTDATED_RUNS = "large-models", "overhead", "slow-links"
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=OUTDATED) if name in OUTDATED_RUNS else name
-        for name in BENCHMARKS
-    ],
-)
+@pytest.mark.parametrize("name", BENCHMARKS)
 def test_all_runs_were_measured_with_todays_defaults(name: str) -> None:
     assert not load_results(name).list_missing(), f"{ADVICE} {name}"
 
@@ -39,7 +31,6 @@ def test_every_file_belongs_to_a_benchmark_that_the_manual_shows() -> None:
 
 
 @pytest.mark.parametrize("path", pages.PAGES, ids=lambda path: path.name)
-@OUTDATED
 def test_the_pages_show_the_stored_figures(path: Path) -> None:
     text = path.read_text("utf-8")
     assert pages.fill_blocks(text) == text, ADVICE

@@ -34,10 +34,7 @@ from fl_lowrank.plan.findings import (
     unpack_findings,
 )
 from fl_lowrank.plan.guarantees import MAX_STEP_AHEAD, find_flipped, find_positive_runs
-from fl_lowrank.plan.values import (
-    all_entries_satisfy,
-    has_zeros,
-)
+from fl_lowrank.plan.values import all_entries_satisfy, has_zeros
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.requests import Reply, Request
 

@@ -19,10 +19,7 @@ from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import list_uncompressed
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.wire.refusals import Refusal, read_refusal
-from fl_lowrank.wire.requests import (
-    REQUEST_KEY,
-    Request,
-)
+from fl_lowrank.wire.requests import REQUEST_KEY, Request
 
 from ..ledger import Purpose
 from ..matching import NO_REQUEST, PendingRequest, read_refusal_reason

@@ -6,9 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from fl_lowrank.defaults import (
-    VARIATES_UPLINK,
-)
+from fl_lowrank.defaults import VARIATES_UPLINK
 from fl_lowrank.downlink.precision import REFACTORED_NMSE, Observations, exceeds_error
 from fl_lowrank.flower.arrays import Model
 from fl_lowrank.model.codec import ModelCodec

@@ -12,17 +12,11 @@ from flwr.app import Message
 from fl_lowrank import protocol_versions
 from fl_lowrank.compat.specs import strip_ahead_setting
 from fl_lowrank.compressors import plugins
-from fl_lowrank.defaults import (
-    DEFAULT_TIMEOUT,
-)
+from fl_lowrank.defaults import DEFAULT_TIMEOUT
 from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.rng import stream
-from fl_lowrank.wire.requests import (
-    EVALUATE,
-    TRAIN,
-    Request,
-)
+from fl_lowrank.wire.requests import EVALUATE, TRAIN, Request
 
 from ..matching import PendingRequest
 from .run_state import RunState

@@ -28,7 +28,8 @@ def undo_rounding(
 
     Flower's records cannot hold bfloat16, so the client's dtypes are inferred from the
     trained values: a dtype is in use if an array fits into the dtype and needs all its
-    significand bits. Integers and other short constants therefore prove nothing.
+    significand bits. Integers and other short constants therefore prove nothing, and
+    neither does an array that is returned as it was received.
 
     Parameters
     ----------
@@ -49,7 +50,8 @@ def undo_rounding(
             for name in names
             if trained[name].itemsize > dtype.itemsize and _fits(trained[name], dtype)
         ]
-        if not any(_needs_bits(trained[name], bits) for name in fitting):
+        changed = (n for n in fitting if not np.array_equal(trained[n], received[n]))
+        if not any(_needs_bits(trained[name], bits) for name in changed):
             continue
         for name in fitting:
             new, old = restored.get(name, trained[name]), received[name]

@@ -35,3 +35,10 @@ def test_training_onto_round_values_counts_as_an_update() -> None:
 def test_training_in_full_precision_is_left_alone() -> None:
     trained = WEIGHTS * np.float32(1.0001)
     assert undo_rounding({"w": WEIGHTS}, {"w": trained}, ["w"]) == {}
+
+
+def test_a_frozen_array_of_half_precision_values_does_not_undo_pruning() -> None:
+    frozen = WEIGHTS.astype(np.float16).astype(np.float32)
+    received = {"w": frozen, "mask": np.array([1e-12, 1.0], np.float32)}
+    trained = {"w": frozen, "mask": np.array([0.0, 1.0], np.float32)}
+    assert undo_rounding(received, trained, received) == {}

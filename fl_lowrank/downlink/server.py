@@ -275,8 +275,11 @@ class Downlink:
         num_new = self.store.last_id - self._released_at
         if num_new > _RELEASE_GROWTH * len(self.clients):
             needed = self._list_needed()
-            # New clients may still be sent this model, one at a time.
-            if entry := find_entry(sender):
+            # New clients may still be sent this model, one at a time. Their entry stays
+            # unless the server would then store more references than it has clients.
+            num_held = len({record.sent for record in self.clients.values()})
+            has_room = num_held < max(len(self.clients), self.max_connected)
+            if has_room and (entry := find_entry(sender)):
                 needed.add(entry.id)
             self._release_unused(needed, sender.target.num_bytes)
 

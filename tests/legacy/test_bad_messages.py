@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import random
 from types import SimpleNamespace
 
 import numpy as np
@@ -285,7 +286,11 @@ def test_a_client_answers_a_bad_request_with_a_failure(name, task):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("workflow", [None, DefaultWorkflow()], ids=["fn", "workflow"])
-def test_training_survives_the_faults_of_the_message_api(workflow):
+def test_training_survives_the_faults_of_the_message_api(workflow, monkeypatch):
+    # Which client suffers a fault depends on the order of the calls, so fix that order.
+    one_worker = property(lambda _: 1, lambda *_: None)
+    monkeypatch.setattr(Server, "max_workers", one_worker, raising=False)
+    random.seed(0)
     rates = ("lose_request", "lose_reply", "duplicate_reply", "delay", "lose_memory")
     rates += "crash_before_save", "crash_after_reply", "damage_request", "damage_reply"
     faults = RandomFaults(0, begin=4, **dict.fromkeys(rates, 0.03))

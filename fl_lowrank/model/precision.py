@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from ..plan.values import all_entries_satisfy
+from ..plan.values import all_entries_satisfy, is_equal
 from ..sampling import Arrays, sample_entries
 
 #: The dtypes that clients train in, narrowest first, with their significand bits.
@@ -50,7 +50,7 @@ def undo_rounding(
             for name in names
             if trained[name].itemsize > dtype.itemsize and _fits(trained[name], dtype)
         ]
-        changed = (n for n in fitting if not np.array_equal(trained[n], received[n]))
+        changed = (n for n in fitting if not is_equal(trained[n], received[n]))
         if not any(_needs_bits(trained[name], bits) for name in changed):
             continue
         for name in fitting:

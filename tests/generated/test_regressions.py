@@ -1,4 +1,4 @@
-"""Shrunk apps on which generated federations have failed, or missed a fault."""
+"""Apps on which generated federations have failed, or missed a fault."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ import numpy as np
 from fl_lowrank.defaults import MOMENTUM_DOWNLINK, MOMENTUM_UPLINK, PRESETS
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from tests.generated.app import OPTIMIZERS, App
-from tests.generated.behaviors import Model, create_model, to_real
+from tests.generated.behaviors import Model, to_real
 from tests.generated.properties.compare import FRAMING_BYTES, require
 from tests.generated.properties.conservation import read_state
 from tests.generated.properties.history import Turn, list_turns
@@ -36,7 +36,7 @@ class Target(NamedTuple):
 
     def compute_size(self, app: App) -> float:
         """Return the size target, which stays if FedAdam widens the arrays."""
-        dense = sum(x.nbytes for x in create_model(app).values())
+        dense = sum(np.prod(a.shape) * np.dtype(a.dtype).itemsize for a in app.arrays)
         return max(self.ratio * dense, 1000) if self.ratio else self.num_bytes
 
 

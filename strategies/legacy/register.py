@@ -60,7 +60,8 @@ def register_clients(
     present = connected.keys()
     seconds = min(timeout or TIMEOUT_MAX, run.settings.node_timeout, TIMEOUT_MAX)
     with run.lock:
-        new = {n: connected.get(n) for n in nodes if registry.mark_asked(n, present)}
+        due = registry.begin_registrations(dict.fromkeys(nodes), present)
+        new = {node: connected.get(node) for node in due}
         if not new:
             return
         request = registry.pack_request(run_state.feedback_state.run_id, seconds)

@@ -221,11 +221,10 @@ class Outbox:
                 self.state.downlink.record_reply(client)
             busy = set()
 
-        unregistered = self.state.registry.pending_nodes()
         marked = []
         for message, pending in zip(messages, awaited, strict=True):
             is_old = not pending.capabilities.supports(protocol_versions.PLANS)
-            if message.metadata.dst_node_id in unregistered:
+            if self.state.registry.is_pending(message.metadata.dst_node_id):
                 pending = replace(pending, bypass=Cause.NOT_REGISTERED)
             elif is_old and pending.sent.has_opaque_arrays:
                 pending = replace(pending, bypass=Cause.OLD_CLIENT)

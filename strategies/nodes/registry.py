@@ -14,29 +14,27 @@ import json
 import math
 import re
 import time
-from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
 from logging import INFO, WARNING
-from typing import TypeAlias
 
-import numpy as np
 from flwr.app import ConfigRecord, Message, MessageType, RecordDict
 from flwr.serverapp import Grid
 
 import fl_lowrank
 from fl_lowrank import protocol_versions
 from fl_lowrank.capabilities import Capabilities
-from fl_lowrank.compat.clients import read_versions
 from fl_lowrank.errors import ProtocolError
 from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
 from fl_lowrank.flower.internals import activation_times, log
 from fl_lowrank.parsing.names import format_names
-from fl_lowrank.wire.requests import CONTENTS_KEY, HELLO, INITIAL_KEY, REQUEST_KEY
+from fl_lowrank.wire.requests import HELLO, REQUEST_KEY
 
 from ..matching import is_unanswered, match_by_request_id
+from .node_record import NodeRecord, Registration, parse_registration
 from .simulated import nodes_by_partition, select_representatives
 from .waiting import can_poll, needs_liveness_polling, send_and_receive
 
@@ -51,16 +49,11 @@ _POLL_SECONDS = 0.5  # between two polls for the first replies
 #: A killed SuperNode counts as connected for up to a minute, and may already be back
 #: under a new ID. If a key is still held after this time, two live nodes report it.
 _DUPLICATE_SECONDS = 90.0
-_MAX_KEY = 128  # characters
-_MAX_ARRAYS = 1 << 16  # in a model
 _MAX_CLIENTS = 1 << 16  # size of the cache of sort keys
 
 #: Minimum time-to-live of a registration request. It is long because Flower logs an
 #: error for each expired reply, and clients may start slowly.
 _MIN_TTL_SECONDS = 3600.0
-
-#: Client key, version of fl-lowrank, and capabilities.
-Registration: TypeAlias = tuple[str, str, Capabilities]
 
 
 class ClientRegistry:
@@ -98,16 +91,8 @@ class ClientRegistry:
         self.asks_initial = False
         self._num_logged = 0
         self._message_type = MessageType.TRAIN
-        self._keys: dict[int, str] = {}
-        self._capabilities: dict[int, Capabilities] = {}
-        self._asked_at: dict[int, float] = {}  # time of the last request
-        self._tries: Counter[int] = Counter()
-        self._pending: dict[str, int] = {}  # node of each pending request
-        self._claims: dict[int, tuple[Registration, float]] = {}  # of keys in use
-        self._without_mod: dict[int, str] = {}  # error of each node without the mod
         self._has_warned = False
-        self._started_at: dict[int, str] = {}  # start time of each deployed node
-        self._checkpointed: dict[int, tuple[str, str, Capabilities]] = {}
+        self._nodes = defaultdict[int, NodeRecord](NodeRecord)
 
     def state_json(self) -> str:
         """Return the deployed nodes' registrations as JSON, for a checkpoint.
@@ -116,10 +101,10 @@ class ClientRegistry:
         omitted and register again, because their fingerprints would take much space.
         """
         rows = []
-        for node, started in self._started_at.items():
-            capabilities = self.capabilities(node)
-            if self.is_registered(node) and not capabilities.initial:
-                key = self._keys[node]
+        for node, record in self._nodes.copy().items():  # a thread may be registering
+            key, started = record.key, record.started_at
+            capabilities = record.capabilities
+            if key is not None and started is not None and not capabilities.initial:
                 version = capabilities.protocol_version
                 rows.append([node, started, key, version, capabilities.coalesced])
         return json.dumps(rows)
@@ -127,23 +112,43 @@ class ClientRegistry:
     def load_state_json(self, plain: str) -> None:
         """Restore the output of `state_json`; restarted nodes register again."""
         for node, started, key, version, coalesced in json.loads(plain):
-            self._checkpointed[node] = started, key, Capabilities(version, coalesced)
+            self._nodes[node] = NodeRecord(
+                capabilities=Capabilities(version, coalesced),
+                started_at=started,
+                saved_key=key,
+            )
+
+    def _get_record(self, node: int) -> NodeRecord:
+        """Return a node's record for reading; an unknown node is not added."""
+        return self._nodes.get(node) or NodeRecord()
 
     def client_key(self, node_id: int) -> str:
         """Return a node's client key, derived from its ID if it has not registered."""
-        return self._keys.get(node_id, f"node-{node_id}")
+        return self._get_record(node_id).key or f"node-{node_id}"
 
     def is_registered(self, node_id: int) -> bool:
         """Return whether a node has registered."""
-        return node_id in self._keys
+        return self._get_record(node_id).key is not None
 
-    def pending_nodes(self) -> set[int]:
-        """Return the nodes whose registration is still pending."""
-        return {*self._pending.values(), *self._claims} - self._keys.keys()
+    def is_pending(self, node_id: int) -> bool:
+        """Return whether a node's registration has begun, but not ended."""
+        return self._get_record(node_id).is_pending
 
     def capabilities(self, node_id: int) -> Capabilities:
         """Return a client's capabilities, which depend on its release."""
-        return self._capabilities.get(node_id, Capabilities())
+        return self._get_record(node_id).capabilities
+
+    def _has_clients(self) -> bool:
+        """Return whether any node is registered, even a disconnected one."""
+        return any(record.key is not None for record in self._nodes.values())
+
+    def _list_holders(self) -> dict[str, int]:
+        """Return the registered nodes by client key."""
+        return {r.key: n for n, r in self._nodes.items() if r.key is not None}
+
+    def _list_errors(self) -> dict[int, str]:
+        """Return what nodes without the mod have answered."""
+        return {n: r.error for n, r in self._nodes.items() if r.error is not None}
 
     @staticmethod
     @lru_cache(maxsize=_MAX_CLIENTS)  # called several times per client and round
@@ -164,30 +169,26 @@ class ClientRegistry:
 
     def assume_registered(self, node: int) -> None:
         """Accept a node as a client of this release, without asking it."""
-        self._keys[node] = self.client_key(node)
-        self._capabilities[node] = Capabilities(
-            protocol_versions.NEWEST, coalesced=True
-        )
+        record = self._nodes[node]
+        record.key = self.client_key(node)
+        record.capabilities = Capabilities(protocol_versions.NEWEST, coalesced=True)
 
     # The legacy API has no Grid, so it asks each node itself, with these three methods.
 
-    def mark_asked(self, node: int, connected: Set[int]) -> bool:
-        """Return whether a node is due for a request, and if so note it as asked."""
-
-        def is_held(key: str) -> bool:
-            return any(k == key and n in connected for n, k in self._keys.items())
-
-        if not self._is_due(node, is_held):
-            return False
-        self._asked_at[node] = time.monotonic()
-        self._tries[node] += 1
-        return True
+    def begin_registrations(
+        self, nodes: Collection[int], connected: Collection[int]
+    ) -> list[int]:
+        """Note those of the nodes as asked that are due for a request; return them."""
+        self._drop_substitute_keys(nodes, connected)
+        due = [node for node in nodes if self._is_due(node)]
+        self._record_asked(due)
+        return due
 
     def record_answer(
         self, node: int, answer: Mapping[str, object], connected: Set[int]
     ) -> bool:
         """Register a node; return False if its answer is not a registration."""
-        registration = _parse_answer(answer)
+        registration = parse_registration(answer)
         if registration is None:
             return False
         self._store_registrations({node: registration}, connected)
@@ -195,12 +196,13 @@ class ClientRegistry:
 
     def exclude(self, node: int, reason: str, *, permanently: bool = False) -> None:
         """Leave a node unregistered until it is asked again; log each reason once."""
-        if reason not in self._without_mod.values():
+        if reason not in self._list_errors().values():
             log(WARNING, "%s: node %s: %.1000s", self._who, node, reason)
-        self._keys.pop(node, None)
-        self._without_mod[node] = reason
+        record = self._nodes[node]
+        record.key = None
+        record.error = reason
         if permanently:
-            self._asked_at[node] = math.inf  # never due again
+            record.asked_at = math.inf  # never due again
 
     def refresh(
         self,
@@ -245,16 +247,15 @@ class ClientRegistry:
         if round_timeout:
             timeout = min(timeout, round_timeout)
         self._collect_late_replies(grid, connected)
-        new = self._nodes_to_ask(grid, connected)
+        new = self._prepare_requests(grid, connected)
         errors = self._register(grid, new, connected, run_id, timeout)
-        if new and self._keys and nodes_by_partition(grid):
+        if new and self._has_clients() and nodes_by_partition(grid):
             # The representatives have replied, so Flower has created all nodes.
             connected = list(grid.get_node_ids())
-            others = [
-                n for n in self._nodes_to_ask(grid, connected) if not self._tries[n]
-            ]
+            due = self._prepare_requests(grid, connected)
+            others = [node for node in due if self._nodes[node].tries == 0]
             self._register(grid, others, connected, run_id, timeout)
-        if new and not self._keys:  # disconnected nodes' keys count too
+        if new and not self._has_clients():
             if errors:
                 raise self._missing_mod_error(len(connected), errors[0])
             self._warn_no_registration(connected, timeout)
@@ -262,11 +263,12 @@ class ClientRegistry:
 
     def _select_message_type(self, message_type: str | None) -> None:
         """Ask all nodes again with another type, unless one has registered."""
-        if message_type and message_type != self._message_type and not self._keys:
+        if not message_type or message_type == self._message_type:
+            return
+        if not self._has_clients():
             self._message_type = message_type
-            self._asked_at.clear()
-            self._tries.clear()
-            self._without_mod.clear()
+            for record in self._nodes.values():
+                record.restart_registration()
 
     def _register(
         self,
@@ -279,14 +281,13 @@ class ClientRegistry:
         """Ask new nodes to register and wait for them; return the error texts."""
         if not new:
             return []
-        if self._keys and all(self._tries[node] for node in new):
+        if self._has_clients() and all(self._nodes[node].tries for node in new):
             # Nodes that have failed before must not delay the registered ones for long.
             timeout = min(timeout, _RETRY_TIMEOUT)
         registered, errors = self._request_and_wait(grid, new, run_id, timeout)
-        self._asked_at |= dict.fromkeys(new, time.monotonic())
-        self._tries.update(new)
-        claimed = {key for key, *_ in registered.values()}
-        old_holders = [n for n in connected if self._keys.get(n) in claimed]
+        self._record_asked(new)
+        claimed = {registration.key for registration in registered.values()}
+        old_holders = [n for n in connected if self._get_record(n).key in claimed]
         if old_holders:
             self._drop_dead_holders(grid, old_holders, run_id, timeout)
         self._store_registrations(registered, set(connected))
@@ -295,7 +296,7 @@ class ClientRegistry:
 
     def sort_registered(self, connected: Iterable[int]) -> list[int]:
         """Return those of the nodes that are registered, ordered by client key."""
-        known = [n for n in connected if n in self._keys]
+        known = filter(self.is_registered, connected)
         return sorted(known, key=lambda n: self.sort_key(self.client_key(n)))
 
     def _warn_no_registration(self, connected: Sequence[int], seconds: float) -> None:
@@ -312,8 +313,7 @@ class ClientRegistry:
 
     def describe_silent_nodes(self, connected: Iterable[int]) -> str:
         """Return a hint naming the connected but silent nodes, or an empty string."""
-        silent = self.pending_nodes()
-        nodes = [node for node in connected if node in silent]
+        nodes = [node for node in connected if self.is_pending(node)]
         if not nodes:
             return ""
         return (
@@ -331,22 +331,20 @@ class ClientRegistry:
         time. After the first reply, the other nodes therefore get the same time again,
         and at least ``grace`` seconds. Slower nodes join in a later round.
         """
-        if self._keys:
+        if self._has_clients():
             return self._await_newcomers(grid, run_id, timeout)
         begin = time.monotonic()
         deadline = begin + timeout
         while True:
             connected = self._poll(grid, run_id, timeout, again=True)
             now = time.monotonic()
-            if self._keys:
+            if self._has_clients():
                 deadline = min(deadline, now + max(now - begin, grace))
-            if now >= deadline or self.pending_nodes().isdisjoint(connected):
+            if now >= deadline or not any(map(self.is_pending, connected)):
                 break
             time.sleep(_POLL_SECONDS)
-        if not self._keys and connected:
-            if self._without_mod:
-                node, reason = min(self._without_mod.items())
-                raise self._missing_mod_error(len(connected), f"node {node}: {reason}")
+        if not self._has_clients() and connected:
+            self._check_mod_errors(len(connected))
             if now >= deadline:
                 self._warn_no_registration(connected, timeout)
         return self.sort_registered(connected)
@@ -359,17 +357,24 @@ class ClientRegistry:
         """
         deadline = time.monotonic() + timeout
         connected = self._poll(grid, run_id, timeout, again=True)
-        newcomers = {node for node in self.pending_nodes() if self._tries[node] == 1}
+        newcomers = {n for n, r in self._nodes.items() if r.is_pending and r.tries == 1}
         while (now := time.monotonic()) < deadline:
-            pending = self.pending_nodes().intersection(newcomers, connected)
+            records = (self._nodes[node] for node in newcomers.intersection(connected))
             if not any(
-                node in self._claims or now < self._asked_at[node] + _MIN_GRACE_SECONDS
-                for node in pending
+                r.claim is not None or r.was_asked_after(now - _MIN_GRACE_SECONDS)
+                for r in records
+                if r.is_pending
             ):
                 break
             time.sleep(_POLL_SECONDS)
             connected = self._poll(grid, run_id, timeout)
         return self.sort_registered(connected)
+
+    def _check_mod_errors(self, num_connected: int) -> None:
+        """Raise `ProtocolError` if a node has answered without the mod."""
+        if errors := self._list_errors():
+            node, reason = min(errors.items())
+            raise self._missing_mod_error(num_connected, f"node {node}: {reason}")
 
     def _missing_mod_error(self, num_connected: int, reason: str) -> ProtocolError:
         return ProtocolError(
@@ -403,19 +408,18 @@ class ClientRegistry:
             self._refresh_by_polling(grid, run_id, timeout, _IDLE_WAIT_SECONDS)
             return
         deadline = time.monotonic() + timeout
-        while not self._keys:
+        while not self._has_clients():
             with suppress(ProtocolError):  # others may still be starting
                 wait = min(timeout, _IDLE_WAIT_SECONDS)
                 self.refresh(grid, run_id, wait, message_type)
             connected = list(grid.get_node_ids())
-            if self._keys or self.pending_nodes().isdisjoint(connected):
+            if self._has_clients() or not any(map(self.is_pending, connected)):
                 break
             if time.monotonic() > deadline:
                 break
             time.sleep(_POLL_SECONDS)
-        if self._without_mod and not self._keys:
-            node, reason = min(self._without_mod.items())
-            raise self._missing_mod_error(len(connected), f"node {node}: {reason}")
+        if not self._has_clients():
+            self._check_mod_errors(len(connected))
 
     def available_nodes(self, grid: Grid, run_id: bytes, timeout: float) -> list[int]:
         """Return the nodes that are available now, and register new ones meanwhile.
@@ -424,13 +428,14 @@ class ClientRegistry:
         node is listed once it has replied. Nodes without the mod are listed last.
         """
         connected = self._poll(grid, run_id, timeout)
-        if self._asked_at and not self._keys and not self._without_mod:
-            silence = time.monotonic() - min(self._asked_at.values())
+        errors = self._list_errors()
+        if not self._has_clients() and not errors:
+            now = time.monotonic()
+            times = (r.asked_at for r in self._nodes.values() if r.asked_at is not None)
+            silence = now - min(times, default=now)
             if silence > RETRY_SECONDS:
                 self._warn_no_registration(connected, silence)
-        others = [
-            n for n in connected if n in self._without_mod and n not in self._keys
-        ]
+        others = [n for n in connected if n in errors and not self.is_registered(n)]
         return self.sort_registered(connected) + others
 
     def _poll(
@@ -440,107 +445,137 @@ class ClientRegistry:
 
         With ``again``, nodes whose request has long been pending get another one.
         """
+        deployed = []
         if needs_liveness_polling(grid):
-            previous, self._started_at = self._started_at, activation_times(grid)
-            # From Flower 1.43 on no error reply reports requests that were lost in a
-            # restart or have expired.
-            oldest = time.monotonic() - max(timeout, _MIN_TTL_SECONDS)
-            self._pending = {
-                id_: node
-                for id_, node in self._pending.items()
-                if self._started_at.get(node) == previous.get(node)
-                and self._asked_at.get(node, math.inf) > oldest
-            }
-            for node, (started, key, capabilities) in self._checkpointed.items():
-                if self._started_at.get(node) == started:
-                    self._keys[node], self._capabilities[node] = key, capabilities
-            self._checkpointed = {}
+            deployed = self._update_start_times(grid, timeout)
             if not self._asks:
-                self._assume_registered(self._started_at.keys() - self._keys.keys())
-        connected = list(self._started_at or grid.get_node_ids())
-        due = set(self._nodes_to_ask(grid, connected))
+                self._assume_registered(deployed)
+        connected = deployed or list(grid.get_node_ids())
+        due = sorted(self._prepare_requests(grid, connected))
         if not again:
-            due -= set(self._pending.values())
+            due = [node for node in due if not self.is_pending(node)]
         if due:
-            new = sorted(due)
-            hellos = self._make_requests(new, run_id, timeout)
+            hellos = self._make_requests(due, run_id, timeout)
             taken = set(grid.push_messages(hellos))
-            sent_to = {m.metadata.message_id: m.metadata.dst_node_id for m in hellos}
-            self._pending |= {i: node for i, node in sent_to.items() if i in taken}
-            self._asked_at |= dict.fromkeys(new, time.monotonic())
-            self._tries.update(new)
+            self._await_answers(m for m in hellos if m.metadata.message_id in taken)
+            self._record_asked(due)
         self._collect_late_replies(grid, connected)
         return connected
 
-    def _assume_registered(self, nodes: Set[int]) -> None:
-        """Accept nodes without registration, and log what their apps require."""
+    def _update_start_times(self, grid: Grid, timeout: float) -> list[int]:
+        """Record which deployed nodes have restarted; return the connected nodes.
+
+        From Flower 1.43 on, no error reply reports requests that were lost in a restart
+        or have expired.
+        """
+        started = activation_times(grid)
+        oldest = time.monotonic() - max(timeout, _MIN_TTL_SECONDS)
+        for node in self._nodes.keys() | started.keys():
+            record = self._nodes[node]
+            record.record_start(started.get(node))
+            if record.asked_at is not None and record.asked_at <= oldest:
+                record.request_ids.clear()
+        return list(started)
+
+    def _record_asked(self, nodes: Iterable[int]) -> None:
+        now = time.monotonic()
         for node in nodes:
+            self._nodes[node].asked_at = now
+            self._nodes[node].tries += 1
+
+    def _await_answers(self, hellos: Iterable[Message]) -> None:
+        for metadata in (message.metadata for message in hellos):
+            self._nodes[metadata.dst_node_id].request_ids.add(metadata.message_id)
+
+    def _assume_registered(self, connected: Sequence[int]) -> None:
+        """Accept nodes without registration, and log what their apps require."""
+        new = [node for node in connected if not self.is_registered(node)]
+        for node in new:
             self.assume_registered(node)
-        if nodes:
+        if new:
             text = (
                 "%s: %s nodes participate without registration; each needs %s() of "
                 "this release as its first mod"
             )
-            log(INFO, text, self._who, len(self._started_at), self._mod)
+            log(INFO, text, self._who, len(connected), self._mod)
 
     def _collect_late_replies(self, grid: Grid, connected: Sequence[int]) -> None:
         """Register the nodes whose replies arrived after the wait had ended."""
-        waiting = {i: n for i, n in self._pending.items() if n not in self._keys}
-        self._pending = waiting
-        now = time.monotonic()
-        if waiting:
-            replies = list(grid.pull_messages(list(self._pending)))
-            registered, _ = self._parse_replies(self._pending, replies)
-            for reply in replies:
-                self._pending.pop(reply.metadata.reply_to_message_id, None)
-            self._claims |= {
-                node: (registration, now) for node, registration in registered.items()
-            }
-        if self._claims:
-            # A node whose key is in use waits, because the holder may be its former ID.
-            held = {self._keys[node] for node in connected if node in self._keys}
-            due = {
-                node: registration
-                for node, (registration, since) in self._claims.items()
-                if registration[0] not in held or now - since > _DUPLICATE_SECONDS
-            }
-            for node in due:
-                del self._claims[node]
-            if due:
-                self._store_registrations(due, set(connected))
-                self._log_count()
+        sent_to = dict[str, int]()
+        for node, record in self._nodes.items():
+            if record.key is None:
+                sent_to |= dict.fromkeys(record.request_ids, node)
+            else:
+                record.request_ids.clear()
+        if sent_to:
+            replies = list(grid.pull_messages(list(sent_to)))
+            registered, _ = self._parse_replies(sent_to, replies)
+            answered = {reply.metadata.reply_to_message_id for reply in replies}
+            for id_ in answered.intersection(sent_to):
+                self._nodes[sent_to[id_]].request_ids.remove(id_)
+            for node, registration in registered.items():
+                self._nodes[node].claim = registration
+                self._nodes[node].claimed_at = time.monotonic()
+        self._grant_claims(connected)
+
+    def _grant_claims(self, connected: Sequence[int]) -> None:
+        """Register the nodes that have answered, unless they must wait for their key.
+
+        A node whose key is in use waits, because the holder may be its former ID.
+        """
+        claims = [(r.claimed_at, n, r.claim) for n, r in self._nodes.items() if r.claim]
+        if not claims:
+            return
+        held = {self._get_record(node).key for node in connected}
+        granted = {}
+        for since, node, claim in sorted(claims):
+            if claim.key not in held or time.monotonic() - since > _DUPLICATE_SECONDS:
+                granted[node] = claim
+                self._nodes[node].claim = None
+        if granted:
+            self._store_registrations(granted, set(connected))
+            self._log_count()
 
     def _log_count(self) -> None:
         """Log the number of nodes once, and again whenever it has doubled."""
-        if len(self._keys) >= 2 * self._num_logged:
-            self._num_logged = max(len(self._keys), 1)
-            log(INFO, "%s: %s nodes registered", self._who, len(self._keys))
+        count = len(self._list_holders())
+        if count >= 2 * self._num_logged:
+            self._num_logged = max(count, 1)
+            log(INFO, "%s: %s nodes registered", self._who, count)
 
-    def _nodes_to_ask(self, grid: Grid, connected: Sequence[int]) -> list[int]:
-        """Return the unregistered nodes that are due for a registration request.
+    def _prepare_requests(self, grid: Grid, connected: Sequence[int]) -> list[int]:
+        """Update the keys that need no request; return the nodes that are due for one.
 
-        A node that got a substitute key because of a duplicate is included once the
-        holder of the original key has disconnected. Of a large simulation only the
-        representatives are asked, and their replies register the other nodes.
+        Of a large simulation only the representatives are asked, and their replies
+        register the other nodes.
         """
-        if not self._keys.keys() >= set(connected):
+        if not all(map(self.is_registered, connected)):
             simulated = nodes_by_partition(grid)
             if simulated and self._infer_registrations(simulated):
                 connected = select_representatives(simulated)
-        held = {self._keys[n] for n in connected if n in self._keys}
-        return [node for node in connected if self._is_due(node, held.__contains__)]
+        self._drop_substitute_keys(connected, set(connected))
+        return [node for node in connected if self._is_due(node)]
 
-    def _is_due(self, node: int, is_held: Callable[[str], bool]) -> bool:
-        """Return whether to ask a node now; drop a substitute key that has served."""
-        key, mark, _ = self._keys.get(node, "").rpartition(f"@{node}")
-        if mark and not is_held(key):
-            del self._keys[node], self._asked_at[node], self._tries[node]
-        if node in self._keys or node in self._claims:
+    def _drop_substitute_keys(
+        self, nodes: Iterable[int], connected: Collection[int]
+    ) -> None:
+        """Unregister each node with a duplicate key whose first holder has left."""
+        duplicates = [n for n in nodes if self.client_key(n).endswith(f"@{n}")]
+        if not duplicates:
+            return
+        holders = self._list_holders()
+        for node in duplicates:
+            reported = self.client_key(node).removesuffix(f"@{node}")
+            if holders.get(reported) not in connected:
+                self._nodes[node].restart_registration()
+
+    def _is_due(self, node: int) -> bool:
+        """Return whether to send a node a registration request now."""
+        record = self._get_record(node)
+        if record.key is not None or record.claim is not None:
             return False
-        if node not in self._asked_at:
-            return True
-        backoff = RETRY_SECONDS * 2.0 ** (self._tries[node] - 1)
-        return time.monotonic() - self._asked_at[node] >= backoff
+        backoff = RETRY_SECONDS * 2.0 ** (record.tries - 1)
+        return not record.was_asked_after(time.monotonic() - backoff)
 
     def _infer_registrations(self, simulated: Sequence[int]) -> bool:
         """Register all nodes of a simulation like those that have replied, if any.
@@ -548,19 +583,22 @@ class ClientRegistry:
         Return False, and register no node, if a reply contradicts the order of
         ``simulated`` or shows that the nodes differ.
         """
-        keys = {node: f"partition-{i}" for i, node in enumerate(simulated)}
-        capabilities = {self._capabilities[node] for node in self._keys}
+        expected = {f"partition-{i}": node for i, node in enumerate(simulated)}
+        holders = self._list_holders()
+        capabilities = {self.capabilities(node) for node in holders.values()}
         if (
-            self._without_mod
+            self._list_errors()
             or len(capabilities) > 1
-            or self._keys.items() - keys.items()
+            or holders.items() - expected.items()
         ):
             return False
         if capabilities:
-            self._keys = keys
-            self._capabilities = dict.fromkeys(keys, capabilities.pop())
+            common = capabilities.pop()
+            for key, node in expected.items():
+                self._nodes[node].key = key
+                self._nodes[node].capabilities = common
             text = "%s: these registrations apply to all %s simulated nodes"
-            log(INFO, text, self._who, len(keys))
+            log(INFO, text, self._who, len(expected))
         return True
 
     def _drop_dead_holders(
@@ -572,15 +610,16 @@ class ClientRegistry:
         already be back under a new ID.
         """
         alive, _ = self._request_and_wait(grid, old_holders, run_id, timeout)
-        self._asked_at |= dict.fromkeys(old_holders, time.monotonic())
-        for node in set(old_holders) - alive.keys():
-            del self._keys[node]
+        for node in old_holders:
+            self._nodes[node].asked_at = time.monotonic()
+            if node not in alive:
+                self._nodes[node].key = None
 
     def _store_registrations(
         self, registered: Mapping[int, Registration], present: Set[int]
     ) -> None:
         """Store the keys and capabilities that nodes have reported."""
-        holders = {key: n for n, key in self._keys.items()}
+        holders = self._list_holders()
         taken = {key: n for key, n in holders.items() if n in present}
         for node, (key, version, capabilities) in registered.items():
             if taken.setdefault(key, node) != node:
@@ -592,13 +631,13 @@ class ClientRegistry:
                 key = f"{key}@{node}"
             # The key's previous node has left; it registers again if it returns.
             if key in holders:
-                self._keys.pop(holders[key], None)
+                self._nodes[holders[key]].key = None
             holders[key] = node
             if version != fl_lowrank.__version__:
                 text = "%s: the server has version %s, but node %s runs fl-lowrank %s"
                 log(WARNING, text, self._who, fl_lowrank.__version__, node, version)
-            self._keys[node] = key
-            self._capabilities[node] = capabilities
+            self._nodes[node].key = key
+            self._nodes[node].capabilities = capabilities
 
     def _request_and_wait(
         self, grid: Grid, nodes: Sequence[int], run_id: bytes, timeout: float
@@ -612,7 +651,7 @@ class ClientRegistry:
         sent_to = {m.metadata.message_id: m.metadata.dst_node_id for m in hellos}
         answered = {reply.metadata.reply_to_message_id for reply in replies}
         answered.add("")  # a request that Flower has rejected has no ID
-        self._pending |= {i: n for i, n in sent_to.items() if i not in answered}
+        self._await_answers(m for m in hellos if m.metadata.message_id not in answered)
         return self._parse_replies(sent_to, replies)
 
     def _make_requests(
@@ -637,7 +676,7 @@ class ClientRegistry:
         errors = []
         by_reason = dict[str, list[int]]()
         for node, reply in sorted(answers.items()):
-            if (registration := _parse_registration(reply)) is not None:
+            if (registration := _read_registration(reply)) is not None:
                 registered[node] = registration
                 continue
             otherwise = "its reply is not a registration"
@@ -645,40 +684,14 @@ class ClientRegistry:
             by_reason.setdefault(reason, []).append(node)
             if not is_unanswered(reply):
                 errors.append(f"node {node}: {reason}")
-                self._without_mod[node] = reason
+                self._nodes[node].error = reason
         for reason, (node, *others) in by_reason.items():
             more = f" and {len(others)} more" if others else ""
             log(WARNING, "%s: node %s%s: %s", self._who, node, more, reason)
         return registered, errors
 
 
-def _parse_registration(reply: Message) -> Registration | None:
+def _read_registration(reply: Message) -> Registration | None:
     if reply.has_error():
         return None
-    return _parse_answer(reply.content.config_records.get(REQUEST_KEY, ConfigRecord()))
-
-
-def _parse_answer(record: Mapping[str, object]) -> Registration | None:
-    key = record.get("client-key")
-    if not isinstance(key, str) or not 0 < len(key) <= _MAX_KEY:
-        return None
-    # Characters that cannot be printed would break lines of the log.
-    if not key.isprintable():
-        return None
-    release, protocol_version, coalesced = read_versions(record)
-    initial = _parse_fingerprints(record.get(CONTENTS_KEY, record.get(INITIAL_KEY)))
-    release = release[:_MAX_KEY] if release[:_MAX_KEY].isprintable() else "?"
-    return key, release, Capabilities(protocol_version, coalesced, initial)
-
-
-def _parse_fingerprints(value: object) -> frozenset[int]:
-    """Parse the fingerprints of a client's initial arrays."""
-    data = value if isinstance(value, bytes) else b""
-    if len(data) > 8 * _MAX_ARRAYS:
-        return frozenset()
-    return _fingerprint_set(data)
-
-
-@lru_cache(maxsize=16)  # most clients have the same arrays, and share one set
-def _fingerprint_set(data: bytes) -> frozenset[int]:
-    return frozenset(np.frombuffer(data, "<u8", len(data) // 8).tolist())
+    return parse_registration(reply.content.config_records.get(REQUEST_KEY, {}))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from logging import WARNING
 from typing import TypeAlias
 
@@ -43,6 +44,20 @@ _UNANSWERED = (
 )
 
 
+class RequestState(Enum):
+    """Where an unanswered request is in its life; only `InFlight` changes this."""
+
+    #: The reply is awaited, so the client gets no other request.
+    AWAITED = auto()
+    #: The same, after a loop has asked for the reply in vain.
+    POLLED = auto()
+    #: The loop has moved on. The model is on disk, so a late reply can be decoded.
+    SET_ASIDE = auto()
+    #: The same, after the client has been sent a newer request, at which it rolls this
+    #: update back. The reply must not change the protocol's state.
+    OVERTAKEN = auto()
+
+
 @dataclass(frozen=True)
 class PendingRequest(MessageContext):
     """A message to a client whose reply is still outstanding.
@@ -61,9 +76,8 @@ class PendingRequest(MessageContext):
         The masks that the reply may refer to; see `KnownMasks`.
     tightened : Reason, optional
         Why the request asks for more precision than the settings do, if it does.
-    is_overtaken : bool
-        Whether the client has been sent a newer request, at which it rolls this update
-        back. The reply can still be decoded, but must not change the protocol's state.
+    state : RequestState
+        Whether the server still waits for the reply.
     client_copy : Mapping, optional
         If the request is overtaken, the client's part of an aggregated feedback state
         as it was before.
@@ -75,13 +89,15 @@ class PendingRequest(MessageContext):
     bypass: Reason | Cause | None = None
     known_masks: Mapping[str, bytes] = field(default_factory=dict)
     tightened: Reason | None = None
-    is_overtaken: bool = False
+    state: RequestState = RequestState.AWAITED
     client_copy: Tensors | None = None
 
     @property
     def is_open(self) -> bool:
         """Whether the message has a request, and its client has no newer one."""
-        return self.request is not NO_REQUEST and not self.is_overtaken
+        return (
+            self.request is not NO_REQUEST and self.state is not RequestState.OVERTAKEN
+        )
 
 
 #: A request with its reply.

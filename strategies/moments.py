@@ -280,7 +280,7 @@ class MomentAverage:
         record = records.get(KEY, ArrayRecord())
         if REQUEST_KEY in record and len(records) > 1:
             data = record[REQUEST_KEY].data
-            if not pending.is_overtaken:
+            if pending.is_open:
                 self._received[pending.client] = data
             ledger.add_moments(pending.round, "up", len(data))
             del reply.content[KEY]

@@ -378,7 +378,6 @@ class Run:
         """
         run_state = self.state
         replies = list(replies)
-        run_state.in_flight.restore(m.metadata.reply_to_message_id for m in replies)
         inbox = inbox or Inbox(run_state)
         if self.compresses:
             return inbox.decompress_replies(replies, given_up, round_)

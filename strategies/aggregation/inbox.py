@@ -42,6 +42,7 @@ from ..matching import (
     NO_REQUEST,
     MatchedReply,
     PendingRequest,
+    RequestState,
     error_reply,
     is_compressed,
     is_from_mod,
@@ -119,17 +120,18 @@ class Inbox:
             The task of the replies, if clients have open requests for both tasks.
         """
         run_state = self.run_state
-        awaited = run_state.in_flight.list_pending(purpose)
+        replies = list(replies)
+        answered = {reply.metadata.reply_to_message_id for reply in replies}
+        awaited = run_state.in_flight.read_pending(answered, purpose)
         if round_ is not None:
             awaited = {i: replace(p, round=round_) for i, p in awaited.items()}
-        replies = list(replies)
         valid, errors = match_by_request_id(run_state.advice.who, awaited, replies)
         for reply in replies:
             if reply.metadata.reply_to_message_id not in valid:
                 run_state.count_other_message(reply, "up", round_)
-        run_state.in_flight.close(
-            valid, awaited if given_up is None else {*errors, *given_up}
-        )
+        if given_up is None:
+            given_up = run_state.in_flight.list_pending(purpose)
+        run_state.in_flight.close(valid, {*errors, *given_up})
         matched = [(awaited[request], reply) for request, reply in valid.items()]
         matched.sort(key=lambda pair: run_state.registry.sort_key(pair[0].client))
         for pending, reply in matched:
@@ -314,7 +316,7 @@ class Inbox:
         zero_step = answer.pending.request.zero_step
         if zero_step:
             check_zero_step(answer.reply)
-        if answer.pending.is_overtaken:
+        if answer.pending.state is RequestState.OVERTAKEN:
             assert not isinstance(update, ParsedUpdate)  # only custom loops overtake
             answer.update = _complete_overtaken_update(answer, update)
             return
@@ -354,7 +356,7 @@ class Inbox:
         run_state.precision.observe_update(answer, run_state.uplink)
         if run_state.uplink.has_shared_step and reply.manifest.nmse:
             run_state.ledger.add_error(round_, reply.manifest.nmse)
-        if run_state.moment_average is not None and not answer.pending.is_overtaken:
+        if run_state.moment_average is not None and answer.pending.is_open:
             run_state.moment_average.accept_moments(answer, run_state.ledger)
 
     def decompress_replies(

@@ -21,7 +21,10 @@ from fl_lowrank.flower.arrays import SentModel
 from fl_lowrank.flower.stored_arrays import store_arrays
 
 from ..ledger import Purpose
-from ..matching import NO_REQUEST, PendingRequest
+from ..matching import NO_REQUEST, PendingRequest, RequestState
+
+#: The states in which no caller waits for the reply, and the model is on disk.
+_ON_DISK = RequestState.SET_ASIDE, RequestState.OVERTAKEN
 
 
 @dataclass(eq=False)
@@ -33,27 +36,27 @@ class SentMessage:
     metadata : Metadata
         The message's own metadata, which get their ID when the message is sent.
     pending : PendingRequest
-        What is needed to decode the reply.
+        The request's state, and what is needed to decode the reply.
     counts_as : str
         The purpose under which the ledger counts the message.
-    other_records : Mapping, optional
+    other_records : Mapping
         All records beside the model, with which the request can be sent a second time.
-        None once it has been, and for a message without a request.
-    second : Metadata, optional
-        The metadata of that second message.
-    is_polled : bool
-        Whether the loop has asked for the reply.
+    attempt, last_metadata
+        How often the request has been sent, and the metadata of its last message.
     read_model : callable, optional
-        Returns the model's arrays while the message is set aside.
+        Returns the model's arrays while they are on disk.
     """
 
     metadata: Metadata
     pending: PendingRequest
     counts_as: Purpose
-    other_records: Mapping[str, Any] | None = None
-    second: Metadata | None = None
-    is_polled: bool = False
+    other_records: Mapping[str, Any] = field(default_factory=dict)
+    attempt: int = 1
+    last_metadata: Metadata = field(init=False)
     read_model: Callable[[], ArrayRecord] | None = None
+
+    def __post_init__(self) -> None:
+        self.last_metadata = self.metadata
 
     @property
     def id(self) -> str:
@@ -67,10 +70,8 @@ class InFlight:
 
     Attributes
     ----------
-    awaited : list of SentMessage
-        The messages that await a reply, oldest first.
-    aside : dict
-        The requests that are set aside, by message ID. Their models are on disk.
+    messages : list of SentMessage
+        The unanswered messages in any `RequestState`, oldest first.
     is_asynchronous : bool
         Whether the loop keeps waiting for replies after it has pushed newer messages.
     overlaps_evaluation : bool
@@ -80,8 +81,7 @@ class InFlight:
         Whether a client has answered an evaluation, which shows that the app has one.
     """
 
-    awaited: list[SentMessage] = field(default_factory=list)
-    aside: dict[str, SentMessage] = field(default_factory=dict)
+    messages: list[SentMessage] = field(default_factory=list)
     is_asynchronous: bool = False
     overlaps_evaluation: bool = False
     app_evaluates: bool = False
@@ -97,43 +97,93 @@ class InFlight:
         """
         return self.overlaps_evaluation and self.app_evaluates
 
+    def list_awaited(self) -> list[SentMessage]:
+        """Return the messages for whose replies the server waits."""
+        return [sent for sent in self.messages if sent.pending.state not in _ON_DISK]
+
+    def list_set_aside(self, clients: Collection[str]) -> list[SentMessage]:
+        """Return the requests to some clients that are set aside, but not overtaken."""
+        aside = self._select(RequestState.SET_ASIDE)
+        return [sent for sent in aside if sent.pending.client in clients]
+
+    def _select(self, *states: RequestState) -> list[SentMessage]:
+        return [sent for sent in self.messages if sent.pending.state in states]
+
     def list_pending(self, purpose: Purpose | None = None) -> dict[str, PendingRequest]:
-        """Return what is awaited, by message ID: all, or the messages of one task."""
+        """Return what is unanswered by message ID: all, or the messages of one task."""
         return {
             sent.id: sent.pending
-            for sent in self.awaited
+            for sent in self.messages
             if purpose in (None, sent.pending.purpose)
         }
+
+    def read_pending(
+        self, message_ids: Collection[str], purpose: Purpose | None = None
+    ) -> dict[str, PendingRequest]:
+        """Return some entries of `list_pending`, with their models in RAM."""
+        read_once = cache(lambda read: read())  # most messages share their model
+        found = {}
+        for sent in self.messages:
+            pending = sent.pending
+            if sent.id in message_ids and purpose in (None, pending.purpose):
+                if sent.read_model is not None:
+                    model = pending.sent.with_arrays(read_once(sent.read_model))
+                    pending = replace(pending, sent=model)
+                found[sent.id] = pending
+        return found
 
     def list_busy_clients(self) -> set[str]:
         """Return the clients with an awaited request that has not expired."""
         now = time.time()
-        every = (sent.pending for sent in self.awaited)
+        every = (sent.pending for sent in self.list_awaited())
         return {p.client for p in every if p.is_open and p.request.deadline > now}
 
     def list_second_ids(self) -> dict[str, str]:
         """Return the ID of each second message, by the ID of the first."""
-        every = (*self.awaited, *self.aside.values())
-        return {sent.id: sent.second.message_id for sent in every if sent.second}
-
-    def select_resendable(self, message_ids: Collection[str]) -> list[SentMessage]:
-        """Return those of the requests that are open, and have been sent only once."""
-        aside = self.aside.keys() & message_ids
-        self.restore([id_ for id_ in aside if self.aside[id_].pending.is_open])
-        now = time.time()
-        return [
-            sent
-            for sent in self.awaited
-            if sent.id in message_ids
-            and sent.other_records is not None
-            and sent.pending.is_open
-            and sent.pending.request.deadline > now
-        ]
+        return {
+            sent.id: sent.last_metadata.message_id
+            for sent in self.messages
+            if sent.last_metadata is not sent.metadata
+        }
 
     def count_training(self) -> int:
         """Return the number of awaited requests to train."""
-        every = (sent.pending for sent in self.awaited)
+        every = (sent.pending for sent in self.list_awaited())
         return sum(1 for p in every if p.is_open and p.purpose == "train")
+
+    def add(self, sent: SentMessage) -> None:
+        """Await the reply to a new message."""
+        self.messages.append(sent)
+
+    def move(self, messages: Sequence[SentMessage], state: RequestState) -> None:
+        """Change the state of requests, and move their models to or from the disk."""
+        if not messages:
+            return
+        if state in _ON_DISK:
+            _store_models(sent for sent in messages if sent.read_model is None)
+        elif stored := {s.id: s for s in messages if s.read_model is not None}:
+            for id_, pending in self.read_pending(stored).items():
+                stored[id_].pending = pending
+                stored[id_].read_model = None
+        for sent in messages:
+            sent.pending = replace(sent.pending, state=state)
+
+    def begin_second_attempts(self, refused: Collection[str]) -> list[SentMessage]:
+        """Await the open requests again that were refused once, and return them."""
+        now = time.time()
+        again = [
+            sent
+            for sent in self.messages
+            if sent.id in refused
+            and sent.attempt == 1
+            and sent.pending.is_open
+            and sent.pending.request.deadline > now
+        ]
+        for sent in again:
+            sent.attempt = 2
+        aside = [s for s in again if s.pending.state is RequestState.SET_ASIDE]
+        self.move(aside, RequestState.POLLED)
+        return again
 
     def close(self, answered: Collection[str], others: Collection[str]) -> None:
         """End the messages that clients have answered, and some others.
@@ -143,73 +193,45 @@ class InFlight:
         """
         later = set[tuple[str, Purpose]]()
         passed = []
-        for sent in reversed(self.awaited):
+        for sent in reversed(self.list_awaited()):
             client, purpose = sent.pending.client, sent.pending.purpose
             if sent.id in answered:
                 later |= {(client, purpose), (client, "evaluate")}
             elif (client, purpose) in later and sent.pending.is_open:
                 passed.append(sent)
         ended = {*answered, *others}
-        self.awaited = [sent for sent in self.awaited if sent.id not in ended]
-        for id_ in ended:
-            self.aside.pop(id_, None)
-        self._set_aside([sent for sent in passed if sent.id not in ended])
+        self.messages = [sent for sent in self.messages if sent.id not in ended]
+        self.move([s for s in passed if s.id not in ended], RequestState.SET_ASIDE)
 
     def drop_expired(self, clients: Collection[str]) -> None:
         """Forget the expired requests to some clients, and those that are set aside."""
         now = time.time()
 
-        def is_expired(sent: SentMessage) -> bool:
-            request = sent.pending.request
-            return request is not NO_REQUEST and request.deadline <= now
+        def is_dropped(pending: PendingRequest) -> bool:
+            if pending.request is NO_REQUEST or pending.request.deadline > now:
+                return False
+            return pending.client in clients or pending.state in _ON_DISK
 
-        self.aside = {i: sent for i, sent in self.aside.items() if not is_expired(sent)}
-        self.awaited = [
-            sent
-            for sent in self.awaited
-            if not (sent.pending.client in clients and is_expired(sent))
-        ]
+        self.messages = [sent for sent in self.messages if not is_dropped(sent.pending)]
 
     def record_poll(self, message_ids: Iterable[str]) -> None:
         """Record that the loop has asked for some replies."""
         wanted = set(message_ids)
-        if not self.is_asynchronous and not wanted.isdisjoint(self.aside):
+        wants_late_reply = any(sent.id in wanted for sent in self._select(*_ON_DISK))
+        if wants_late_reply and not self.is_asynchronous:
             self.is_asynchronous = True
-            self.restore([i for i, sent in self.aside.items() if sent.pending.is_open])
-        for sent in self.awaited:
-            if sent.id in wanted:
-                sent.is_polled = True
+            self.move(self._select(RequestState.SET_ASIDE), RequestState.POLLED)
+        unpolled = self._select(RequestState.AWAITED)
+        self.move([sent for sent in unpolled if sent.id in wanted], RequestState.POLLED)
 
     def set_aside_polled(self) -> bool:
         """Set aside what a synchronous loop has polled in vain; return whether any."""
-        polled = [s for s in self.awaited if s.is_polled and s.pending.is_open]
+        polled = [s for s in self._select(RequestState.POLLED) if s.pending.is_open]
         # The loop may yet prove asynchronous, and its first error may be the only one.
         if len(self._errors) <= len(polled):
             self._errors = []
-        self._set_aside(polled)
+        self.move(polled, RequestState.SET_ASIDE)
         return bool(polled)
-
-    def _set_aside(self, messages: Sequence[SentMessage]) -> None:
-        @cache  # most messages share their model
-        def store(model: SentModel) -> Callable[[], ArrayRecord]:
-            return store_arrays(model.arrays, to_disk=True)
-
-        for sent in messages:
-            model = sent.pending.sent
-            sent.read_model = store(model)
-            sent.pending = replace(sent.pending, sent=model.without_arrays())
-            self.aside[sent.id] = sent
-        self.awaited = [sent for sent in self.awaited if sent.read_model is None]
-
-    def restore(self, message_ids: Iterable[str]) -> None:
-        """Await those of the messages again that were set aside."""
-        read_once = cache(lambda read: read())
-        for id_ in message_ids:
-            if sent := self.aside.pop(id_, None):
-                model = sent.pending.sent.with_arrays(read_once(sent.read_model))
-                sent.pending = replace(sent.pending, sent=model)
-                sent.read_model = None
-                self.awaited.insert(0, sent)
 
     def record_training(
         self, errors: Sequence[Message], *, has_update: bool
@@ -229,3 +251,16 @@ class InFlight:
         self._errors = []
         self._has_update = False
         return failures
+
+
+def _store_models(messages: Iterable[SentMessage]) -> None:
+    """Move the models of messages to a temporary file."""
+
+    @cache  # most messages share their model
+    def store(model: SentModel) -> Callable[[], ArrayRecord]:
+        return store_arrays(model.arrays, to_disk=True)
+
+    for sent in messages:
+        model = sent.pending.sent
+        sent.read_model = store(model)
+        sent.pending = replace(sent.pending, sent=model.without_arrays())

@@ -12,7 +12,6 @@ from typing import Any
 from flwr.app import ConfigRecord, Message, RecordDict
 
 from fl_lowrank import protocol_versions
-from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
 from fl_lowrank.flower.arrays import Model, SentModel
 from fl_lowrank.flower.internals import log, make_message
 from fl_lowrank.plan.causes import Cause
@@ -95,7 +94,7 @@ class Outbox:
         awaited = self._mark_bypassed(messages, awaited, purpose)
         pairs = zip(messages, awaited, strict=True)
         batch = self._create_batch([(m, p) for m, p in pairs if p.bypass is None])
-        self._overtake_requests(batch.messages)
+        state.overtake_requests(state.in_flight.list_set_aside(batch.messages))
 
         # Adapt both directions to what the app has shown so far.
         observed = state.precision.observe_model(awaited[0].sent, state.ledger)
@@ -146,7 +145,7 @@ class Outbox:
             return []
         return [
             (sent, self._rebuild_content(sent, refusals[sent.id]))
-            for sent in self.state.in_flight.select_resendable(refused)
+            for sent in self.state.in_flight.begin_second_attempts(refused)
         ]
 
     def _rebuild_content(self, sent: SentMessage, refusal: Refusal) -> RecordDict:
@@ -159,9 +158,7 @@ class Outbox:
         message = make_message(metadata=sent.metadata, content=content)
         batch = self._create_batch([(message, pending)])
         costs = state.downlink.resend(batch)[pending.client]
-        assert sent.other_records is not None
         message.content.update(sent.other_records)
-        sent.other_records = None  # so that there is no third message
         # Plain Flower sends the model once, so the uncompressed size counts once.
         state.ledger.note(message, "down", replace(pending, purpose=sent.counts_as), 0)
         state.ledger.add_arrays("down", [c._replace(dense_bytes=0) for c in costs])
@@ -243,19 +240,6 @@ class Outbox:
             fallback=None if recovery.fallback is Fallback.NONE else recovery.cause,
         )
 
-    def _overtake_requests(self, clients: Collection[str]) -> None:
-        """Before new requests, keep the replies decodable that these clients owe."""
-        feedback_state = self.state.feedback_state
-        for sent in self.state.in_flight.aside.values():
-            pending = sent.pending
-            if pending.client not in clients or pending.is_overtaken:
-                continue
-            copy = None
-            if isinstance(feedback_state, PerClientFeedbackState):
-                applied = pending.request.applied
-                copy = feedback_state.keep_client_copy(pending.client, applied)
-            sent.pending = replace(pending, is_overtaken=True, client_copy=copy)
-
     def _attach_requests(
         self,
         messages: Sequence[Message],
@@ -330,7 +314,7 @@ class Outbox:
         else:
             ledger.add_arrays("down", costs[pending.client])
             sent.other_records = _copy_other_records(message, pending.sent)
-        self.state.in_flight.awaited.append(sent)
+        self.state.in_flight.add(sent)
 
 
 def _have_one_model(awaited: Sequence[PendingRequest]) -> bool:

@@ -86,7 +86,7 @@ class ResendingGrid(ForwardingGrid):
         with self._server_run.lock:
             for sent, content in self._server_run.rebuild_refused(replies):
                 if message := renew_message(sent.metadata, content, read_clock(self)):
-                    sent.second = message.metadata
+                    sent.last_metadata = message.metadata
                     again[sent.id] = message, by_id[sent.id]
         final = [r for r in replies if r.metadata.reply_to_message_id not in again]
         return final, list(again.values())

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from logging import WARNING
 from typing import TYPE_CHECKING, Any
 
 from flwr.app import ArrayRecord, Message
 
+from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
 from fl_lowrank.feedback_state.server import ServerFeedbackState
 from fl_lowrank.feedback_state.update_statistics import NormLimit
 from fl_lowrank.flower.arrays import Model, record_of_views
@@ -19,12 +21,13 @@ from fl_lowrank.plan.rules import Reason
 from ..advice import Advice
 from ..aggregation.clipping import ClippingBound
 from ..ledger import Direction, Ledger, MessageContext
+from ..matching import RequestState
 from ..nodes.client_names import resolve_client_names
 from ..nodes.registry import ClientRegistry
 from ..recovery import Recovery
 from ..settings import Settings
 from ..value_sizes import measure_content
-from .in_flight import InFlight
+from .in_flight import InFlight, SentMessage
 from .plain_downlink import PlainDownlink
 from .precision_policy import PrecisionPolicy
 from .uplink import Uplink
@@ -149,7 +152,7 @@ class RunState:
             self.advice.log_summary(self.ledger)
 
     def _average_moments(self) -> None:
-        if self.moment_average is not None and not self.in_flight.awaited:
+        if self.moment_average is not None and not self.in_flight.list_awaited():
             self.moment_average.average(self.ledger)  # the round has ended
 
     def mean_moments(self) -> ArrayRecord:
@@ -177,6 +180,15 @@ class RunState:
             self.ledger.add_arrays(direction, costs)
         elif message.has_content():
             self.ledger.note_values(direction, measure_content(message.content))
+
+    def overtake_requests(self, messages: Sequence[SentMessage]) -> None:
+        """Keep replies decodable, although their clients are about to move on."""
+        if isinstance(self.feedback_state, PerClientFeedbackState):
+            for sent in messages:
+                client, applied = sent.pending.client, sent.pending.request.applied
+                copy = self.feedback_state.keep_client_copy(client, applied)
+                sent.pending = replace(sent.pending, client_copy=copy)
+        self.in_flight.move(messages, RequestState.OVERTAKEN)
 
     def forget_clients(self, clients: Collection[str]) -> None:
         """Free the references and masks of clients, which only costs them bytes."""

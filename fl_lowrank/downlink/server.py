@@ -19,7 +19,7 @@ from .delivery import MAX_ENCODINGS, Delivery, Sender
 from .initial import InitialModel
 from .precision import Requirements, follows_updates
 from .routes import Route, assign_route, find_entry
-from .store import ZEROS, ReferenceStore
+from .store import ZEROS, Reference, ReferenceStore
 from .target import Target
 
 #: Clients that share a reference replay the links that they have missed. The reference
@@ -204,17 +204,11 @@ class Downlink:
             delivery.shares = delivery.joins = False
             for client in delivery.recipients:
                 own[client].update(delivery.created)
-        unconfirmed = set[int]()
         for client, record in self.clients.items():
             path = self.store.find_path(record.held, record.sent)
-            if path is not None and all(r.id in own[client] for r in path):
-                unconfirmed.update(r.id for r in path)
-            else:
+            if path is None or any(r.id not in own[client] for r in path):
                 record.held = record.sent = ZEROS
-        needed = self._list_needed()
-        unconfirmed.update(*own.values())
-        self._release_arrays(needed)
-        self.store.release_links(needed, unconfirmed, max_bytes=0)
+        self._free_references()
 
     def create_current_codec(self) -> ModelCodec:
         """Return the codec that the spec string names for the last model's round."""
@@ -268,20 +262,18 @@ class Downlink:
         for client in known:
             self.clients.pop(client, None)
         if known:
-            self._release_arrays(self._list_needed())
+            self._free_references()
 
     def finish(self, sender: Sender) -> None:
         """Release the references that the messages of a sender have replaced."""
         num_new = self.store.last_id - self._released_at
         if num_new > _RELEASE_GROWTH * len(self.clients):
-            needed = self._list_needed()
             # New clients may still be sent this model, one at a time. Their entry stays
             # unless the server would then store more references than it has clients.
             num_held = len({record.sent for record in self.clients.values()})
             has_room = num_held < max(len(self.clients), self.max_connected)
-            if has_room and (entry := find_entry(sender)):
-                needed.add(entry.id)
-            self._release_unused(needed, sender.target.num_bytes)
+            entry = find_entry(sender) if has_room else None
+            self._free_references(sender.target, entry)
 
     def withdraw_message(self, client: str) -> None:
         """Record that a client's next reply says nothing about what it holds."""
@@ -299,8 +291,7 @@ class Downlink:
             if len(self.deliveries) == _MAX_DELIVERIES:
                 self.deliveries = {}
             if not self.deliveries or not self.store.has_room(target.num_bytes):
-                self._release_unused(self._list_needed(), target.num_bytes)
-                self._make_room(target)
+                self._free_references(target, needs_room=True)
             self.deliveries[key] = self._plan_delivery(target, codec, count, num_nodes)
         delivery = self.deliveries[key]
         patterns = Patterns(
@@ -375,42 +366,60 @@ class Downlink:
         served = max(len(self.activity.served), self.activity.num_served_before)
         return (num_nodes - served) / (CATCH_UP_RATIO * served)
 
-    def _list_needed(self) -> set[int]:
-        """Return the IDs of the references from which a next message may start."""
+    def _free_references(
+        self,
+        target: Target | None = None,
+        entry: Reference | None = None,
+        *,
+        needs_room: bool = False,
+    ) -> None:
+        """Free all that no next message can start from; no other method frees anything.
+
+        What remains is the bound on the server's storage:
+
+        - The arrays of one reference for each of the `clients`, of the initial model,
+          and of the ``entry`` for new clients. `record_connected` limits the share of
+          disconnected clients.
+        - The links that are unconfirmed or belong to this round. With replays, also the
+          newest others, up to `_LINK_BUDGET` times the ``target`` that is being sent.
+        - With ``needs_room``, only as many old references as leave room for the
+          ``target`` within the store's limit.
+        """
+        store = self.store
         needed = {record.sent for record in self.clients.values()}
         if self.initial.reference is not None:
             needed.add(self.initial.reference)
-        return needed
+        if entry is not None:
+            needed.add(entry.id)
+        unused = {r.id: r for r in store.list_stored() if r.id not in needed}
+        store.release_arrays(unused.values())
+        for delivery in self.deliveries.values():
+            delivery.forget_references(unused)
 
-    def _release_unused(self, needed: set[int], model_bytes: int) -> None:
-        """Drop the arrays and the links that no client needs."""
-        store = self.store
+        if target is None:
+            if not self.replays:
+                store.release_links(needed, self._list_unconfirmed(), max_bytes=0)
+            return
         self._released_at = store.last_id
-        self._release_arrays(needed)
+        size = target.num_bytes
+        store.release_links(needed, self._list_unconfirmed(), _LINK_BUDGET * size)
+
+        if needs_room:
+            for reference in store.list_stored()[:-1]:
+                # Evicting a recent one would only make room for its own successor.
+                is_recent = reference.completed_rounds >= target.completed_rounds - 1
+                if not is_recent and not store.has_room(size):
+                    store.release_arrays([reference])
+
+    def _list_unconfirmed(self) -> set[int]:
+        """Return the IDs of the references whose links may have to be sent again."""
         unconfirmed = set[int]()
         for held, sent in {(r.held, r.sent) for r in self.clients.values()}:
             if held == ZEROS:  # a first message is not repeated, but replaced
                 continue
-            path = store.find_path(held, sent)
+            path = self.store.find_path(held, sent)
             if path is not None:
                 unconfirmed.update(reference.id for reference in path)
         for delivery in self.deliveries.values():
             unconfirmed.update(delivery.created)
-        store.release_links(needed, unconfirmed, _LINK_BUDGET * model_bytes)
-
-    def _release_arrays(self, needed: set[int]) -> None:
-        references = self.store.references
-        unused = {i for i, r in references.items() if r.arrays and i not in needed}
-        self.store.release_arrays(references[i] for i in unused)
-        for delivery in self.deliveries.values():
-            delivery.forget_references(unused)
-
-    def _make_room(self, target: Target) -> None:
-        """Evict the oldest references until a further one stays within the limit."""
-        store = self.store
-        stored = [r for r in store.references.values() if r.arrays]
-        for reference in stored[:-1]:
-            # Evicting recent references would only make room for their own successors.
-            is_recent = reference.completed_rounds >= target.completed_rounds - 1
-            if not is_recent and not store.has_room(target.num_bytes):
-                store.release_arrays([reference])
+        return unconfirmed

@@ -135,6 +135,10 @@ class ReferenceStore:
         """Return the arrays of a reference."""
         return from_sources({n: self.arrays[k] for n, k in reference.arrays.items()})
 
+    def list_stored(self) -> list[Reference]:
+        """Return the references that still have their arrays, oldest first."""
+        return [reference for reference in self.references.values() if reference.arrays]
+
     def can_continue(self, id_: int) -> bool:
         """Return whether a reference still has its arrays, or a link to replay."""
         reference = self.references.get(id_)

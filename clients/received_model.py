@@ -7,6 +7,7 @@ A server of release 0.8 may also send an own model; see `compat.own_model`.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Literal
@@ -16,8 +17,9 @@ from flwr.app import Array, ArrayRecord, Context, Message
 from torch import Tensor
 
 from fl_lowrank.compat.own_model import OWN_KEY, OwnMessage, apply_own_message
-from fl_lowrank.downlink.client import apply_broadcast
+from fl_lowrank.downlink.client import apply_broadcast, prove_reference
 from fl_lowrank.downlink.message import Broadcast
+from fl_lowrank.errors import CompressionError
 from fl_lowrank.flower.arrays import (
     as_complex,
     layout_of_views,
@@ -29,12 +31,13 @@ from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.types import Tensors
 from fl_lowrank.wire.manifest import Manifest, Record
 from fl_lowrank.wire.payloads import layout_of, num_bytes
-from fl_lowrank.wire.requests import REQUEST_KEY, STYPE, Request
+from fl_lowrank.wire.requests import REQUEST_KEY, STYPE, Request, RequestId
 
 from .first_copies import record_first_copies
 from .initial_arrays import InitialArrays
 from .storage import Home, choose
 from .storage.base import Slot
+from .storage.default import LARGE_BYTES
 
 #: Prefix of the state keys that mark the complex arrays of a stored reference model.
 _COMPLEX = "complex/"
@@ -101,6 +104,24 @@ def restore_model(
         for name in listed.names:
             restored[name] = arrays[listed.prefix + name]
     return first_copies
+
+
+def answer_nonce(
+    where: Home | Literal["auto"], context: Context, request: Request
+) -> bytes | None:
+    """Return the proof of the client's newest reference in this run, if it has one."""
+    proofs = dict[RequestId, bytes]()
+    # The backend may depend on the model's size, which a registration does not name.
+    for model_bytes in 0, LARGE_BYTES + 1:
+        with suppress(CompressionError):  # the first model will report the cause
+            home = choose(where, context, request.run_id, model_bytes)
+            with home.open(context, request.run_id, "reference") as slot:
+                stored = slot.memory
+                if stored is None or stored.run_id != request.run_id:
+                    continue
+                if stored.seen not in proofs:
+                    proofs[stored.seen] = prove_reference(stored, request.nonce)
+    return proofs[max(proofs)] if proofs else None
 
 
 def _restore_shared_model(

@@ -176,11 +176,11 @@ class RequestMod(ABC):
     ) -> Message:
         """Serve a train or evaluate request, and return the reply."""
 
-    def _describe_initial_arrays(
-        self, context: Context, run_id: bytes
+    def _describe_holdings(
+        self, context: Context, request: Request
     ) -> dict[str, bytes]:
-        """Return the fingerprints of the client's initial arrays; see `INITIAL_KEY`."""
-        del context, run_id
+        """Return what a registration says about the arrays that the client has."""
+        del context, request
         return {}
 
     def _register(
@@ -211,8 +211,7 @@ class RequestMod(ABC):
         )
         if not comes_first:
             registration.update(servers.WITHOUT_COALESCING)
-        if request.asks_initial_arrays:
-            registration.update(self._describe_initial_arrays(context, request.run_id))
+        registration.update(self._describe_holdings(context, request))
         return Message(RecordDict({REQUEST_KEY: registration}), reply_to=message)
 
 

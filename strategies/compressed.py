@@ -30,7 +30,7 @@ from .aggregation.round import Round
 from .fedbuff import FedBuff
 from .grid import CompressedGrid
 from .inner import traits
-from .inner.recipients import has_unmodified_methods, samples_freely
+from .inner.recipients import has_unmodified_methods, lists_all_nodes, samples_freely
 from .ledger import Ledger, Purpose
 from .links.client_selection import ClientSelectionGrid
 from .links.resending import ResendingGrid
@@ -220,14 +220,15 @@ class Compressed(Strategy):
         are known by their node IDs, and receive the initial model even if they have it.
         All clients must then run this release, with ``CompressionMod()`` as their first
         mod or with ``CompressedClient``. Simulations of the Message API always
-        register.
+        register, and the log says so.
     replays : bool or str
         Whether the downlink may pass a client through models that it was not sent,
         which saves server time if many clients miss rounds. ``True`` declares that
         every client, including later ones, may see every model that the server sends;
         never use it with group or personal models. ``False`` also hides the rounds that
         a client has missed. ``"auto"`` is on only if the unmodified loop and sampling
-        of Flower or `FedBuff` choose the recipients.
+        of Flower or `FedBuff` choose the recipients, and the app does not override the
+        Grid's ``get_node_ids``.
 
     Raises
     ------
@@ -455,7 +456,7 @@ class Compressed(Strategy):
             self.inner,
             overlaps=overlaps,
             is_single_round=is_new and num_rounds == 1,
-            samples_freely=self._samples_freely(),
+            samples_freely=self._samples_freely(grid),
         )
         if overlaps and timeout is not None:
             run.set_timeout(2 * timeout)  # a client may have to evaluate first
@@ -521,9 +522,13 @@ class Compressed(Strategy):
             log(INFO, text, run.progress.round + 1, note)
         self.summary()
 
-    def _samples_freely(self) -> bool:
-        """Return whether neither the strategy nor a subclass chooses the recipients."""
-        return has_unmodified_methods(self) and samples_freely(self.inner)
+    def _samples_freely(self, *grids: object) -> bool:
+        """Return whether no strategy, subclass or Grid of the app picks recipients."""
+        return (
+            has_unmodified_methods(self)
+            and samples_freely(self.inner)
+            and all(map(lists_all_nodes, grids))
+        )
 
     def _is_called_in_loop(self, initial: ArrayRecord) -> bool:
         """Return whether `start` is being called in a loop, and warn about it once."""
@@ -552,7 +557,7 @@ class Compressed(Strategy):
 
         def wrap(grid: Grid) -> CompressedGrid:
             wrapped = CompressedGrid._from_settings(
-                grid, settings, self.inner, samples_freely=self._samples_freely()
+                grid, settings, self.inner, samples_freely=self._samples_freely(grid)
             )
             grids.append(wrapped)
             return wrapped
@@ -727,7 +732,7 @@ class Compressed(Strategy):
         settings = run.settings
         inner = self.inner
         # Outside start(), a loop of the app calls this method, and may edit the result.
-        if not self._is_running or not self._samples_freely():
+        if not self._is_running or not self._samples_freely(grid):
             run.record_custom_sampling()
         trains = purpose == "train"
         method = inner.configure_train if trains else inner.configure_evaluate

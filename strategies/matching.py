@@ -54,7 +54,8 @@ class RequestState(Enum):
     #: The loop has moved on. The model is on disk, so a late reply can be decoded.
     SET_ASIDE = auto()
     #: The same, after the client has been sent a newer request, at which it rolls this
-    #: update back. The reply must not change the protocol's state.
+    #: update back, or after its key has passed to another node. The reply must not
+    #: change the protocol's state.
     OVERTAKEN = auto()
 
 

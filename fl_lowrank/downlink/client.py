@@ -26,6 +26,7 @@ from ..wire.requests import Request
 from .delta import apply_delta
 from .initial import fingerprint_content
 from .message import Broadcast
+from .proof import compute_proof, hash_array
 from .reference_model import ZERO_MODEL, apply_links, fingerprint, match_fingerprint
 
 #: Prefix of exact arrays in the state of a stored reference.
@@ -108,6 +109,12 @@ def apply_broadcast(
         return before, model
     stored = _replace_reference(before, sent, reference, exact, state)
     return replace(stored, seen=request.request_id), model
+
+
+def prove_reference(stored: ClientState, nonce: str) -> bytes:
+    """Return the proof that this client holds a stored reference."""
+    lossy = (name for name in stored.tensors if _EXACT + name not in stored.state)
+    return compute_proof((hash_array(stored.tensors[name]) for name in lossy), nonce)
 
 
 def _verify_uncompressed(model: Tensors, sent: Broadcast, request: Request) -> None:

@@ -78,6 +78,15 @@ class ClientRecord:
             self.refusals = 0
             self.losses = 0
 
+    def record_proof(self) -> None:
+        """Record that a new node holds the last reference, and perhaps nothing else.
+
+        No earlier link is repeated, and the layout and all exact arrays are sent again.
+        """
+        self.held = self.sent
+        self.form = None
+        self.is_awaited = False
+
     def record_refusal(self, refusal: Refusal) -> None:
         """Record that the client could not restore a model, and must start again."""
         if refusal is Refusal.MISSING:

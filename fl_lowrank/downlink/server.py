@@ -18,6 +18,7 @@ from .client_record import ClientRecord
 from .delivery import MAX_ENCODINGS, Delivery, Sender
 from .initial import InitialModel
 from .precision import Requirements, follows_updates
+from .proof import Proof
 from .routes import Route, assign_route, find_entry
 from .store import ZEROS, Reference, ReferenceStore
 from .target import Target
@@ -255,6 +256,21 @@ class Downlink:
                 departed.append(client)
         self.clients |= present
         return departed
+
+    def needs_proofs(self) -> bool:
+        """Return whether a node that registers now may have a reference to prove."""
+        return not self.replays and bool(self.clients)
+
+    def hand_over(self, client: str, proof: Proof) -> bool:
+        """Let another node continue from a client's reference; False if it may not."""
+        record = self.clients.get(client)
+        if record is None or self.replays:  # there is nothing to hide
+            return True
+        last = self.store.references.get(record.sent)
+        if last is None or not proof.matches(last.arrays.values()):
+            return False
+        record.record_proof()
+        return True
 
     def forget_clients(self, clients: Iterable[str]) -> None:
         """Free the references of clients, who get a first message if they return."""

@@ -6,7 +6,6 @@ later reference is its parent plus one `Link`: a delta that the client stores.
 
 from __future__ import annotations
 
-import hashlib
 import os
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -14,11 +13,12 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from ..model.lazy import Source, TensorStore, bytes_of, from_sources, sources_of
+from ..model.lazy import Source, TensorStore, from_sources, sources_of
 from ..model.shards import exceeds_shard, read_size_variable
 from ..types import State, Tensors
 from ..wire.payloads import layout_of, num_bytes
 from .message import MAX_LINKS, Link
+from .proof import hash_array
 from .target import Projections
 
 #: Environment variable that overrides `DEFAULT_MAX_BYTES`.
@@ -160,9 +160,7 @@ class ReferenceStore:
         keys = {}
         for name, source in sources_of(tensors).items():
             x = tensors[name]
-            digest = hashlib.sha256(repr(layout[name]).encode())
-            digest.update(bytes_of(x))
-            key = keys[name] = digest.hexdigest()
+            key = keys[name] = hash_array(x)
             if key in self.arrays:
                 continue
             is_in_ram = source is x

@@ -105,7 +105,10 @@ class ClientWithMod(Client):
         reply = self._call(
             "get_properties", records.getpropertiesins_to_recorddict(ins)
         )
-        return records.recorddict_to_getpropertiesres(reply)
+        result = records.recorddict_to_getpropertiesres(reply)
+        if result.properties.get("client-key") == f"partition-{self._get_own_key()}":
+            result.properties["client-key"] = self._get_own_key()  # see `_context`
+        return result
 
     def fit(self, ins: FitIns) -> FitRes:
         """Restore the global model, train it, and compress the update."""
@@ -144,9 +147,10 @@ class ClientWithMod(Client):
         if context is not None and sent is not None and not key:
             return context  # a call without a request needs no identity
         if context is None or not (context.node_id > 0 or context.node_config):
-            own = key or f"node-{self._node_id}"
-            config = {} if sent is None else {"partition-id": own}
-            context = Context(0, self._node_id, dict(config), _state_of(own), {})
+            own = key or self._get_own_key()
+            context = Context(
+                0, self._node_id, {"partition-id": own}, _state_of(own), {}
+            )
         if (name := self._name) is None:
             return context
         if key.startswith(f"partition-{name}@"):  # another client has this name
@@ -154,6 +158,12 @@ class ClientWithMod(Client):
         named = {**context.node_config, "partition-id": name}
         identity = context.run_id, context.node_id, named
         return Context(*identity, context.state, context.run_config)
+
+    def _get_own_key(self) -> str:
+        """Return the key under which a client without a Context of Flower registers."""
+        if self._name is None:
+            return f"node-{self._node_id}"
+        return f"partition-{self._name}"
 
     def _find_flower_context(self) -> Context | None:
         """Return the Context that was given, or found when this object was built.

@@ -346,8 +346,9 @@ class Inbox:
         if reply.error_dropped:
             log(WARNING, _DROPPED, run_state.advice.who, answer.pending.client)
         run_state.ledger.add_arrays("up", answer.costs)
-        masks = answer.corrections.iter_encoded_masks()
-        run_state.known_masks.record_reply(answer.pending.client, masks)
+        if answer.pending.is_open:  # otherwise the key may have another owner by now
+            masks = answer.corrections.iter_encoded_masks()
+            run_state.known_masks.record_reply(answer.pending.client, masks)
         run_state.advice.warn_of_harmful_rules(answer)
         run_state.advice.warn_of_error_floor(answer)
         spec = answer.pending.request.codec

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from inspect import getattr_static
 
+from ..nodes.waiting import ForwardingGrid
 from .traits import unwrap_strategies
 
 #: The methods through which a strategy chooses recipients or their models.
@@ -29,6 +30,13 @@ def samples_freely(strategy: object) -> bool:
     """Return whether no code of the app chooses a strategy's recipients."""
     layers = unwrap_strategies(strategy)
     return all(has_unmodified_methods(layer) for layer in layers)
+
+
+def lists_all_nodes(grid: object) -> bool:
+    """Return whether no code of the app decides which nodes a Grid lists."""
+    if not has_unmodified_methods(grid, ("get_node_ids",)):
+        return False
+    return not isinstance(grid, ForwardingGrid) or lists_all_nodes(grid._grid)
 
 
 def has_unmodified_methods(

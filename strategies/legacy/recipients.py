@@ -6,6 +6,8 @@ it, so the answer comes from the call stack. Anything unexpected there counts as
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from flwr.server import Server, SimpleClientManager
 from flwr.server.workflow import DefaultWorkflow
 
@@ -22,6 +24,12 @@ def is_flower_manager(manager: object) -> bool:
     return type(manager) is SimpleClientManager and has_unmodified_methods(
         manager, ("sample", "all")
     )
+
+
+def list_grids(proxies: Iterable[object]) -> list[object]:
+    """Return the Grids whose nodes have filled the client manager with some proxies."""
+    grids = (getattr(proxy, "grid", None) for proxy in proxies)
+    return list({id(grid): grid for grid in grids if grid is not None}.values())
 
 
 def is_called_by_flower_loop() -> bool:

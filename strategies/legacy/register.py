@@ -64,8 +64,9 @@ def register_clients(
         new = {node: connected.get(node) for node in due}
         if not new:
             return
-        request = registry.pack_request(run_state.feedback_state.run_id, seconds)
-    answers = _ask(new, request, seconds) if run.settings.registration else {}
+        run_id = run_state.feedback_state.run_id
+        requests = {n: registry.create_request(n, run_id, seconds) for n in new}
+    answers = _ask(new, requests, seconds) if run.settings.registration else {}
     with run.lock:
         for node, proxy in new.items():
             answer = answers.get(node, f"no answer within {seconds:g} s")
@@ -78,13 +79,13 @@ def register_clients(
             # A client that reconnects may have lost its reference. Before release 0.10
             # it cannot ask for the request again, and would miss the round.
             if not registry.capabilities(node).supports(RESENDS):
-                run_state.downlink.forget_clients([registry.client_key(node)])
+                run_state.end_clients([registry.client_key(node)])
     if count := sum(1 for node in new if registry.is_registered(node)):
         run_state.advice.warn_once(_REGISTERED, count, level=INFO)
 
 
 def _ask(
-    proxies: Mapping[int, Any], request: bytes, seconds: float
+    proxies: Mapping[int, Any], requests: Mapping[int, bytes], seconds: float
 ) -> dict[int, Mapping[str, Any] | str]:
     """Return each client's properties or error, until none has come for ``seconds``.
 
@@ -100,7 +101,7 @@ def _ask(
             while True:
                 node, proxy = unasked.popleft()
                 try:
-                    ins = GetPropertiesIns({REQUEST_KEY: request})
+                    ins = GetPropertiesIns({REQUEST_KEY: requests[node]})
                     answer = dict(proxy.get_properties(ins, seconds, 0).properties)
                 except Exception as error:  # each transport has its own exceptions
                     arrived.put((node, repr(error)[:1000]))

@@ -24,7 +24,7 @@ from ..settings import Settings
 from .calls import Calls, copy_parameters, is_rejected
 from .hooks import watch
 from .inbox import is_flower_mean
-from .recipients import is_called_by_flower_loop, is_flower_manager
+from .recipients import is_called_by_flower_loop, is_flower_manager, list_grids
 from .shapes import intercept_flower_aggregation
 from .transport import Transport, argument, node_id_of
 
@@ -50,7 +50,7 @@ class LegacyStrategy(Strategy):
     _is_running: bool
     _set_setting: Callable[[str, Any], None]
     _set_on_inner: Callable[[str, Any], None]
-    _samples_freely: Callable[[], bool]
+    _samples_freely: Callable[..., bool]
     _transport: Transport | None = None
     #: The last round in the checkpoint from which the run has resumed.
     _resumed_round = 0
@@ -258,6 +258,8 @@ class LegacyStrategy(Strategy):
                 _log_summary_if_last(transport, args, kwargs)
             return instructions
         watch(transport, manager, (proxy for proxy, _ in instructions))
+        if not self._samples_freely(*list_grids(proxy for proxy, _ in instructions)):
+            calls.run.record_custom_sampling()
         by_node = {node_id_of(proxy): ins for proxy, ins in instructions}
         transport.sampled = list(by_node)
         calls.announce(purpose, by_node)

@@ -8,6 +8,7 @@ it.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from functools import cache
 
@@ -90,6 +91,12 @@ class CachedDownlink(PlainDownlink):
         """
         self._unanswered.pop(client, None)
         return self.held.pop(client, None) is not None
+
+    def forget_clients(self, clients: Iterable[str]) -> None:
+        """See `PlainDownlink`."""
+        for client in clients:
+            self.held.pop(client, None)
+            self._unanswered.pop(client, None)
 
     def _build_records(self, model: Model) -> tuple[object, ArrayRecord, ArrayRecord]:
         """Return a model's entry in `held`, its full record and its short record."""

@@ -9,6 +9,7 @@ from typing import Any
 from fl_lowrank.capabilities import Capabilities
 from fl_lowrank.compat.model_interpolation import interpolate_to_client_model
 from fl_lowrank.downlink.precision import Observations
+from fl_lowrank.downlink.proof import Proof
 from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.flower.arrays import Model, SentModel
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
@@ -163,6 +164,14 @@ class CompressedDownlink(PlainDownlink):
         """See `PlainDownlink`."""
         # Sorted, since the order of the nodes differs between runs.
         return self.server.record_connected(sorted(clients))
+
+    def needs_proofs(self) -> bool:
+        """See `PlainDownlink`."""
+        return self.server.needs_proofs()
+
+    def hand_over(self, client: str, proof: Proof) -> bool:
+        """See `PlainDownlink`."""
+        return self.server.hand_over(client, proof)
 
     def forget_clients(self, clients: Iterable[str]) -> None:
         """See `PlainDownlink`."""

@@ -106,6 +106,16 @@ class InFlight:
         aside = self._select(RequestState.SET_ASIDE)
         return [sent for sent in aside if sent.pending.client in clients]
 
+    def list_sent_to_others(self, owners: Mapping[str, int]) -> list[SentMessage]:
+        """Return some clients' open requests that went to other nodes than these."""
+        return [
+            sent
+            for sent in self.messages
+            if sent.pending.client in owners
+            and sent.metadata.dst_node_id != owners[sent.pending.client]
+            and sent.pending.is_open
+        ]
+
     def _select(self, *states: RequestState) -> list[SentMessage]:
         return [sent for sent in self.messages if sent.pending.state in states]
 

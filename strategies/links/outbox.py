@@ -55,7 +55,7 @@ class Outbox:
         state = self.state
         self.num_nodes = len(nodes)
         clients = map(state.registry.client_key, nodes)
-        state.forget_clients(state.downlink.record_connected(clients))
+        state.end_clients(state.downlink.record_connected(clients))
 
     def compress_messages(
         self,
@@ -91,6 +91,8 @@ class Outbox:
         # Select the messages whose clients can take a request now.
         self._add_implied_patterns(messages)
         awaited = self._describe_messages(messages, purpose, round_)
+        nodes = (message.metadata.dst_node_id for message in messages)
+        state.assign_owners({p.client: n for p, n in zip(awaited, nodes, strict=True)})
         awaited = self._mark_bypassed(messages, awaited, purpose)
         pairs = zip(messages, awaited, strict=True)
         batch = self._create_batch([(m, p) for m, p in pairs if p.bypass is None])

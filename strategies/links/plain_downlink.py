@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, TypeAlias
 from flwr.app import ArrayRecord, Message, RecordDict
 
 from fl_lowrank.downlink.precision import Observations
+from fl_lowrank.downlink.proof import Proof
 from fl_lowrank.flower.arrays import Model, SentModel
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost, list_uncompressed
@@ -91,6 +92,14 @@ class PlainDownlink:
     def record_connected(self, clients: Iterable[str]) -> list[str]:
         """Record who is connected; return the other clients to be forgotten."""
         return []
+
+    def needs_proofs(self) -> bool:
+        """Return whether a node that registers now may have a reference to prove."""
+        return False
+
+    def hand_over(self, client: str, proof: Proof) -> bool:
+        """Let another node continue from a client's model; False if it may not."""
+        return False
 
     def forget_clients(self, clients: Iterable[str]) -> None:
         """Free what the server stores for some clients."""

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from logging import WARNING
+from logging import INFO, WARNING
 from typing import TYPE_CHECKING, Any
 
 from flwr.app import ArrayRecord, Message
@@ -15,6 +16,7 @@ from fl_lowrank.feedback_state.update_statistics import NormLimit
 from fl_lowrank.flower.arrays import Model, record_of_views
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.known_masks import KnownMasks
+from fl_lowrank.parsing.names import format_names
 from fl_lowrank.plan.costs import list_uncompressed
 from fl_lowrank.plan.rules import Reason
 
@@ -36,6 +38,12 @@ if TYPE_CHECKING:
     from ..moments import MomentAverage
 
 _REMOVED = "%s: removed %s from the feedback state"
+_NEW_OWNER = "%s: client keys have passed to new nodes: %s"
+_NO_PROOF = (
+    "%s: the client key %s has passed to a node that could not prove that it holds the "
+    "client's last model, so the node is sent the whole model. After a restart, this "
+    "needs no action. If the node is another site, give it a partition-id of its own"
+)
 
 
 class RunState:
@@ -59,6 +67,8 @@ class RunState:
         The server side of error feedback; set by `begin`.
     registry : ClientRegistry
         The client keys and capabilities of the nodes.
+    owners : dict
+        The node to which each client's reference, masks and open request belong.
     known_masks : KnownMasks
         The masks that clients need not send again.
     moment_average : MomentAverage, optional
@@ -88,6 +98,7 @@ class RunState:
         self.precision = PrecisionPolicy(self.advice, settings.is_private)
         self.in_flight = InFlight()
         self.registry = ClientRegistry(settings.who, asks=settings.registration)
+        self.owners: dict[str, int] = {}
         self.known_masks = KnownMasks()
         self.moment_average: MomentAverage | None = None
         self.limit = NormLimit(settings.max_norm)
@@ -103,6 +114,7 @@ class RunState:
         self.feedback_state = feedback_state
         self.downlink = downlink
         self.registry.asks_initial = downlink.compresses
+        self.registry.needs_proofs = downlink.needs_proofs
         settings = self.settings
         if settings.moments is not None:
             from ..moments import MomentAverage
@@ -126,6 +138,7 @@ class RunState:
             "masks": self.known_masks.state_dict(),
             "moments": None if moments is None else moments.state_dict(),
             "nodes": self.registry.state_json(),
+            "owners": json.dumps(self.owners),
             "clipping": self.clipping.save_bounds(),
             **self.precision.state_dict(),
         }
@@ -133,7 +146,9 @@ class RunState:
     def load_state_dict(self, stored: Mapping[str, Any]) -> None:
         """Restore all parts except the two that `begin` has been given."""
         self.ledger = Ledger.resumed(stored["ledger"])
-        self.registry.load_state_json(stored["nodes"])
+        if "owners" in stored:  # before release 0.11, nodes must register with a proof
+            self.owners = json.loads(stored["owners"])
+            self.registry.load_state_json(stored["nodes"])
         self.averages_statistics = stored["averages"]
         self.clipping.load_bounds(stored["clipping"])
         self.precision.load_state_dict(stored)
@@ -190,11 +205,40 @@ class RunState:
                 sent.pending = replace(sent.pending, client_copy=copy)
         self.in_flight.move(messages, RequestState.OVERTAKEN)
 
-    def forget_clients(self, clients: Collection[str]) -> None:
-        """Free the references and masks of clients, which only costs them bytes."""
+    def assign_owners(self, recipients: Mapping[str, int]) -> None:
+        """Give each client key to the node that is about to be sent a message.
+
+        Any node can report any key. A new owner therefore inherits nothing that could
+        reveal its predecessor's models, except a reference that it holds already.
+        """
+        new = {c: node for c, node in recipients.items() if self.owners.get(c) != node}
+        if not new:
+            return
+        self.overtake_requests(self.in_flight.list_sent_to_others(new))
+        heirs = set[str]()
+        for client, node in new.items():
+            if self.downlink.hand_over(client, self.registry.get_proof(node)):
+                heirs.add(client)
+            elif client in self.owners and self.downlink.compresses:
+                self.advice.warn_once(_NO_PROOF, client)
+        if passed := [client for client in new if client in self.owners]:
+            log(INFO, _NEW_OWNER, self.advice.who, format_names(passed))
+        self.end_clients(new, heirs)
+        self.owners |= new
+
+    def end_clients(
+        self, clients: Collection[str], heirs: Collection[str] = ()
+    ) -> None:
+        """End all that the server remembers about what some clients hold.
+
+        A client's state ends when the client has been away too long, is evicted, or has
+        a new owner. That costs only bytes: its residual stays valid. The references of
+        the ``heirs`` have been handed over, and stay too.
+        """
         for client in clients:
+            self.owners.pop(client, None)
             self.known_masks.forget(client)
-        self.downlink.forget_clients(clients)
+        self.downlink.forget_clients([c for c in clients if c not in heirs])
 
     def evict(self, names: str | Iterable[object]) -> None:
         """Remove clients from the feedback state; they restart from a zero state.
@@ -209,7 +253,7 @@ class RunState:
         for client in clients:
             log(WARNING, _REMOVED, self.advice.who, client)
         self.feedback_state.evict(clients)
-        self.forget_clients(clients)
+        self.end_clients(clients)
         if self.moment_average is not None:
             self.moment_average.feedback_state.evict(clients)
 

@@ -11,18 +11,20 @@ import numpy as np
 
 from fl_lowrank.capabilities import Capabilities
 from fl_lowrank.compat.clients import read_versions
-from fl_lowrank.wire.requests import CONTENTS_KEY, INITIAL_KEY
+from fl_lowrank.downlink.proof import PROOF_BYTES, Proof
+from fl_lowrank.wire.requests import CONTENTS_KEY, INITIAL_KEY, PROOF_KEY
 
 _MAX_KEY = 128  # characters
 _MAX_ARRAYS = 1 << 16  # in a model
 
 
 class Registration(NamedTuple):
-    """A node's client key, its release of fl-lowrank, and its capabilities."""
+    """A node's client key, release of fl-lowrank, capabilities and proof, if any."""
 
     key: str
     release: str
     capabilities: Capabilities
+    proof: bytes = b""
 
 
 @dataclass
@@ -35,6 +37,8 @@ class NodeRecord:
         The client key; None unless the node is registered.
     capabilities : Capabilities
         What the node has last reported.
+    proof : Proof
+        Shows which reference the node held when it registered.
     asked_at, tries
         The time of the last registration request, if any, and the number of requests.
     request_ids : set of str
@@ -51,6 +55,7 @@ class NodeRecord:
 
     key: str | None = None
     capabilities: Capabilities = field(default_factory=Capabilities)
+    proof: Proof = field(default_factory=Proof)
     asked_at: float | None = None
     tries: int = 0
     request_ids: set[str] = field(default_factory=set)
@@ -78,6 +83,12 @@ class NodeRecord:
         self.saved_key = None
         self.started_at = started_at
 
+    def register(self, key: str, registration: Registration) -> None:
+        """Store a registration under the key that the server has assigned."""
+        self.key = key
+        self.capabilities = registration.capabilities
+        self.proof = self.proof._replace(answer=registration.proof)
+
     def restart_registration(self) -> None:
         """Unregister the node, and make it due for a request at once."""
         self.key = None
@@ -98,7 +109,10 @@ def parse_registration(record: Mapping[str, object]) -> Registration | None:
     initial = _parse_fingerprints(record.get(CONTENTS_KEY, record.get(INITIAL_KEY)))
     release = release[:_MAX_KEY] if release[:_MAX_KEY].isprintable() else "?"
     capabilities = Capabilities(protocol_version, coalesced, initial)
-    return Registration(key, release, capabilities)
+    proof = record.get(PROOF_KEY)
+    if not isinstance(proof, bytes) or len(proof) != PROOF_BYTES:
+        proof = b""
+    return Registration(key, release, capabilities, proof)
 
 
 def _parse_fingerprints(value: object) -> frozenset[int]:

@@ -13,9 +13,10 @@ from __future__ import annotations
 import json
 import math
 import re
+import secrets
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
@@ -27,9 +28,10 @@ from flwr.serverapp import Grid
 import fl_lowrank
 from fl_lowrank import protocol_versions
 from fl_lowrank.capabilities import Capabilities
+from fl_lowrank.downlink.proof import Proof
 from fl_lowrank.errors import ProtocolError
 from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
-from fl_lowrank.flower.internals import activation_times, log
+from fl_lowrank.flower.internals import activation_times, is_deployed, log
 from fl_lowrank.parsing.names import format_names
 from fl_lowrank.wire.requests import HELLO, REQUEST_KEY
 
@@ -55,6 +57,15 @@ _MAX_CLIENTS = 1 << 16  # size of the cache of sort keys
 #: error for each expired reply, and clients may start slowly.
 _MIN_TTL_SECONDS = 3600.0
 
+_STILL_REGISTERS = (
+    "%s: registration=False applies only to a deployment. These nodes register, since "
+    "simulated nodes have new IDs in every run, and are known by their partition-id"
+)
+_WAITS_FOR_KEY = (
+    "%s: node %s reports the client key %s, which the connected node %s holds. The new "
+    "node waits for up to %.0f s, since it may be the same client after a restart"
+)
+
 
 class ClientRegistry:
     """The client keys and capabilities of the connected nodes.
@@ -74,6 +85,8 @@ class ClientRegistry:
     ----------
     asks_initial : bool
         Whether clients should report which initial arrays they have locally.
+    needs_proofs : callable, optional
+        Returns whether clients should prove which reference they hold.
     """
 
     def __init__(
@@ -89,6 +102,7 @@ class ClientRegistry:
         self._key = key
         self._asks = asks
         self.asks_initial = False
+        self.needs_proofs: Callable[[], bool] | None = None
         self._num_logged = 0
         self._message_type = MessageType.TRAIN
         self._has_warned = False
@@ -138,6 +152,10 @@ class ClientRegistry:
         """Return a client's capabilities, which depend on its release."""
         return self._get_record(node_id).capabilities
 
+    def get_proof(self, node_id: int) -> Proof:
+        """Return a node's proof of its reference, which is empty if it gave none."""
+        return self._get_record(node_id).proof
+
     def _has_clients(self) -> bool:
         """Return whether any node is registered, even a disconnected one."""
         return any(record.key is not None for record in self._nodes.values())
@@ -157,14 +175,21 @@ class ClientRegistry:
         parts = re.findall(r"\d+|\D+", key)
         return tuple((int(p), "") if p.isdecimal() else (-1, p) for p in parts)
 
-    def pack_request(self, run_id: bytes, timeout: float) -> bytes:
-        """Return the request that a client answers with its registration."""
+    def create_request(self, node: int, run_id: bytes, timeout: float) -> bytes:
+        """Return the request that a node answers with its registration.
+
+        Each node has a nonce of its own, so that no other node can reuse its proof.
+        """
+        record = self._nodes[node]
+        if not record.proof.nonce and self.needs_proofs and self.needs_proofs():
+            record.proof = Proof(secrets.token_hex(16))
         return replace(
             REQUEST_TEMPLATE,
             purpose=HELLO,
             run_id=run_id,
             deadline=time.time() + timeout,
             asks_initial_arrays=self.asks_initial,
+            nonce=record.proof.nonce,
         ).pack()
 
     def assume_registered(self, node: int) -> None:
@@ -448,8 +473,6 @@ class ClientRegistry:
         deployed = []
         if needs_liveness_polling(grid):
             deployed = self._update_start_times(grid, timeout)
-            if not self._asks:
-                self._assume_registered(deployed)
         connected = deployed or list(grid.get_node_ids())
         due = sorted(self._prepare_requests(grid, connected))
         if not again:
@@ -487,8 +510,12 @@ class ClientRegistry:
         for metadata in (message.metadata for message in hellos):
             self._nodes[metadata.dst_node_id].request_ids.add(metadata.message_id)
 
-    def _assume_registered(self, connected: Sequence[int]) -> None:
+    def _skip_registration(self, grid: Grid, connected: Sequence[int]) -> None:
         """Accept nodes without registration, and log what their apps require."""
+        if not is_deployed() and not needs_liveness_polling(grid):
+            log(WARNING, _STILL_REGISTERS, self._who)
+            self._asks = True
+            return
         new = [node for node in connected if not self.is_registered(node)]
         for node in new:
             self.assume_registered(node)
@@ -513,10 +540,21 @@ class ClientRegistry:
             answered = {reply.metadata.reply_to_message_id for reply in replies}
             for id_ in answered.intersection(sent_to):
                 self._nodes[sent_to[id_]].request_ids.remove(id_)
-            for node, registration in registered.items():
-                self._nodes[node].claim = registration
-                self._nodes[node].claimed_at = time.monotonic()
+            self._record_claims(registered, set(connected))
         self._grant_claims(connected)
+
+    def _record_claims(
+        self, registered: Mapping[int, Registration], connected: Set[int]
+    ) -> None:
+        """Note the registrations that have arrived, and log those with a key in use."""
+        holders = self._list_holders()
+        for node, registration in registered.items():
+            self._nodes[node].claim = registration
+            self._nodes[node].claimed_at = time.monotonic()
+            key = registration.key
+            if (holder := holders.get(key)) in connected:
+                details = node, key, holder, _DUPLICATE_SECONDS
+                log(WARNING, _WAITS_FOR_KEY, self._who, *details)
 
     def _grant_claims(self, connected: Sequence[int]) -> None:
         """Register the nodes that have answered, unless they must wait for their key.
@@ -549,6 +587,8 @@ class ClientRegistry:
         Of a large simulation only the representatives are asked, and their replies
         register the other nodes.
         """
+        if not self._asks:
+            self._skip_registration(grid, connected)
         if not all(map(self.is_registered, connected)):
             simulated = nodes_by_partition(grid)
             if simulated and self._infer_registrations(simulated):
@@ -621,7 +661,8 @@ class ClientRegistry:
         """Store the keys and capabilities that nodes have reported."""
         holders = self._list_holders()
         taken = {key: n for key, n in holders.items() if n in present}
-        for node, (key, version, capabilities) in registered.items():
+        for node, registration in registered.items():
+            key, version = registration.key, registration.release
             if taken.setdefault(key, node) != node:
                 text = (
                     "%s: two nodes report the same client key %s; give each SuperNode "
@@ -630,14 +671,13 @@ class ClientRegistry:
                 log(WARNING, text, self._who, key)
                 key = f"{key}@{node}"
             # The key's previous node has left; it registers again if it returns.
-            if key in holders:
-                self._nodes[holders[key]].key = None
+            if holders.get(key, node) != node:
+                del self._nodes[holders[key]]
             holders[key] = node
             if version != fl_lowrank.__version__:
                 text = "%s: the server has version %s, but node %s runs fl-lowrank %s"
                 log(WARNING, text, self._who, fl_lowrank.__version__, node, version)
-            self._nodes[node].key = key
-            self._nodes[node].capabilities = capabilities
+            self._nodes[node].register(key, registration)
 
     def _request_and_wait(
         self, grid: Grid, nodes: Sequence[int], run_id: bytes, timeout: float
@@ -658,9 +698,9 @@ class ClientRegistry:
         self, nodes: Sequence[int], run_id: bytes, timeout: float
     ) -> list[Message]:
         """Return a registration request for each node."""
-        request = self.pack_request(run_id, timeout)
         hellos = []
         for node in nodes:
+            request = self.create_request(node, run_id, timeout)
             content = RecordDict({self._key: ConfigRecord({self._key: request})})
             ttl = max(timeout, _MIN_TTL_SECONDS)
             hellos.append(Message(content, node, self._message_type, ttl=ttl))

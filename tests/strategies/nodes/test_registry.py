@@ -16,6 +16,7 @@ from fl_lowrank.errors import ProtocolError
 from fl_lowrank.flower.internals import ClientAppCallable, ErrorCode
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.strategies.nodes import registry as registry_module
+from fl_lowrank.strategies.nodes.node_record import Registration
 from fl_lowrank.strategies.nodes.registry import ClientRegistry
 from fl_lowrank.tools.testing import (
     LOST,
@@ -354,7 +355,8 @@ def test_registration_scales_to_many_nodes() -> None:
     """Guards against a scan of all keys for each node, which is quadratic."""
     registry, nodes = ClientRegistry(), range(20_000)
     found = {
-        n: (f"partition-{n}", fl_lowrank.__version__, Capabilities()) for n in nodes
+        n: Registration(f"partition-{n}", fl_lowrank.__version__, Capabilities())
+        for n in nodes
     }
     begin = time.process_time()
     registry._store_registrations(found, set(nodes))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
@@ -71,6 +72,8 @@ class Delivery:
         The keys of the clients that were sent the model.
     bases, created : list of int
         The IDs of the references for which it was encoded, and of the results.
+    num_bases : Counter
+        How many references have asked for an encoding, by the digest of their model.
     plans, encodings
         Caches, which a checkpoint omits. An encoding's key names its base,
         or the missing initial arrays, or None for the exact copy.
@@ -84,8 +87,14 @@ class Delivery:
     recipients: dict[str, None] = field(default_factory=dict)
     bases: list[int] = field(default_factory=list)
     created: list[int] = field(default_factory=list)
+    num_bases: Counter[str] = field(default_factory=Counter)
     plans: Plans = field(default_factory=dict)
     encodings: dict[object, Encoding | None] = field(default_factory=dict)
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether clients that shared their last model too have too many references."""
+        return max(self.num_bases.values(), default=0) > MAX_ENCODINGS
 
     def forget_references(self, released: Collection[int]) -> None:
         """Forget the results that are no longer stored."""
@@ -212,9 +221,10 @@ class Sender:
                 return None
             bases = self.delivery.bases
             if not is_joining and base.id not in bases:
-                is_costly = self.target.num_bytes >= MIN_MODEL_BYTES
-                if is_costly and len(bases) >= MAX_ENCODINGS:
-                    return None
+                if self.target.num_bytes >= MIN_MODEL_BYTES:
+                    self.delivery.num_bases[base.digest] += 1
+                    if len(bases) >= MAX_ENCODINGS:
+                        return None
                 bases.append(base.id)
         return self._encode(base, self.store.read(base), is_joining=is_joining)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from ..capabilities import Capabilities
@@ -37,6 +37,10 @@ _RELEASE_GROWTH = 1 / 32
 _MANY_LOSSES = 2
 #: So many encodings of one model are worth a hint that replays would save them.
 _MANY_ENCODINGS = MAX_ENCODINGS // 2
+#: So many references survive a merge. The other encodings are left for later absences.
+_KEPT_IN_MERGE = MAX_ENCODINGS // 2
+#: So many first messages to evicted clients are worth a hint at the limit on bytes.
+_MANY_RETURNS = 3
 
 
 @dataclass
@@ -120,6 +124,8 @@ class Downlink:
     slopes: Mapping[str, float] = field(default_factory=dict)
     _lossy: Layout = field(default_factory=dict)  # of the last model
     _released_at: int = ZEROS  # the newest reference at the last release
+    _evicted: set[str] = field(default_factory=set)  # clients, for lack of room
+    _num_returns: int = 0  # of such clients
 
     def begin(
         self, completed_rounds: int, clients: Collection[str], *, trains: bool
@@ -130,6 +136,9 @@ class Downlink:
             activity.completed_rounds = completed_rounds
             activity.num_served_before = len(activity.served)
             activity.served = {}
+            for delivery in self.deliveries.values():
+                if delivery.is_crowded:
+                    self._merge_references(delivery)
             self.deliveries = {}
         activity.served.update(dict.fromkeys(clients))
         if trains:
@@ -138,6 +147,20 @@ class Downlink:
             activity.has_evaluated = True
         for client in clients:
             self.withdraw_message(client)
+
+    def _merge_references(self, delivery: Delivery) -> None:
+        """Let the smallest groups of a model's recipients start again together.
+
+        A single group beyond `MAX_ENCODINGS` would get a new reference that is beyond
+        the limit too, and so a first message in every round.
+        """
+        created = set(delivery.created)
+        records = [r for r in self.clients.values() if r.sent in created]
+        holders = Counter(record.sent for record in records)
+        kept = dict(holders.most_common(_KEPT_IN_MERGE))
+        for record in records:
+            if record.sent not in kept:
+                record.held = record.sent = ZEROS
 
     def send(
         self,
@@ -179,6 +202,9 @@ class Downlink:
         for client in sorted(clients, key=lambda c: -holders[records[c].sent]):
             initial = self.initial.match(client, clients[client], target)
             routes[client] = assign_route(sender, records[client], initial)
+            if client in self._evicted and routes[client].begins:
+                self._num_returns += 1
+            self._evicted.discard(client)
 
         sender.delivery.recipients.update(dict.fromkeys(clients))
         audience = len(sender.delivery.recipients)
@@ -236,26 +262,46 @@ class Downlink:
         """Return whether a client has lost its reference again and again."""
         return client in self.clients and self.clients[client].losses >= _MANY_LOSSES
 
+    def lacks_room(self) -> bool:
+        """Return whether clients keep returning after their references were evicted."""
+        return self._num_returns >= _MANY_RETURNS
+
     def record_connected(self, connected: Collection[str]) -> list[str]:
         """Record who is connected; return the other clients that should be forgotten.
 
-        Disconnected clients keep as many references as clients were ever connected at
-        once, so an outage of all costs nothing. A user's limit on bytes replaces that.
+        The references of disconnected clients may take one whole model for each client
+        that was ever connected at once, so an outage of all costs nothing. A user's
+        limit on bytes replaces that.
         """
         self.max_connected = max(self.max_connected, len(connected))
         present = {c: self.clients.pop(c) for c in connected if c in self.clients}
-        kept = set[int]()
-        departed = []
-        for client, record in reversed(self.clients.items()):
-            if record.sent in kept:  # a shared reference costs nothing more
-                continue
-            has_room = self.store.has_user_limit or len(kept) < self.max_connected
-            if has_room and self.store.can_continue(record.sent):
-                kept.add(record.sent)
-            else:
-                departed.append(client)
+        newest_first = dict.fromkeys(r.sent for r in reversed(self.clients.values()))
+        usable = [id_ for id_ in newest_first if self.store.can_continue(id_)]
+        surplus = self._select_surplus([self.store.references[id_] for id_ in usable])
+        kept = set(usable) - surplus
+        departed = [c for c, record in self.clients.items() if record.sent not in kept]
+        self._record_evicted(surplus)
         self.clients |= present
         return departed
+
+    def _select_surplus(self, references: Sequence[Reference]) -> set[int]:
+        """Return the IDs of the references that exceed disconnected clients' share."""
+        store = self.store
+        if store.has_user_limit or len(references) <= self.max_connected:
+            return set()
+        model_bytes = max(store.count_bytes(r.arrays.values()) for r in references)
+        room = self.max_connected * model_bytes
+        counted = set[str]()  # an array of several references is stored once
+        surplus = set[int]()
+        for reference in references:
+            further = set(reference.arrays.values()) - counted
+            size = store.count_bytes(further)
+            if size <= room:
+                room -= size
+                counted |= further
+            else:
+                surplus.add(reference.id)
+        return surplus
 
     def needs_proofs(self) -> bool:
         """Return whether a node that registers now may have a reference to prove."""
@@ -426,6 +472,11 @@ class Downlink:
                 is_recent = reference.completed_rounds >= target.completed_rounds - 1
                 if not is_recent and not store.has_room(size):
                     store.release_arrays([reference])
+                    self._record_evicted({reference.id})
+
+    def _record_evicted(self, ids: Collection[int]) -> None:
+        """Note the holders of some references, for `lacks_room`."""
+        self._evicted.update(c for c, r in self.clients.items() if r.sent in ids)
 
     def _list_unconfirmed(self) -> set[int]:
         """Return the IDs of the references whose links may have to be sent again."""

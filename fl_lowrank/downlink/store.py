@@ -139,6 +139,10 @@ class ReferenceStore:
         """Return the references that still have their arrays, oldest first."""
         return [reference for reference in self.references.values() if reference.arrays]
 
+    def count_bytes(self, keys: Iterable[str]) -> int:
+        """Return the size of some stored arrays, given their hashes."""
+        return sum(_count_bytes(self.arrays[key]) for key in keys)
+
     def can_continue(self, id_: int) -> bool:
         """Return whether a reference still has its arrays, or a link to replay."""
         reference = self.references.get(id_)
@@ -174,9 +178,9 @@ class ReferenceStore:
 
     def _count(self, source: Source, sign: int) -> None:
         if isinstance(source, Tensor):
-            self.ram_bytes += sign * source.nbytes
+            self.ram_bytes += sign * _count_bytes(source)
         else:
-            self.disk_bytes += sign * num_bytes({"": source.layout})
+            self.disk_bytes += sign * _count_bytes(source)
 
     def find_path(self, start: int, end: int) -> list[Reference] | None:
         """Return the references after ``start`` up to ``end``; None without links."""
@@ -211,6 +215,12 @@ class ReferenceStore:
                 reference.link = None
             if reference.link is None and reference.id not in held:
                 del self.references[reference.id]
+
+
+def _count_bytes(source: Source) -> int:
+    if isinstance(source, Tensor):
+        return source.nbytes
+    return num_bytes({"": source.layout})
 
 
 def count_link_bytes(path: Sequence[Reference]) -> int:

@@ -8,6 +8,7 @@ those of earlier releases, which wrote 0, -1 or an empty string for what is unkn
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -316,6 +317,7 @@ def _save_delivery(delivery: Delivery) -> dict[str, Any]:
         "recipients": delivery.recipients,
         "bases": delivery.bases,
         "created": delivery.created,
+        "num_bases": dict(delivery.num_bases),
     }
 
 
@@ -329,4 +331,5 @@ def _load_delivery(stored: Mapping[str, Any]) -> Delivery:
         recipients=stored["recipients"],
         bases=stored["bases"],
         created=stored["created"],
+        num_bases=Counter(stored.get("num_bases", {})),  # from release 0.11 on
     )

@@ -27,6 +27,12 @@ from ..replies import ParsedReply
 from .packing import ModelMessage, build_messages
 from .plain_downlink import Batch, Costs, PlainDownlink, replace_model
 
+_LACKS_ROOM = (
+    "%s: clients keep returning after the server has evicted their references, and are "
+    "sent the whole model again. To keep more references, set the environment variable "
+    "FL_LOWRANK_REFERENCE_BYTES on the server to the disk space that they may use"
+)
+
 
 @dataclass
 class CompressedDownlink(PlainDownlink):
@@ -128,6 +134,8 @@ class CompressedDownlink(PlainDownlink):
     def _give_advice(self, costs: Costs) -> None:
         if self.server.misses_replays:
             self.advice.suggest_replays()
+        if self.server.lacks_room():
+            self.advice.warn_once(_LACKS_ROOM)
         codec = self.server.create_current_codec()
         if codec.size_limit is not None:
             for of_client in costs.values():

@@ -47,9 +47,12 @@ _UNANSWERED = (
 class RequestState(Enum):
     """Where an unanswered request is in its life; only `InFlight` changes this."""
 
-    #: The reply is awaited, so the client gets no other request.
+    #: A round or a call waits for the reply, and will end the request. Until then, the
+    #: client gets no other request.
     AWAITED = auto()
-    #: The same, after a loop has asked for the reply in vain.
+    #: A loop has pushed the message, and may never pull it, so the request can expire.
+    PUSHED = auto()
+    #: The same, after the loop has asked for the reply in vain.
     POLLED = auto()
     #: The loop has moved on. The model is on disk, so a late reply can be decoded.
     SET_ASIDE = auto()

@@ -177,6 +177,15 @@ def _rebuild_message(transport: Transport, arrival: _Arrival) -> Message | None:
 def _on_push(
     transport: Transport, method: Any, messages: Iterable[Message]
 ) -> list[str]:
+    """Send messages, and end the calls that have expired without being pulled."""
+    oldest = time.time() - _GRACE_SECONDS
+    expired = [
+        id_
+        for id_, (_, message) in transport.pushed.copy().items()
+        if message.metadata.created_at + message.metadata.ttl <= oldest
+    ]
+    if not transport.is_sending:
+        _receive(transport, [], awaited=expired)
     return _send(transport, method, list(messages), None)[0]
 
 

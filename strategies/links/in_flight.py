@@ -10,6 +10,7 @@ client, and its reply can still be decoded until the request expires.
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -25,6 +26,9 @@ from ..matching import NO_REQUEST, PendingRequest, RequestState
 
 #: The states in which no caller waits for the reply, and the model is on disk.
 _ON_DISK = RequestState.SET_ASIDE, RequestState.OVERTAKEN
+#: Of a client's requests in these states, so many of the oldest and of the newest stay.
+#: A slow client answers the oldest first, and a restarted client only the newest.
+_KEPT_AT_EACH_END = 4
 
 
 @dataclass(eq=False)
@@ -177,6 +181,18 @@ class InFlight:
                 stored[id_].read_model = None
         for sent in messages:
             sent.pending = replace(sent.pending, state=state)
+        if state in _ON_DISK:
+            self._drop_surplus()
+
+    def _drop_surplus(self) -> None:
+        """Limit the models on disk, to which a silent client adds one per round."""
+        by_client = defaultdict[str, list[SentMessage]](list)
+        for sent in self._select(*_ON_DISK):
+            by_client[sent.pending.client].append(sent)
+        surplus = set[SentMessage]()
+        for of_client in by_client.values():
+            surplus.update(of_client[_KEPT_AT_EACH_END:-_KEPT_AT_EACH_END])
+        self.messages = [sent for sent in self.messages if sent not in surplus]
 
     def begin_second_attempts(self, refused: Collection[str]) -> list[SentMessage]:
         """Await the open requests again that were refused once, and return them."""
@@ -213,16 +229,33 @@ class InFlight:
         self.messages = [sent for sent in self.messages if sent.id not in ended]
         self.move([s for s in passed if s.id not in ended], RequestState.SET_ASIDE)
 
-    def drop_expired(self, clients: Collection[str]) -> None:
-        """Forget the expired requests to some clients, and those that are set aside."""
+    def list_expired(self, now: float) -> list[str]:
+        """Return the IDs of the messages that have expired by the Grid's clock.
+
+        An `AWAITED` message is omitted: its caller may hold a reply that came in time.
+        """
+        return [
+            sent.id
+            for sent in self.messages
+            if sent.pending.state is not RequestState.AWAITED
+            and sent.metadata.created_at + sent.metadata.ttl <= now
+        ]
+
+    def drop_overdue(self, clients: Collection[str]) -> None:
+        """Before new requests to some clients, end those that are past the deadline."""
         now = time.time()
 
-        def is_dropped(pending: PendingRequest) -> bool:
-            if pending.request is NO_REQUEST or pending.request.deadline > now:
+        def is_overdue(pending: PendingRequest) -> bool:
+            if pending.client not in clients or pending.request is NO_REQUEST:
                 return False
-            return pending.client in clients or pending.state in _ON_DISK
+            return pending.request.deadline <= now
 
-        self.messages = [sent for sent in self.messages if not is_dropped(sent.pending)]
+        self.messages = [sent for sent in self.messages if not is_overdue(sent.pending)]
+
+    def record_push(self, message_ids: Collection[str]) -> None:
+        """Record that no call waits for the replies to some messages."""
+        awaited = self._select(RequestState.AWAITED)
+        self.move([s for s in awaited if s.id in message_ids], RequestState.PUSHED)
 
     def record_poll(self, message_ids: Iterable[str]) -> None:
         """Record that the loop has asked for some replies."""
@@ -231,7 +264,7 @@ class InFlight:
         if wants_late_reply and not self.is_asynchronous:
             self.is_asynchronous = True
             self.move(self._select(RequestState.SET_ASIDE), RequestState.POLLED)
-        unpolled = self._select(RequestState.AWAITED)
+        unpolled = self._select(RequestState.PUSHED)
         self.move([sent for sent in unpolled if sent.id in wanted], RequestState.POLLED)
 
     def set_aside_polled(self) -> bool:

@@ -212,13 +212,14 @@ class Outbox:
         """
         in_flight = self.state.in_flight
         counts = Counter(pending.client for pending in awaited)
-        in_flight.drop_expired(counts)
         busy = in_flight.list_busy_clients() & counts.keys()
         if purpose == "train" and in_flight.overlaps_evaluation:
             # These clients finish their evaluation first, and then hold its model.
             for client in busy:
                 self.state.downlink.record_reply(client)
             busy = set()
+        else:
+            in_flight.drop_overdue(counts)
 
         marked = []
         for message, pending in zip(messages, awaited, strict=True):

@@ -16,6 +16,39 @@ ANY_FORM = -1
 
 
 @dataclass
+class StateBackoff:
+    """Decides when to rely again on the state of a client that keeps losing it.
+
+    Each refusal costs a second round trip. After two in a row, the server relies on the
+    client's state again only after 1, 2, 4, ... requests.
+
+    Attributes
+    ----------
+    misses : int
+        The messages in a row that needed a stored model, and did not find it.
+    pause : int
+        The number of further messages that must not need one.
+    """
+
+    misses: int = 0
+    pause: int = 0
+
+    def record_miss(self) -> None:
+        """Record that the client has lacked its stored model."""
+        self.misses += 1
+        if self.misses >= 2:
+            self.pause = 1 + 2 ** (self.misses - 2)  # one for the refused request
+
+    def record_hit(self) -> None:
+        """Record that the client has used its stored model."""
+        self.misses = 0
+
+    def record_message(self) -> None:
+        """Count a message to the client."""
+        self.pause = max(self.pause - 1, 0)
+
+
+@dataclass
 class ClientRecord:
     """What a client has confirmed, and what it has been sent since.
 
@@ -43,6 +76,8 @@ class ClientRecord:
     pause : int
         Number of uncompressed messages until compression is tried again. It doubles
         with each failure to decode.
+    backoff : StateBackoff
+        Whether the client gets first messages, because it seems to keep no state.
     is_awaited, is_whole : bool
         Whether the next reply answers the last message, and whether that message held
         the uncompressed reference.
@@ -58,6 +93,7 @@ class ClientRecord:
     losses: int = 0
     successes: int = 0
     pause: int = 0
+    backoff: StateBackoff = field(default_factory=StateBackoff)
     is_awaited: bool = False
     is_whole: bool = False
 
@@ -69,6 +105,8 @@ class ClientRecord:
         """Record that the client holds what it was last sent."""
         if not self.is_awaited:
             return
+        if self.held != ZEROS:  # the message was no first message
+            self.backoff.record_hit()
         self.held = self.sent
         self.form = self.sent_form
         self.is_awaited = False
@@ -85,6 +123,7 @@ class ClientRecord:
         """
         self.held = self.sent
         self.form = None
+        self.backoff = StateBackoff()
         self.is_awaited = False
 
     def record_refusal(self, refusal: Refusal) -> None:
@@ -93,6 +132,7 @@ class ClientRecord:
             # Two queued messages that both miss the reference show only one loss.
             if self.held != ZEROS:
                 self.losses += 1
+                self.backoff.record_miss()
         elif not self.is_whole:
             self.pause = 2**self.refusals
             self.refusals += 1

@@ -91,6 +91,7 @@ def assign_route(sender: Sender, record: ClientRecord, own: OwnArrays | None) ->
     record.sent = route.encoding.reference.id
     record.sent_form = target.form
     record.pause = max(record.pause - 1, 0)
+    record.backoff.record_message()
     record.is_awaited = True
     record.is_whole = route.start is None
     return route._replace(
@@ -118,7 +119,7 @@ def _route_returning(sender: Sender, record: ClientRecord) -> Route | None:
     """Return the route from a client's last reference; None if it must start again."""
     target = sender.target
     last = _get_readable(sender, record.sent)
-    if last is None or record.held == ZEROS:
+    if last is None or record.held == ZEROS or record.backoff.pause > 0:
         return None
     if target.num_bytes > _MAX_GROWTH * record.home_bytes:
         return None

@@ -22,7 +22,12 @@ from fl_lowrank.compat.downlink import (
     restore_shared_reference,
     upgrade_references,
 )
-from fl_lowrank.downlink.client_record import ClientRecord, load_form, save_form
+from fl_lowrank.downlink.client_record import (
+    ClientRecord,
+    StateBackoff,
+    load_form,
+    save_form,
+)
 from fl_lowrank.downlink.delivery import Delivery
 from fl_lowrank.downlink.initial import InitialModel
 from fl_lowrank.downlink.server import Activity, Downlink
@@ -257,6 +262,7 @@ def _save_client(record: ClientRecord, constant_index: int) -> dict[str, Any]:
         "losses": record.losses,
         "successes": record.successes,
         "pause": record.pause,
+        "backoff": [record.backoff.misses, record.backoff.pause],
         "is_whole": record.is_whole,
         "constant": constant_index,
     }
@@ -275,6 +281,7 @@ def _load_client(
         losses=stored["losses"],
         successes=stored["successes"],
         pause=stored["pause"],
+        backoff=StateBackoff(*stored.get("backoff", ())),  # from release 0.11 on
         is_whole=stored["is_whole"],
         constant=constant,
     )

@@ -15,6 +15,7 @@ from functools import cache
 from flwr.app import ArrayRecord
 
 from fl_lowrank.capabilities import Capabilities
+from fl_lowrank.downlink.client_record import StateBackoff
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.downlink.precision import Observations
 from fl_lowrank.downlink.reference_model import fingerprint
@@ -51,6 +52,7 @@ class CachedDownlink(PlainDownlink):
     held: dict[str, object] = field(default_factory=dict)
     fraction: float = 0.0
     _unanswered: dict[str, object] = field(default_factory=dict)
+    _backoffs: dict[str, StateBackoff] = field(default_factory=dict)
 
     def configure(self, exact: tuple[str, ...], observed: Observations) -> None:
         """See `PlainDownlink`."""
@@ -67,6 +69,9 @@ class CachedDownlink(PlainDownlink):
         for client, pending in batch.pending.items():
             if len(pending.sent.records) != 1:
                 continue
+            if (backoff := self._backoffs.get(client)) and backoff.pause > 0:
+                backoff.record_message()
+                continue
             if not should_cache and client not in self.held:
                 continue  # without reading the model for its fingerprint
             key, full, short = build_records(pending.sent)
@@ -82,6 +87,8 @@ class CachedDownlink(PlainDownlink):
     def record_reply(self, client: str) -> None:
         """Record that a client has replied, and so has cached the model it was sent."""
         if client in self._unanswered:
+            if self.held.get(client) == self._unanswered[client]:  # it used its cache
+                self._backoffs.pop(client, None)
             self.held[client] = self._unanswered.pop(client)
 
     def record_refusal(self, client: str, refusal: Refusal) -> bool:
@@ -90,12 +97,16 @@ class CachedDownlink(PlainDownlink):
         The client's next message contains the full model.
         """
         self._unanswered.pop(client, None)
-        return self.held.pop(client, None) is not None
+        if self.held.pop(client, None) is None:
+            return False
+        self._backoffs.setdefault(client, StateBackoff()).record_miss()
+        return True
 
     def forget_clients(self, clients: Iterable[str]) -> None:
         """See `PlainDownlink`."""
         for client in clients:
             self.held.pop(client, None)
+            self._backoffs.pop(client, None)
             self._unanswered.pop(client, None)
 
     def _build_records(self, model: Model) -> tuple[object, ArrayRecord, ArrayRecord]:

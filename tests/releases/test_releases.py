@@ -30,6 +30,7 @@ RELEASES = {
     "ae123ea": ["message", "legacy"],
     "01fa5a9": ["message", "legacy"],
     "7f7c0e3": ["message", "legacy"],
+    "fdc20b1": ["message", "legacy"],
 }
 NUM_ROUNDS = 4
 OTHER_VERSION = " runs fl-lowrank "

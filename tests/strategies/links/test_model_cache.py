@@ -14,8 +14,10 @@ from tests.strategies.federation import (
     NUM_NODES,
     initial_arrays,
     quadratic_app,
+    record_of,
     train,
 )
+from tests.strategies.links.test_restarts import WEIGHTS, Fleet, forget_state
 
 UPLINK = "*: topk(fraction=0.3)"
 
@@ -97,3 +99,12 @@ def test_personal_models_are_cached_too(request: pytest.FixtureRequest) -> None:
     kept, seen = run(kind=Personalizing)
     assert kept.arrays == plain.arrays
     assert seen["train", False] == 12
+
+
+@pytest.mark.usefixtures("deployed")
+def test_the_cache_of_a_client_without_state_is_tried_at_growing_intervals() -> None:
+    fleet = Fleet(2, outer_mods=[forget_state])
+    Compressed(FedAvg(), UPLINK, downlink=None).start(fleet, record_of(w=WEIGHTS), 16)
+    assert fleet.calls[0] == 32
+    # In rounds 2, 3, 5, 8 and 12.
+    assert sum(not sent.is_uncompressed for sent in fleet.broadcasts) == 5

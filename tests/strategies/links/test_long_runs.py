@@ -1,0 +1,158 @@
+"""A long run stays as cheap as a short one."""
+
+from __future__ import annotations
+
+from time import time
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+from flwr.app import ConfigRecord, Message, RecordDict
+
+from fl_lowrank.downlink.delivery import MAX_ENCODINGS
+from fl_lowrank.downlink.store import MAX_BYTES_VARIABLE
+from fl_lowrank.strategies import CompressedGrid
+from fl_lowrank.tools.testing import LOST, Fault, Faults, LoopbackGrid
+from tests.strategies.federation import app_of, logged, record_of
+from tests.strategies.links.federation import broadcast_in
+from tests.strategies.links.test_owners import describe, shrink
+from tests.strategies.links.test_restarts import WEIGHTS, Fleet, create_messages
+
+
+def record_broadcasts(nodes):
+    broadcasts = []
+    nodes.on_request = lambda m: broadcasts.extend(filter(None, [broadcast_in(m)]))
+    return broadcasts
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("style", ["together", "one by one", "resumed"])
+def test_first_messages_stop_when_all_clients_attend_again(tmp_path, style):
+    nodes = LoopbackGrid(app_of(shrink), MAX_ENCODINGS + 4)
+    path = tmp_path / "run.ckpt" if style == "resumed" else None
+    settings = {"uplink": "f16()", "downlink": "natural()", "checkpoint": path}
+    grid = CompressedGrid(nodes, **settings)
+    broadcasts = record_broadcasts(nodes)
+    counts = []
+    for round_ in range(1, 11):
+        bit = 2**round_ // 4  # in rounds 2 to 6, no two clients miss the same rounds
+        present = [node for i, node in enumerate(nodes.node_ids) if not i & bit]
+        broadcasts.clear()
+        for part in zip(present) if style == "one by one" else [present]:
+            grid.send_and_receive(create_messages(part, round_))
+        counts.append(len({sent.reference for sent in broadcasts}))
+        if path:
+            grid.save()
+            grid = CompressedGrid(nodes, resume=path, **settings)
+    assert max(counts) == MAX_ENCODINGS + 1
+    assert counts[-1] == MAX_ENCODINGS // 2 + 1
+    assert set(map(describe, broadcasts)) == {"delta"}
+
+
+@pytest.mark.parametrize("is_frozen", [True, False])
+def test_disconnected_clients_are_limited_by_bytes(is_frozen):
+    nodes = LoopbackGrid(app_of(lambda arrays, client: arrays), 12)
+    grid = CompressedGrid(nodes)
+    broadcasts = record_broadcasts(nodes)
+    with logged() as lines:
+        for round_ in range(12):
+            present = nodes.node_ids[round_ % 6 :: 6]
+            nodes.offline = set(nodes.node_ids) - set(present)
+            moved = WEIGHTS + 0.01 * round_ * WEIGHTS[::-1]
+            backbone = np.sign(WEIGHTS) if is_frozen else moved
+            arrays = record_of(backbone=backbone, head=moved[:4])
+            config = ConfigRecord({"server-round": round_ + 1})
+            content = RecordDict({"arrays": arrays, "config": config})
+            grid.send_and_receive([Message(content, node, "train") for node in present])
+            store = grid._run.state.downlink.server.store
+            assert store.ram_bytes <= 3 * (backbone.nbytes + moved[:4].nbytes)
+    assert set(map(describe, broadcasts[12:])) == {"delta" if is_frozen else "first"}
+    assert sum(MAX_BYTES_VARIABLE in line for line in lines) == (not is_frozen)
+
+
+def test_the_oldest_and_the_newest_unanswered_requests_stay():
+    nodes = Fleet(1)
+    grid = CompressedGrid(nodes)
+    grid.send_and_receive(create_messages(nodes.node_ids, 1))
+    nodes.pull_messages = lambda ids: []  # the replies are on their way
+    ids = []
+    for round_ in range(2, 22):
+        ids += grid.push_messages(create_messages(nodes.node_ids, round_))
+        assert not grid.pull_messages(ids[-1:])
+    messages = grid._run.state.in_flight.messages
+    assert len({sent.read_model for sent in messages} - {None}) == 8
+
+    del nodes.pull_messages
+    replies = [reply for id_ in ids for reply in grid.pull_messages([id_])]
+    # The last request is still awaited.
+    assert [r.has_error() for r in replies] == 4 * [False] + 11 * [True] + 5 * [False]
+
+
+def push_now(grid, node, round_):
+    """Push a message that is new by the grid's clock."""
+    (message,) = create_messages([node], round_)
+    message.metadata.created_at = grid.unix_time()
+    with patch("time.time", return_value=grid.unix_time()):
+        return grid.push_messages([message])
+
+
+class Silent(Faults):
+    def at(self, exchange, node, attempt):
+        return Fault(request=LOST)
+
+
+@pytest.mark.parametrize("pulls", [True, False])
+@pytest.mark.parametrize("uplink", ["auto", None])
+def test_requests_to_departed_clients_expire(pulls, uplink):
+    days = 0
+    nodes = LoopbackGrid(app_of(shrink), 20, clock=lambda: time() + 86_400 * days)
+    grid = CompressedGrid(nodes, uplink)
+    grid.begin(record_of(w=WEIGHTS))
+    nodes.faults = Silent()
+    nodes.pull_messages = lambda ids: []  # as Flower 1.43, which reports no expiry
+    for node in nodes.node_ids:
+        ids = push_now(grid, node, days + 1)
+        if pulls:
+            grid.pull_messages(ids)
+        nodes.offline.add(node)
+        days += 1
+        assert [sent.id for sent in grid._run.state.in_flight.messages] == ids
+
+
+def test_a_push_does_not_end_a_request_for_which_another_call_waits():
+    days = 0
+
+    class Interrupted(LoopbackGrid):
+        def send_and_receive(self, messages, timeout=None):
+            nonlocal days
+            replies = super().send_and_receive(messages)
+            if replies[0].content.array_records:  # as another thread would
+                days = 2
+                push_now(grid, self.node_ids[1], 1)
+            return replies
+
+    nodes = Interrupted(app_of(shrink), 2, clock=lambda: time() + 86_400 * days)
+    grid = CompressedGrid(nodes)
+    (reply,) = grid.send_and_receive(create_messages(nodes.node_ids[:1], 1))
+    assert reply.content["arrays"]["w"].shape == WEIGHTS.shape
+
+
+@pytest.mark.parametrize("resumes", [False, True])
+def test_a_client_without_state_is_sent_deltas_at_growing_intervals(tmp_path, resumes):
+    nodes = Fleet(1)
+    path = tmp_path / "run.ckpt" if resumes else None
+    grid = CompressedGrid(nodes, checkpoint=path)
+    with_delta = []
+    for round_ in range(1, 17):
+        if round_ < 10:
+            nodes.forget(nodes.node_ids[0])
+        nodes.broadcasts.clear()
+        grid.send_and_receive(create_messages(nodes.node_ids, round_))
+        if describe(nodes.broadcasts[0]) == "delta":
+            with_delta.append(round_)
+        assert len(nodes.broadcasts) == (2 if round_ in (2, 3, 5, 8) else 1)
+        if resumes:
+            grid.save()
+            grid = CompressedGrid(nodes, checkpoint=path, resume=path)
+    assert with_delta == [2, 3, 5, 8, 13, 14, 15, 16]
+    assert nodes.calls[0] == 16

@@ -1,0 +1,271 @@
+"""Only the holder of a reference is sent a delta from it."""
+
+from __future__ import annotations
+
+import shutil
+from collections import defaultdict
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from flwr.app import Context, RecordDict
+from flwr.server import LegacyContext, ServerConfig, SimpleClientManager
+from flwr.server.workflow import DefaultWorkflow
+from flwr.serverapp.strategy import FedAvg
+
+from fl_lowrank.clients import CompressedClient, CompressionMod
+from fl_lowrank.downlink.message import Broadcast
+from fl_lowrank.downlink.reference_model import ZERO_MODEL
+from fl_lowrank.legacy import wire
+from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
+from fl_lowrank.strategies.nodes import registry
+from fl_lowrank.strategies.nodes.waiting import ForwardingGrid
+from fl_lowrank.tools.testing import LoopbackGrid
+from fl_lowrank.wire.requests import PROOF_KEY, REQUEST_KEY
+from tests.legacy import federation as legacy
+from tests.legacy.programs import modded_app
+from tests.strategies.federation import app_of, logged, record_of, record_requests
+from tests.strategies.links.federation import broadcast_in, downlink_of
+from tests.strategies.links.test_restarts import WEIGHTS, create_messages
+
+OLD, NEW, THIRD = 10, 11, 12
+
+
+def shrink(arrays, client):
+    return {"w": 0.99 * arrays["w"]}
+
+
+def describe(sent: Broadcast) -> str:
+    is_first = sent.is_uncompressed or any(x.before == ZERO_MODEL for x in sent.links)
+    return "first" if is_first else "delta"
+
+
+class Namesakes(LoopbackGrid):
+    """Three nodes with one partition-id and separate folders; one is connected."""
+
+    def __init__(self, folder, outer_mods=(), step=shrink):
+        self.folder = folder
+        self.received = defaultdict(list)
+        nodes = [OLD, NEW, THIRD]
+        configs = [
+            {"partition-id": 0, "fl-lowrank-memory-dir": str(folder / str(node))}
+            for node in nodes
+        ]
+        app = app_of(step, [self.record, *outer_mods, CompressionMod()])
+        super().__init__(app, 3, node_ids=nodes, node_configs=configs)
+        self.connect(OLD)
+
+    def record(self, message, context, call_next):
+        if sent := broadcast_in(message):
+            self.received[context.node_id].append(describe(sent))
+        return call_next(message, context)
+
+    def connect(self, node):
+        self.offline = set(self.node_ids) - {node}
+
+    def clone_folder(self):
+        shutil.copytree(self.folder / str(OLD), self.folder / str(NEW))
+
+
+def train(grid, node, round_):
+    (reply,) = grid.send_and_receive(create_messages([node], round_))
+    assert not reply.has_error()
+
+
+@pytest.mark.parametrize("resumes", [False, True])
+@pytest.mark.parametrize(
+    ("cloned_after", "expected"), [(None, "first"), (1, "first"), (2, "delta")]
+)
+def test_a_new_node_needs_the_last_reference(tmp_path, cloned_after, expected, resumes):
+    nodes = Namesakes(tmp_path)
+    grid = CompressedGrid(nodes, checkpoint=tmp_path / "run.ckpt")
+    for round_ in 1, 2:
+        train(grid, OLD, round_)
+        if round_ == cloned_after:
+            nodes.clone_folder()
+    if resumes:
+        grid = CompressedGrid(nodes, resume=tmp_path / "run.ckpt")
+    nodes.connect(NEW)
+    with logged() as lines:
+        train(grid, NEW, 3)
+        train(grid, NEW, 4)
+    assert nodes.received[NEW] == [expected, "delta"]
+    assert any("key partition-0" in line for line in lines) == (expected == "first")
+
+    nodes.connect(OLD)  # the former owner must not learn its successor's model either
+    train(grid, OLD, 5)
+    assert nodes.received[OLD] == ["first", "delta", "first"]
+
+
+@pytest.mark.parametrize(("replays", "expected"), [(False, "first"), (True, "delta")])
+@pytest.mark.parametrize("proof", [None, "text", b"short", bytes(32)])
+def test_only_replays_make_a_proof_unnecessary(tmp_path, proof, replays, expected):
+    def replace_proof(message, context, call_next):
+        reply = call_next(message, context)
+        registration = reply.content.config_records.get(REQUEST_KEY, {})
+        if registration.pop(PROOF_KEY, None) and proof is not None:
+            registration[PROOF_KEY] = proof
+        return reply
+
+    nodes = Namesakes(tmp_path, [replace_proof])
+    grid = CompressedGrid(nodes, replays=replays)
+    train(grid, OLD, 1)
+    nodes.clone_folder()
+    nodes.connect(NEW)
+    train(grid, NEW, 2)
+    assert nodes.received[NEW] == [expected]
+
+
+def test_a_proof_is_valid_for_one_node(tmp_path):
+    proofs = []
+
+    def repeat_proof(message, context, call_next):
+        reply = call_next(message, context)
+        registration = reply.content.config_records.get(REQUEST_KEY, {})
+        if PROOF_KEY in registration:
+            proofs.append(registration[PROOF_KEY])
+        elif proofs:
+            registration[PROOF_KEY] = proofs[0]
+        return reply
+
+    nodes = Namesakes(tmp_path, [repeat_proof])
+    grid = CompressedGrid(nodes)
+    train(grid, OLD, 1)
+    nodes.clone_folder()
+    nodes.connect(NEW)
+    assert grid.get_node_ids() == [NEW]
+    nodes.connect(THIRD)
+    train(grid, THIRD, 2)
+    assert len(proofs) == 1
+    assert nodes.received[THIRD] == ["first"]
+
+
+@pytest.mark.parametrize("refuses", [False, True])
+def test_a_late_reply_of_the_former_owner_changes_nothing(tmp_path, refuses):
+    nodes = Namesakes(tmp_path)
+    grid = CompressedGrid(nodes)
+    grid.begin(record_of(w=WEIGHTS))
+    train(grid, OLD, 1)
+    if refuses:
+        shutil.rmtree(tmp_path / str(OLD))
+    ids = grid.push_messages(create_messages([OLD], 2))
+    nodes.connect(NEW)
+    grid.get_node_ids()
+    grid.pull_messages(grid.push_messages(create_messages([NEW], 3)))
+    nodes.offline.discard(OLD)
+    (late,) = grid.pull_messages(ids)
+    assert late.has_error() == refuses
+    train(grid, NEW, 4)
+    assert nodes.received == {OLD: ["first", "delta"], NEW: ["first", "delta"]}
+
+
+@pytest.mark.parametrize("downlink", ["auto", None])
+def test_a_new_node_learns_nothing_of_the_known_masks(tmp_path, downlink):
+    mask = np.random.default_rng(0).random(WEIGHTS.shape) < 0.5
+    nodes = Namesakes(tmp_path, step=lambda arrays, _: {"w": 0.9 * mask * arrays["w"]})
+    grid = CompressedGrid(nodes, downlink=downlink)
+    requests = record_requests(nodes)
+    train(grid, OLD, 1)
+    train(grid, OLD, 2)
+    assert requests[-1].known_masks
+    nodes.connect(NEW)
+    train(grid, NEW, 3)
+    assert not requests[-1].known_masks
+
+
+def test_the_log_names_the_key_of_a_late_twin_at_once(tmp_path):
+    nodes = Namesakes(tmp_path)
+    grid = CompressedGrid(nodes)
+    train(grid, OLD, 1)
+    nodes.offline.discard(NEW)
+    with logged() as lines:
+        assert grid.get_node_ids() == grid.get_node_ids() == [OLD]
+    (line,) = lines
+    assert f"node {NEW} reports the client key partition-0" in line
+
+
+def test_twins_do_not_end_a_resumed_run(tmp_path, monkeypatch):
+    monkeypatch.setattr(registry, "needs_liveness_polling", lambda grid: True)
+    nodes = Namesakes(tmp_path)
+    nodes.get_nodes = lambda: [
+        SimpleNamespace(node_id=n, last_activated_at="once")
+        for n in nodes.get_node_ids()
+    ]
+    nodes.offline.clear()
+    path, initial = tmp_path / "run.ckpt", record_of(w=WEIGHTS)
+    Compressed(FedAvg(), checkpoint=path).start(nodes, initial, 1)
+    nodes.offline.add(OLD)
+    resumed = Compressed(FedAvg(), resume=path)
+    resumed.start(nodes, initial, 2)
+    assert resumed.ledger.round(2)["num_replies"] == 2
+
+
+@pytest.mark.parametrize("is_deployed", [False, True])
+def test_registration_is_off_or_the_log_says_why(tmp_path, monkeypatch, is_deployed):
+    monkeypatch.setattr(registry, "is_deployed", lambda: is_deployed)
+    grid = CompressedGrid(Namesakes(tmp_path), registration=False)
+    with logged() as lines:
+        train(grid, OLD, 1)
+        train(grid, OLD, 2)
+    assert set(grid.ledger.clients) == {f"node-{OLD}" if is_deployed else "partition-0"}
+    assert sum("registration=False" in line for line in lines) == (not is_deployed)
+
+
+@pytest.mark.parametrize("case", ["named", "unnamed", "folder", "large", "other site"])
+def test_a_legacy_client_proves_its_reference_on_a_new_connection(tmp_path, case):
+    class Shrinking(legacy.Quadratic):
+        def fit(self, parameters, config):
+            return [0.99 * x for x in parameters], 1, {}
+
+    def create_client(folder):
+        name = 0 if case in ("named", "other site") else None
+        memory = str(tmp_path / folder) if case in ("folder", "other site") else "auto"
+        return CompressedClient(Shrinking(0), name=name, memory=memory)
+
+    first = create_client("first")
+    second = create_client("second") if case == "other site" else first
+    old, new = legacy.proxies_of([first, second])
+    manager, received = SimpleClientManager(), []
+
+    def record(name, ins):
+        if name == "fit":
+            _, model = wire.unpack_request(ins.parameters.tensors)
+            received.append(describe(Broadcast.unpack(model[REQUEST_KEY].data)))
+
+    def reconnect(round_, parameters, config):
+        if round_ == 1:
+            manager.unregister(old)
+            manager.register(new)
+
+    new.on_instruction = record
+    inner = legacy.fedavg(num_clients=1, fraction_evaluate=0.0, evaluate_fn=reconnect)
+    if case == "large":  # such a model is stored in temporary files
+        large = np.tile(WEIGHTS, (50, 1))
+        inner.initial_parameters = legacy.ndarrays_to_parameters([large])
+    legacy.train(Compressed(inner, replays=False), [old], 2, manager=manager)
+    assert received == ["first" if case == "other site" else "delta"]
+
+
+class Logging(LoopbackGrid):
+    """A Grid of the app that lists the nodes as its base class does."""
+
+
+class Choosing(LoopbackGrid):
+    def get_node_ids(self):
+        return self.node_ids[:3]
+
+
+@pytest.mark.parametrize("front_end", ["strategy", "wrapped", "fedbuff", "legacy"])
+@pytest.mark.parametrize("kind", [Logging, Choosing])
+def test_a_grid_that_chooses_nodes_turns_replays_off(kind, front_end):
+    if front_end == "legacy":
+        grid, strategy = kind(modded_app, 4), Compressed(legacy.fedavg())
+        context = Context(grid.run.run_id, 1, {}, RecordDict(), {})
+        DefaultWorkflow()(grid, LegacyContext(context, ServerConfig(1), strategy))
+    else:
+        grid = kind(app_of(shrink), 4)
+        if front_end == "wrapped":
+            grid = ForwardingGrid(grid)
+        strategy = Compressed(FedBuff(2, 2) if front_end == "fedbuff" else FedAvg())
+        strategy.start(grid, record_of(w=WEIGHTS), 1)
+    assert downlink_of(strategy).replays == (kind is Logging)

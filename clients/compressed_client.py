@@ -16,6 +16,8 @@ from .storage import Home
 _MAX_NAME = 100
 
 if TYPE_CHECKING:
+    from flwr.common import FitIns, FitRes
+
     from fl_lowrank.legacy.client import ClientWithMod
 else:
     try:
@@ -79,6 +81,8 @@ class CompressedClient(ClientWithMod):
     True
     """
 
+    _mod: CompressionMod
+
     def __init__(
         self,
         client: Any,
@@ -97,3 +101,12 @@ class CompressedClient(ClientWithMod):
             raise SettingError(msg)
         mod = CompressionMod(memory=memory, **options)
         super().__init__(client, mod, text, context)
+
+    def fit(self, ins: FitIns) -> FitRes:
+        """Restore the global model, train it, and compress the update."""
+        try:
+            return super().fit(ins)
+        finally:
+            # From now on, also in later runs, get_parameters may show private data.
+            if self._mod.initial_arrays is None:
+                self._mod.initial_arrays = False

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
 from io import BytesIO
+from logging import WARNING
 from threading import RLock
 from typing import Any, TypeAlias
 
@@ -24,12 +25,18 @@ from fl_lowrank.runtime.simulated_state import get_run_cache
 from fl_lowrank.types import Tensors
 from fl_lowrank.wire.requests import CONTENTS_KEY, INITIAL_KEY
 
+from .request_mod import log_once
+
 #: The forms in which apps have a model.
 AnyModel: TypeAlias = ArrayRecord | Mapping[str, Any] | Sequence[Any] | nn.Module
 #: A model, or a function that returns one; it may take the Context.
 InitialSetting: TypeAlias = AnyModel | Callable[..., AnyModel]
 #: Clients in threads would disturb each other's seeded initialization.
-_loading = RLock()
+LOADING = RLock()
+_FAILED = (
+    "CompressionMod: the function of initial_arrays has raised {!r}, so this client "
+    "downloads the initial model; fix that function to avoid the download"
+)
 
 
 class InitialArrays:
@@ -50,14 +57,17 @@ class InitialArrays:
         self.source: Any = setting if is_function else _to_record(setting)
 
     def load(self, context: Context) -> Tensors:
-        """Return the arrays by the client's own names."""
+        """Return the arrays by the client's own names; none if the function fails."""
         record = self.source
         if not isinstance(record, ArrayRecord):
-            with _loading, device_of_app():
-                if _takes_context(self.source):
-                    record = _to_record(self.source(context))
-                else:
-                    record = _to_record(self.source())
+            arguments = [context] if _takes_context(self.source) else []
+            with LOADING, device_of_app():
+                try:
+                    model = self.source(*arguments)
+                except Exception as error:  # the client can still take part
+                    log_once(context, WARNING, _FAILED.format(error))
+                    return {}
+                record = _to_record(model)
         return provide_tensors(views_of(record))
 
     def keep(self, context: Context, run_id: bytes) -> None:
@@ -67,7 +77,7 @@ class InitialArrays:
 
     def find(self, context: Context, run_id: bytes, wanted: Collection[str]) -> Tensors:
         """Return arrays that include those with the ``wanted`` fingerprints."""
-        kept = get_run_cache(run_id)
+        kept = get_run_cache(run_id).get("initial", {})
         found = from_sources({key: kept[key] for key in wanted if key in kept})
         # A server before release 0.8 lists no fingerprints, and needs arrays by name.
         if wanted and found.keys() >= set(wanted):
@@ -92,13 +102,13 @@ class InitialArrays:
 
 def _needs_copy(run_id: bytes) -> bool:
     """Return whether a copy is missing; a SuperNode's process serves one message."""
-    return not (is_deployed() or get_run_cache(run_id))
+    return not (is_deployed() or get_run_cache(run_id).get("initial"))
 
 
 def _keep_copy(run_id: bytes, arrays: Tensors) -> None:
     store = TensorStore({}, to_disk=True)
     copies = {f"{fingerprint_content(x):x}": store.add(x) for x in arrays.values()}
-    get_run_cache(run_id).update(copies)
+    get_run_cache(run_id).setdefault("initial", {}).update(copies)
 
 
 def _takes_context(function: Callable[..., Any]) -> bool:

@@ -6,7 +6,7 @@ A server of release 0.8 may also send an own model; see `compat.own_model`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -20,6 +20,7 @@ from fl_lowrank.compat.own_model import OWN_KEY, OwnMessage, apply_own_message
 from fl_lowrank.downlink.client import apply_broadcast, prove_reference
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.errors import CompressionError
+from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.flower.arrays import (
     as_complex,
     layout_of_views,
@@ -35,6 +36,7 @@ from fl_lowrank.wire.requests import REQUEST_KEY, STYPE, Request, RequestId
 
 from .first_copies import record_first_copies
 from .initial_arrays import InitialArrays
+from .offered_parameters import OfferedParameters
 from .storage import Home, choose
 from .storage.base import Slot
 from .storage.default import LARGE_BYTES
@@ -48,7 +50,7 @@ def restore_model(
     message: Message,
     context: Context,
     request: Request,
-    initial: InitialArrays | None = None,
+    initial: InitialArrays | OfferedParameters | None = None,
 ) -> bytes:
     """Decode a message's compressed model in place; other messages stay unchanged.
 
@@ -76,8 +78,9 @@ def restore_model(
         home = choose_home(sent.model_bytes)
         manifest = sent.manifest
         load: Callable[[], Tensors] = dict
-        if initial is not None:
+        if isinstance(initial, InitialArrays):
             initial.keep(context, request.run_id)
+        if initial is not None:
             wanted = manifest.renamed.values()
             load = partial(initial.find, context, request.run_id, wanted)
         with home.open(context, request.run_id, "reference") as slot:
@@ -111,17 +114,33 @@ def answer_nonce(
 ) -> bytes | None:
     """Return the proof of the client's newest reference in this run, if it has one."""
     proofs = dict[RequestId, bytes]()
-    # The backend may depend on the model's size, which a registration does not name.
+    for stored in _open_references(where, context, request.run_id):
+        if stored.seen not in proofs:
+            with suppress(CompressionError, OSError):  # a damaged file proves nothing
+                proofs[stored.seen] = prove_reference(stored, request.nonce)
+    return proofs[max(proofs)] if proofs else None
+
+
+def has_reference(
+    where: Home | Literal["auto"], context: Context, run_id: bytes
+) -> bool:
+    """Return whether the client has stored a model of a run."""
+    return bool(list(_open_references(where, context, run_id)))
+
+
+def _open_references(
+    where: Home | Literal["auto"], context: Context, run_id: bytes
+) -> Iterator[ClientState]:
+    """Yield the client's stored references of a run, each while its slot is open.
+
+    The backend may depend on the model's size, which a registration does not name.
+    """
     for model_bytes in 0, LARGE_BYTES + 1:
         with suppress(CompressionError):  # the first model will report the cause
-            home = choose(where, context, request.run_id, model_bytes)
-            with home.open(context, request.run_id, "reference") as slot:
-                stored = slot.memory
-                if stored is None or stored.run_id != request.run_id:
-                    continue
-                if stored.seen not in proofs:
-                    proofs[stored.seen] = prove_reference(stored, request.nonce)
-    return proofs[max(proofs)] if proofs else None
+            home = choose(where, context, run_id, model_bytes)
+            with home.open(context, run_id, "reference") as slot:
+                if slot.memory is not None and slot.memory.run_id == run_id:
+                    yield slot.memory
 
 
 def _restore_shared_model(

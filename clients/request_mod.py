@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import MutableMapping
+from collections.abc import Callable, MutableMapping
 from contextvars import ContextVar
+from functools import partial
 from itertools import takewhile
 from logging import INFO, WARNING
 from threading import get_ident
 from typing import Any, ClassVar
 
-from flwr.app import ConfigRecord, Context, Error, Message, MessageType, RecordDict
+from flwr.app import (
+    ArrayRecord,
+    ConfigRecord,
+    Context,
+    Error,
+    Message,
+    MessageType,
+    RecordDict,
+)
 
 import fl_lowrank
 from fl_lowrank.compat import servers
@@ -39,6 +48,8 @@ from .storage import Home, client_key, home_of
 
 #: Whether an outer mod is serving a request.
 _is_serving = ContextVar("_is_serving", default=False)
+#: Calls the app's ``get_parameters``, while a mod serves a legacy message.
+LEGACY_PARAMETERS = ContextVar[Callable[[], ArrayRecord]]("LEGACY_PARAMETERS")
 _NO_REQUEST_WARNING = (
     "{}: so far the server does not request compression, so models are sent "
     "uncompressed. If that is not intended, wrap the server's strategy and do not set "
@@ -83,9 +94,14 @@ class RequestMod(ABC):
         """Answer a message; a coalesced message gets a coalesced reply."""
         call_next = device_of_app()(call_next)
         if not _LEGACY_RECORDS.isdisjoint(message.content):
-            from fl_lowrank.legacy.mod import serve
+            from fl_lowrank.legacy.mod import fetch_parameters, serve
 
-            return serve(self._handle_request, message, context, call_next)
+            fetch = partial(fetch_parameters, message, context, call_next)
+            token = LEGACY_PARAMETERS.set(fetch)
+            try:
+                return serve(self._handle_request, message, context, call_next)
+            finally:
+                LEGACY_PARAMETERS.reset(token)
         if not is_coalesced(message.content):
             return self._handle_request(message, context, call_next)
         try:

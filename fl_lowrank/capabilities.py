@@ -23,11 +23,21 @@ class Capabilities:
         runs before the mod of fl-lowrank.
     initial : frozenset of int
         Fingerprints of the initial arrays that a client has locally.
+    is_offered : bool
+        Whether these arrays come from ``get_parameters``, and not from a setting. They
+        then serve for one message only, and may differ without a warning.
     """
 
     protocol_version: int = FIRST
     coalesced: bool = False
     initial: frozenset[int] = frozenset()
+    is_offered: bool = False
+
+    def without_offer(self) -> Capabilities:
+        """Return the capabilities of a client that has been sent its first model."""
+        if not self.is_offered:
+            return self
+        return Capabilities(self.protocol_version, self.coalesced)
 
     def supports(self, feature: int) -> bool:
         """Return whether the peer has a feature that `protocol_versions` names."""

@@ -95,31 +95,29 @@ class InitialModel:
         missing = min(target.count_bytes(self._differing_names(has)) for has in own)
         return missing <= START_RATIO * target.num_bytes
 
-    def match(
-        self, client: str, own: Collection[int], target: Target
-    ) -> OwnArrays | None:
-        """Compare a client's arrays; the first client whose arrays differ is logged."""
-        if not own or self.arrays.keys() != target.lossy.keys():
-            return None
-        if target.num_bytes < MIN_MODEL_BYTES:
-            return None
-        other = self._differing_names(own)
-        if other and not self.has_logged:
-            self.has_logged = True
-            size = target.count_bytes(other) / 1e6
-            log(
-                WARNING,
-                _DIFFERS,
-                client,
-                len(other),
-                len(self.arrays),
-                min(other),
-                size,
-            )
-        if self.reference is None:
+    def match(self, own: Collection[int], target: Target) -> OwnArrays | None:
+        """Return what a client has of the stored initial model, if that may help."""
+        if self.reference is None or not self._is_comparable(own, target):
             return None
         known = tuple((name, f"{x:x}") for name, x in self.contents.items() if x in own)
-        return OwnArrays(self.reference, other, known)
+        return OwnArrays(self.reference, self._differing_names(own), known)
+
+    def warn_if_different(
+        self, client: str, own: Collection[int], target: Target
+    ) -> None:
+        """Log the first client whose initial arrays differ from the server's."""
+        if self.has_logged or not self._is_comparable(own, target):
+            return
+        if other := self._differing_names(own):
+            self.has_logged = True
+            size = target.count_bytes(other) / 1e6
+            details = len(other), len(self.arrays), min(other), size
+            log(WARNING, _DIFFERS, client, *details)
+
+    def _is_comparable(self, own: Collection[int], target: Target) -> bool:
+        if not own or self.arrays.keys() != target.lossy.keys():
+            return False
+        return target.num_bytes >= MIN_MODEL_BYTES
 
     def _differing_names(self, own: Collection[int]) -> frozenset[str]:
         return frozenset(

@@ -148,17 +148,16 @@ def _route_from_initial(sender: Sender, own: OwnArrays) -> Route | None:
         return None
 
     is_initial = initial.digest == target.digest
-    if not is_initial:
-        if initial.completed_rounds == target.completed_rounds:
-            # Another model of the first round, so a personal one. The route starts at
-            # that model itself, and the client lacks the arrays in which it differs.
-            common = initial.arrays.items()
-            initial = sender.copy_target().reference
-            equal = dict(common & initial.arrays.items())
-            own = own._replace(missing=own.missing.union(target.lossy.keys() - equal))
-        # Missing arrays are sent exactly, which may cost more than a first message.
-        if target.count_bytes(own.missing) > START_RATIO * target.num_bytes:
-            return None
+    if not is_initial and initial.completed_rounds == target.completed_rounds:
+        # Another model of the first round, so a personal one. The route starts at that
+        # model itself, and the client lacks the arrays in which it differs.
+        common = initial.arrays.items()
+        initial = sender.copy_target().reference
+        equal = dict(common & initial.arrays.items())
+        own = own._replace(missing=own.missing.union(target.lossy.keys() - equal))
+    # Missing arrays are sent exactly, which may cost more than a first message.
+    if target.count_bytes(own.missing) > START_RATIO * target.num_bytes:
+        return None
 
     start, encoding = _encode_from_own_arrays(sender, initial, own)
     if start is None or encoding is None:

@@ -200,7 +200,7 @@ class Downlink:
         # Encodings are limited, so the references with the most holders come first.
         holders = Counter(record.sent for record in records.values())
         for client in sorted(clients, key=lambda c: -holders[records[c].sent]):
-            initial = self.initial.match(client, clients[client], target)
+            initial = self.initial.match(clients[client], target)
             routes[client] = assign_route(sender, records[client], initial)
             if client in self._evicted and routes[client].begins:
                 self._num_returns += 1

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from copy import copy
+from copy import copy, deepcopy
 from logging import WARNING
 
 from flwr.app import (
@@ -29,6 +29,7 @@ from ..flower.internals import (
     Mod,
     calling_frames,
     log,
+    make_message,
     owner_of,
 )
 from ..flower.npy import read_array
@@ -62,6 +63,23 @@ def serve(
         if record and wire.holds_request(to_tensors(record), _type_of(record)):
             return _serve_request(task, answer, message, context, app)
     return answer(message, context, app)
+
+
+def fetch_parameters(
+    message: Message, context: Context, app: ClientAppCallable
+) -> ArrayRecord:
+    """Call the app's ``get_parameters`` as Flower does; empty if the app has none.
+
+    The app gets a copy of its state, since plain Flower may never make this call.
+    """
+    metadata = copy(message.metadata)
+    metadata.message_type = "get_parameters"
+    content = RecordDict({"getparametersins.config": ConfigRecord()})
+    with _hiding_own_state(context):
+        context = deepcopy(context)
+    reply = app(make_message(metadata=metadata, content=content), context)
+    record = reply.content.array_records["getparametersres.parameters"]
+    return to_record(to_tensors(record), _type_of(record)) or ArrayRecord()
 
 
 def _register(

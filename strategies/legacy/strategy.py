@@ -82,6 +82,7 @@ class LegacyStrategy(Strategy):
         self._set_initial_model(transport.calls, initial)
         saved = transport.calls.run.progress.arrays
         if not self._resumed_round or not saved:
+            transport.calls.run.state.registry.asks_parameters = initial is None
             return initial
         resumed = Parameters(to_tensors(saved), NUMPY)
         # FedAvgM keeps the current model in an attribute that earlier releases omitted.

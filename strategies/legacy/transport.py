@@ -122,7 +122,11 @@ class Transport:
                     register_clients(calls.run, nodes, self.proxies, timeout)
                     self._record_connected()
             cid = getattr(self.proxies.get(node), "cid", node)
-            return calls.open(node, str(cid), purpose, ins, timeout)
+            with calls.run.lock:
+                opened = calls.open(node, str(cid), purpose, ins, timeout)
+                if task in ("fit", "evaluate"):
+                    calls.run.state.registry.record_model(node)
+            return opened
 
     def _record_connected(self) -> None:
         """Tell the run who is connected, once in a round and after each change."""

@@ -74,8 +74,12 @@ class CompressedDownlink(PlainDownlink):
         return self._compress_models(batch)
 
     def resend(self, batch: Batch) -> Costs:
-        """See `PlainDownlink`."""
-        return self._compress_models(batch)
+        """See `PlainDownlink`. The refused message may have needed offered arrays."""
+        pending = {
+            client: replace(first, capabilities=first.capabilities.without_offer())
+            for client, first in batch.pending.items()
+        }
+        return self._compress_models(batch._replace(pending=pending))
 
     def _compress_models(self, batch: Batch) -> Costs:
         costs = dict[str, Sequence[ArrayCost]]()
@@ -97,6 +101,12 @@ class CompressedDownlink(PlainDownlink):
             sender, routes = self.server.send(
                 model, receiver, group, batch.num_nodes, batch.fallback
             )
+            for client in group:
+                capabilities = batch.pending[client].capabilities
+                if not capabilities.is_offered:
+                    self.server.initial.warn_if_different(
+                        client, capabilities.initial, sender.target
+                    )
             encoded |= build_messages(sender, routes)
             self.server.finish(sender)
 

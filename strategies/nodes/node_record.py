@@ -12,7 +12,7 @@ import numpy as np
 from fl_lowrank.capabilities import Capabilities
 from fl_lowrank.compat.clients import read_versions
 from fl_lowrank.downlink.proof import PROOF_BYTES, Proof
-from fl_lowrank.wire.requests import CONTENTS_KEY, INITIAL_KEY, PROOF_KEY
+from fl_lowrank.wire.requests import CONTENTS_KEY, INITIAL_KEY, OFFERED_KEY, PROOF_KEY
 
 _MAX_KEY = 128  # characters
 _MAX_ARRAYS = 1 << 16  # in a model
@@ -39,6 +39,8 @@ class NodeRecord:
         What the node has last reported.
     proof : Proof
         Shows which reference the node held when it registered.
+    has_model : bool
+        Whether a legacy node has been sent a model, which may have replaced its own.
     asked_at, tries
         The time of the last registration request, if any, and the number of requests.
     request_ids : set of str
@@ -56,6 +58,7 @@ class NodeRecord:
     key: str | None = None
     capabilities: Capabilities = field(default_factory=Capabilities)
     proof: Proof = field(default_factory=Proof)
+    has_model: bool = False
     asked_at: float | None = None
     tries: int = 0
     request_ids: set[str] = field(default_factory=set)
@@ -107,8 +110,11 @@ def parse_registration(record: Mapping[str, object]) -> Registration | None:
         return None
     release, protocol_version, coalesced = read_versions(record)
     initial = _parse_fingerprints(record.get(CONTENTS_KEY, record.get(INITIAL_KEY)))
+    offered = _parse_fingerprints(record.get(OFFERED_KEY))
     release = release[:_MAX_KEY] if release[:_MAX_KEY].isprintable() else "?"
-    capabilities = Capabilities(protocol_version, coalesced, initial)
+    capabilities = Capabilities(
+        protocol_version, coalesced, offered or initial, is_offered=bool(offered)
+    )
     proof = record.get(PROOF_KEY)
     if not isinstance(proof, bytes) or len(proof) != PROOF_BYTES:
         proof = b""

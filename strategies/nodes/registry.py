@@ -85,6 +85,8 @@ class ClientRegistry:
     ----------
     asks_initial : bool
         Whether clients should report which initial arrays they have locally.
+    asks_parameters : bool
+        Whether a legacy client's ``get_parameters`` may serve as these arrays.
     needs_proofs : callable, optional
         Returns whether clients should prove which reference they hold.
     """
@@ -102,6 +104,7 @@ class ClientRegistry:
         self._key = key
         self._asks = asks
         self.asks_initial = False
+        self.asks_parameters = False
         self.needs_proofs: Callable[[], bool] | None = None
         self._num_logged = 0
         self._message_type = MessageType.TRAIN
@@ -189,6 +192,7 @@ class ClientRegistry:
             run_id=run_id,
             deadline=time.time() + timeout,
             asks_initial_arrays=self.asks_initial,
+            asks_parameters=self.asks_parameters and not record.has_model,
             nonce=record.proof.nonce,
         ).pack()
 
@@ -198,7 +202,7 @@ class ClientRegistry:
         record.key = self.client_key(node)
         record.capabilities = Capabilities(protocol_versions.NEWEST, coalesced=True)
 
-    # The legacy API has no Grid, so it asks each node itself, with these three methods.
+    # The legacy API has no Grid, so it asks each node itself, with these four methods.
 
     def begin_registrations(
         self, nodes: Collection[int], connected: Collection[int]
@@ -218,6 +222,12 @@ class ClientRegistry:
             return False
         self._store_registrations({node: registration}, connected)
         return True
+
+    def record_model(self, node: int) -> None:
+        """Record that a node was sent a model, which ends its offer of parameters."""
+        record = self._nodes[node]
+        record.has_model = True
+        record.capabilities = record.capabilities.without_offer()
 
     def exclude(self, node: int, reason: str, *, permanently: bool = False) -> None:
         """Leave a node unregistered until it is asked again; log each reason once."""

@@ -128,7 +128,7 @@ def test_only_the_differing_head_is_sent() -> None:
     assert not any(uncompressed for _, _, uncompressed in federation.sent)
 
 
-def test_a_client_with_another_model_receives_it_exactly() -> None:
+def test_a_client_with_another_model_gets_a_first_message() -> None:
     def initial(context: Context) -> ArrayRecord:
         arrays = pretrained()
         if partition_of(context) == 2:
@@ -137,10 +137,10 @@ def test_a_client_with_another_model_receives_it_exactly() -> None:
 
     federation = Federation(initial)
     _, warnings = federation.train(rounds=2)
-    for _, arrays in federation.given[:NUM_NODES]:
-        assert arrays_equal(arrays, pretrained())
+    for node, arrays in federation.given[:NUM_NODES]:
+        assert arrays_equal(arrays, pretrained()) == (node != 2)
     sizes = {node: size for node, size, _ in federation.sent[:NUM_NODES]}
-    assert max(sizes[0], sizes[3]) < 400 < sizes[2]
+    assert max(sizes[0], sizes[3]) < 400 < sizes[2] < pretrained().count_bytes() / 4
     assert "partition-2 has different initial arrays" in warnings[0]
     assert len(federation.given) == 2 * NUM_NODES
 
@@ -209,6 +209,14 @@ def test_changed_initial_arrays_are_kept_by_the_process_or_received(
     assert all(arrays_equal(x, pretrained()) for _, x in federation.given[:NUM_NODES])
     resent = [node for node, _, uncompressed in federation.sent if uncompressed]
     assert len(resent) == (NUM_NODES if is_deployed else 0)
+
+
+def test_a_failing_function_costs_only_a_first_message(caplog) -> None:
+    federation = Federation(lambda context: 1 / 0)
+    federation.train(rounds=2)
+    assert len(federation.given) == 2 * NUM_NODES
+    assert not any(uncompressed for _, _, uncompressed in federation.sent)
+    assert caplog.text.count("has raised ZeroDivisionError") == 1
 
 
 def test_invalid_initial_arrays_raise_clear_errors() -> None:

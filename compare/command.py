@@ -38,6 +38,15 @@ def _parse_tolerance(text: str) -> tuple[str, float]:
     return name.strip(), parse_float(limit)
 
 
+def _parse_direction(text: str) -> tuple[str, str]:
+    name, _, direction = text.rpartition("=")
+    if not name:
+        raise argparse.ArgumentTypeError(
+            f"expected METRIC=higher or METRIC=lower, found {text!r}"
+        )
+    return name.strip(), direction.strip()
+
+
 def _create_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="fl-lowrank compare",
@@ -83,6 +92,9 @@ def _create_parser() -> argparse.ArgumentParser:
     add_list("--tolerance", dest="tolerances", type=_parse_tolerance,
         metavar="METRIC=LIMIT",
         help="fail if the metric gets worse by more, e.g. accuracy=0.01")
+    add_list("--direction", dest="directions", type=_parse_direction,
+        metavar="METRIC=higher|lower",
+        help="which is better, for a metric with an unusual name, e.g. profit=higher")
     add_list("--share", metavar="PATH",
         help="use this path of the app's folder in place, instead of a copy per run")
     add("--json", action="store_true", help="print JSON instead of the table")
@@ -114,6 +126,7 @@ def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
         options["num_clients"] = next(counts, None)
     options["run_config"] = dict(ChainMap(*reversed(options["run_config"])))
     options["tolerances"] = dict(options["tolerances"])
+    options["directions"] = dict(options["directions"])
     return options
 
 

@@ -29,7 +29,9 @@ class Comparison(Measurements):
     control_runs : list
         The `RunRecord` of the noise control for each seed.
     changed_files : list
-        What has changed in the app's original folder during the runs.
+        What the runs have changed in the app's original folder, or next to it.
+    directions : dict
+        The metrics for which ``"higher"`` or ``"lower"`` was declared to be better.
     effects : dict
         The `Effect` of plain Flower and of each setting that has a finished run.
     control : Effect, optional
@@ -43,7 +45,7 @@ class Comparison(Measurements):
 
     @property
     def verdicts(self) -> dict[str, Verdict]:
-        """For each setting, whether it is worse than plain Flower."""
+        """For each setting, what it saves and costs against plain Flower."""
         return {name: judge_setting(self, name) for name in self.runs if name != PLAIN}
 
     def list_violations(self) -> list[str]:

@@ -64,15 +64,22 @@ def draw_panels(
     *,
     size: tuple[float, float] = (6.5, 4.5),
     dpi: int = 110,
+    nested: bool = False,
 ) -> None:
     """Draw a grid of panels; curves with the same name have the same style in each.
 
-    ``size`` is the size of one panel in inches. The font size is 10 points.
+    ``size`` is the size of one panel in inches. The font size is 10 points. With
+    ``nested``, each curve is thinner than the last, so that equal curves stay visible.
     """
     names = list(dict.fromkeys(name for panel in panels for name in panel.curves))
     num_columns = min(len(panels), num_columns)
     figure, all_axes = new_figure(-(-len(panels) // num_columns), num_columns, size)
     looks = dict(zip(names, _styles(len(names)), strict=True))
+    if nested:
+        for look, width in zip(
+            looks.values(), np.linspace(6, 1, len(looks)), strict=True
+        ):
+            look.update(linewidth=width, marker="o", markersize=2 * width + 1)
     for name, look in looks.items():  # the shared legend comes from the first axes
         all_axes[0].plot([], [], **look, label=name)
     for axes, panel in zip(all_axes, panels, strict=False):
@@ -128,7 +135,7 @@ def _scale(axes: Axes, log: str) -> None:
             axes.set(**{f"{name}scale": "log"})
             _write_plain_ticks(axis)
         elif name == "x":  # rounds, or epochs
-            axis.set_major_locator(MaxNLocator("auto", integer=True))
+            axis.set_major_locator(MaxNLocator("auto", integer=True, min_n_ticks=1))
 
 
 def _styles(count: int) -> list[dict[str, Any]]:

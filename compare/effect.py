@@ -69,6 +69,7 @@ def compute_effect(
     links: Mapping[str, tuple[float, float]],
     *,
     has_fixed_seed: bool = False,
+    directions: Mapping[str, str] | None = None,
 ) -> Effect:
     """Summarize pairs of runs; repetitions of one seed have no standard error."""
 
@@ -90,7 +91,11 @@ def compute_effect(
 
     values = {x: pair_last_values(pairs, x) for x in read_last_values(pairs[0][0])}
     worst = {
-        name: [max(x, key=partial(measure_harm, name)) for x in gaps if x]
+        name: [
+            max(x, key=partial(measure_harm, name, declared=directions))
+            for x in gaps
+            if x
+        ]
         for name in values
         if any(gaps := [_subtract_by_client(name, *pair) for pair in pairs])
     }

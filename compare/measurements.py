@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 
 from fl_lowrank.errors import SettingError
@@ -23,6 +24,7 @@ class Measurements:
     is_interrupted: bool = False
     control_runs: list[RunRecord] = field(default_factory=list)
     changed_files: list[str] = field(default_factory=list)
+    directions: dict[str, str] = field(default_factory=dict)
 
     @property
     def effects(self) -> dict[str, Effect]:
@@ -57,19 +59,34 @@ class Measurements:
         pairs = zip(self.runs[PLAIN], runs, strict=False)
         return [(plain, run) for plain, run in pairs if not (plain.error or run.error)]
 
+    def match_metrics(self, wanted: str, option: str) -> list[str]:
+        """Return the rows of the table that an option names, and raise if none."""
+        known = list(read_last_values(self.runs[PLAIN][0]))
+        metrics = [x for x in known if wanted in (x, x.partition(" ")[2])]
+        if not metrics:
+            raise SettingError(
+                f"expected a {option} for a metric of the app, found {wanted!r}; "
+                f"choose from {known}"
+            )
+        return metrics
+
     def match_tolerances(self) -> dict[str, float]:
         """Return the tolerance of each row of the table that has one."""
-        known = list(read_last_values(self.runs[PLAIN][0]))
         limits: dict[str, float] = {}
         for wanted, limit in self.tolerances.items():
-            metrics = [x for x in known if wanted in (x, x.partition(" ")[2])]
-            if not metrics:
-                raise SettingError(
-                    f"expected a tolerance for a metric of the app, found {wanted!r}; "
-                    f"choose from {known}"
-                )
+            metrics = self.match_metrics(wanted, "tolerance")
             limits |= {x: min(limit, limits.get(x, limit)) for x in metrics}
         return limits
+
+    def list_constant_metrics(self) -> list[str]:
+        """Return the metrics without a tolerance that no round or setting changes."""
+        pairs = [pair for name in self.runs for pair in self.list_pairs(name)]
+        limited = self.match_tolerances()
+        return [
+            metric
+            for metric in self.runs[PLAIN][0].curves
+            if metric not in limited and all(_is_constant(metric, x) for x in pairs)
+        ]
 
     def subtract_repetition(self) -> dict[str, float]:
         """Return the nonzero differences between the two plain runs of one seed."""
@@ -81,4 +98,17 @@ class Measurements:
     def _compute_effect(self, name: str) -> Effect | None:
         if not (pairs := self.list_pairs(name)):
             return None
-        return compute_effect(pairs, self.links, has_fixed_seed=self.has_fixed_seed)
+        return compute_effect(
+            pairs,
+            self.links,
+            has_fixed_seed=self.has_fixed_seed,
+            directions=self.directions,
+        )
+
+
+def _is_constant(metric: str, pair: Pair) -> bool:
+    """Return whether both runs repeat one value, up to the rounding of a mean."""
+    old, new = (list(run.curves.get(metric, {}).values()) for run in pair)
+    if len(old) < 2 or len(new) < 2:
+        return False
+    return all(math.isclose(value, old[0], rel_tol=1e-12) for value in old + new)

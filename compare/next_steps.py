@@ -16,11 +16,12 @@ WIDTH = 88
 #: A lower compression ratio is explained by the costliest arrays.
 _GOOD_RATIO = 10.0
 #: A lower one is not worth a change to the app.
-_USEFUL_RATIO = 1.2
+USEFUL_RATIO = 1.2
 _NUM_ARRAYS = 4
 _DOMINANT_SHARE = 0.5
 #: Flower's own overhead exceeds messages of up to this size.
 _TINY_BYTES = 2000
+_PRECISE = "waterfill(nmse=0.0001)"
 
 
 def list_next_steps(
@@ -43,11 +44,21 @@ def list_next_steps(
         for line in format_array_table(rows).expandtabs(2).splitlines():
             lines += textwrap.wrap(line, WIDTH, subsequent_indent="    ")
         yield "\n".join(lines)
-    if useful := [name for name in names if effects[name].ratio > _USEFUL_RATIO]:
+    if useful := [name for name in names if effects[name].ratio > USEFUL_RATIO]:
         yield "\n".join(_list_lines(plain, {n: comparison.settings[n] for n in useful}))
         yield from _advise_initial_arrays(comparison.list_pairs(useful[0])[0][1])
     else:
         yield "None of these settings saves much traffic in this app."
+
+
+def suggest_untried_setting(comparison: Measurements) -> str:
+    """Name settings that are more precise than the compared ones."""
+    tried = comparison.settings.values()
+    if {"preset": "default"} not in tried:
+        return "--presets default"
+    if {"uplink": _PRECISE} not in tried:
+        return f'--uplink "{_PRECISE}" and --downlink none'
+    return f'uplink="{_PRECISE}" together with downlink=None in the app'
 
 
 def _list_lines(

@@ -17,10 +17,13 @@ _MAX_NAME = 60
 
 
 def draw_metrics(results: Measurements, folder: Path) -> None:
-    """Write a plot of each metric to a folder."""
+    """Write a plot of each metric that is not constant to a folder."""
     matplotlib = extras.load("matplotlib", "plots", "Plotting")
     taken: set[str] = set()
+    constant = results.list_constant_metrics()
     for number, metric in enumerate(results.runs[PLAIN][0].curves):
+        if metric in constant:
+            continue
         stem = re.sub(r"\W", "-", metric)[:_MAX_NAME]
         if stem.casefold() in taken:
             stem += f".{number}"
@@ -28,7 +31,7 @@ def draw_metrics(results: Measurements, folder: Path) -> None:
         panels = _create_panels(results, metric)
         # Otherwise the text between two dollar signs is read as a formula.
         with matplotlib.rc_context({"text.parse_math": False, "text.usetex": False}):
-            draw_panels(folder / f"{stem}.png", panels, size=(5.0, 3.8))
+            draw_panels(folder / f"{stem}.png", panels, size=(5.0, 3.8), nested=True)
 
 
 def _create_panels(results: Measurements, metric: str) -> list[Panel]:

@@ -24,6 +24,7 @@ from fl_lowrank.strategies.ledger import format_size
 from .app import App, pack_app, read_app
 from .comparison import Comparison
 from .configs import read_config, read_node_configs
+from .direction import SIGNS
 from .guard import RUN_VARIABLE
 from .job import Job
 from .pairing import DEFAULTS
@@ -55,6 +56,7 @@ def compare_app(
     downlinks: Sequence[str] = (),
     bandwidths: Sequence[str] = (),
     tolerances: Mapping[str, float] | None = None,
+    directions: Mapping[str, str] | None = None,
     share: Sequence[str] = (),
     out: str | os.PathLike[str] | None = None,
 ) -> Comparison:
@@ -97,6 +99,8 @@ def compare_app(
         for uplink and downlink.
     tolerances : mapping, optional
         By how much metrics may get worse; see `Comparison.list_violations`.
+    directions : mapping, optional
+        Whether ``"higher"`` or ``"lower"`` is better, for metrics with unusual names.
     share : sequence of str
         Paths in the folder that all runs use in place, such as large datasets.
     out : path, optional
@@ -146,6 +150,7 @@ def compare_app(
     links = {text: _parse_link(text) for text in _to_list(bandwidths)}
     # The first run tells the number of clients, since a script chooses its own.
     comparison = Comparison(0, settings, links, dict(tolerances or {}))
+    comparison.directions = _check_directions(directions or {})
     logs = None
     if out is not None:
         extras.load("matplotlib", "plots", "--out")
@@ -229,6 +234,8 @@ def _run_all(
     comparison.runs[PLAIN] = [plain]
     comparison.num_clients = plain.num_clients
     comparison.match_tolerances()  # report an unknown metric now
+    for metric in comparison.directions:
+        comparison.match_metrics(metric, "direction")
     tried = [DEFAULTS | arguments for arguments in comparison.settings.values()]
     if plain.own_settings and plain.own_settings not in tried:
         comparison.settings = {"your settings": {}} | comparison.settings
@@ -249,6 +256,16 @@ def _run_all(
 
 def _to_list(texts: Iterable[str]) -> list[str]:
     return [texts] if isinstance(texts, str) else list(map(str, texts))
+
+
+def _check_directions(directions: Mapping[str, str]) -> dict[str, str]:
+    for metric, direction in directions.items():
+        if direction not in SIGNS:
+            raise SettingError(
+                f'expected "higher" or "lower" as the direction of {metric!r}, found '
+                f"{direction!r}; name the one that is better"
+            )
+    return dict(directions)
 
 
 def _parse_link(text: str) -> tuple[float, float]:

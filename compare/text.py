@@ -18,7 +18,7 @@ from .verdict import judge_setting, list_violations
 
 _MAX_METRICS = 10
 _MAX_WARNINGS = 3
-_MAX_FILES = 10
+_MAX_NAMES = 10
 
 
 def format_report(comparison: Measurements) -> str:
@@ -68,7 +68,9 @@ def _select_rows(comparison: Measurements, effects: Mapping[str, Effect]) -> lis
         return max(gaps) / (abs(metrics[name]) + max(gaps)) if any(gaps) else 0.0
 
     limited = comparison.match_tolerances()
-    names = sorted(metrics, key=lambda x: not find_direction(x))
+    constant = comparison.list_constant_metrics()
+    names = [name for name in metrics if name not in constant]
+    names.sort(key=lambda x: not find_direction(x, comparison.directions))
     moved = sorted(names, key=measure_change, reverse=True)[:_MAX_METRICS]
     return [name for name in names if name in limited or name in moved]
 
@@ -138,12 +140,9 @@ def list_alerts(comparison: Measurements) -> Iterator[str]:
 
 def describe_changes(files: list[str]) -> str:
     """Name the files that have changed in the app's original folder."""
-    names = ", ".join(files[:_MAX_FILES])
-    if len(files) > _MAX_FILES:
-        names += f" and {len(files) - _MAX_FILES} more"
     return (
-        f"The app's original folder changed during the runs: {names}. If the app "
-        "writes there, one run can affect the next; use relative paths."
+        f"The app's original folder changed during the runs: {_join_names(files)}. "
+        "If the app writes there, one run can affect the next; use relative paths."
     )
 
 
@@ -159,7 +158,10 @@ def list_notes(comparison: Measurements) -> Iterator[str]:
             "metrics. --out keeps the log of each run, with what the app prints."
         )
     elif effects[PLAIN].num_seeds == 1:
-        yield "With one seed, the noise is unknown; --seeds 3 adds standard errors."
+        yield (
+            "With one seed, the noise is unknown; --seeds 3 adds standard errors, "
+            "unless the app fixes its seeds."
+        )
     elif comparison.has_fixed_seed:
         yield (
             "Every seed gave the same plain run: the app fixes its own seeds, or uses "
@@ -172,6 +174,8 @@ def list_notes(comparison: Measurements) -> Iterator[str]:
     elif comparison.control_runs and metrics:
         yield f"The {CONTROL} only rounds the updates to 16 bits."
     yield from _describe_rounds(comparison, _select_rows(comparison, effects))
+    if constant := comparison.list_constant_metrics():
+        yield f"Left out as constant: {_join_names(constant)}."
     if len(metrics) > _MAX_METRICS:
         yield f"--json and --out have all {len(metrics)} metrics."
     yield _describe_repetition(comparison)
@@ -273,6 +277,11 @@ def _fill(notes: Iterable[str]) -> str:
 
 def _escape(text: str) -> str:
     return "".join(x if x.isprintable() else repr(x)[1:-1] for x in text)
+
+
+def _join_names(names: list[str]) -> str:
+    more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
+    return ", ".join(names[:_MAX_NAMES]) + more
 
 
 def _count(number: int, noun: str) -> str:

@@ -1,110 +1,89 @@
-"""Tells harm from noise: the verdict on each setting, and the exceeded tolerances."""
+"""The verdict on each setting, and the exceeded tolerances."""
 
 from __future__ import annotations
 
 import math
+import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass
-from statistics import stdev
 from typing import Literal
 
-from .direction import find_direction, measure_harm
-from .effect import (
-    Pair,
-    compute_mean,
-    count_lost_replies,
-    explain_missing_value,
-    is_before_training,
-    pair_last_values,
-)
+from .direction import find_direction, is_score, is_training_metric
+from .effect import count_lost_replies, explain_missing_value, is_before_training
+from .evidence import Evidence, weigh_metric
 from .measurements import Measurements
-from .record import CONTROL, PLAIN
+from .next_steps import USEFUL_RATIO, suggest_untried_setting
+from .phrases import (
+    describe_certainty,
+    describe_difference,
+    describe_saving,
+    format_amount,
+    name_metric,
+)
+from .record import PLAIN
 
-#: The 97.5% quantiles of Student's t, by the least number of seeds that they apply to.
-_QUANTILES = {2: 12.71, 3: 4.30, 4: 3.18, 5: 2.78, 6: 2.57, 8: 2.36, 10: 2.26, 20: 2.09}
-#: Fractions of a metric's value: a loss that does not count, and the largest one that
-#: may hide in the noise unless the metric has a tolerance.
-_NEGLIGIBLE = 0.001
-_ACCEPTABLE = 0.05
-#: The precision of a metric that has converged to 0, relative to its largest value.
-_ROUNDING = 1e-6
-#: A loss of this many times the control's largest deviation needs no more seeds.
-_OBVIOUS = 10.0
+_Kind = Literal["worse", "no visible loss", "undecided", "failed"]
+
+_ONE_RUN = "This is one run; more seeds (--seeds 3) measure the noise."
+_FIXED_SEED = (
+    "This counts as one run; to measure the noise, remove the app's fixed seeds, such "
+    "as torch.manual_seed(42)."
+)
 
 
 @dataclass(frozen=True)
 class Verdict:
     """What the runs show about one setting, as a keyword and as a sentence."""
 
-    kind: Literal["worse", "no visible loss", "undecided", "failed"]
+    kind: _Kind
     sentence: str
 
 
 @dataclass(frozen=True)
-class _Evidence:
-    """The mean difference of one metric, and what it is judged by.
+class _Findings:
+    """What the runs of a setting show, with the evidence of the main metric first.
 
-    ``margin`` is half of the 95% confidence interval, and None without several seeds.
-    ``progress`` is the range of plain Flower's curve, and None for a single value.
+    ``obstacle`` says why the setting cannot be cleared, whatever its metrics are.
     """
 
-    metric: str
-    difference: float
-    margin: float | None
-    scale: float
-    progress: float | None
-    is_obvious: bool
-    tolerance: float | None
+    evidence: list[Evidence]
+    losses: list[Evidence]
+    num_lost_replies: int
+    obstacle: str
 
     @property
-    def harm(self) -> float:
-        return measure_harm(self.metric, self.difference)
-
-    @property
-    def exceeds_noise(self) -> bool:
-        return self.is_obvious or (self.margin is not None and self.harm > self.margin)
-
-    @property
-    def is_worse(self) -> bool:
-        return self.exceeds_noise and self.harm > min(
-            _NEGLIGIBLE * self.scale, self.acceptable_loss
-        )
-
-    @property
-    def possible_loss(self) -> float:
-        return math.inf if self.margin is None else max(self.harm + self.margin, 0.0)
-
-    @property
-    def acceptable_loss(self) -> float:
-        return _ACCEPTABLE * self.scale if self.tolerance is None else self.tolerance
-
-    @property
-    def shows_training(self) -> bool:
-        """Whether a setting that prevents all training would stand out."""
-        return self.progress is None or self.progress > 2 * self.possible_loss
+    def metrics(self) -> list[str]:
+        return [x.metric for x in self.evidence]
 
 
 def judge_setting(results: Measurements, name: str) -> Verdict:
-    """Return whether a setting is worse than plain Flower, as far as the runs show."""
-    pairs = results.list_pairs(name)
-    if not pairs or any(run.error for run in results.runs[name]):
+    """Return what a setting saves, what it costs, and how certain that is."""
+    findings = _collect_findings(results, name)
+    if findings is None:
         return Verdict("failed", f"{name} failed, so its effect is unknown.")
-    if lost := count_lost_replies(pairs):
-        return Verdict("worse", f"{name} is worse: it {_describe_lost_replies(lost)}.")
-    if results.changed_files and results.is_repeatable is False:
-        return _leave_open(name, "the runs have not started from the same files")
-    metrics = _select_metrics(results)
-    missing = {x: why for x in metrics if (why := explain_missing_value(pairs, x))}
-    found = [_weigh(results, pairs, x) for x in metrics if x not in missing]
-    if worse := [x for x in found if x.is_worse]:
-        return Verdict("worse", _describe_loss(name, worse))
-    if missing:
-        return _leave_open(name, next(iter(missing.values())))
-    if not found:
-        return _leave_open(name, "the app reports no finite metric after training")
-    if pairs[0][0].num_federations > 1:
-        return _leave_open(name, "only the script's last federation is compared")
-    return _bound_loss(results, name, found)
+    effect = results.effects[name]
+    parts = [f"{name}: {describe_saving(effect.ratio)}.", *_describe_costs(findings)]
+    kind: _Kind = "undecided"
+    if findings.num_lost_replies or findings.losses:
+        kind = "worse"
+    if findings.num_lost_replies or any(x.matters for x in findings.losses):
+        alternative = _suggest_alternative(results, name)
+        parts.append(f"That is worse than plain Flower; try {alternative}.")
+    elif findings.obstacle:
+        parts.append(f"The quality cannot be judged: {findings.obstacle}.")
+    elif unknown := [x for x in findings.losses if not x.direction]:
+        parts.append(_ask_for_direction(unknown[0]))
+    elif not any(x.measures_quality for x in findings.evidence):
+        parts.append("The quality cannot be judged: no metric has a known direction.")
+        parts.append("Report a loss or an accuracy, or pass --direction METRIC=higher.")
+    elif not findings.losses and effect.num_seeds > 1 and not results.has_fixed_seed:
+        kind, conclusion = _bound_loss(findings)
+        parts.append(conclusion)
+    if findings.evidence and results.has_fixed_seed:
+        parts.append(_FIXED_SEED)
+    elif findings.evidence and effect.num_seeds == 1:
+        parts.append("This is one run." if kind == "worse" else _ONE_RUN)
+    return Verdict(kind, " ".join(parts))
 
 
 def list_violations(results: Measurements) -> Iterator[str]:
@@ -122,11 +101,34 @@ def list_violations(results: Measurements) -> Iterator[str]:
         for metric, limit in limits.items():
             if reason := explain_missing_value(pairs, metric):
                 yield f"{name}: {reason}, so it cannot pass the tolerance of {limit:g}."
-            elif (found := _weigh(results, pairs, metric)).harm > limit:
+            elif (found := weigh_metric(results, pairs, metric)).harm > limit:
                 yield (
                     f"{name}: {metric} differs by {found.difference:+.3g}, which "
                     f"exceeds the tolerance of {limit:g}. {_describe_noise(found)}"
                 )
+
+
+def _collect_findings(results: Measurements, name: str) -> _Findings | None:
+    """Weigh each metric of a setting; return None if one of its runs has failed."""
+    pairs = results.list_pairs(name)
+    if not pairs or any(run.error for run in results.runs[name]):
+        return None
+    metrics = _select_metrics(results)
+    missing = {x: why for x in metrics if (why := explain_missing_value(pairs, x))}
+    evidence = [weigh_metric(results, pairs, x) for x in metrics if x not in missing]
+    evidence.sort(key=_rank_metric)
+    losses = [x for x in evidence if x.has_measurable_loss]
+    obstacle = ""
+    if results.changed_files and results.is_repeatable is False:
+        obstacle = "the runs have not started from the same files"
+        losses = []
+    elif missing:
+        obstacle = next(iter(missing.values()))
+    elif not evidence:
+        obstacle = "the app reports no finite metric that training changes"
+    elif pairs[0][0].num_federations > 1:
+        obstacle = "only the script's last federation is compared"
+    return _Findings(evidence, losses, count_lost_replies(pairs), obstacle)
 
 
 def _select_metrics(results: Measurements) -> list[str]:
@@ -134,107 +136,93 @@ def _select_metrics(results: Measurements) -> list[str]:
     plain = results.runs[PLAIN][0]
     limited = results.match_tolerances()
     # What differs although the models are the same, such as a duration, is no quality.
-    unrelated = results.subtract_repetition() if results.is_repeatable else {}
+    unstable = results.subtract_repetition() if results.is_repeatable else {}
+    unrelated = [x for x in unstable if not find_direction(x, results.directions)]
+    unrelated += results.list_constant_metrics()
     return [
         metric
         for metric, value in results.effects[PLAIN].metrics.items()
         if math.isfinite(value)
         and not is_before_training(plain, metric)
-        and (metric in limited or find_direction(metric) or metric not in unrelated)
+        and (metric in limited or metric not in unrelated)
     ]
 
 
-def _weigh(results: Measurements, pairs: list[Pair], metric: str) -> _Evidence:
-    values = pair_last_values(pairs, metric)
-    gaps = [new - old for old, new in values]
-    curve = list(filter(math.isfinite, pairs[0][0].curves[metric].values()))
-    scale = max(
-        compute_mean(abs(old) for old, _ in values),
-        _ROUNDING / _NEGLIGIBLE * max(map(abs, curve), default=0.0),
-        math.ulp(1.0),
-    )
-    is_finite = all(map(math.isfinite, gaps))
-    margin = None
-    if is_finite and len(gaps) > 1 and not results.has_fixed_seed:
-        margin = _compute_margin(results, metric, gaps)
-    obvious = max(_OBVIOUS * _find_deviation(results, metric), _ACCEPTABLE * scale)
-    return _Evidence(
-        metric,
-        difference=compute_mean(gaps) if is_finite else math.nan,
-        margin=margin,
-        scale=scale,
-        progress=max(curve) - min(curve) if len(curve) > 1 else None,
-        is_obvious=not is_finite
-        or all(measure_harm(metric, x) > obvious for x in gaps),
-        tolerance=results.match_tolerances().get(metric),
+def _rank_metric(found: Evidence) -> tuple[bool, ...]:
+    """Return a key that sorts the main evaluation metric first."""
+    return (
+        not found.measures_quality,
+        found.metric.startswith("train "),
+        is_training_metric(found.metric),
+        found.tolerance is None,
+        not is_score(found.metric),
     )
 
 
-def _compute_margin(results: Measurements, metric: str, gaps: list[float]) -> float:
-    """Return half of the confidence interval of the mean difference.
-
-    A few differences can agree by chance, so the control's spread is the minimum. Its
-    mean is ignored: a control that is harmed excuses nothing.
-    """
-    spread = stdev(gaps)
-    values = pair_last_values(results.list_pairs(CONTROL), metric)
-    noise = [new - old for old, new in values if math.isfinite(new - old)]
-    if len(noise) > 1:
-        spread = max(spread, stdev(noise))
-    quantile = min(value for count, value in _QUANTILES.items() if count <= len(gaps))
-    return quantile * spread / math.sqrt(len(gaps))
+def _describe_costs(findings: _Findings) -> Iterator[str]:
+    """Describe the main metric, the other metrics that decide, and lost replies."""
+    if findings.evidence:
+        main = findings.evidence[0]
+        difference = describe_difference(main, findings.metrics)
+        yield f"{difference}{describe_certainty(main)}."
+    for found in _select_deciding_metrics(findings):
+        if found is not findings.evidence[0]:
+            yield f"{describe_difference(found, findings.metrics)}."
+    if findings.num_lost_replies:
+        yield f"The setting {_describe_lost_replies(findings.num_lost_replies)}."
 
 
-def _find_deviation(results: Measurements, metric: str) -> float:
-    """Return how far the control has moved a metric in any round; inf if unknown."""
-    gaps = [
-        abs(control.curves.get(metric, {}).get(round_, math.nan) - value)
-        for plain, control in results.list_pairs(CONTROL)
-        for round_, value in plain.curves.get(metric, {}).items()
-    ]
-    return max(gaps) if gaps and all(map(math.isfinite, gaps)) else math.inf
+def _select_deciding_metrics(findings: _Findings) -> list[Evidence]:
+    """Return the first loss that matters, or else the first of each other sort."""
+    if serious := [x for x in findings.losses if x.matters]:
+        return serious[:1]
+    unconfirmed = [x for x in findings.evidence if x.matters and x.margin is None]
+    small = [x for x in findings.losses if x.direction]
+    unknown = [x for x in findings.losses if not x.direction]
+    return unconfirmed[:1] + small[:1] + unknown[:1]
 
 
-def _describe_loss(name: str, worse: list[_Evidence]) -> str:
-    """Name the first metric with a large loss, or else the first with any."""
-    found = min(
-        worse, key=lambda x: (x.harm <= x.acceptable_loss, not find_direction(x.metric))
-    )
-    if math.isnan(found.difference):
-        return f"{name} is worse: {found.metric} is not finite."
-    change = f"{found.metric} changes by {found.difference:+.2g}"
-    if found.harm < found.scale:
-        change += f" ({found.harm / found.scale:.1%} of its value)"
-    doubt = "" if find_direction(found.metric) else ", unless this change is welcome"
-    return f"{name} is worse{doubt}: {change}, which noise does not explain."
+def _suggest_alternative(results: Measurements, name: str) -> str:
+    """Name the compared setting that saves most without harm, or else a new one."""
+    ratios = {}
+    for other, effect in results.effects.items():
+        if other == name or effect.ratio <= USEFUL_RATIO:
+            continue
+        findings = _collect_findings(results, other)
+        if findings is None or findings.num_lost_replies or findings.obstacle:
+            continue
+        if not any(x.matters for x in findings.evidence):
+            ratios[other] = effect.ratio
+    if ratios:
+        return f"{max(ratios, key=ratios.__getitem__)} instead"
+    return suggest_untried_setting(results)
 
 
-def _bound_loss(results: Measurements, name: str, found: list[_Evidence]) -> Verdict:
-    """Judge a setting that is not known to be worse, by the loss that could hide."""
-    if any(x.margin is None for x in found):
-        advice = "the app fixes its own" if results.has_fixed_seed else "pass --seeds 3"
-        text = f"{name}: more seeds are needed to tell a loss from noise; {advice}."
-        return Verdict("undecided", text)
-    if unclear := [x for x in found if x.possible_loss > x.acceptable_loss]:
-        text = f"{name}: more seeds are needed, since {_describe_bound(unclear[0])}."
-        return Verdict("undecided", text)
-    if not (telling := [x for x in found if x.shows_training]):
-        text = (
-            f"{name}: more seeds or rounds are needed, since training moves no metric "
-            "beyond the noise."
+def _ask_for_direction(found: Evidence) -> str:
+    side = "higher" if found.difference > 0 else "lower"
+    option = shlex.quote(f"{found.metric.partition(' ')[2]}={side}")
+    return f"If {side} is better, pass --direction {option}."
+
+
+def _bound_loss(findings: _Findings) -> tuple[_Kind, str]:
+    """Judge a setting without a measurable loss, by the loss that could hide."""
+    for found in findings.evidence:
+        name = name_metric(found.metric, findings.metrics)
+        if found.margin is None:
+            return "undecided", f"Only one seed reports {name}; use more seeds."
+        if found.possible_loss > found.acceptable_loss:
+            amount = format_amount(found, found.possible_loss)
+            text = f"The noise could hide up to {amount} in {name}; use more seeds."
+            return "undecided", text
+    if not any(x.shows_training for x in findings.evidence):
+        return "undecided", (
+            "Plain Flower itself improves no metric beyond the noise; train and "
+            "evaluate for more rounds, or use more seeds."
         )
-        return Verdict("undecided", text)
-    widest = max(telling, key=lambda x: x.possible_loss / x.scale)
-    text = f"{name}: no loss is visible; {_describe_bound(widest)}."
-    return Verdict("no visible loss", text)
+    return "no visible loss", "No loss is visible."
 
 
-def _describe_bound(found: _Evidence) -> str:
-    loss = f"{found.possible_loss:.2g} in {found.metric}"
-    return f"a loss of up to {loss} could hide in the noise"
-
-
-def _describe_noise(found: _Evidence) -> str:
+def _describe_noise(found: Evidence) -> str:
     if math.isnan(found.difference):
         return "A value is not finite."
     if found.exceeds_noise:
@@ -246,7 +234,3 @@ def _describe_noise(found: _Evidence) -> str:
 
 def _describe_lost_replies(count: int) -> str:
     return f"loses {count} of the replies that plain Flower gets"
-
-
-def _leave_open(name: str, reason: str) -> Verdict:
-    return Verdict("undecided", f"{name} cannot be judged: {reason}.")

@@ -134,6 +134,8 @@ def test_an_interruption_keeps_the_finished_runs(monkeypatch, capsys):
         ("--uplink topq()", "topq"),
         ("--seeds 0", "seeds"),
         ("--bandwidth fast", "expected a link speed"),
+        ("--direction f1=higher", "expected a direction for a metric"),
+        ("--direction loss=down", 'expected "higher" or "lower"'),
         ("--share nothing", "expected an existing path"),
         ("--tolerance f1=0.1", "choose from ['server loss'"),
         ("-c \"form='other'\"", "KeyError: 'other'"),

@@ -1,0 +1,189 @@
+"""Tells the effect of a setting on one metric from noise."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from itertools import pairwise
+from statistics import stdev
+
+from .direction import find_direction, is_score, is_training_metric, measure_harm
+from .effect import Pair, compute_mean, pair_last_values
+from .measurements import Measurements
+from .record import CONTROL
+
+#: The 97.5% quantiles of Student's t, by the least number of seeds that they apply to.
+_QUANTILES = {2: 12.71, 3: 4.30, 4: 3.18, 5: 2.78, 6: 2.57, 8: 2.36, 10: 2.26, 20: 2.09}
+#: Fractions of a metric's value: a loss that does not count, and the largest one that
+#: may hide in the noise unless the metric has a tolerance.
+_NEGLIGIBLE = 0.001
+_ACCEPTABLE = 0.05
+#: Without a tolerance, only a loss above these fractions is called "worse".
+_MATTERS_IN_EVALUATION = 0.01
+_MATTERS_IN_TRAINING = 0.05
+#: The precision of a metric that has converged to 0, relative to its largest value.
+_ROUNDING = 1e-6
+#: A loss of this many times the control's largest deviation needs no more seeds.
+_OBVIOUS = 10.0
+
+
+@dataclass(frozen=True)
+class Evidence:
+    """The mean difference of one metric, and what it is judged by.
+
+    Attributes
+    ----------
+    value, scale : float
+        Plain Flower's result, and the positive size that fractions refer to.
+    points_per_unit : float, optional
+        Converts a score, such as an accuracy, to percentage points.
+    margin : float, optional
+        Half of the 95% confidence interval; None without several seeds.
+    progress : float
+        By how much plain Flower improves the metric, beyond the scatter of its curves.
+    """
+
+    metric: str
+    direction: int
+    tolerance: float | None
+    value: float
+    scale: float
+    points_per_unit: float | None
+    difference: float
+    harm: float
+    margin: float | None
+    progress: float
+    is_obvious: bool
+
+    @property
+    def measures_quality(self) -> bool:
+        """Whether the metric is known to rate the model, unlike a learning rate."""
+        return self.direction != 0 or self.tolerance is not None
+
+    @property
+    def exceeds_noise(self) -> bool:
+        """Whether noise cannot explain the loss."""
+        return self.is_obvious or (self.margin is not None and self.harm > self.margin)
+
+    @property
+    def has_measurable_loss(self) -> bool:
+        """Whether the loss is neither noise nor negligible."""
+        negligible = min(_NEGLIGIBLE * self.scale, self.acceptable_loss)
+        return self.exceeds_noise and self.harm > negligible
+
+    @property
+    def matters(self) -> bool:
+        """Whether the loss is large enough to choose another setting, if it is real."""
+        if self.tolerance is not None:
+            return self.harm > self.tolerance
+        if not self.direction:  # a finite change may be a gain
+            return math.isnan(self.difference)
+        if is_training_metric(self.metric):
+            return self.harm > _MATTERS_IN_TRAINING * self.scale
+        return self.harm > _MATTERS_IN_EVALUATION * self.scale
+
+    @property
+    def possible_loss(self) -> float:
+        """The largest loss within the confidence interval."""
+        return math.inf if self.margin is None else max(self.harm + self.margin, 0.0)
+
+    @property
+    def acceptable_loss(self) -> float:
+        """The largest possible loss of a setting that is cleared."""
+        return _ACCEPTABLE * self.scale if self.tolerance is None else self.tolerance
+
+    @property
+    def shows_training(self) -> bool:
+        """Whether a setting that prevents all training would stand out."""
+        hidden = max(2 * self.possible_loss, _NEGLIGIBLE * self.scale)
+        return self.measures_quality and self.progress > hidden
+
+
+def weigh_metric(results: Measurements, pairs: list[Pair], metric: str) -> Evidence:
+    """Return what pairs of runs show about a metric that both runs report."""
+    values = pair_last_values(pairs, metric)
+    gaps = [new - old for old, new in values]
+    curves = [
+        [value for _, value in sorted(curve.items()) if math.isfinite(value)]
+        for plain, _ in pairs
+        if (curve := plain.curves.get(metric))
+    ]
+    largest = max((value for curve in curves for value in curve), default=0.0)
+    scale = max(
+        compute_mean(abs(old) for old, _ in values),
+        _ROUNDING / _NEGLIGIBLE * max(map(abs, curves[0]), default=0.0),
+        math.ulp(1.0),
+    )
+    is_finite = all(map(math.isfinite, gaps))
+    difference = compute_mean(gaps) if is_finite else math.nan
+    margin = None
+    if is_finite and len(gaps) > 1 and not results.has_fixed_seed:
+        margin = _compute_margin(results, metric, gaps)
+    direction = find_direction(metric, results.directions)
+    signs = [direction] if direction else [1, -1]
+    least_harm = min(measure_harm(metric, gap, results.directions) for gap in gaps)
+    obvious = max(_OBVIOUS * _find_deviation(results, metric), _ACCEPTABLE * scale)
+    return Evidence(
+        metric,
+        direction,
+        tolerance=results.match_tolerances().get(metric),
+        value=compute_mean(old for old, _ in values),
+        scale=scale,
+        points_per_unit=_find_points_per_unit(metric, largest),
+        difference=difference,
+        harm=measure_harm(metric, difference, results.directions),
+        margin=margin,
+        progress=max(_measure_progress(curves, sign) for sign in signs),
+        is_obvious=not is_finite or least_harm > obvious,
+    )
+
+
+def _find_points_per_unit(metric: str, largest: float) -> float | None:
+    """Return 100 for a score that is a fraction, and 1 for a percentage."""
+    largest /= 1 + _ROUNDING
+    if not is_score(metric) or largest > 100:
+        return None
+    return 100.0 if largest <= 1 else 1.0
+
+
+def _measure_progress(curves: list[list[float]], direction: int) -> float:
+    """Return the smallest improvement of any seed's curve, less twice the scatter.
+
+    The scatter is the size of the steps in the wrong direction. A short curve may have
+    none by chance, so the seeds must also agree in their gains or in their results.
+    """
+    if not all(curves):
+        return 0.0
+    gains = [direction * (curve[-1] - curve[0]) for curve in curves]
+    steps = (direction * (b - a) for curve in curves for a, b in pairwise(curve))
+    setbacks = [step for step in steps if step < 0]
+    scatter = math.hypot(*setbacks) / math.sqrt(len(setbacks)) if setbacks else 0.0
+    if len(curves) > 1:
+        between_seeds = min(stdev(gains), stdev(curve[-1] for curve in curves))
+        scatter = max(scatter, between_seeds)
+    return min(gains) - 2 * scatter
+
+
+def _compute_margin(results: Measurements, metric: str, gaps: list[float]) -> float:
+    """Return half of the confidence interval of the mean difference.
+
+    A few differences can agree by chance, so the control's spread is the minimum. Its
+    mean is ignored: a control that is harmed excuses nothing.
+    """
+    spread = stdev(gaps)
+    values = pair_last_values(results.list_pairs(CONTROL), metric)
+    noise = [new - old for old, new in values if math.isfinite(new - old)]
+    if len(noise) > 1:
+        spread = max(spread, stdev(noise))
+    quantile = min(value for count, value in _QUANTILES.items() if count <= len(gaps))
+    return quantile * spread / math.sqrt(len(gaps))
+
+
+def _find_deviation(results: Measurements, metric: str) -> float:
+    """Return how far the control has moved a metric in any round; inf if unknown."""
+    gaps = [
+        abs(control.curves.get(metric, {}).get(round_, math.nan) - value)
+        for plain, control in results.list_pairs(CONTROL)
+        for round_, value in plain.curves.get(metric, {}).items()
+    ]
+    return max(gaps) if gaps and all(map(math.isfinite, gaps)) else math.inf

@@ -1,0 +1,166 @@
+"""What clears a setting, and what its verdict says, on curves with chosen values."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from matplotlib import colormaps, image
+from matplotlib.figure import Figure
+
+from fl_lowrank.compare import Comparison
+from fl_lowrank.compare.record import PLAIN, Call, RunRecord
+
+
+def create_runs(seeds, size):
+    return [
+        RunRecord(
+            [Call(round_, 0, "train", size, size) for round_ in (1, 2)],
+            {name: dict(enumerate(map(float, x), 1)) for name, x in curves.items()},
+            {"mod": 0, "server": 0},
+            checksum=seed,
+        )
+        for seed, curves in enumerate(seeds)
+    ]
+
+
+def compare(plain, compressed, **options):
+    """Compare two lists, which hold the curves of each seed."""
+    runs = {PLAIN: create_runs(plain, 50_000), "default": create_runs(compressed, 1000)}
+    settings = {"default": {"preset": "default"}}
+    return Comparison(1, settings, runs=runs, control_runs=runs[PLAIN], **options)
+
+
+def judge(metric, old, new, seeds=3, **options):
+    comparison = compare([{metric: old}] * seeds, [{metric: new}] * seeds, **options)
+    return comparison.verdicts["default"]
+
+
+def test_a_sentence_has_the_saving_the_main_metric_and_any_measurable_loss():
+    plain = {"evaluate accuracy": [0.5, 0.9], "train train_loss": [2, 1]}
+    compressed = [
+        {"evaluate accuracy": [0.5, last], "train train_loss": [2, 1.011]}
+        for last in (0.897, 0.899, 0.901)
+    ]
+    verdict = compare([plain] * 3, compressed).verdicts["default"]
+    assert verdict.kind == "worse"
+    assert verdict.sentence == (
+        "default: 50x less traffic. Accuracy is 0.1 points lower, within the noise "
+        "(±0.5 points). The training loss is 1.1% higher."
+    )
+
+
+@pytest.mark.parametrize(
+    ("metric", "last", "tolerances", "matters"),
+    [
+        ("server loss", 1.009, {}, False),
+        ("server loss", 1.011, {}, True),
+        ("train loss", 1.049, {}, False),
+        ("train loss", 1.051, {}, True),
+        ("train val_loss", 1.011, {}, True),
+        ("server loss", 1.2, {"loss": 0.3}, False),
+        ("train loss", 1.002, {"loss": 0.001}, True),
+    ],
+)
+def test_only_a_loss_that_matters_is_called_worse(metric, last, tolerances, matters):
+    verdict = judge(metric, [2, 1], [2, last], tolerances=tolerances)
+    assert verdict.kind == "worse"
+    assert ("worse" in verdict.sentence) == matters
+    assert ("try --uplink" in verdict.sentence) == matters
+
+
+@pytest.mark.parametrize(
+    ("last", "advice"), [(1, "default instead"), (1.5, "--uplink")]
+)
+def test_the_setting_to_try_has_done_no_harm(last, advice):
+    comparison = compare([{"server loss": [2, 1]}], [{"server loss": [2, last]}])
+    comparison.runs["compact"] = create_runs([{"server loss": [2, 2]}], 100)
+    assert f"try {advice}" in comparison.verdicts["compact"].sentence
+
+
+@pytest.mark.parametrize(
+    ("metric", "old", "new", "words"),
+    [
+        ("server accuracy", 0.9, 0.899, "Accuracy is 0.1 points lower"),
+        ("server accuracy", 90, 89.9, "Accuracy is 0.1 points lower"),
+        ("server psnr", 30, 33, "The psnr is 10.0% higher"),
+        ("server reward", -10, -11, "The reward is 10.0% lower"),
+        ("server loss", 0, 0.2, "The loss is 0.2 instead of 0"),
+        ("server loss", 0, 0, "The loss is the same"),
+    ],
+)
+def test_one_run_gives_its_difference(metric, old, new, words):
+    sentence = judge(metric, [0.5, old], [0.5, new], seeds=1).sentence
+    assert sentence.startswith(f"default: 50x less traffic. {words}")
+    assert "one run" in sentence
+
+
+def test_an_app_with_fixed_seeds_is_told_to_remove_them():
+    comparison = compare(*[[{"server loss": [2, 1]}] * 2] * 2)
+    comparison.runs[PLAIN][1].checksum = 0
+    assert "remove the app's fixed seeds" in comparison.verdicts["default"].sentence
+
+
+@pytest.mark.parametrize(
+    ("metric", "curve", "options", "is_cleared"),
+    [
+        ("train lr", [3, 2, 1], {}, False),
+        ("train cost", [3, 2, 1], {"directions": {"cost": "lower"}}, True),
+        ("train cost", [3, 2, 1], {"tolerances": {"cost": 0.1}}, True),
+        ("server loss", [3, 1.5, 1.7, 1, 1.1], {}, True),
+        ("server loss", [1, 2, 3], {}, False),
+        ("server loss", [2, 1, 3, 1.5], {}, False),
+        ("server loss", [1, 1 - 1e-7], {}, False),
+        ("server loss", [1], {}, False),
+    ],
+)
+def test_only_an_improving_quality_clears(metric, curve, options, is_cleared):
+    kind = judge(metric, curve, curve, **options).kind
+    assert kind == ("no visible loss" if is_cleared else "undecided")
+
+
+@pytest.mark.parametrize("num_rounds", [2, 3, 10, 100])
+def test_the_scatter_of_sampled_clients_rarely_passes_for_progress(num_rounds):
+    kinds = []
+    for curves in np.random.default_rng(0).normal(1.5, 0.2, (200, 3, num_rounds)):
+        seeds = [{"train loss": curve} for curve in curves]
+        kinds.append(compare(seeds, seeds).verdicts["default"].kind)
+    assert kinds.count("no visible loss") <= 0.05 * len(kinds)
+
+
+def test_a_declared_direction_tells_a_gain_from_a_loss():
+    seeds = [[{"server net profit": [1, last]}] * 3 for last in (2, 3)]
+    sentence = compare(*seeds).verdicts["default"].sentence
+    assert "--direction 'net profit=higher'" in sentence
+    assert "worse" not in sentence
+    comparison = compare(*seeds, tolerances={"net profit": 0.1})
+    comparison.directions["net profit"] = "higher"
+    assert not comparison.list_violations()
+    comparison.directions["server net profit"] = "lower"
+    assert comparison.list_violations()
+
+
+def test_a_constant_metric_has_no_row_or_plot_unless_a_setting_moves_it(tmp_path):
+    plain = {"server loss": [0.3, 0.1 + 0.2], "server accuracy": [1, 1]}
+    comparison = compare([plain], [plain | {"server accuracy": [0.5, 0.5]}])
+    comparison.save(tmp_path)
+    table = str(comparison).split("\n\n")[1]
+    assert "server accuracy" in table
+    assert "server loss" not in table
+    assert "server loss" in comparison.effects[PLAIN].metrics
+    assert [path.stem for path in tmp_path.glob("*.png")] == ["server-accuracy"]
+
+
+@pytest.mark.parametrize("curve", [[1], [2, 1]])
+def test_equal_curves_are_visible_at_whole_rounds(curve, tmp_path, monkeypatch):
+    figures = []
+
+    def save(figure, *args, savefig=Figure.savefig, **kwargs):
+        figures.append(figure)
+        savefig(figure, *args, **kwargs)
+
+    monkeypatch.setattr(Figure, "savefig", save)
+    compare(*[[{"server loss": curve}]] * 2).save(tmp_path)
+    assert all(tick == round(tick) for tick in figures[0].axes[0].get_xticks())
+    panel = image.imread(tmp_path / "server-loss.png")[:330, :550, :3]
+    for color in colormaps["tab10"].colors[:3]:
+        assert np.isclose(panel, color, atol=0.01).all(axis=2).sum() > 10

@@ -76,6 +76,7 @@ def pair_legacy_api(
         if not hasattr(strategy := vars(owner)["strategy"], "aggregate_fit"):
             return strategy
         if id(strategy) not in wrappers:
+            record.is_legacy = True
             wrapper = wrap_strategy(strategy)
             wrappers[id(strategy)] = wrappers[id(wrapper)] = wrapper
             for handler in (configure_fit, evaluate):

@@ -4,9 +4,16 @@ from __future__ import annotations
 
 import textwrap
 from collections.abc import Iterator, Mapping
+from typing import Any
 
 from fl_lowrank.strategies.advice import format_array_table
-from fl_lowrank.strategies.ledger import format_size
+from fl_lowrank.strategies.initial_cost import (
+    NOTABLE_SHARE,
+    SEED_ADVICE,
+    InitialCost,
+    estimate_initial_cost,
+)
+from fl_lowrank.strategies.ledger import Entry, Purpose, format_size
 
 from .effect import Effect
 from .measurements import Measurements
@@ -18,7 +25,6 @@ _GOOD_RATIO = 10.0
 #: A lower one is not worth a change to the app.
 USEFUL_RATIO = 1.2
 _NUM_ARRAYS = 4
-_DOMINANT_SHARE = 0.5
 #: Flower's own overhead exceeds messages of up to this size.
 _TINY_BYTES = 2000
 _PRECISE = "waterfill(nmse=0.0001)"
@@ -35,9 +41,10 @@ def list_next_steps(
         size = format_size(_TINY_BYTES)
         yield f"No message exceeds {size}, so this app does not need compression."
         return
-    rows = sorted(run.arrays, key=lambda row: -row["bytes"])[:_NUM_ARRAYS]
-    rows = [row for row in rows if row["bytes"]]
-    if effects[names[0]].ratio < _GOOD_RATIO and rows:
+    rows = _select_costly_arrays(run)
+    # If only the initial model keeps the ratio low, its own advice says more.
+    ratio = _predict_ratio(plain, run) or effects[names[0]].ratio
+    if ratio < _GOOD_RATIO and rows:
         lines = [
             f"With {names[0]}, the ratio is below {_GOOD_RATIO:g}x. Costliest arrays:"
         ]
@@ -46,9 +53,12 @@ def list_next_steps(
         yield "\n".join(lines)
     if useful := [name for name in names if effects[name].ratio > USEFUL_RATIO]:
         yield "\n".join(_list_lines(plain, {n: comparison.settings[n] for n in useful}))
-        yield from _advise_initial_arrays(comparison.list_pairs(useful[0])[0][1])
     else:
         yield "None of these settings saves much traffic in this app."
+    for name in names:
+        if lines := list(_advise_initial_model(name, *comparison.list_pairs(name)[0])):
+            yield "\n".join(lines)
+            break
 
 
 def suggest_untried_setting(comparison: Measurements) -> str:
@@ -86,14 +96,66 @@ def _list_lines(
             yield f"  {target} = {wrapper}({target}{option})"
 
 
-def _advise_initial_arrays(run: RunRecord) -> Iterator[str]:
-    """Yield a remedy if the clients' first models are most of the downlink."""
-    calls = [x for x in run.calls if x.kind.startswith(("train", "evaluate"))]
-    first = sum({call.client: call.bytes_down for call in reversed(calls)}.values())
-    share = first / sum(call.bytes_down for call in run.calls)
-    if share > _DOMINANT_SHARE:
-        start = "CompressionMod(" if run.has_client_app else "CompressedClient(client, "
-        yield (
-            f"First models are {share:.0%} of the downlink. If clients can build or "
-            f"load the initial model:\n  {start}initial_arrays=model)"
-        )
+def _select_costly_arrays(run: RunRecord) -> list[dict[str, Any]]:
+    """Return the costliest arrays of all federations, each with its costliest plan."""
+    plans: dict[tuple[str, ...], dict[str, Any]] = {}
+    for row in run.arrays:
+        key = row["direction"], row["array"], row["mode"], row["explanation"]
+        total = plans.setdefault(key, row | {"bytes": 0, "bytes_dense": 0})
+        total["bytes"] += row["bytes"]
+        total["bytes_dense"] += row["bytes_dense"]
+    arrays: dict[tuple[str, str], dict[str, Any]] = {}
+    for row in sorted(plans.values(), key=lambda row: -row["bytes"]):
+        arrays.setdefault((row["direction"], row["array"]), row)
+    return [row for row in arrays.values() if row["bytes"]][:_NUM_ARRAYS]
+
+
+def _estimate_initial_cost(run: RunRecord) -> InitialCost:
+    entries = []
+    for call in run.calls:
+        purpose: Purpose = "train" if call.kind.startswith("train") else "evaluate"
+        key = call.round, str(call.client)
+        entries.append(Entry(*key, "up", purpose, call.bytes_up, 0))
+        if call.kind.startswith(purpose):  # other requests hold no model
+            entries.append(Entry(*key, "down", purpose, call.bytes_down, 0))
+    return estimate_initial_cost(entries, run.arrays)
+
+
+def _predict_ratio(plain: RunRecord, run: RunRecord) -> float | None:
+    """Return the ratio without the initial model; None if that model costs little."""
+    cost = _estimate_initial_cost(run)
+    total = run.count_bytes()
+    if not NOTABLE_SHARE * total < sum(cost) < total:
+        return None
+    return (plain.count_bytes() - cost.up) / (total - sum(cost))
+
+
+def _advise_initial_model(name: str, plain: RunRecord, run: RunRecord) -> Iterator[str]:
+    """Yield the share of a costly initial model, and the lines that avoid it."""
+    if (ratio := _predict_ratio(plain, run)) is None:
+        return
+    cost = _estimate_initial_cost(run)
+    yield textwrap.fill(
+        f"With {name}, the initial model is {sum(cost) / run.count_bytes():.0%} of the "
+        f"bytes.{_describe_later_rounds(plain, run)} If the server and the clients can "
+        f"each build or load that model, the total ratio rises to about {ratio:.0f}x:",
+        WIDTH,
+    )
+    if run.is_legacy or cost.up:
+        yield "  from flwr.common import ndarrays_to_parameters"
+        yield "  FedAvg(..., initial_parameters=ndarrays_to_parameters(weights))"
+    if run.has_client_app:
+        yield "  CompressionMod(initial_arrays=model)"
+    else:
+        yield "  CompressedClient(client, initial_arrays=model)"
+    yield textwrap.fill(f"{SEED_ADVICE}.", WIDTH)
+
+
+def _describe_later_rounds(plain: RunRecord, run: RunRecord) -> str:
+    """Give the ratio after the round that refines the first clients' model, if any."""
+    evaluates = any(x.round == 1 and x.kind.startswith("evaluate") for x in run.calls)
+    last = 1 if evaluates else 2
+    if min(plain.num_rounds, run.num_rounds) <= last:
+        return ""
+    ratio = plain.count_bytes(last) / run.count_bytes(last)
+    return f" The later rounds, from round {last + 1} on, have a ratio of {ratio:.1f}x."

@@ -85,6 +85,8 @@ class RunRecord:
     has_client_app, has_wrapper : bool
         Whether a ClientApp exists that can take a mod, and whether the server has run
         ``Compressed`` or ``CompressedGrid``.
+    is_legacy : bool
+        Whether the server has a strategy of the legacy API.
     """
 
     calls: list[Call] = field(default_factory=list, repr=False)
@@ -103,6 +105,7 @@ class RunRecord:
     num_federations: int = 0
     has_client_app: bool = True
     has_wrapper: bool = False
+    is_legacy: bool = False
 
     @property
     def num_rounds(self) -> int:

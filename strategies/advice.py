@@ -15,6 +15,7 @@ from fl_lowrank.plan.costs import ArrayCost
 from fl_lowrank.plan.rules import REASONS, USUAL_REASONS, Reason
 
 from .error_floor import WINDOW, ErrorFloorDetector
+from .initial_cost import NOTABLE_SHARE, SEED_ADVICE, estimate_initial_cost
 from .ledger import Direction, Ledger, format_size
 from .replies import ParsedReply
 
@@ -66,8 +67,8 @@ _VARIATES = (
 )
 _INITIAL_MODEL = (
     "%s: the initial model makes up %s of the %s that were sent. If clients can build "
-    "or load it themselves, write %s; the overall ratio would have been about %.0fx "
-    "or more, unless clients join late"
+    "or load it themselves, write %s; the overall ratio would have been about %.0fx, "
+    f"unless clients join late. {SEED_ADVICE}"
 )
 _NO_REPLAYS = (
     "%s: clients that have attended different rounds need separate encodings of each "
@@ -90,7 +91,10 @@ _LARGE_VALUES = (
 #: Fewer bytes of values per message are below Flower's own overhead.
 _MIN_VALUE_BYTES = 1000
 _MOD_LINE = "CompressionMod(initial_arrays=model)"
-_LEGACY_LINE = "CompressedClient(client, initial_arrays=model)"
+_LEGACY_LINE = (
+    "CompressedClient(client, initial_arrays=model), and give the strategy the same "
+    "model as initial_parameters"
+)
 _LOW_RATIO = "%s: %s. These arrays cost most; ledger.arrays() lists all of them.\n%s"
 #: A direction with a lower compression ratio is explained.
 _MIN_RATIO = 5.0
@@ -269,28 +273,32 @@ class Advice:
         if self._summary == last:
             return
         low = self._list_low_ratios(ledger)
-        rows = ledger.arrays()
-        sent_up, dense_up = ledger.count_traffic("up")
-        sent_down, dense_down = ledger.count_traffic("down")
-        total = sent_up + sent_down
-        initial = ("down", Reason.INITIAL)
-        size = sum(r["bytes"] for r in rows if (r["direction"], r["reason"]) == initial)
-        if total > size > max(total // 2, _MIN_BYTES):
-            line = _LEGACY_LINE if self.is_legacy else _MOD_LINE
-            possible_ratio = (dense_up + dense_down) / (total - size)
-            self.warn_once(
-                _INITIAL_MODEL,
-                format_size(size),
-                format_size(total),
-                line,
-                possible_ratio,
-                level=INFO,
-            )
-            low.pop("down", None)  # its table would say the same
+        for direction in self._advise_initial_arrays(ledger):
+            low.pop(direction, None)  # its table would say the same
         shown = {direction: low[direction][:_NUM_ROWS] for direction in low}
         self._log_table(INFO, ledger, shown)
         self._warn_of_large_values(ledger)
         log(INFO, "Compressed: %s", self._summary)
+
+    def _advise_initial_arrays(self, ledger: Ledger) -> list[Direction]:
+        """Say how to avoid a costly initial model; return where it dominates."""
+        sent_up, dense_up = ledger.count_traffic("up")
+        sent_down, dense_down = ledger.count_traffic("down")
+        total = sent_up + sent_down
+        cost = estimate_initial_cost(ledger.entries, ledger.arrays())
+        size = cost.up + cost.down
+        if not total > size > max(NOTABLE_SHARE * total, _MIN_BYTES):
+            return []
+        self.warn_once(
+            _INITIAL_MODEL,
+            format_size(size),
+            format_size(total),
+            _LEGACY_LINE if self.is_legacy else _MOD_LINE,
+            (dense_up + dense_down - cost.up) / (total - size),
+            level=INFO,
+        )
+        is_most = {"up": 2 * cost.up > sent_up, "down": 2 * cost.down > sent_down}
+        return [direction for direction in _DIRECTION_NAMES if is_most[direction]]
 
     def _list_low_ratios(self, ledger: Ledger) -> dict[Direction, _Rows]:
         """Return the rows of each direction with a low ratio that is not explained."""

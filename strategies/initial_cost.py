@@ -1,0 +1,73 @@
+"""Estimates what the initial model has cost, for the log and for ``compare``."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from statistics import median
+from typing import Any, NamedTuple
+
+from fl_lowrank.downlink.precision import START_RATIO
+from fl_lowrank.plan.rules import Reason
+
+from .ledger import Entry
+
+#: Above this share of all bytes, the initial model is worth a change to the app.
+NOTABLE_SHARE = 1 / 3
+SEED_ADVICE = (
+    "New layers and adapters need a common seed: call torch.manual_seed(0) before the "
+    "server and the clients create them"
+)
+
+
+class InitialCost(NamedTuple):
+    """The bytes of the initial model: from a client, and to all, with refinements."""
+
+    up: int
+    down: int
+
+
+def estimate_initial_cost(
+    entries: Sequence[Entry], rows: Sequence[dict[str, Any]]
+) -> InitialCost:
+    """Estimate the bytes that a run saves if all its parties have the initial model.
+
+    A client's second model also corrects the rounding of its first one, and so exceeds
+    a usual delta. That excess counts as the refinement. The ``rows`` of
+    `Ledger.arrays`, if any, tell which first messages were deltas already.
+    """
+    replies = [x for x in entries if x.direction == "up"]
+    downloads = _list_downloads(entries)
+    if rows:
+        upload = _count_initial_bytes(rows, "up")
+        first = _count_initial_bytes(rows, "down")
+    else:
+        upload = sum(x.size_bytes for x in replies if x.round == 0)
+        first = sum(sizes[0] for sizes in downloads)
+    updates = [x.size_bytes for x in replies if x.purpose == "train"]
+    usual = _estimate_usual_delta(downloads, updates)
+    excess = sum(max(sizes[1] - usual, 0) for sizes in downloads if len(sizes) > 1)
+    # Together, both messages take at most the bytes of the uncompressed arrays.
+    return InitialCost(upload, round(min(first + excess, first / START_RATIO)))
+
+
+def _count_initial_bytes(rows: Iterable[dict[str, Any]], direction: str) -> int:
+    kind = direction, Reason.INITIAL
+    return sum(x["bytes"] for x in rows if (x["direction"], x["reason"]) == kind)
+
+
+def _list_downloads(entries: Iterable[Entry]) -> list[list[int]]:
+    """Return for each client the bytes of each global model that it was sent."""
+    sizes = defaultdict[str, Counter[int]](Counter)
+    for entry in entries:
+        if entry.direction == "down" and entry.size_bytes:
+            # A round trains the model that the previous round has evaluated.
+            version = entry.round - 1 if entry.purpose == "train" else entry.round
+            sizes[entry.client][version] += entry.size_bytes
+    return [list(by_version.values()) for by_version in sizes.values()]
+
+
+def _estimate_usual_delta(downloads: list[list[int]], updates: list[int]) -> float:
+    """Return the size of a client's third model; in a shorter run, of an update."""
+    thirds = [sizes[2] for sizes in downloads if len(sizes) > 2]
+    return median(thirds or updates or [0])

@@ -1,0 +1,84 @@
+"""The advice on the initial model and on costly arrays, in the report and the log."""
+
+from __future__ import annotations
+
+import logging
+import re
+
+import numpy as np
+import pytest
+from flwr.client import NumPyClient
+from flwr.clientapp import ClientApp
+from flwr.common import ndarrays_to_parameters
+from flwr.server import ServerConfig
+from flwr.server.strategy import FedAvg
+
+from fl_lowrank.clients import CompressionMod
+from fl_lowrank.compare import Comparison
+from fl_lowrank.compare.legacy import run_server
+from fl_lowrank.compare.pairing import Pairing
+from fl_lowrank.compare.record import PLAIN
+from fl_lowrank.strategies.initial_cost import estimate_initial_cost
+from fl_lowrank.strategies.ledger import Entry
+
+START = [np.random.default_rng(0).normal(size=(300, 200)).astype("f")]
+
+
+class Tuner(NumPyClient):
+    def get_parameters(self, config):
+        return START
+
+    def fit(self, parameters, config):
+        step = np.random.default_rng().normal(size=START[0].shape).astype("f")
+        return [parameters[0] + step / 1000], 1, {}
+
+    def evaluate(self, parameters, config):
+        return float(parameters[0].std()), 1, {}
+
+
+def compare(*, on_server, on_clients, num_federations=1, **settings):
+    """Fine-tune a model, which the server or the clients may be given."""
+    runs = {}
+    for name, arguments in {PLAIN: None, "x": settings}.items():
+        mod = CompressionMod(initial_arrays=START if on_clients else None)
+        app = ClientApp(lambda context: Tuner().to_client(), mods=[mod])
+        parameters = ndarrays_to_parameters(START) if on_server else None
+        with Pairing(arguments, 0) as pairing:
+            for _ in range(num_federations):
+                strategy = FedAvg(initial_parameters=parameters)
+                parts = {"strategy": strategy, "config": ServerConfig(3)}
+                run_server(pairing.connect(app, 2, adds_mod=False), parts)
+        runs[name] = [pairing.record]
+    return Comparison(2, {"x": settings}, runs=runs)
+
+
+@pytest.mark.parametrize("on_server", [False, True])
+def test_following_the_advice_gives_the_predicted_ratio(on_server, caplog):
+    advised = compare(on_server=True, on_clients=True)
+    assert "initial model" not in str(advised)
+    caplog.set_level(logging.INFO, "flwr")
+    caplog.clear()
+    report = " ".join(str(compare(on_server=on_server, on_clients=False)).split())
+    assert "The later rounds" in report
+    for text in (report, caplog.text):
+        for words in ("initial_parameters", "initial_arrays=model", "common seed"):
+            assert words in text
+        predicted = int(re.search(r"about (\d+)x", text)[1])
+        assert predicted == pytest.approx(advised.effects["x"].ratio, rel=0.2)
+
+
+def test_the_refinement_is_the_excess_of_the_second_model():
+    entries = [Entry(0, "a", "up", "evaluate", 500, 0)]
+    for round_, (train, evaluate) in enumerate([(100, 90), (1, 30), (1, 20)], 1):
+        entries.append(Entry(round_, "a", "down", "train", train, 0))
+        entries.append(Entry(round_, "a", "down", "evaluate", evaluate, 0))
+    assert estimate_initial_cost(entries, []) == (500, 100 + 60)
+
+
+def test_a_costly_array_is_listed_once_for_all_federations():
+    comparison = compare(
+        on_server=True, on_clients=False, num_federations=2, uplink="f16()"
+    )
+    rows = re.findall(r"^  (\w+link) +'0' +(\S+ \S+)", str(comparison), re.MULTILINE)
+    assert sorted(direction for direction, _ in rows) == ["downlink", "uplink"]
+    assert dict(rows)["uplink"] == "1.44 MB"  # 12 updates of 120 kB

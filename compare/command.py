@@ -96,7 +96,7 @@ def _create_parser() -> argparse.ArgumentParser:
         metavar="METRIC=higher|lower",
         help="which is better, for a metric with an unusual name, e.g. profit=higher")
     add_list("--share", metavar="PATH",
-        help="use this path of the app's folder in place, instead of a copy per run")
+        help="use this path in place, instead of a copy per run, e.g. data or ../data")
     add("--json", action="store_true", help="print JSON instead of the table")
     add("--out", metavar="FOLDER", help="write the table, JSON, plots and logs there")
     # fmt: on

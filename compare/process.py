@@ -103,6 +103,7 @@ def run_job(
     with scratch, ExitStack() as stack:
         folder = Path(scratch.name).resolve()
         copy = workspace.copy_to(folder / "app")
+        stack.callback(workspace.check_neighbors, folder)
         relocation = Relocation(workspace.folder, copy, frozenset(workspace.skipped))
         environment = _prepare_folder(folder, job, relocation)
         log = log or folder / "run.log"

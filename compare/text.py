@@ -139,10 +139,11 @@ def list_alerts(comparison: Measurements) -> Iterator[str]:
 
 
 def describe_changes(files: list[str]) -> str:
-    """Name the files that have changed in the app's original folder."""
+    """Name the files that have changed in or next to the app's original folder."""
     return (
-        f"The app's original folder changed during the runs: {_join_names(files)}. "
-        "If the app writes there, one run can affect the next; use relative paths."
+        f"Your original files changed during the runs: {_join_names(files)}. "
+        "If the app writes there, one run can affect the next; use relative paths "
+        "within its folder."
     )
 
 

@@ -16,6 +16,7 @@ from typing import Any
 
 from fl_lowrank.strategies.ledger import format_size
 
+from .neighbors import Neighbors
 from .record import AppError
 
 _SKIPPED = frozenset((".git", "__pycache__", "node_modules"))
@@ -66,19 +67,25 @@ def is_absolute_path(value: object) -> bool:
 class Workspace:
     """Lists a folder once, and copies it for each run.
 
-    ``shared`` names paths in the folder that are linked instead of copied.
+    ``shared`` names paths in or next to the folder that are linked instead of copied.
     """
 
     def __init__(self, folder: Path, shared: Iterable[str | Path]) -> None:
         self.folder = folder
         self.size = 0
         self._shared = {Path(os.path.normpath(folder / path)) for path in shared}
+        parents = folder.parents[:_NUM_PARENTS]
+        self._top = parents[-1] if parents else folder
         for path in self._shared:
-            if not (path.exists() and path.is_relative_to(folder)):
+            is_reached = path.is_relative_to(self._top) and path not in parents
+            if not (path.exists() and is_reached):
                 raise AppError(
-                    f"--share: expected an existing path in {folder}, found {path}; "
-                    "create it, or name it relative to the app's folder"
+                    f"--share: expected an existing path in or next to {folder}, found "
+                    f"{path}; create it, or name it relative to the app's folder"
                 )
+        mirrored = () if folder in self._shared else parents
+        self._neighbors = Neighbors(folder, mirrored, self._shared)
+        self._changed_neighbors: set[Path] = set()
         max_size = shutil.disk_usage(tempfile.gettempdir()).free // 2
         self.skipped: set[Path] = set()
         self._states: dict[Path, tuple[int, int] | None] = {}
@@ -111,23 +118,31 @@ class Workspace:
                     else:
                         yield from self._walk(entry, ancestors | {real})
 
+    def check_neighbors(self, scratch: Path) -> None:
+        """Note what a run has changed next to the folder, while its copy exists."""
+        self._changed_neighbors |= self._neighbors.find_changes(scratch)
+
     def list_changes(self, ignored: Path | None = None) -> list[str]:
-        """Name what has been added, changed or removed in the original folder."""
+        """Name what has been added, changed or removed in the folder, or next to it."""
         now = set(self._walk(self.folder, frozenset(self.folder.parents)))
-        paths = {path for path, _ in now ^ self._states.items()}
+        paths = {
+            path for path, _ in now ^ self._states.items()
+        } | self._changed_neighbors
         if ignored is not None:
             paths = {path for path in paths if not path.is_relative_to(ignored)}
         changed = (path for path in paths if not _is_own_output(path))
-        return sorted(path.relative_to(self.folder).as_posix() for path in changed)
+        return sorted(Path(os.path.relpath(x, self.folder)).as_posix() for x in changed)
 
     def copy_to(self, root: Path) -> Path:
         """Copy the folder to a place below ``root``, and return that place."""
         if self.folder in self._shared:
             return self.folder
-        parents = self.folder.parents[:_NUM_PARENTS]
-        top = parents[-1] if parents else self.folder
+
+        def locate(path: Path) -> Path:
+            return root / path.relative_to(self._top)
+
         for path in self._states:
-            copy = root / path.relative_to(top)
+            copy = locate(path)
             if path in self._shared:
                 _link_or_copy(path, copy)
             elif path.is_dir():
@@ -135,11 +150,8 @@ class Workspace:
             else:
                 with suppress(FileNotFoundError, PermissionError):
                     shutil.copy2(path, copy)
-        for parent in parents:
-            with suppress(OSError):
-                for path in set(parent.iterdir()) - {self.folder, *parents}:
-                    (root / path.relative_to(top)).symlink_to(path, path.is_dir())
-        return root / self.folder.relative_to(top)
+        self._neighbors.mirror(locate)
+        return locate(self.folder)
 
 
 def _link_or_copy(path: Path, target: Path) -> None:

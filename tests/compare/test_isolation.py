@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 from pathlib import Path
 
 import pytest
 
-from fl_lowrank.compare import compare_app
+from fl_lowrank.compare import compare_app, neighbors
 from fl_lowrank.compare.app import pack_app
 from fl_lowrank.compare.job import Job
 from fl_lowrank.compare.process import run_job
@@ -35,6 +36,55 @@ def test_a_copy_protects_all_but_the_shared_paths(tmp_path):
     assert (app / "results/model.pt").read_text() == "an earlier result"
     assert (app / "data/download").exists()
     assert not (copy / "env").exists()
+
+
+def write_files(folder, names, text="old"):
+    for name in names:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+
+
+@posix_only("symbolic links")
+def test_a_neighbor_is_kept_or_named_unless_it_is_shared(tmp_path, monkeypatch):
+    monkeypatch.setattr(neighbors, "_MAX_FILE_BYTES", 10)
+    monkeypatch.setattr(neighbors, "_MAX_ENTRIES", 5)
+    app = tmp_path / "a/b/app"
+    write_app(app)
+    kept = ["../results/history.txt", "../log.txt", "../../results/1/history.txt"]
+    write_files(app, [*kept, "../cache/0", *(f"../many/{i}/x" for i in range(5))])
+    write_files(app, ["../results/model.pt"], "too large for a copy")
+    workspace = Workspace(app, ["../cache"])
+    copy = workspace.copy_to(tmp_path / "run/app")
+    time.sleep(0.05)  # the clock of a file system is coarse
+    assert len(list((copy / "../many").rglob("x"))) == 5
+    named = ["../many/1/x", "../many/new", "../results/model.pt"]
+    write_files(copy, [*kept, *named, "../cache/0"], "new")
+    (copy / "../many/0/x").unlink()
+    workspace.check_neighbors(tmp_path / "run")
+    assert {(app / name).read_text() for name in kept} == {"old"}
+    assert (app / "../cache/0").read_text() == "new"
+    assert workspace.list_changes() == ["../many/0", *named]
+
+
+@posix_only("symbolic links")
+def test_a_large_neighbor_is_searched_in_part_and_only_if_used(tmp_path, monkeypatch):
+    if not neighbors._records_use_of_links(tmp_path):
+        pytest.skip("this file system keeps no access times")
+    monkeypatch.setattr(neighbors, "_MAX_ENTRIES", 5)
+    monkeypatch.setattr(neighbors, "_MAX_CHECKED", 10)
+    app = tmp_path / "a/b/app"
+    write_app(app)
+    used = [f"../used/{i}" for i in range(100)]
+    other = [f"../other/{i}" for i in range(100)]
+    write_files(app, used + other)
+    workspace = Workspace(app, [])
+    copy = workspace.copy_to(tmp_path / "run/app")
+    time.sleep(0.05)
+    write_files(copy, used, "by the run")
+    write_files(app, other, "by another program")
+    workspace.check_neighbors(tmp_path / "run")
+    assert 0 < len(workspace.list_changes()) <= 10
+    assert set(workspace.list_changes()) < set(used)
 
 
 @pytest.mark.slow

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import dis
 import logging
 import re
 import sys
 import traceback
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from types import FrameType
 
 from fl_lowrank.errors import CompressionError
@@ -45,6 +47,18 @@ def read_logs(record: RunRecord) -> Iterator[None]:
 def is_normal_exit(error: BaseException) -> bool:
     """Return whether an exception ends a program with the exit code 0."""
     return isinstance(error, SystemExit) and not error.code
+
+
+def is_raised_in(error: BaseException, folder: Path) -> bool:
+    """Return whether a ``raise`` statement in a folder's code has caused an error."""
+    last = error.__traceback__
+    if last is None or isinstance(error, AssertionError):
+        return False
+    while last.tb_next is not None:
+        last = last.tb_next
+    code = last.tb_frame.f_code
+    is_statement = dis.opname[code.co_code[last.tb_lasti]] == "RAISE_VARARGS"
+    return is_statement and Path(code.co_filename).is_relative_to(folder)
 
 
 def describe_error(error: BaseException) -> str:

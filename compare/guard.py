@@ -26,6 +26,8 @@ _GUARDED = {
     "flwr.compat.client.app": ("start_client", "start_numpy_client"),
     "flwr.compat.client.grpc_client.connection": ("grpc_connection",),
     "flwr.compat.server.app": ("start_server",),
+    "flwr.compat.server.grpc_bidi": ("start_grpc_server",),
+    "flwr.compat.server.grpc_bidi.grpc_server": ("start_grpc_server",),
     "flwr.server": ("start_server",),
     "flwr.server.superlink.fleet.grpc_bidi.grpc_server": ("start_grpc_server",),
     "flwr.simulation": ("start_simulation", "run_simulation"),

@@ -15,7 +15,8 @@ from .scripts import Scripts
 class Job:
     """One run: the arguments of its `Pairing`, and what the app lacks to compress.
 
-    With ``secret``, its processes authenticate each other.
+    With ``secret``, its processes authenticate each other. ``plain_exception`` is the
+    ``caught_exception`` of the first plain run.
     """
 
     app: App | Scripts
@@ -23,6 +24,7 @@ class Job:
     seed: int
     adds_mod: bool = False
     wraps_loop: bool = False
+    plain_exception: str = ""
     secret: bytes = field(default_factory=secrets.token_bytes, repr=False)
 
     @property

@@ -149,10 +149,10 @@ class Pairing(Patches):
         if isinstance(strategy, Compressed):
             kwargs.pop("resume", None)
             kwargs.pop("evict", None)
-        if evaluate := kwargs.get("evaluate_fn"):
-            kwargs["evaluate_fn"] = self.recorder.charge("app")(evaluate)
-        self._num_starts += 1
         rounds_before = self.record.num_rounds
+        if evaluate := kwargs.get("evaluate_fn"):
+            kwargs["evaluate_fn"] = partial(self._evaluate, evaluate, rounds_before)
+        self._num_starts += 1
         self.recorder.end_round()
         with patch.object(self, "_is_started", True), self.recorder.charge("server"):
             result = self.wrap_strategy(strategy).start(*args, **kwargs)
@@ -167,6 +167,16 @@ class Pairing(Patches):
                     own = {k: v for k, v in (metrics or {}).items() if k not in added}
                     self.record.report(source, rounds_before + round_, own)
         return result
+
+    def _evaluate(
+        self, evaluate: Any, rounds_before: int, /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Record the server's metrics at once, since an early stop has no `Result`."""
+        with self.recorder.charge("app"):
+            metrics = evaluate(*args, **kwargs)
+        if isinstance(metrics, Mapping) and args and isinstance(args[0], int):
+            self.record.report("server", rounds_before + args[0], metrics)
+        return metrics
 
     def _parse_settings(self, parse: Any, /, *args: Any, **given: Any) -> Any:
         """Override the settings of a wrapper, and keep it from the app's files."""

@@ -41,7 +41,7 @@ _POLL_SECONDS = 0.2
 #: How long the threads and exit handlers of a finished app may take.
 _EXIT_SECONDS = 10.0
 _STACK_SECONDS = 2.0
-#: After this time without progress, the command shows where the app is.
+#: After this time without progress, the command says that the app is still running.
 _STALL_SECONDS = 60.0
 _NUM_LOG_LINES = 15
 
@@ -196,8 +196,7 @@ class _Watcher:
                 self._status = status
                 since = time.monotonic()
             elif time.monotonic() - since > patience:
-                position = self._describe_position()
-                self._progress.show_notice(f"For {patience:.0f} s at: {position}")
+                self._progress.show_notice(self._describe_wait(patience))
                 patience *= 4  # the app may just be slow
             self._progress.show_status(self._status)
             self._find_active_process().note_descendants()
@@ -237,6 +236,15 @@ class _Watcher:
             return self._server
         named = (x for x in self._clients if self._status.endswith(x.name))
         return next(named, self._clients[0])
+
+    def _describe_wait(self, seconds: float) -> str:
+        """Say that the app still works. A stack would look like a crash."""
+        output = self._restore_paths(self._find_active_process().read_output())
+        return (
+            f"Still running ({self._status}, for {seconds:.0f} s). Loading and "
+            "training can take long.\n"
+            f"Ctrl-C ends the app and shows where it was.\n{output}"
+        )
 
     def _describe_position(self) -> str:
         """Return the status, and the stack and output of the process that works."""

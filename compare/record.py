@@ -85,6 +85,8 @@ class RunRecord:
     has_client_app, has_wrapper : bool
         Whether a ClientApp exists that can take a mod, and whether the server has run
         ``Compressed`` or ``CompressedGrid``.
+    caught_exception : str
+        The class of the exception that has ended a federation, if the script caught it.
     is_legacy : bool
         Whether the server has a strategy of the legacy API.
     """
@@ -105,6 +107,7 @@ class RunRecord:
     num_federations: int = 0
     has_client_app: bool = True
     has_wrapper: bool = False
+    caught_exception: str = ""
     is_legacy: bool = False
 
     @property

@@ -226,7 +226,9 @@ def _run_all(
     def run_compressed(name: str, arguments: Mapping[str, Any], seed: int) -> RunRecord:
         settings = {**(arguments and DEFAULTS), **arguments, "seed": seed}
         wraps_loop = plain.has_own_loop and not plain.own_settings
-        return run(name, Job(app, settings, seed, not plain.has_mod, wraps_loop))
+        adds_mod = not plain.has_mod
+        job = Job(app, settings, seed, adds_mod, wraps_loop, plain.caught_exception)
+        return run(name, job)
 
     plain = run(PLAIN, Job(app, None, 0))
     if plain.error:

@@ -15,11 +15,19 @@ from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
+from fl_lowrank.errors import CompressionError
+
 from .app import App
 from .client import Clients
 from .client_process import Surroundings
 from .connection import RemoteClients
-from .failures import describe_error, explain_failure, is_normal_exit, read_logs
+from .failures import (
+    describe_error,
+    explain_failure,
+    is_normal_exit,
+    is_raised_in,
+    read_logs,
+)
 from .grid import PairedGrid
 from .guard import set_handlers
 from .job import Job
@@ -58,6 +66,7 @@ class ServerProcess:
                 server = app.load(ServerApp, self._relocation)
                 self._remote.connect()
                 self._run_app(app, server, self._remote)
+        if not self._record.error:  # also after ``sys.exit(0)``
             self._remote.disconnect()
         return self._record
 
@@ -72,8 +81,11 @@ class ServerProcess:
     @contextmanager
     def _record_run(self) -> Iterator[None]:
         record = self._record
-        with self._pairing, read_logs(record), self._keep_error():
-            yield
+        with self._pairing, read_logs(record):
+            try:
+                yield
+            except (Exception, SystemExit) as error:
+                self._keep_error(error)
         record.error = explain_failure(record)
         if not (record.error or record.has_wrapper or self._job.settings is None):
             record.error = (
@@ -81,15 +93,22 @@ class ServerProcess:
                 "calls its strategy, found a server that does not"
             )
 
-    @contextmanager
-    def _keep_error(self, *, reraises: bool = False) -> Iterator[None]:
-        try:
-            yield
-        except (Exception, SystemExit) as error:
-            if not (self._record.error or is_normal_exit(error)):
-                self._record.error = describe_error(error)
-            if reraises:
-                raise
+    def _keep_error(self, error: BaseException) -> None:
+        if not (self._record.error or is_normal_exit(error)):
+            self._record.error = describe_error(error)
+
+    def _may_stop_early(self, error: BaseException) -> bool:
+        """Return whether a federation has succeeded if the script catches this error.
+
+        A script that catches everything must not hide a crash that compression causes.
+        """
+        if isinstance(error, CompressionError) or not self._record.num_rounds:
+            return False
+        return (
+            self._job.settings is None
+            or type(error).__name__ == self._job.plain_exception
+            or is_raised_in(error, self._relocation.copy)
+        )
 
     @contextmanager
     def _open_grid(
@@ -100,11 +119,17 @@ class ServerProcess:
         grid = PairedGrid(clients, num_clients, self._recorder, **options)
         grid.on_request = grid.on_reply = self._recorder.add_checksum
         gc.freeze()  # collections over all modules would distort the CPU times
-        # A script may catch the error, but its run has failed all the same.
-        with self._keep_error(reraises=True):
+        try:
             yield grid
-        self._recorder.switch_account("app")
-        self._recorder.on_status("after the last round")
+        except (Exception, SystemExit) as error:
+            if not self._may_stop_early(error):
+                self._keep_error(error)
+            elif not is_normal_exit(error):
+                self._record.caught_exception = type(error).__name__
+            raise
+        finally:
+            self._recorder.switch_account("app")
+            self._recorder.on_status("after the last round")
 
     def _run_app(self, app: App, server: ServerApp, clients: Clients) -> None:
         def move_paths(config: Mapping[str, Any]) -> dict[str, Any]:

@@ -207,6 +207,14 @@ def _describe_rounds(comparison: Measurements, metrics: list[str]) -> Iterator[s
             yield f"{metric} is only reported before the global model is trained."
         elif (last := max(plain.curves[metric])) < plain.num_rounds:
             yield f"{metric} is from round {last}, the last one that reports it."
+    stops = {
+        f"{name} by {run.caught_exception} in round {run.num_rounds}": None
+        for name in comparison.runs
+        for _, run in comparison.list_pairs(name)
+        if run.caught_exception
+    }
+    if stops:
+        yield f"Ended by an exception that the script caught: {_join_names([*stops])}."
     if plain.num_federations > 1:
         yield (
             f"The script starts {plain.num_federations} federations. The table has the "

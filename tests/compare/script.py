@@ -43,6 +43,18 @@ class Client(fl.client.NumPyClient):
         return float(np.mean(parameters[0] ** 2)), 1, {}
 
 
+class Stopper(fl.server.strategy.FedAvg):
+    def __init__(self, fault):
+        super().__init__()
+        self.fault = fault
+
+    def evaluate(self, server_round, parameters):
+        if server_round == 2 and self.fault in ("stop", "uncaught"):
+            raise LookupError("converged")
+        if server_round == 2 and self.fault == "crash":
+            parameters.tensors.pop(7)
+
+
 class Server(fl.server.Server):
     def fit(self, num_rounds, timeout):
         Path(__file__).with_name("model.pt").write_text("of a trial")
@@ -59,7 +71,10 @@ def main():
     options = parser.parse_args()
     torch.manual_seed(options.client_ID)
     parts = {
-        "server": Server(client_manager=fl.server.SimpleClientManager()),
+        "server": Server(
+            client_manager=fl.server.SimpleClientManager(),
+            strategy=Stopper(options.fault),
+        ),
         "config": fl.server.ServerConfig(3),
     }
 
@@ -85,4 +100,8 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except LookupError:
+        if "--fault=uncaught" in sys.argv:
+            raise

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import shutil
 import socket
+import subprocess
+import sys
 from pathlib import Path
 
 import psutil
@@ -13,7 +16,7 @@ import pytest
 import torch
 
 from fl_lowrank.__main__ import main
-from fl_lowrank.compare import AppError, compare_app, process
+from fl_lowrank.compare import AppError, compare_app, guard, process
 from fl_lowrank.compare.job import Job
 from fl_lowrank.compare.progress import Progress
 from fl_lowrank.compare.record import PLAIN
@@ -122,11 +125,40 @@ def test_a_hanging_app_is_shown_and_leaves_no_process(address, monkeypatch):
         run_once(
             "main.py", ["start_simulation", address, "--fault=hang"], Impatient("")
         )
+    assert notices[0].startswith("Still running")
+    assert 'File "' not in "".join(notices[:-1])
     assert "round 1, client" in notices[-1]
     assert "time.sleep(200)" in notices[-1]
     pids = set(map(int, re.search(r"pids (\d+) (\d+)", notices[-1]).groups()))
     _, left = psutil.wait_procs([x for x in psutil.process_iter() if x.pid in pids], 2)
     assert all(x.status() == psutil.STATUS_ZOMBIE for x in left)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "error"),
+    [("stop", ""), ("uncaught", "converged"), ("crash", "IndexError")],
+)
+def test_a_script_may_stop_early_but_hides_no_crash(fault, error, address):
+    arguments = ["start_simulation", address, f"--fault={fault}"]
+    run = run_once("main.py", arguments, Progress(""))
+    assert run.num_rounds == 2
+    assert error in run.error
+    assert bool(run.error) == bool(error)
+
+
+def test_the_guard_covers_the_new_place_of_the_grpc_server(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("guard")
+    package = folder / "flwr/compat/server/grpc_bidi"
+    package.mkdir(parents=True)
+    (folder / "flwr/__init__.py").touch()
+    (package / "__init__.py").touch()
+    (package / "grpc_server.py").write_text("def start_grpc_server(): pass")
+    shutil.copy(guard.__file__, folder / "sitecustomize.py")
+    code = "import flwr.compat.server.grpc_bidi.grpc_server as m; m.start_grpc_server()"
+    variables = dict.fromkeys(("PYTHONPATH", guard.RUN_VARIABLE), str(folder))
+    subprocess.run([sys.executable, "-c", code], cwd=folder, env=os.environ | variables)
+    assert "could reach a real server" in (folder / "error").read_text()
 
 
 def test_commands_are_split_without_a_shell():

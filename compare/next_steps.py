@@ -125,9 +125,9 @@ def _predict_ratio(plain: RunRecord, run: RunRecord) -> float | None:
     """Return the ratio without the initial model; None if that model costs little."""
     cost = _estimate_initial_cost(run)
     total = run.count_bytes()
-    if not NOTABLE_SHARE * total < sum(cost) < total:
+    if not NOTABLE_SHARE * total < cost.total < total:
         return None
-    return (plain.count_bytes() - cost.up) / (total - sum(cost))
+    return (plain.count_bytes() - cost.up) / (total - cost.total)
 
 
 def _advise_initial_model(name: str, plain: RunRecord, run: RunRecord) -> Iterator[str]:
@@ -136,9 +136,10 @@ def _advise_initial_model(name: str, plain: RunRecord, run: RunRecord) -> Iterat
         return
     cost = _estimate_initial_cost(run)
     yield textwrap.fill(
-        f"With {name}, the initial model is {sum(cost) / run.count_bytes():.0%} of the "
-        f"bytes.{_describe_later_rounds(plain, run)} If the server and the clients can "
-        f"each build or load that model, the total ratio rises to about {ratio:.0f}x:",
+        f"With {name}, the initial model is {cost.total / run.count_bytes():.0%} of "
+        f"the bytes.{_describe_later_rounds(plain, run)} If the server and the clients "
+        "can each build or load that model, these lines raise the total ratio to "
+        f"about {ratio:.0f}x:",
         WIDTH,
     )
     if run.is_legacy or cost.up:

@@ -102,7 +102,7 @@ def compare_app(
     directions : mapping, optional
         Whether ``"higher"`` or ``"lower"`` is better, for metrics with unusual names.
     share : sequence of str
-        Paths in or next to the folder that all runs use in place, such as large datasets.
+        Paths in or next to the folder that all runs use in place, such as datasets.
     out : path, optional
         A folder for the table, the JSON, the plots, and the log of each run.
 

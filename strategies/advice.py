@@ -286,7 +286,7 @@ class Advice:
         sent_down, dense_down = ledger.count_traffic("down")
         total = sent_up + sent_down
         cost = estimate_initial_cost(ledger.entries, ledger.arrays())
-        size = cost.up + cost.down
+        size = cost.total
         if not total > size > max(NOTABLE_SHARE * total, _MIN_BYTES):
             return []
         self.warn_once(

@@ -26,6 +26,11 @@ class InitialCost(NamedTuple):
     up: int
     down: int
 
+    @property
+    def total(self) -> int:
+        """The bytes of both directions."""
+        return self.up + self.down
+
 
 def estimate_initial_cost(
     entries: Sequence[Entry], rows: Sequence[dict[str, Any]]

@@ -30,7 +30,7 @@ class Tuner(NumPyClient):
 
     def fit(self, parameters, config):
         step = np.random.default_rng().normal(size=START[0].shape).astype("f")
-        return [parameters[0] + step / 1000], 1, {}
+        return [parameters[0] + step / 100_000], 1, {}
 
     def evaluate(self, parameters, config):
         return float(parameters[0].std()), 1, {}

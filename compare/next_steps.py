@@ -135,11 +135,14 @@ def _advise_initial_model(name: str, plain: RunRecord, run: RunRecord) -> Iterat
     if (ratio := _predict_ratio(plain, run)) is None:
         return
     cost = _estimate_initial_cost(run)
+    outlook = f"about {ratio:.0f}x"
+    if _has_late_clients(run):
+        outlook = f"at most {ratio:.0f}x, since clients that join late must catch up"
     yield textwrap.fill(
         f"With {name}, the initial model is {cost.total / run.count_bytes():.0%} of "
         f"the bytes.{_describe_later_rounds(plain, run)} If the server and the clients "
-        "can each build or load that model, these lines raise the total ratio to "
-        f"about {ratio:.0f}x:",
+        "can each build or load that model, the following raises the total ratio to "
+        f"{outlook}:",
         WIDTH,
     )
     if run.is_legacy or cost.up:
@@ -150,6 +153,13 @@ def _advise_initial_model(name: str, plain: RunRecord, run: RunRecord) -> Iterat
     else:
         yield "  CompressedClient(client, initial_arrays=model)"
     yield textwrap.fill(f"{SEED_ADVICE}.", WIDTH)
+
+
+def _has_late_clients(run: RunRecord) -> bool:
+    """Return whether the first model of some client has been trained already."""
+    calls = [x for x in run.calls if x.kind.startswith(("train", "evaluate"))]
+    first = {x.client for x in calls if x.round == 1 and x.kind.startswith("train")}
+    return any(call.client not in first for call in calls)
 
 
 def _describe_later_rounds(plain: RunRecord, run: RunRecord) -> str:

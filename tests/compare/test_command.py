@@ -103,6 +103,7 @@ def test_an_app_that_is_not_repeatable_is_reported():
     comparison = compare_app(".", run_config={"fault": "entropy"}, presets="default")
     for text in ("not repeatable", "noise is unknown", "initial_arrays="):
         assert text in str(comparison)
+    assert "join late" in " ".join(str(comparison).split())
 
 
 @pytest.mark.parametrize("form", ["strategy", "server"])

@@ -7,7 +7,8 @@ import time
 
 import numpy as np
 import pytest
-from flwr.app import ArrayRecord, Error, Message, RecordDict
+from flwr.app import ArrayRecord, Error, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.compare.pairing import Pairing
@@ -87,3 +88,18 @@ def test_unseeded_generators_are_paired_but_differ_between_clients():
             grid.send_and_receive(create_messages(grid))
     assert draws[:3] == draws[3:]
     assert len(set(draws)) == 3
+
+
+def test_the_servers_metrics_survive_an_early_stop():
+    def evaluate(round_, arrays):
+        if round_ == 2:
+            raise StopIteration
+        return MetricRecord({"loss": 5 - round_})
+
+    app = ClientApp()
+    app.train()(answer)
+    with Pairing({}, 0) as pairing, pytest.raises(StopIteration):
+        FedAvg(fraction_evaluate=0).start(
+            pairing.connect(app, 2), ArrayRecord(create_model()), evaluate_fn=evaluate
+        )
+    assert pairing.record.curves["server loss"] == {0: 5, 1: 4}

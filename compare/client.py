@@ -16,7 +16,7 @@ from fl_lowrank.flower.internals import ClientAppCallable, Mod
 
 from .record import Call
 from .recorder import Recorder
-from .seeds import seed_temporarily
+from .seeds import restore_entropy, seed_temporarily
 
 #: Answers the message of a call, in this process or in another one.
 Clients: TypeAlias = Callable[[Call, Message, Context], Message]
@@ -48,8 +48,12 @@ class PairedClients:
 
     def _call_app(self, call: Call, message: Message, context: Context) -> Message:
         # Counted behind the mod, so that a refused request does not change the seed.
-        self._repeats[call.key] += 1
+        is_added = is_added_by_mod(message, call.kind)
+        if not is_added:
+            self._repeats[call.key] += 1
         with self._recorder.charge("app"), ExitStack() as stack:
+            if is_added:
+                stack.enter_context(restore_entropy())
             if self._seed is not None:
                 keys = *call.key, self._repeats[call.key]
                 stack.enter_context(seed_temporarily(self._seed, *keys))
@@ -57,6 +61,12 @@ class PairedClients:
             reply = self._app(message, context)
             call.duration = time.monotonic() - begin
         return reply
+
+
+def is_added_by_mod(message: Message, received_type: str) -> bool:
+    """Return whether the mod asks for parameters while it serves another message."""
+    message_type = message.metadata.message_type
+    return message_type == "get_parameters" and message_type != received_type
 
 
 class _OuterApp(ClientApp):

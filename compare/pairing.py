@@ -28,12 +28,12 @@ from fl_lowrank.strategies.decentralised.base import Decentralised
 from fl_lowrank.strategies.run import Run
 from fl_lowrank.strategies.settings import Settings
 
-from .client import PairedClients
+from .client import PairedClients, is_added_by_mod
 from .grid import PairedGrid
 from .patches import Patches
 from .record import AppError
 from .recorder import Recorder
-from .seeds import entropy, seed_temporarily
+from .seeds import entropy, restore_entropy, seed_temporarily
 
 #: The settings that select compressors, with their defaults.
 DEFAULTS = {"uplink": "auto", "downlink": "auto", "preset": "default"}
@@ -202,7 +202,8 @@ class Pairing(Patches):
             self.record.has_mod = True
             mod.memory = "auto"
             # Its ``initial_arrays`` may build a model, but only with compression.
-            call_next = partial(_call_with_new_seed, call_next)
+            received_type = message.metadata.message_type
+            call_next = partial(_call_with_new_seed, call_next, received_type)
         with self.recorder.charge("mod"):
             return call(mod, message, context, self.recorder.charge("app")(call_next))
 
@@ -217,8 +218,11 @@ class Pairing(Patches):
 
 
 def _call_with_new_seed(
-    app: ClientAppCallable, message: Message, context: Context
+    app: ClientAppCallable, received_type: str, message: Message, context: Context
 ) -> Message:
+    if is_added_by_mod(message, received_type):
+        with restore_entropy():
+            return app(message, context)
     with seed_temporarily(entropy.getrandbits(31)):
         return app(message, context)
 

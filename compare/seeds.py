@@ -31,6 +31,16 @@ call_around_fork(lambda: None, _advance_entropy, _branch_entropy)
 
 
 @contextmanager
+def restore_entropy() -> Iterator[None]:
+    """Undo the draws from `entropy` of a call that only a compressed run makes."""
+    state = entropy.getstate()
+    try:
+        yield
+    finally:
+        entropy.setstate(state)
+
+
+@contextmanager
 def seed_temporarily(seed: int, *keys: object) -> Iterator[None]:
     """Seed the global generators; restore those of Python, NumPy and PyTorch's CPU."""
     if keys:

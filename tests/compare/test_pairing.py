@@ -8,9 +8,14 @@ import time
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord, Error, Message, MetricRecord, RecordDict
+from flwr.client import NumPyClient
 from flwr.clientapp import ClientApp
+from flwr.server import ServerConfig
 from flwr.serverapp.strategy import FedAvg
 
+from fl_lowrank.clients import CompressionMod
+from fl_lowrank.compare.grid import PairedGrid
+from fl_lowrank.compare.legacy import run_server
 from fl_lowrank.compare.pairing import Pairing
 from fl_lowrank.strategies import CompressedGrid
 from tests.compare.app import answer, create_model
@@ -103,3 +108,36 @@ def test_the_servers_metrics_survive_an_early_stop():
             pairing.connect(app, 2), ArrayRecord(create_model()), evaluate_fn=evaluate
         )
     assert pairing.record.curves["server loss"] == {0: 5, 1: 4}
+
+
+@pytest.mark.parametrize("has_mod", [False, True])
+@pytest.mark.parametrize("seeds_calls", [False, True])
+def test_the_mods_call_of_get_parameters_shifts_no_seed(has_mod, seeds_calls):
+    models = [create_model() for _ in range(2)]
+    asked = []
+
+    class Site(NumPyClient):
+        def __init__(self, context):
+            self.index = context.node_config["partition-id"]
+            self.generator = np.random.default_rng()
+
+        def get_parameters(self, config):
+            asked.append(pairing.record.num_rounds)
+            return models[self.index]
+
+        def fit(self, parameters, config):
+            return parameters, 1, {"draw": self.generator.random()}
+
+    draws = []
+    for settings in (None, {}):
+        mods = [CompressionMod()] if has_mod else []
+        app = ClientApp(lambda context: Site(context).to_client(), mods=mods)
+        with Pairing(settings, 0) as pairing:
+            clients = pairing.wrap_clients(
+                app, adds_mod=not has_mod, seeds_calls=seeds_calls
+            )
+            grid = PairedGrid(clients, 2, pairing.recorder)
+            run_server(grid, {"config": ServerConfig(2)})
+        draws.append(pairing.record.curves["train draw"])
+    assert 1 in asked  # within a training request
+    assert draws[0] == draws[1]

@@ -54,7 +54,7 @@ class Cause(Enum):
     MODEL_FROM_CLIENT = (
         Reason.INITIAL,
         "is part of the initial model, which Flower fetches from one client",
-        "pass initial_parameters= to the strategy",
+        "pass initial_parameters= to the strategy, and initial_arrays= to the clients",
     )
     NOT_TRAINED = (
         Reason.INITIAL,

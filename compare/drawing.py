@@ -76,7 +76,7 @@ def draw_panels(
     figure, all_axes = new_figure(-(-len(panels) // num_columns), num_columns, size)
     looks = dict(zip(names, _styles(len(names)), strict=True))
     if nested:
-        widths = np.linspace(5.5, 1, len(looks))
+        widths = np.linspace(min(1.5 * len(looks), 5.5), 1, len(looks))
         for look, width in zip(looks.values(), widths, strict=True):
             look.update(linewidth=width, marker="o", markersize=2 * width + 1)
     for name, look in looks.items():  # the shared legend comes from the first axes

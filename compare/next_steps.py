@@ -147,6 +147,7 @@ def _advise_initial_model(name: str, plain: RunRecord, run: RunRecord) -> Iterat
     )
     if run.is_legacy or cost.up:
         yield "  from flwr.common import ndarrays_to_parameters"
+        yield "  weights = ...  # the arrays that a client's get_parameters returns"
         yield "  FedAvg(..., initial_parameters=ndarrays_to_parameters(weights))"
     if run.has_client_app:
         yield "  CompressionMod(initial_arrays=model)"

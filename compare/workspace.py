@@ -125,9 +125,8 @@ class Workspace:
     def list_changes(self, ignored: Path | None = None) -> list[str]:
         """Name what has been added, changed or removed in the folder, or next to it."""
         now = set(self._walk(self.folder, frozenset(self.folder.parents)))
-        paths = {
-            path for path, _ in now ^ self._states.items()
-        } | self._changed_neighbors
+        paths = {path for path, _ in now ^ self._states.items()}
+        paths |= self._changed_neighbors
         if ignored is not None:
             paths = {path for path in paths if not path.is_relative_to(ignored)}
         changed = (path for path in paths if not _is_own_output(path))

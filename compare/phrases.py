@@ -35,7 +35,7 @@ def describe_difference(found: Evidence, metrics: Collection[str]) -> str:
     """Begin a sentence such as "Accuracy is 0.1 points lower"."""
     if math.isnan(found.difference):
         change = "not finite"
-    elif found.difference == 0:
+    elif abs(found.difference) <= 1e-12 * found.scale:  # the rounding of a mean
         change = "the same"
     elif found.points_per_unit or _has_percentage(found):
         amount = format_amount(found, abs(found.difference))

@@ -86,6 +86,7 @@ def test_the_setting_to_try_has_done_no_harm(last, advice):
         ("server reward", -10, -11, "The reward is 10.0% lower"),
         ("server loss", 0, 0.2, "The loss is 0.2 instead of 0"),
         ("server loss", 0, 0, "The loss is the same"),
+        ("server loss", 0.3, 0.1 + 0.2, "The loss is the same"),
     ],
 )
 def test_one_run_gives_its_difference(metric, old, new, words):

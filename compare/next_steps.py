@@ -127,7 +127,8 @@ def _predict_ratio(plain: RunRecord, run: RunRecord) -> float | None:
     total = run.count_bytes()
     if not NOTABLE_SHARE * total < cost.total < total:
         return None
-    return (plain.count_bytes() - cost.up) / (total - cost.total)
+    ratio: float = (plain.count_bytes() - cost.up) / (total - cost.total)
+    return ratio
 
 
 def _advise_initial_model(name: str, plain: RunRecord, run: RunRecord) -> Iterator[str]:

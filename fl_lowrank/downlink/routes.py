@@ -111,7 +111,8 @@ def _choose_route(sender: Sender, record: ClientRecord, own: OwnArrays | None) -
     if route is None and own is not None and record.refusals == 0:
         route = _route_from_initial(sender, own)
     if route is None:
-        route = _route_from_zeros(sender)
+        # A client without state would pay for a replay, and then share nothing.
+        route = _route_from_zeros(sender, may_join=record.backoff.pause == 0)
     return route
 
 
@@ -217,9 +218,9 @@ def _get_readable(sender: Sender, id_: int) -> Reference | None:
     return reference if is_readable else None
 
 
-def _route_from_zeros(sender: Sender) -> Route:
+def _route_from_zeros(sender: Sender, *, may_join: bool) -> Route:
     """Return the route of a client that holds nothing."""
-    encoding = _encode_first(sender)
+    encoding = _encode_first(sender, may_join=may_join)
     if _can_begin(sender, ZEROS, encoding.reference):
         return Route(encoding, ZEROS)
     return _route_uncompressed(sender, encoding)
@@ -238,12 +239,12 @@ def _can_begin(sender: Sender, start: int, end: Reference) -> bool:
     return count_link_bytes(path) < sender.target.num_bytes
 
 
-def _encode_first(sender: Sender) -> Encoding:
+def _encode_first(sender: Sender, *, may_join: bool) -> Encoding:
     """Encode a first message: from zeros, or from a reference that others share."""
     target = sender.target
     if target.num_bytes < MIN_MODEL_BYTES or not target.receiver.supports(ZERO_MODEL):
         return sender.copy_target()
-    entry = find_entry(sender)
+    entry = find_entry(sender) if may_join else None
     if entry is not None and (joined := sender.encode_from(entry, is_joining=True)):
         return joined
     return sender.encode_from_zeros()

@@ -111,6 +111,8 @@ def await_delivery(grid: Grid, messages: Iterable[Message]) -> None:
     if not needs_liveness_polling(grid):
         return
     nodes = {m.metadata.message_id: m.metadata.dst_node_id for m in messages}
+    second_ids = _list_second_ids(grid)
+    nodes = {second_ids.get(id_, id_): node for id_, node in nodes.items()}
     if nodes:
         log(INFO, "Waiting for %s nodes to receive their last messages", len(nodes))
     deadline = time.monotonic() + _DELIVERY_SECONDS

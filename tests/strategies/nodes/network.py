@@ -40,7 +40,7 @@ class Network:
     Attributes
     ----------
     receives : dict
-        The time at which each node ID receives its messages; immediately by default.
+        The time at which each node ID receives new messages; immediately by default.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class Network:
         self._away = {ids[i]: times for i, times in (away or {}).items()}
         self._arrived: list[Message] = []
         self.receives: dict[int, float] = {}
-        self._sent_to: dict[str, int] = {}
+        self._received_at: dict[str, float] = {}  # by message ID
         self._run, self.node = Run.create_empty(1), None
         self._client = SimpleNamespace(PullObject=self._pull_object)
         clock = SimpleNamespace(
@@ -90,13 +90,14 @@ class Network:
         for message in messages:
             set_metadata(message, created_at=message.metadata.created_at + self.now)
         ids = self.network.push_messages(messages)
-        self._sent_to |= {
-            m.metadata.message_id: m.metadata.dst_node_id for m in messages
+        self._received_at |= {
+            m.metadata.message_id: self.receives.get(m.metadata.dst_node_id, 0.0)
+            for m in messages
         }
         return ids
 
     def _pull_object(self, request) -> SimpleNamespace:
-        received = self.receives.get(self._sent_to[request.object_id], 0.0)
+        received = self._received_at[request.object_id]
         return SimpleNamespace(object_found=self.now < received)
 
     def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:

@@ -143,6 +143,29 @@ def test_run_does_not_end_while_a_node_is_downloading(
     assert end <= grid.now < end + 2.0
 
 
+@pytest.mark.parametrize("wrapped", ["strategy", "grid"])
+def test_run_does_not_end_while_a_node_downloads_a_second_message(
+    wrapped, deployed, monkeypatch
+) -> None:
+    grid, models = deployed(monkeypatch), list[str]()
+    slow = grid.network.node_ids[2]
+
+    def lose_state(message: Message) -> None:
+        if message.metadata.dst_node_id == slow and message.content.array_records:
+            models.append(message.metadata.message_id)
+            grid.network.forget(slow)
+            if len(models) == 3:  # after a first message, and a refused delta
+                grid.answers[slow], grid.receives[slow] = math.inf, 40.0
+
+    grid.network.on_request = lose_state
+    strategy, downlink = FedBuff(3, 2, fraction_evaluate=0.0), "*: natural()"
+    if wrapped == "grid":
+        train(strategy, grid=CompressedGrid(grid, downlink=downlink), num_rounds=6)
+    else:
+        train(Compressed(strategy, downlink=downlink), grid=grid, num_rounds=6)
+    assert 40.0 <= grid.now < 42.0
+
+
 def test_an_unregistered_busy_node_gets_uncompressed_models(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:

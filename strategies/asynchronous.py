@@ -7,7 +7,8 @@ client gets its next message as soon as it has answered the previous one.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from logging import INFO
@@ -30,16 +31,19 @@ from .grid import CompressedGrid
 from .ledger import Purpose
 from .loop import RunArguments, TrainingProgress
 from .nodes.nonblocking_grid import with_nonblocking_pull
+from .nodes.polling import MIN_POLL_SECONDS, compute_safe_pause, poll_in_background
 from .nodes.waiting import (
     ForwardingGrid,
     LivenessMonitor,
     await_delivery,
+    find_first_expiry,
     needs_liveness_polling,
     poll_replies,
+    read_clock,
     unavailable_reply,
 )
 
-_MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.05, 3.0  # between two polls, with backoff
+_MAX_POLL_SECONDS = 3.0  # between two polls, with backoff
 #: Timeout in seconds if the user passes None: Flower's default time-to-live.
 _DEFAULT_TIMEOUT = 43_200.0
 
@@ -97,8 +101,9 @@ class NodeQueues:
     timeout: float | None = None
     queued: list[Message] = field(default_factory=list)
     in_flight: dict[str, Message] = field(default_factory=dict)
-    _rejected: list[Message] = field(default_factory=list)
-    _poll_seconds: float = _MIN_POLL_SECONDS
+    _answered: deque[tuple[Message, Message]] = field(default_factory=deque)
+    _poll_seconds: float = MIN_POLL_SECONDS
+    _poll_by: float = 0.0  # latest time of the next poll, by the grid's clock
     _liveness: LivenessMonitor | None = field(init=False)
 
     def __post_init__(self) -> None:
@@ -137,24 +142,42 @@ class NodeQueues:
             if message.metadata.message_id in taken:
                 self.in_flight[message.metadata.message_id] = message
             else:  # Flower rejects messages to disconnected nodes
-                self._rejected.append(message)
+                self._answered.append((message, unavailable_reply(message)))
 
-    def receive(self) -> list[tuple[Message, Message]]:
-        """Return the new (request, reply) pairs; sleep briefly if there are none."""
-        answered = [(message, unavailable_reply(message)) for message in self._rejected]
-        self._rejected = []
+    def receive(self) -> Iterator[tuple[Message, Message]]:
+        """Yield the new (request, reply) pairs; sleep briefly if there are none.
+
+        The pairs include those that `poll_meanwhile` finds during the iteration.
+        """
+        self._poll()
+        if self._answered:
+            self._poll_seconds = MIN_POLL_SECONDS
+        else:
+            safe_pause = max(self._poll_by - read_clock(self.grid), 0.0)
+            time.sleep(min(self._poll_seconds, safe_pause))
+            self._poll_seconds = min(2.0 * self._poll_seconds, _MAX_POLL_SECONDS)
+        while self._answered:
+            yield self._answered.popleft()
+
+    def poll_meanwhile(self) -> AbstractContextManager[None]:
+        """Return a context in which replies are pulled before their requests expire."""
+
+        def poll_if_due() -> None:
+            if read_clock(self.grid) >= self._poll_by:
+                self._poll()
+
+        return poll_in_background(poll_if_due, MIN_POLL_SECONDS)
+
+    def _poll(self) -> None:
         if self.in_flight:
             requests = dict(self.in_flight)
             for reply in poll_replies(self.grid, self.in_flight, self._liveness):
                 request = requests.pop(reply.metadata.reply_to_message_id, None)
                 if request is not None:
-                    answered.append((request, reply))
-        if answered:
-            self._poll_seconds = _MIN_POLL_SECONDS
-        else:
-            time.sleep(self._poll_seconds)
-            self._poll_seconds = min(2.0 * self._poll_seconds, _MAX_POLL_SECONDS)
-        return answered
+                    self._answered.append((request, reply))
+        now = read_clock(self.grid)
+        seconds_left = find_first_expiry(self.in_flight.values()) - now
+        self._poll_by = now + compute_safe_pause(seconds_left)
 
     def close(self) -> None:
         """Stop waiting for replies, but wait until the messages are delivered."""
@@ -285,9 +308,10 @@ def run_versions(
             log(INFO, "")
             log(INFO, "[VERSION %s/%s]", progress.round, plan.num_rounds)
             progress.record_train_metrics(progress.round, metrics)
-            plan.evaluate(progress)
-            if plan.should_stop_after(progress.round, result):
-                last_version = progress.round  # clients have yet to evaluate it
+            with queues.poll_meanwhile():
+                plan.evaluate(progress)
+                if plan.should_stop_after(progress.round, result):
+                    last_version = progress.round  # clients have yet to evaluate it
 
         # Step 5: record the evaluation if all its clients have replied.
         evaluation.aggregate_if_complete(strategy, result)

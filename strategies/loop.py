@@ -258,7 +258,8 @@ def run_rounds(
             clients.send(evaluating)
             if not overlaps():
                 receive_replies()
-        plan.evaluate(progress)
+        with clients.prefetch_meanwhile():
+            plan.evaluate(progress)
 
     def receive_replies(*, trains: bool = False) -> list[Message]:
         """Wait for all replies; aggregate the evaluations, and return the others."""
@@ -287,10 +288,11 @@ def run_rounds(
     for round_ in plan.rounds_left(progress):
         log(INFO, "")
         log(INFO, "[ROUND %s/%s]", round_, plan.num_rounds)
-        requests = strategy.configure_train(
-            round_, progress.arrays, plan.train_config, plan.grid
-        )
-        clients.send(requests)
+        with clients.prefetch_meanwhile():  # the strategy may wait for nodes
+            requests = strategy.configure_train(
+                round_, progress.arrays, plan.train_config, plan.grid
+            )
+            clients.send(requests)
         arrays, metrics = strategy.aggregate_train(round_, receive_replies(trains=True))
         if arrays is not None:
             progress.arrays = result.arrays = arrays

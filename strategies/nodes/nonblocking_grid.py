@@ -36,12 +36,30 @@ class NonBlockingGrid(ForwardingGrid):
     def __init__(self, grid: Grid) -> None:
         super().__init__(grid)
         self._arriving: dict[str, UploadingReply] = {}  # by request ID
+        self._prefetched: dict[str, Message] = {}  # likewise
+
+    def prefetch_replies(self, message_ids: Iterable[str]) -> None:
+        """Download the complete replies, and keep them for `pull_messages`.
+
+        Another thread may pull the replies to other messages at the same time.
+        """
+        missing = [id_ for id_ in message_ids if id_ not in self._prefetched]
+        for reply in self._download_replies(missing):
+            self._prefetched[reply.metadata.reply_to_message_id] = reply
 
     def pull_messages(
         self, message_ids: Iterable[str] | None = None, **others: Any
     ) -> Iterable[Message]:
         """Return the replies whose upload is complete."""
         given = read_message_ids(message_ids, others)
+        ready = list(self._prefetched)
+        if given is not None:
+            ready = [id_ for id_ in dict.fromkeys(given) if id_ in self._prefetched]
+            given = [id_ for id_ in given if id_ not in self._prefetched]
+        return [*map(self._prefetched.pop, ready), *self._download_replies(given)]
+
+    def _download_replies(self, given: list[str] | None) -> list[Message]:
+        """Return the complete replies to the given requests; None stands for all."""
         if hasattr(self._grid, "pull_whole"):
             if given is None:
                 return list(self._grid.pull_whole())
@@ -83,6 +101,7 @@ class NonBlockingGrid(ForwardingGrid):
         return replies
 
     def give_up(self, message_ids: Iterable[str]) -> None:
-        """Discard the partial downloads of replies that are no longer awaited."""
+        """Discard the downloads of replies that are no longer awaited."""
         for id_ in message_ids:
             self._arriving.pop(id_, None)
+            self._prefetched.pop(id_, None)

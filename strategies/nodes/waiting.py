@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from logging import INFO
 from typing import TYPE_CHECKING, Any
@@ -26,6 +27,7 @@ from fl_lowrank.flower.internals import (
 )
 
 from .lost_replies import LostReplyDetector
+from .polling import compute_safe_pause, poll_in_background
 
 if TYPE_CHECKING:
     from fl_lowrank.flower.internals import NodeInfo, Run
@@ -165,6 +167,13 @@ class InFlightMessages:
             else:  # Flower rejects messages to disconnected nodes
                 self._rejected.append(unavailable_reply(message))
 
+    def prefetch_meanwhile(self) -> AbstractContextManager[None]:
+        """Return a context in which replies are downloaded for the next `receive`."""
+        if not self._waiting or not isinstance(self._grid, ForwardingGrid):
+            return nullcontext()
+        prefetch = partial(self._grid.prefetch_replies, list(self._waiting))
+        return poll_in_background(prefetch, self._poll_seconds)
+
     def receive(self, timeout: float | None = None) -> Iterable[Message]:
         """Wait for the replies to all sent messages, and forget the unanswered ones.
 
@@ -181,7 +190,9 @@ class InFlightMessages:
         while waiting and time.monotonic() < deadline:
             replies += poll_replies(self._grid, waiting, self._liveness)
             if waiting:
-                time.sleep(self._poll_seconds)
+                lifetime = find_first_expiry(waiting.values()) - read_clock(self._grid)
+                pause = compute_safe_pause(min(lifetime, deadline - time.monotonic()))
+                time.sleep(min(self._poll_seconds, pause))
         return replies
 
 
@@ -207,6 +218,11 @@ def poll_replies(
     if errors and isinstance(grid, ForwardingGrid):
         grid.give_up(list(errors))
     return [*replies, *errors.values()]
+
+
+def find_first_expiry(requests: Iterable[Message]) -> float:
+    """Return the Unix time at which the first of some requests expires."""
+    return min(map(_expiry, requests), default=math.inf)
 
 
 def _expiry(request: Message) -> float:
@@ -318,6 +334,11 @@ class ForwardingGrid(Grid):
     def pull_messages(self, *args: Any, **kwargs: Any) -> Iterable[Message]:
         """Return the replies that have arrived; arguments vary by Flower version."""
         return self._grid.pull_messages(*args, **kwargs)
+
+    def prefetch_replies(self, message_ids: Iterable[str]) -> None:
+        """Have `NonBlockingGrid` download replies; other wrappers see them later."""
+        if isinstance(self._grid, ForwardingGrid):
+            self._grid.prefetch_replies(message_ids)
 
     def give_up(self, message_ids: Iterable[str]) -> None:
         """Notify the inner wrappers that these replies are no longer awaited."""

@@ -28,18 +28,26 @@ NUM_ROUNDS = 7
 
 
 class Client(Quadratic):
-    """Appends the round of each training call to a file."""
+    """Appends the round of each call to a file."""
 
     def __init__(self, folder: Path, index: int) -> None:
         super().__init__(index)
-        self.path = folder / f"calls-{index}"
+        self.folder = folder
+
+    def _record_call(self, task: str, round_: int) -> None:
+        with (self.folder / f"{task}-{self.index}").open("a") as file:
+            print(round_, file=file)
 
     def fit(self, parameters, config):
         round_ = config["server-round"]
-        with self.path.open("a") as file:
-            print(round_, file=file)
+        self._record_call("trained", round_)
         trained, examples, _ = super().fit(parameters, config)
         return trained, examples, {"round": round_}
+
+    def evaluate(self, parameters, config):
+        """Return the client's index as its loss, so the mean shows who has counted."""
+        self._record_call("evaluated", config["server-round"])
+        return float(self.index), 1, {}
 
 
 def _pause(folder: Path, round_: int) -> None:
@@ -56,7 +64,8 @@ def _compress(strategy, folder: Path) -> Compressed:
     return Compressed(strategy, checkpoint=path, resume=path if path.exists() else None)
 
 
-def _write_rounds(strategy: Compressed, folder: Path) -> None:
+def _write_rounds(strategy: Compressed, losses: dict[int, float], folder: Path) -> None:
+    (folder / "losses.json").write_text(json.dumps(losses))
     (folder / "rounds.json").write_text(json.dumps(strategy.ledger.rounds()))
 
 
@@ -72,10 +81,11 @@ def run_server(grid: Grid, context: Context) -> None:
         _pause(folder, contents[0]["metrics"]["round"])
         return MetricRecord()
 
-    inner = FedAvg(fraction_evaluate=0.0, train_metrics_aggr_fn=aggregate_metrics)
+    inner = FedAvg(train_metrics_aggr_fn=aggregate_metrics)
     strategy = _compress(inner, folder)
-    strategy.start(grid, ArrayRecord(initial_model()), NUM_ROUNDS)
-    _write_rounds(strategy, folder)
+    result = strategy.start(grid, ArrayRecord(initial_model()), NUM_ROUNDS)
+    losses = {i: row["loss"] for i, row in result.evaluate_metrics_clientapp.items()}
+    _write_rounds(strategy, losses, folder)
 
 
 @client_app.train()
@@ -89,6 +99,16 @@ def train(message: Message, context: Context) -> Message:
     return Message(content, reply_to=message)
 
 
+@client_app.evaluate()
+def evaluate(message: Message, context: Context) -> Message:
+    folder = Path(context.run_config["folder"])
+    client = Client(folder, context.node_config["partition-id"])
+    received = message.content["arrays"].to_numpy_ndarrays()
+    loss, examples, _ = client.evaluate(received, message.content["config"])
+    metrics = MetricRecord({"loss": loss, "num-examples": examples})
+    return Message(RecordDict({"metrics": metrics}), reply_to=message)
+
+
 def serve(address: str, folder: str) -> None:
     def aggregate_metrics(pairs):
         _pause(Path(folder), pairs[0][1]["round"])
@@ -96,14 +116,16 @@ def serve(address: str, folder: str) -> None:
 
     inner = fedavg(
         num_clients=NUM_CLIENTS,
-        fraction_evaluate=0.0,
+        on_evaluate_config_fn=lambda round_: {"server-round": round_},
         on_fit_config_fn=lambda round_: {"server-round": round_},
         fit_metrics_aggregation_fn=aggregate_metrics,
     )
     strategy = _compress(inner, Path(folder))
     config = fl.server.ServerConfig(NUM_ROUNDS)
-    fl.server.start_server(server_address=address, config=config, strategy=strategy)
-    _write_rounds(strategy, Path(folder))
+    history = fl.server.start_server(
+        server_address=address, config=config, strategy=strategy
+    )
+    _write_rounds(strategy, dict(history.losses_distributed), Path(folder))
 
 
 def join(address: str, folder: str, index: str) -> None:

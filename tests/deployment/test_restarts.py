@@ -7,6 +7,7 @@ import shutil
 import subprocess
 from collections.abc import Callable
 from contextlib import ExitStack
+from itertools import pairwise
 from pathlib import Path
 
 import psutil
@@ -71,19 +72,37 @@ def wait_for_pause(server: subprocess.Popen, pause: Path) -> int:
 def check_rounds(folder: Path) -> None:
     rows = json.loads((folder / "rounds.json").read_text())
     rounds = {row["round"]: row for row in rows if row["round"] > 0}
+    # Clients receive a round's model when they evaluate it, in the round before.
+    for before, row in pairwise(rounds.values()):
+        row["bytes_down"] += before["bytes_down_evaluate"]
     line = "round {round}: {num_replies} replies, {bytes_down} B down, {bytes_up} B up"
     print("", *map(line.format_map, rounds.values()), sep="\n")
     assert [r["num_replies"] for r in rounds.values()] == [NUM_CLIENTS] * NUM_ROUNDS
     assert not any(row["dropped"] for row in rows)
     for client in range(NUM_CLIENTS):
-        calls = list(map(int, (folder / f"calls-{client}").read_text().split()))
         # The resumed server repeats the round in which it was killed.
-        assert calls == sorted([*rounds, RESUMED])
+        assert read_calls(folder / f"trained-{client}") == sorted([*rounds, RESUMED])
     usual = rounds[DELETED - 1]["bytes_down"]
-    assert usual < rounds[DELETED - 1]["bytes_down_dense"] / 10
+    assert usual < rounds[DELETED - 1]["bytes_down_dense"] / 20  # of two messages
     assert rounds[DELETED]["bytes_down"] > 1.5 * usual
     for round_ in DELETED + 1, RESTARTED, RESUMED + 1:
         assert rounds[round_]["bytes_down"] < 1.5 * usual, round_
+
+
+def check_evaluations(folder: Path, first_round: int) -> None:
+    """Check each client's calls, and the server's result from ``first_round`` on."""
+    rounds = range(1, NUM_ROUNDS + 1)
+    for client in range(NUM_CLIENTS):
+        calls = read_calls(folder / f"evaluated-{client}")
+        # The checkpoint lacks the evaluation of its last round.
+        assert calls == sorted([*rounds, RESUMED - 1])
+    losses = json.loads((folder / "losses.json").read_text())
+    mean = (NUM_CLIENTS - 1) / 2
+    assert losses == {str(round_): mean for round_ in rounds if round_ >= first_round}
+
+
+def read_calls(path: Path) -> list[int]:
+    return list(map(int, path.read_text().split()))
 
 
 @pytest.mark.slow(minutes=2)
@@ -111,6 +130,7 @@ def test_restarts_cost_no_round_with_a_superlink(
             tmp_path, start_server, forgetful.state_folder, restart_client
         )
     check_rounds(tmp_path)
+    check_evaluations(tmp_path, first_round=1)
 
 
 @pytest.mark.slow(minutes=1)
@@ -136,3 +156,4 @@ def test_restarts_cost_no_round_over_legacy_grpc(tmp_path: Path) -> None:
             tmp_path, lambda: start("serve"), state_folder, restart_client
         )
     check_rounds(tmp_path)
+    check_evaluations(tmp_path, first_round=RESUMED - 1)  # where the History begins

@@ -22,17 +22,20 @@ from hypothesis.strategies import SearchStrategy
 
 from tests.generated.app import App
 from tests.generated.checking import Tally, check_app
-from tests.generated.drawing import draw_apps
+from tests.generated.drawing import draw_apps, draw_ordinary_apps
 from tests.generated.properties.compare import Violation
 from tests.generated.rules import (
     APPS_BY_CHECK,
     APPS_BY_RULE,
     APPS_OF_FLEETS,
     APPS_OUT_OF_STEP,
+    APPS_WITH_SILENT_CLIENT,
+    LARGE_FLEET_CHOICES,
 )
 from tests.generated.sampling import check_sample
 
 _BATCH_SIZE = 20
+_BATCH_SIZE_OF_LONG_APPS = 3
 
 
 def _parse_arguments() -> argparse.Namespace:
@@ -45,13 +48,15 @@ def _parse_arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def _list_strategies() -> Iterator[SearchStrategy[App]]:
+def _list_batches() -> Iterator[tuple[SearchStrategy[App], int]]:
     """Alternate between unrestricted apps and those for a guarantee or a rule."""
     samples = APPS_BY_CHECK | APPS_OF_FLEETS | APPS_OUT_OF_STEP | APPS_BY_RULE
     while True:
+        yield draw_ordinary_apps(**LARGE_FLEET_CHOICES), _BATCH_SIZE_OF_LONG_APPS
+        yield APPS_WITH_SILENT_CLIENT, _BATCH_SIZE_OF_LONG_APPS
         for apps in samples.values():
-            yield draw_apps()
-            yield apps
+            yield draw_apps(), _BATCH_SIZE
+            yield apps, _BATCH_SIZE
 
 
 def _classify_failure(error: Exception) -> str:
@@ -120,12 +125,12 @@ def main() -> int:
     warnings.simplefilter("error")
     gc.freeze()  # Flower runs the collector when it converts arrays
     with mock.patch.object(os, "fsync", id), suppress(KeyboardInterrupt):
-        for batch, apps in enumerate(_list_strategies()):
+        for batch, (apps, size) in enumerate(_list_batches()):
             left = wanted - soak.tally.num_apps
             has_failed = arguments.exitfirst and soak.failures
             if not left or has_failed or time.monotonic() > end:
                 break
-            soak.run_batch(apps, min(left, _BATCH_SIZE), f"{arguments.seed}/{batch}")
+            soak.run_batch(apps, min(left, size), f"{arguments.seed}/{batch}")
     gc.unfreeze()
     soak.print_summary()
     return 1 if soak.failures else 0

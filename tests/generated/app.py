@@ -19,10 +19,16 @@ OPTIMIZERS = ("FedAvgM", "FedAdam")
 #: The mishaps after which the server has no reply in time.
 LOSSES = ("lost reply", "late reply", "lost request", "crash")
 CRASHES = ("crash", "crash after reply")
+#: The mishaps in which a client's node leaves, and another reports its key. After a
+#: reconnection, that node has a new ID and the same state. A reused key marks a new
+#: site, without state or initial arrays. An old clone has a copy of the state from one
+#: round earlier. The former node is the last one that was replaced, with its own state.
+NODE_CHANGES = ("reconnection", "reused key", "old clone", "former node")
 MISHAPS = (
     *LOSSES,
-    *("restart", "restart before evaluation", "reconnection", "divergence"),
+    *("restart", "restart before evaluation", "divergence"),
     *("repeated reply", "crash after reply", "eviction"),
+    *NODE_CHANGES,
 )
 #: The values of `App.own_models` with which no client can guess another model.
 SECRET_MODELS = ("secret head", "groups", "turns")
@@ -93,7 +99,7 @@ class Mishap(Literal):
 
     ``kind`` is one of `MISHAPS`. A client that crashes has trained, but does not save
     its Context, and one that diverges returns NaN. A restart precedes the round, and
-    an eviction follows it. A legacy client that reconnects keeps its state.
+    an eviction follows it. `NODE_CHANGES` precede the round, or FedBuff's version.
     """
 
     kind: str
@@ -118,6 +124,9 @@ class App(Literal):
         ``file``.
     absent : tuple of int
         The rounds in which the last client neither trains nor evaluates.
+    num_uneven_rounds : int
+        So many rounds after the first are missed by the clients whose index has the
+        corresponding bit set. Five give each of 32 clients a history of its own.
     num_connected : int, optional
         The number of clients that are connected at a time, if not all are. After each
         round, the next client replaces the one that has been connected longest.
@@ -165,6 +174,7 @@ class App(Literal):
     num_rounds: int = 3
     is_sampled: bool = False
     absent: tuple[int, ...] = ()
+    num_uneven_rounds: int = 0
     num_connected: int | None = None
     own_models: str = "none"
     initial_arrays: str = "none"
@@ -206,7 +216,8 @@ class App(Literal):
         """Whether all clients receive the same models, and miss none."""
         misses = self.is_sampled or self.absent or self.mishaps or self.resume_after
         is_shared = self.own_models == "none" and self.front_end != "FedBuff"
-        return is_shared and not misses and self.num_connected is None
+        is_steady = self.num_connected is None and not self.num_uneven_rounds
+        return is_shared and not misses and is_steady
 
     @property
     def allows_replays(self) -> bool:
@@ -238,6 +249,8 @@ class App(Literal):
         clients = self.list_connected_clients(round_)
         if round_ in self.absent:
             clients.pop()
+        if 0 <= (bit := round_ - 2) < self.num_uneven_rounds:
+            clients = [client for client in clients if not client >> bit & 1]
         if self.own_models == "turns":
             return [client for client in clients if client % 2 == round_ % 2]
         return clients

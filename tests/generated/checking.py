@@ -16,14 +16,18 @@ from tests.generated.process import observe_app
 from tests.generated.properties import guarantees, restarts, targets
 from tests.generated.properties.conservation import check_conservation
 from tests.generated.properties.every_client import check_every_client
+from tests.generated.properties.holders import check_holders
 from tests.generated.properties.isolation import check_isolation
 from tests.generated.properties.lossless import check_lossless
 from tests.generated.properties.nothing_left import check_leftovers
 from tests.generated.properties.one_mean import check_one_mean
 from tests.generated.properties.one_model import check_one_model
+from tests.generated.properties.quiet_rounds import check_quiet_rounds
 from tests.generated.properties.true_ledger import check_ledger
 
 PROPERTIES = {
+    "only holders get deltas": check_holders,
+    "quiet rounds are cheap": check_quiet_rounds,
     "isolation": check_isolation,
     "healthy clients train": restarts.check_participation,
     "savings return": restarts.check_savings,

@@ -23,9 +23,10 @@ from fl_lowrank.clients import (
 from fl_lowrank.clients.storage import Home
 from fl_lowrank.feedback_state.client import unpack_pending
 from fl_lowrank.wire.requests import REQUEST_KEY
-from tests.generated.app import CRASHES, App
-from tests.generated.behaviors import Model, select_initial_arrays, train_model
-from tests.generated.record import Arrival, Call, Job, Record, read_index
+from tests.generated.app import CRASHES, NODE_CHANGES, App
+from tests.generated.behaviors import Model, train_model
+from tests.generated.fleet import Fleet
+from tests.generated.record import Arrival, Call, Job, Node, Record, read_index
 
 
 def to_record(app: App, model: Model) -> ArrayRecord:
@@ -78,10 +79,8 @@ class Clients:
     ----------
     select_model : callable
         Returns the model that the strategy is sending to a client.
-    jobs : dict
-        By client, the job of the last message that was sent to it.
-    restarted : set of int
-        The clients that have lost their state since their last call.
+    homes : dict
+        Where each node keeps its state.
     """
 
     def __init__(
@@ -95,33 +94,41 @@ class Clients:
         self.record, self.app = record, record.app
         self.select_model = select_model
         self.compresses = compresses
-        self.jobs: dict[int, Job] = {}
-        self.restarted: set[int] = set()
-        in_files = self.app.storage == "file"
-        self.home = WatchedHome(
-            FileHome(folder / "clients", durable=False) if in_files else ContextHome()
-        )
+        self.fleet = Fleet(self.app, folder)
+        record.nodes = self.fleet.nodes
+        self.homes = {node: self._create_home(node) for node in record.nodes}
 
-    def begin_job(self, job: Job, round_: int, number: int, context: Context) -> None:
+    def _create_home(self, node: Node) -> WatchedHome:
+        if self.app.storage == "file":
+            return WatchedHome(FileHome(node.folder, durable=False))
+        return WatchedHome(ContextHome())
+
+    def begin_job(
+        self, job: Job, node: Node, round_: int, number: int, context: Context
+    ) -> None:
         """Prepare a job's first message; ``number`` is the round of its mishaps."""
         self.record.sent_jobs.append(job)
+        node.jobs.append(job)
+        job.node = node
         job.round = round_
         job.model = self.select_model(job.client)
         mishaps = self.app.find_mishaps(job.client, number)
         if job.purpose == "train":
-            job.mishaps = mishaps - {"restart before evaluation"}
+            job.mishaps = mishaps - {"restart before evaluation", *NODE_CHANGES}
         elif "restart before evaluation" in mishaps:
             job.mishaps = {"restart"}
+        job.mishaps |= node.changes
+        node.changes = set()
         if "restart" in job.mishaps:
             context.state = RecordDict()
             if self.app.storage == "context":
-                self.restarted.add(job.client)
+                node.last_saved = None
 
     def answer(
-        self, client: int, received: Model, round_: int, *, trains: bool
+        self, node: Node, received: Model, round_: int, *, trains: bool
     ) -> tuple[Model, dict[str, int]]:
         """Train or evaluate; the metric ``call`` identifies the reply."""
-        job = self.jobs[client]
+        job, client = node.jobs[-1], node.client
         job.num_runs += 1
         if "divergence" in job.mishaps:
             return {i: np.nan * x for i, x in received.items()}, {"num-examples": 1}
@@ -130,21 +137,22 @@ class Clients:
         call.bytes_down = job.sizes[-1]
         call.unit = self.app.compute_unit(client, round_)
         call.is_saved = self.app.storage == "file" or job.mishaps.isdisjoint(CRASHES)
-        if trains and client in self.restarted:
-            call.has_restarted = True
-            self.restarted.remove(client)
+        call.last_saved = node.last_saved
+        if trains and call.unit and call.is_saved:
+            node.last_saved = call
         self.record.calls.append(call)
         examples = self.app.count_examples(client, round_)
         return trained, {"num-examples": examples, "call": len(self.record.calls) - 1}
 
     @contextmanager
-    def watch_state(self, client: int) -> Iterator[None]:
+    def watch_state(self, node: Node) -> Iterator[None]:
         """Record a message's model before the step-ahead, and the state after it."""
         restore_model = compression.restore_model
         restored: Model = {}
 
         def watch_model(home, message, context, request, *arguments):
-            job = self.jobs[client]
+            job = node.jobs[-1]
+            job.known_masks = request.known_masks
             for arrays in message.content.array_records.values():
                 if REQUEST_KEY in arrays:
                     data = arrays[REQUEST_KEY].data
@@ -154,30 +162,35 @@ class Clients:
                 result = restore_model(home, message, context, request, *arguments)
             except Exception:
                 job.num_refusals += 1
+                job.arrivals[-1].is_refused = True
                 raise
             for arrays in message.content.array_records.values():
                 restored.update(to_model(arrays))
             return result
 
-        self.home.opened.clear()
+        self.homes[node].opened.clear()
         num_calls = len(self.record.calls)
         with mock.patch.object(compression, "restore_model", watch_model):
             yield
         for call in self.record.calls[num_calls:]:
             call.restored = call.received | restored
-            self.home.copy_state(call)
+            self.homes[node].copy_state(call)
 
     def create_client_app(self) -> ClientApp:
+        def find_node(context: Context) -> Node:
+            config = context.node_config
+            return self.fleet.nodes[config.get("node", config["partition-id"])]
+
         def compress(message, context, call_next):
-            client = int(context.node_config["partition-id"])
-            own = to_record(self.app, select_initial_arrays(self.app, client))
-            mod = CompressionMod(memory=self.home, initial_arrays=own or None)
-            with self.watch_state(client):
+            node = find_node(context)
+            own = to_record(self.app, node.initial)
+            mod = CompressionMod(memory=self.homes[node], initial_arrays=own or None)
+            with self.watch_state(node):
                 return mod(message, context, call_next)
 
         def handle(message: Message, context: Context) -> Message:
             trained, metrics = self.answer(
-                int(context.node_config["partition-id"]),
+                find_node(context),
                 to_model(message.content["arrays"]),
                 message.content["config"]["server-round"],
                 trains=message.metadata.message_type == "train",
@@ -192,24 +205,24 @@ class Clients:
         client_app.evaluate()(handle)
         return client_app
 
-    def create_legacy_client(self, index: int, context: Context) -> Client:
-        client = _LegacyClient(self, index)
+    def create_legacy_client(self, node: Node, context: Context) -> Client:
+        client = _LegacyClient(self, node)
         if not self.compresses:
             return client.to_client()
-        own = list(select_initial_arrays(self.app, index).values())
+        own = list(node.initial.values())
         return CompressedClient(
-            client, context=context, memory=self.home, initial_arrays=own or None
+            client, context=context, memory=self.homes[node], initial_arrays=own or None
         )
 
 
 class _LegacyClient(NumPyClient):
-    def __init__(self, clients: Clients, index: int) -> None:
-        self.clients, self.index = clients, index
+    def __init__(self, clients: Clients, node: Node) -> None:
+        self.clients, self.node = clients, node
 
     def _answer(self, parameters, config, *, trains):
         received = dict(enumerate(map(np.array, parameters)))
         round_ = config["server-round"]
-        return self.clients.answer(self.index, received, round_, trains=trains)
+        return self.clients.answer(self.node, received, round_, trains=trains)
 
     def fit(self, parameters, config):
         trained, metrics = self._answer(parameters, config, trains=True)

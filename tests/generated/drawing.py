@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from tests.generated.app import (
     LOSSES,
     MISHAPS,
+    NODE_CHANGES,
     OPTIMIZERS,
     SECRET_MODELS,
     SHARE_RATES,
@@ -161,7 +162,7 @@ def make_valid(app: App) -> App:
     mishaps = {
         replace(mishap, client=mishap.client % app.num_clients): None
         for mishap in app.mishaps
-        if mishap.round <= app.num_rounds and _can_happen(app, mishap.kind)
+        if mishap.round <= app.num_rounds and _can_happen(app, mishap)
     }
     raises = any(m.kind in ("crash", "divergence") for m in mishaps)
     if app.front_end == "legacy" or raises:
@@ -189,14 +190,15 @@ def _spare_one_client(app: App, mishaps: list[Mishap]) -> list[Mishap]:
     return [m for m in mishaps if (m.round, m.client) not in spared]
 
 
-def _can_happen(app: App, kind: str) -> bool:
+def _can_happen(app: App, mishap: Mishap) -> bool:
+    if mishap.kind in NODE_CHANGES:
+        return mishap.round > 1
     return {
         "eviction": app.front_end.startswith("Compressed"),
-        "reconnection": app.front_end == "legacy",
         "restart before evaluation": app.evaluates,
         # A lossless run is compared with plain Flower, which averages the NaN.
         "divergence": app.has_ordinary_weights and app.uplink != "identity()",
-    }.get(kind, True)
+    }.get(mishap.kind, True)
 
 
 def _make_array_valid(app: App, spec: ArraySpec, index: int) -> ArraySpec:

@@ -117,7 +117,7 @@ def _forget_unsaved_transfers(record: Record) -> None:
 def _run_strategy(
     server: Server, grid: WatchedGrid, settings: dict, num_rounds: int, fatal_round: int
 ) -> None:
-    app, strategy = server.app, create_strategy(server, grid.node_ids)
+    app, strategy = server.app, create_strategy(server)
     if settings:
         # The subclass of an optimizer only watches the replies.
         linear = True if app.strategy in OPTIMIZERS else None
@@ -152,7 +152,7 @@ def _exchange_messages(app: App, grid: Any, messages: list[Message]) -> list[Mes
 def _run_custom_loop(
     server: Server, grid: Any, settings: dict, num_rounds: int, fatal_round: int
 ) -> None:
-    app, strategy = server.app, create_strategy(server, grid.node_ids)
+    app, strategy = server.app, create_strategy(server)
     arrays, first_round = to_record(app, create_model(app)), 1
     grid.fatal_round = fatal_round
     if settings:

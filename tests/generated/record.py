@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from fl_lowrank.downlink.message import Broadcast
 from tests.generated.app import App
 from tests.generated.behaviors import Model
 
@@ -24,8 +28,8 @@ class Call:
         Input and result of the function; ``trained`` is empty for an evaluation.
     unit : float
         See `App.compute_unit`.
-    has_restarted : bool
-        Whether the client has lost its state since its last call.
+    last_saved : Call, optional
+        `Node.last_saved` before this call.
     is_saved : bool
         False if a crash has undone what the call has stored.
     evicted : set of int
@@ -51,7 +55,7 @@ class Call:
     received: Model
     trained: Model
     unit: float = 0.0
-    has_restarted: bool = False
+    last_saved: Call | None = field(default=None, repr=False)
     is_saved: bool = True
     evicted: set[int] = field(default_factory=set)
     state: dict[str, Model] = field(default_factory=dict)
@@ -66,7 +70,7 @@ class Call:
         return f"round {self.round}, client {self.client}"
 
 
-@dataclass(frozen=True)
+@dataclass
 class Arrival:
     """A compressed model as it has reached a client.
 
@@ -78,11 +82,57 @@ class Arrival:
         The uncompressed arrays beside the broadcast, by name.
     exact : tuple of str
         The patterns of the arrays that no link holds.
+    is_refused : bool
+        Whether the client could not decode the model.
     """
 
     data: bytes
     whole: dict[str, np.ndarray]
     exact: tuple[str, ...]
+    is_refused: bool = False
+
+    @cached_property
+    def broadcast(self) -> Broadcast:
+        return Broadcast.unpack(self.data)
+
+    @property
+    def chain(self) -> list[int]:
+        """The fingerprints of the base, and of the result of each link."""
+        sent = self.broadcast
+        return [*(link.before for link in sent.links), sent.reference]
+
+    @property
+    def is_first(self) -> bool:
+        """Whether the message needs no stored reference."""
+        sent = self.broadcast
+        return sent.is_uncompressed or (bool(sent.manifest.new) and not sent.continues)
+
+
+@dataclass(eq=False)
+class Node:
+    """A machine that reports the key of a client, and trains on that client's data.
+
+    Attributes
+    ----------
+    index : int
+        Its position in `Record.nodes`.
+    folder, initial
+        Its state folder, and the arrays of the initial model that it has by itself.
+    jobs : list of Job
+        What was sent to it, preceded by the jobs of a state that was copied to it.
+    last_saved : Call, optional
+        The training call that has written its error-feedback state.
+    changes : set of str
+        The `NODE_CHANGES` that have led to this node since the client's last job.
+    """
+
+    index: int
+    client: int
+    folder: Path
+    initial: Model = field(default_factory=dict)
+    jobs: list[Job] = field(default_factory=list, repr=False)
+    last_saved: Call | None = None
+    changes: set[str] = field(default_factory=set)
 
 
 @dataclass(eq=False)
@@ -95,12 +145,14 @@ class Job:
     ----------
     metadata : Metadata, optional
         Of the app's message; None in the legacy API.
-    round, model, mishaps
+    node, round, model, mishaps
         As they were when the first message left the server.
     sizes, configs, deadlines : list
         The bytes of the arrays, the app's config and the expiry of each message.
     arrivals : list of Arrival
         The messages with a compressed model that have reached the client.
+    known_masks : str
+        The masks that the server claims to have from this node.
     num_refusals, num_runs : int
         How often the client could not decode the model, and has run the app's function.
     call : Call, optional
@@ -118,6 +170,7 @@ class Job:
     client: int
     purpose: str
     metadata: Any = None
+    node: Node | None = None
     round: int = 0
     model: Model = field(default_factory=dict)
     mishaps: set[str] = field(default_factory=set)
@@ -125,6 +178,7 @@ class Job:
     configs: list[dict[str, Any]] = field(default_factory=list)
     deadlines: list[float] = field(default_factory=list)
     arrivals: list[Arrival] = field(default_factory=list)
+    known_masks: str = ""
     num_refusals: int = 0
     num_runs: int = 0
     call: Call | None = None
@@ -158,6 +212,10 @@ class Record:
         In order. The transfers omit what a killed server has not checkpointed.
     jobs, sent_jobs : list of Job
         In the order in which the app has created them, and in which they were sent.
+    nodes : list of Node
+        See `Fleet.nodes`.
+    unanswered : dict
+        By round and client key, the unanswered requests whose models the server keeps.
     stored : dict
         By round, the size of each file of the checkpoint's references.
     means : dict
@@ -177,6 +235,8 @@ class Record:
     transfers: list[Transfer] = field(default_factory=list)
     jobs: list[Job] = field(default_factory=list)
     sent_jobs: list[Job] = field(default_factory=list)
+    nodes: list[Node] = field(default_factory=list)
+    unanswered: dict[int, Counter[str]] = field(default_factory=dict)
     stored: dict[int, list[int]] = field(default_factory=dict)
     means: dict[int, Model] = field(default_factory=dict)
     models: dict[int, Model] = field(default_factory=dict)

@@ -6,6 +6,7 @@ from typing import Any
 
 from hypothesis.strategies import SearchStrategy
 
+from fl_lowrank.downlink.delivery import MAX_ENCODINGS
 from tests.generated.app import App, ArraySpec, Mishap
 from tests.generated.drawing import draw_apps, draw_clipping_apps, draw_ordinary_apps
 from tests.generated.properties.targets import TARGETS
@@ -151,6 +152,19 @@ def _repeat_mishap(kind: str, rounds: range) -> tuple[Mishap, ...]:
     return tuple(Mishap(kind, round_, 1) for round_ in rounds)
 
 
+def _list_node_changes(kind: str) -> list[tuple[Mishap, ...]]:
+    """Return mishaps in which a key passes to another node before round 3."""
+    others = [
+        (),
+        (Mishap("former node", 4, 0), Mishap("former node", 5, 0)),
+        (Mishap(kind, 3, 1), Mishap(kind, 4, 0)),
+        (Mishap("lost request", 2, 0),),
+        (Mishap("late reply", 2, 0), Mishap("former node", 4, 0)),
+        (Mishap("lost reply", 2, 0), Mishap("lost request", 3, 0)),
+    ]
+    return [(Mishap(kind, 3, 0), *mishaps) for mishaps in others]
+
+
 _COMPRESSED = {
     "downlink": [True, "waterfill(nmse=0.02)", "topk(fraction=0.3)"],
     "shard_bytes": [None],
@@ -210,7 +224,48 @@ FLEET_CHOICES: dict[str, dict[str, list[Any]]] = {
         "num_clients": [12, 8],
         "num_rounds": [10],
     },
+    **{
+        kind: _COMPRESSED
+        | {
+            "mishaps": _list_node_changes(kind),
+            "replays": ["auto", False],
+            "own_models": ["none", "groups", "secret head"],
+            "storage": ["file", "context"],
+            "is_sampled": [False],
+            "num_clients": [2, 3],
+            "num_rounds": [5],
+        }
+        for kind in ("reused key", "old clone", "reconnection")
+    },
 }
+#: Likewise for fleets with more references than the server encodes a model for. One
+#: such app takes as long as ten others.
+LARGE_FLEET_CHOICES: dict[str, list[Any]] = _COMPRESSED | {
+    "arrays": [(ArraySpec((72, 64)),)],
+    "uplink": ["topk(fraction=0.2)", "sign()"],
+    "replays": ["auto", False],
+    "own_models": ["none"],
+    "storage": ["context"],
+    "has_checkpoint": [True],
+    "is_sampled": [False],
+    "num_clients": [MAX_ENCODINGS + 2, MAX_ENCODINGS + 4],
+    "num_uneven_rounds": [5],
+    "num_rounds": [11],
+    "resume_after": [0, 0, 3, 6],
+}
+#: Loops that push and pull, and to which one client does not reply for long.
+APPS_WITH_SILENT_CLIENT = draw_ordinary_apps(
+    front_end=["CompressedGrid"],
+    polls=[True],
+    mishaps=[
+        _repeat_mishap(f"lost {what}", range(2, 12)) for what in ("reply", "request")
+    ],
+    own_models=["none", "all"],
+    resume_after=[0],
+    num_clients=[2],
+    num_rounds=[15],
+    **_COMPRESSED,
+)
 APPS_OF_FLEETS = {
     label: draw_ordinary_apps(**choices) for label, choices in FLEET_CHOICES.items()
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +14,8 @@ from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.server import strategy as legacy
 from flwr.serverapp import strategy as flower
 
-from fl_lowrank.strategies import FedBuff
+from fl_lowrank.strategies import CompressedGrid, FedBuff
+from fl_lowrank.strategies.matching import NO_REQUEST
 from tests.generated.behaviors import Model, create_model, edit_model, personalize_model
 from tests.generated.clients import to_model, to_record
 from tests.generated.record import Job, Record
@@ -73,7 +75,16 @@ class Server:
         """Measure what the server has stored, and let clients come and go."""
         files = Path(f"{self.checkpoint}.references").glob("*")
         self.record.stored[round_ - 1] = [path.stat().st_size for path in files]
+        if self.wrapper is not None:
+            self.record.unanswered[round_ - 1] = self._count_unanswered()
         self.network.connect_clients(round_)
+
+    def _count_unanswered(self) -> Counter[str]:
+        """Read the library's state, since no message shows these models."""
+        is_grid = isinstance(self.wrapper, CompressedGrid)
+        run = self.wrapper._run if is_grid else self.wrapper._current_run
+        requests = (sent.pending for sent in run.state.in_flight.messages)
+        return Counter(p.client for p in requests if p.request is not NO_REQUEST)
 
     def select_model(self, client: int) -> Model:
         return personalize_model(self.app, self.model, client)
@@ -127,9 +138,9 @@ class _SampledNodes:
         return [node for node in self.grid.get_node_ids() if node in self.nodes]
 
 
-def create_strategy(server: Server, node_ids: Sequence[int]) -> flower.Strategy:
+def create_strategy(server: Server) -> flower.Strategy:
     """Return the strategy of an app on the Message API."""
-    app = server.app
+    app, network = server.app, server.network
 
     def note_replies(contents: list[RecordDict], key: str) -> MetricRecord:
         """Flower passes each reply to this function, also if it gets only a mean."""
@@ -141,7 +152,7 @@ def create_strategy(server: Server, node_ids: Sequence[int]) -> flower.Strategy:
     def personalize(messages, round_):
         for message in messages:  # they share one content
             metadata, content = message.metadata, RecordDict(dict(message.content))
-            client = node_ids.index(metadata.dst_node_id)
+            client = network.find_node(metadata.dst_node_id).client
             own = server.create_job(client, metadata.message_type, round_, metadata)
             content["config"] = ConfigRecord({**content["config"], **own})
             if app.own_models != "none":
@@ -155,7 +166,7 @@ def create_strategy(server: Server, node_ids: Sequence[int]) -> flower.Strategy:
     class Sampling(base):
         def configure_train(self, server_round, arrays, config, grid):
             server.model = to_model(arrays)
-            nodes = [node_ids[client] for client in app.sample_clients(server_round)]
+            nodes = network.list_node_ids(app.sample_clients(server_round))
             sampled = _SampledNodes(grid, nodes)
             messages = super().configure_train(server_round, arrays, config, sampled)
             messages = personalize(messages, server_round)
@@ -163,7 +174,7 @@ def create_strategy(server: Server, node_ids: Sequence[int]) -> flower.Strategy:
 
         def configure_evaluate(self, server_round, arrays, config, grid):
             server.model = to_model(arrays)
-            nodes = [node_ids[c] for c in app.list_present_clients(server_round)]
+            nodes = network.list_node_ids(app.list_present_clients(server_round))
             present = _SampledNodes(grid, nodes)
             messages = super().configure_evaluate(server_round, arrays, config, present)
             return personalize(messages, server_round)
@@ -206,7 +217,8 @@ def create_strategy(server: Server, node_ids: Sequence[int]) -> flower.Strategy:
         "train_metrics_aggr_fn": note_replies,
     }
     if is_buffered:
-        return Individual(concurrency=app.num_clients, buffer_size=2, **options)
+        size = app.num_clients // 2 if app.num_uneven_rounds else 2
+        return Individual(concurrency=app.num_clients, buffer_size=size, **options)
     classes = {"FedAvg": Sampling, "FedMedian": Individual, "custom": Custom}
     return classes.get(app.strategy, Optimizer)(**options)
 

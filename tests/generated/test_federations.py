@@ -15,7 +15,9 @@ from tests.generated.rules import (
     APPS_BY_CHECK,
     APPS_BY_RULE,
     APPS_OUT_OF_STEP,
+    APPS_WITH_SILENT_CLIENT,
     FLEET_CHOICES,
+    LARGE_FLEET_CHOICES,
 )
 from tests.generated.sampling import check_sample
 
@@ -26,9 +28,9 @@ RESTARTING_GROUPS = App(
     front_end="CompressedGrid",
     downlink=True,
     polls=True,
-    num_rounds=4,
+    num_rounds=7,
     own_models="groups",
-    mishaps=(Mishap("restart", 2, 1),),
+    mishaps=(Mishap("restart", 2, 1), Mishap("reused key", 3, 0)),
     has_checkpoint=True,
 )
 
@@ -101,6 +103,22 @@ def test_fleets_that_change_have_all_properties(label: str, front_end: str) -> N
     apps = draw_ordinary_apps(front_end=[front_end], **FLEET_CHOICES[label])
     check_sample(partial(check_app, tally=tally), apps, 2, f"{label}/{front_end}")
     assert any(counts[label] for counts in tally.checks.values())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("front_end", FRONT_ENDS)
+def test_a_large_fleet_has_all_properties(front_end: str) -> None:
+    tally = Tally()
+    apps = draw_ordinary_apps(front_end=[front_end], **LARGE_FLEET_CHOICES)
+    check_sample(partial(check_app, tally=tally), apps, 1, front_end)
+    assert tally.checks["quiet rounds are cheap"]["large fleet"]
+
+
+@pytest.mark.slow
+def test_a_loop_with_a_silent_client_has_all_properties() -> None:
+    tally = Tally()
+    check_sample(partial(check_app, tally=tally), APPS_WITH_SILENT_CLIENT, 1, "silent")
+    assert tally.checks["quiet rounds are cheap"]["silent client"]
 
 
 def test_the_inserted_faults_still_fit_the_code() -> None:

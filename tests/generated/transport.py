@@ -22,7 +22,7 @@ from fl_lowrank.tools.testing import (
 from tests.generated.app import CRASHES, LOSSES, App
 from tests.generated.behaviors import Model
 from tests.generated.clients import Clients
-from tests.generated.record import Call, Job, Transfer
+from tests.generated.record import Call, Job, Node, Transfer
 from tests.legacy.federation import LocalProxy
 
 
@@ -68,14 +68,13 @@ def _count_request(
     """Record a message of a job. Plain Flower would have sent only the first."""
     transfer = Transfer(job.round, "down", job.purpose, size, 0 if job.sizes else dense)
     clients.record.transfers.append(transfer)
-    clients.jobs[job.client] = job
     job.sizes.append(size)
     job.configs.append({key: config.get(key) for key in ("server-round", "lr")})
     job.is_answered = False
 
 
 class _Network(Faults):
-    """The faults of the current exchange, by client, and the order of arrivals."""
+    """The faults of the current exchange, by node, and the order of arrivals."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -98,10 +97,14 @@ class WatchedGrid(LoopbackGrid):
     """
 
     def __init__(self, clients: Clients, **options) -> None:
-        app = clients.app
+        app, nodes = clients.app, clients.fleet.nodes
+        if len(nodes) > app.num_clients:  # otherwise the grid is like a simulation
+            options["node_configs"] = [
+                {"partition-id": node.client, "node": node.index} for node in nodes
+            ]
         super().__init__(
             clients.create_client_app(),
-            app.num_clients,
+            len(nodes),
             faults=_Network(app.seed),
             raise_errors=True,
             **options,
@@ -113,8 +116,18 @@ class WatchedGrid(LoopbackGrid):
         self._jobs: dict[str, Job] = {}  # by the ID of their last message
 
     def connect_clients(self, round_: int) -> None:
+        self.clients.fleet.replace_nodes(
+            round_, lambda node: self.contexts[self.node_ids[node.index]]
+        )
         connected = self.record.app.list_connected_clients(round_)
-        self.offline = set(self.node_ids) - {self.node_ids[c] for c in connected}
+        self.offline = set(self.node_ids) - set(self.list_node_ids(connected))
+
+    def list_node_ids(self, clients: Iterable[int]) -> list[int]:
+        """Return the IDs of the nodes that now report some clients' keys."""
+        return [self.node_ids[self.clients.fleet.current[c].index] for c in clients]
+
+    def find_node(self, node_id: int) -> Node:
+        return self.record.nodes[self.node_ids.index(node_id)]
 
     def number_job(self, job: Job) -> int:
         """Return the number by which a `Mishap` refers to a job."""
@@ -154,11 +167,12 @@ class WatchedGrid(LoopbackGrid):
         if not job.sizes:
             self.round = config["server-round"]
             context = self.contexts[metadata.dst_node_id]
-            self.clients.begin_job(job, self.round, self.number_job(job), context)
+            node = self.find_node(metadata.dst_node_id)
+            self.clients.begin_job(job, node, self.round, self.number_job(job), context)
         size = _count_bytes(message.content["arrays"].values())
         _count_request(self.clients, job, config, size, _count_dense_bytes(job.model))
         job.deadlines.append(metadata.created_at + metadata.ttl)
-        self.faults.faults[job.client] = self.select_fault(job.mishaps)
+        self.faults.faults[job.node.index] = self.select_fault(job.mishaps)
         return job
 
     def is_awaited(self, call_number: int) -> bool:
@@ -187,7 +201,7 @@ class WatchedGrid(LoopbackGrid):
 
     def _count_reply(self, reply: Message) -> None:
         job = self._jobs.get(reply.metadata.reply_to_message_id)
-        if job and reply.metadata.src_node_id == self.node_ids[job.client]:
+        if job and reply.metadata.src_node_id == self.node_ids[job.node.index]:
             job.is_answered = True
         if reply.has_error() or not reply.content.array_records:
             return
@@ -209,7 +223,8 @@ class WatchedTimedGrid(WatchedGrid, TimedGrid):
     TIMEOUT = 3600.0
 
     def __init__(self, clients: Clients) -> None:
-        super().__init__(clients, seconds=lambda client: 700.0 * (client + 1.1) ** 0.5)
+        seconds = [700.0 * (node.client + 1.1) ** 0.5 for node in clients.fleet.nodes]
+        super().__init__(clients, seconds=seconds)
         self.num_jobs: Counter[int] = Counter()
 
     def number_job(self, job: Job) -> int:
@@ -228,16 +243,18 @@ class WatchedTimedGrid(WatchedGrid, TimedGrid):
 class WatchedProxy(LocalProxy):
     """The connection to a legacy client, where a late reply is a timeout too."""
 
-    def __init__(self, clients: Clients, index: int) -> None:
-        self.context = Context(1, index + 2, {"partition-id": index}, RecordDict(), {})
+    def __init__(self, clients: Clients, node: Node) -> None:
+        config = {"partition-id": node.client}
+        self.context = Context(1, node.index + 2, config, RecordDict(), {})
         super().__init__(
-            str(index), lambda: clients.create_legacy_client(index, self.context)
+            str(node.index), lambda: clients.create_legacy_client(node, self.context)
         )
-        self.clients, self.record, self.index = clients, clients.record, index
+        self.clients, self.record = clients, clients.record
+        self.node, self.index = node, node.client
 
     def connect_again(self) -> WatchedProxy:
-        """Return a new connection to the same client."""
-        proxy = WatchedProxy(self.clients, self.index)
+        """Return a new connection to the same node."""
+        proxy = WatchedProxy(self.clients, self.node)
         proxy.context = self.context
         proxy.cid = f"{self.cid}+"
         return proxy
@@ -246,7 +263,7 @@ class WatchedProxy(LocalProxy):
         job = self.record.jobs[ins.config["job"]]
         if not job.sizes:
             round_ = ins.config["server-round"]
-            self.clients.begin_job(job, round_, round_, self.context)
+            self.clients.begin_job(job, self.node, round_, round_, self.context)
         tensors = ins.parameters.tensors
         size = sum(map(len, set(tensors)))
         if ins.parameters.tensor_type == REQUEST_TYPE:
@@ -263,7 +280,7 @@ class WatchedProxy(LocalProxy):
 
     def evaluate(self, ins, timeout, group_id):
         self._count_instruction(ins)
-        with self.clients.watch_state(self.index):
+        with self.clients.watch_state(self.node):
             return super().evaluate(ins, timeout, group_id)
 
     def fit(self, ins, timeout, group_id):
@@ -272,7 +289,7 @@ class WatchedProxy(LocalProxy):
         saved = deepcopy(self.context.state)
         if "lost request" in mishaps:
             raise TimeoutError
-        with self.clients.watch_state(self.index):
+        with self.clients.watch_state(self.node):
             result = super().fit(ins, timeout, group_id)
         if mishaps.intersection(CRASHES):
             self.context.state = saved
@@ -291,16 +308,17 @@ class LegacyNetwork:
     """The connections of all legacy clients, and the manager of the present server."""
 
     def __init__(self, clients: Clients) -> None:
-        self.app = clients.app
-        self.proxies = [WatchedProxy(clients, i) for i in range(self.app.num_clients)]
+        self.app, self.fleet = clients.app, clients.fleet
+        self.proxies = {node: WatchedProxy(clients, node) for node in self.fleet.nodes}
         self.manager = SimpleClientManager()
 
     def connect_clients(self, round_: int) -> None:
-        connected = self.app.list_connected_clients(round_)
-        for client, proxy in enumerate(self.proxies):
-            reconnects = "reconnection" in self.app.find_mishaps(client, round_)
-            if reconnects or client not in connected:
+        self.fleet.replace_nodes(round_, lambda node: self.proxies[node].context)
+        clients = self.app.list_connected_clients(round_)
+        connected = [self.fleet.current[client] for client in clients]
+        for node, proxy in self.proxies.items():
+            if node not in connected:
                 self.manager.unregister(proxy)
-            if client in connected and proxy.cid not in self.manager.all():
-                self.proxies[client] = proxy.connect_again()
-                self.manager.register(self.proxies[client])
+            elif proxy.cid not in self.manager.all():
+                self.proxies[node] = proxy.connect_again()
+                self.manager.register(self.proxies[node])

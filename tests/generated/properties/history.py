@@ -50,20 +50,20 @@ def list_turns(record: Record) -> Iterator[Turn]:
     """Follow the commits, rollbacks and resets that the manual describes."""
     app = record.app
     members: dict[int, Turn] = {}
-    previous: dict[int, Call] = {}  # the last calls at a nonzero learning rate
     reported = defaultdict[int, list[int]](list)  # the examples of accepted replies
     deltas: set[Call] = set()  # the calls whose replies may have counted as deltas
-    lost: set[int] = set()  # members that have lost their state
+    bases: dict[Call, Call | None] = {}  # the state from which each call has started
     reset_after = None  # the round in which the server has learned of such a loss
     for call in record.trainings:
         client = call.client
         if reset_after is not None and call.round != reset_after:
-            members, lost, reset_after = {}, set(), None
-        if call.has_restarted and client in members:
-            lost.add(client)
-        member = None if client in lost else members.get(client)
+            members, reset_after = {}, None
+        # A node can commit its last update or roll it back, and has no other state.
+        stored = call.last_saved, bases.get(call.last_saved)
+        is_lost = client in members and members[client].call not in stored
+        member = None if is_lost else members.get(client)
         is_accepted = call.has_arrived
-        if is_accepted and client in lost and app.has_share and app.memory == "sum":
+        if is_accepted and is_lost and app.has_share and app.memory == "sum":
             is_accepted, reset_after = False, call.round
         weight = 1.0
         if app.has_share and app.gets_mean:
@@ -73,20 +73,15 @@ def list_turns(record: Record) -> Iterator[Turn]:
             weight = members[client].weight if client in members else typical
             if is_accepted:
                 reported[client].append(examples)
-        last = member and member.call
-        follows_delta = last in deltas or previous.get(client) in deltas
+        last = bases[call] = member and member.call
+        follows_delta = last in deltas or call.last_saved in deltas
         if may_be_delta(app, call, follows_delta=follows_delta):
             deltas.add(call)
         turn = Turn(call, last, weight, is_accepted, dict(members), follows_delta)
         yield turn
-        if call.unit:  # at rate 0, no state changes
-            if call.is_saved:
-                previous[client] = call
-            if is_accepted:
-                members[client] = turn
-                lost = lost - {client} if call.is_saved else lost | {client}
+        if call.unit and is_accepted:  # at rate 0, no state changes
+            members[client] = turn
         for evicted in call.evicted & members.keys():
             if app.has_share and app.memory == "sum":
                 reset_after = call.round
             del members[evicted]
-            lost.discard(evicted)

@@ -8,6 +8,7 @@ The models that it may see come from the app alone.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 import numpy as np
 import torch
@@ -18,7 +19,7 @@ from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.types import Tensors
 from fl_lowrank.wire.payloads import layout_of
 from tests.generated.app import App, ArraySpec
-from tests.generated.behaviors import Model, select_initial_arrays, to_real
+from tests.generated.behaviors import Model, to_real
 from tests.generated.clients import to_model
 from tests.generated.properties.compare import compute_rounding, require
 from tests.generated.record import Arrival, Job, Record, read_index
@@ -45,18 +46,20 @@ class _CuriousClient:
 
     def decode(self, arrival: Arrival) -> Iterator[tuple[str, Tensors]]:
         """Yield each model that a message reveals, and the part that it comes from."""
-        sent = Broadcast.unpack(arrival.data)
+        sent, chain = arrival.broadcast, arrival.chain
         floats = {n: x for n, x in arrival.whole.items() if x.dtype.kind in "fc"}
         whole = {name: _to_tensor(x) for name, x in floats.items()}
         lossy, _ = split_lossy_and_exact(layout_of(whole), arrival.exact)
         whole = {name: whole[name] for name in lossy}
-        chain = [*(link.before for link in sent.links), sent.reference]
         if sent.is_uncompressed:
             start = whole
-        elif sent.manifest.new and not sent.continues:
+        elif arrival.is_first:
             start = self._create_base(sent, arrival, is_zero=chain[0] == ZERO_MODEL)
-        else:
+        elif known := [i for i, base in enumerate(chain) if base in self.references]:
+            sent, chain = replace(sent, links=sent.links[known[0] :]), chain[known[0] :]
             start = self.references[chain[0]]
+        else:
+            return  # `check_holders` allows this only with replays
         model = start
         for link, after in zip(sent.links, chain[1:], strict=True):
             model = self.references[after] = _apply_link(model, link.data)
@@ -114,7 +117,7 @@ def _check_model(
 ) -> Iterator[str]:
     """Check a model that the client of the last job has decoded."""
     job = jobs[-1]
-    own = [other.model for other in jobs if other.client == job.client]
+    own = [other.model for other in jobs if other in job.node.jobs]
     for index in found:
         if not _is_telling(app.arrays[index]):
             continue
@@ -138,17 +141,17 @@ def _check_model(
 
 def check_isolation(record: Record) -> Iterator[str]:
     app = record.app
-    for client in range(app.num_clients):
-        held = [select_initial_arrays(app, client)]
-        curious = _CuriousClient(held[0])
-        for number, job in enumerate(record.sent_jobs, 1):
-            if job.client != client:
-                continue
+    for node in record.nodes:
+        held = [node.initial]
+        curious = _CuriousClient(node.initial)
+        for job in node.jobs:
+            number = record.sent_jobs.index(job) + 1
             for arrival in job.arrivals:
                 for part, tensors in curious.decode(arrival):
                     found = to_model(tensors)
                     # The rule for the base of initial arrays also holds with replays.
-                    if part == "base" or not app.allows_replays:
+                    is_secret = part == "base" or not app.allows_replays
+                    if is_secret and job.node is node:
                         jobs = record.sent_jobs[:number]
                         yield from _check_model(app, found, held, jobs, part)
                     held.append(found)

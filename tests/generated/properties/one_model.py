@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from tests.generated.app import CRASHES, App
+from tests.generated.app import CRASHES, NODE_CHANGES, App
 from tests.generated.behaviors import to_real
 from tests.generated.properties.compare import (
     compute_rounding,
@@ -47,6 +47,9 @@ def _check_refusals(record: Record) -> None:
     out_of_step = set()
     for job in record.sent_jobs:
         if in_context and "restart" in job.mishaps:
+            out_of_step.add(job.client)
+        has_other_state = job.mishaps.intersection(NODE_CHANGES) - {"reconnection"}
+        if has_other_state and record.app.allows_replays:  # which need no proof
             out_of_step.add(job.client)
         if job.num_refusals:
             require(job.client in out_of_step, "references differ", job)

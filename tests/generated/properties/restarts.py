@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -60,21 +61,30 @@ def _check_reply(app: App, job: Job) -> None:
     require(replies == [True], "the app does not get one result", f"{job}: {replies}")
 
 
+def count_paused_requests(record: Record, client: int) -> int:
+    """Return for how many requests a client may be treated as one without state.
+
+    The pause begins at its second refusal, and doubles with each further one.
+    """
+    count = sum(job.num_refusals for job in record.sent_jobs if job.client == client)
+    return 2 ** (count - 2) if count >= 2 else 0
+
+
 def _list_settled_jobs(record: Record) -> list[Job]:
     """Return the jobs of clients that have replied since the run's last fault.
 
     A reconnection loses nothing, and so is no such fault.
     """
     app = record.app
-    settled, recovered = [], set()
+    settled, num_replies = [], Counter[int]()
     for job in record.sent_jobs:
         is_before_resume = job.round <= app.resume_after or job.is_abandoned
         if job.mishaps - {"reconnection"} or is_before_resume:
-            settled, recovered = [], set()
-        elif job.client in recovered:
+            settled, num_replies = [], Counter[int]()
+        elif num_replies[job.client] > count_paused_requests(record, job.client):
             settled.append(job)
         elif job.call is not None and job.call.has_arrived:
-            recovered.add(job.client)
+            num_replies[job.client] += 1
     return settled
 
 
@@ -128,7 +138,10 @@ def check_storage(record: Record) -> Iterator[str]:
     app = record.app
     if not app.has_ordinary_weights:
         return
-    limit = min(2 * len(app.list_connected_clients(1)), app.num_clients)
+    # FedBuff may send a queued message to a node that has lost its key meanwhile. That
+    # node then counts as a disconnected client of its own.
+    num_keys = len(record.nodes) if app.front_end == "FedBuff" else app.num_clients
+    limit = min(2 * len(app.list_connected_clients(1)), num_keys)
     if app.initial_arrays != "none":
         limit += 1  # the model that new clients hold
     sizes = [[x.nbytes for x in job.model.values()] for job in record.sent_jobs]

@@ -47,14 +47,18 @@ def check_evaluations(link: SuperLink, caplog, event: Callable[[], None]) -> Non
 
 @pytest.mark.slow
 def test_evaluations_outlast_a_slow_evaluation_on_the_server(link, caplog) -> None:
-    """One client has also lost its state, so its request must be sent again."""
+    check_evaluations(link, caplog, lambda: time.sleep(2.2 * TIMEOUT))
+
+
+@pytest.mark.slow
+def test_a_refused_evaluation_is_sent_again_after_a_prefetch(link, caplog) -> None:
     link.seconds[0] = 0.3
 
-    def evaluate_slowly() -> None:
+    def lose_state() -> None:
         link.contexts[0].state = RecordDict()
-        time.sleep(2.2 * TIMEOUT)
+        time.sleep(0.5)
 
-    check_evaluations(link, caplog, evaluate_slowly)
+    check_evaluations(link, caplog, lose_state)
 
 
 @pytest.mark.slow

@@ -71,6 +71,7 @@ MAY_USE_INTERNALS = {
     "tests/clients/storage/test_state_format.py",
     "tests/simulations/runner/test_flower.py",
     "tests/strategies/links/test_downlink.py",
+    "tests/strategies/nodes/superlink.py",
     "tests/strategies/nodes/test_nonblocking_grid.py",
     "tests/strategies/nodes/test_simulated.py",
     "tests/strategies/test_compressed_none.py",

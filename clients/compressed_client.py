@@ -16,8 +16,6 @@ from .storage import Home
 _MAX_NAME = 100
 
 if TYPE_CHECKING:
-    from flwr.common import FitIns, FitRes
-
     from fl_lowrank.legacy.client import ClientWithMod
 else:
     try:
@@ -102,7 +100,7 @@ class CompressedClient(ClientWithMod):
         mod = CompressionMod(memory=memory, **options)
         super().__init__(client, mod, text, context)
 
-    def fit(self, ins: FitIns) -> FitRes:
+    def fit(self, ins: Any) -> Any:
         """Restore the global model, train it, and compress the update."""
         try:
             return super().fit(ins)

@@ -8,22 +8,16 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from flwr.app import Context, RecordDict
-from flwr.server import LegacyContext, ServerConfig, SimpleClientManager
-from flwr.server.workflow import DefaultWorkflow
 from flwr.serverapp.strategy import FedAvg
 
-from fl_lowrank.clients import CompressedClient, CompressionMod
+from fl_lowrank.clients import CompressionMod
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.downlink.reference_model import ZERO_MODEL
-from fl_lowrank.legacy import wire
 from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
 from fl_lowrank.strategies.nodes import registry
 from fl_lowrank.strategies.nodes.waiting import ForwardingGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import PROOF_KEY, REQUEST_KEY
-from tests.legacy import federation as legacy
-from tests.legacy.programs import modded_app
 from tests.strategies.federation import app_of, logged, record_of, record_requests
 from tests.strategies.links.federation import broadcast_in, downlink_of
 from tests.strategies.links.test_restarts import WEIGHTS, create_messages
@@ -211,41 +205,6 @@ def test_registration_is_off_or_the_log_says_why(tmp_path, monkeypatch, is_deplo
     assert sum("registration=False" in line for line in lines) == (not is_deployed)
 
 
-@pytest.mark.parametrize("case", ["named", "unnamed", "folder", "large", "other site"])
-def test_a_legacy_client_proves_its_reference_on_a_new_connection(tmp_path, case):
-    class Shrinking(legacy.Quadratic):
-        def fit(self, parameters, config):
-            return [0.99 * x for x in parameters], 1, {}
-
-    def create_client(folder):
-        name = 0 if case in ("named", "other site") else None
-        memory = str(tmp_path / folder) if case in ("folder", "other site") else "auto"
-        return CompressedClient(Shrinking(0), name=name, memory=memory)
-
-    first = create_client("first")
-    second = create_client("second") if case == "other site" else first
-    old, new = legacy.proxies_of([first, second])
-    manager, received = SimpleClientManager(), []
-
-    def record(name, ins):
-        if name == "fit":
-            _, model = wire.unpack_request(ins.parameters.tensors)
-            received.append(describe(Broadcast.unpack(model[REQUEST_KEY].data)))
-
-    def reconnect(round_, parameters, config):
-        if round_ == 1:
-            manager.unregister(old)
-            manager.register(new)
-
-    new.on_instruction = record
-    inner = legacy.fedavg(num_clients=1, fraction_evaluate=0.0, evaluate_fn=reconnect)
-    if case == "large":  # such a model is stored in temporary files
-        large = np.tile(WEIGHTS, (50, 1))
-        inner.initial_parameters = legacy.ndarrays_to_parameters([large])
-    legacy.train(Compressed(inner, replays=False), [old], 2, manager=manager)
-    assert received == ["first" if case == "other site" else "delta"]
-
-
 class Logging(LoopbackGrid):
     """A Grid of the app that lists the nodes as its base class does."""
 
@@ -255,17 +214,12 @@ class Choosing(LoopbackGrid):
         return self.node_ids[:3]
 
 
-@pytest.mark.parametrize("front_end", ["strategy", "wrapped", "fedbuff", "legacy"])
+@pytest.mark.parametrize("front_end", ["strategy", "wrapped", "fedbuff"])
 @pytest.mark.parametrize("kind", [Logging, Choosing])
 def test_a_grid_that_chooses_nodes_turns_replays_off(kind, front_end):
-    if front_end == "legacy":
-        grid, strategy = kind(modded_app, 4), Compressed(legacy.fedavg())
-        context = Context(grid.run.run_id, 1, {}, RecordDict(), {})
-        DefaultWorkflow()(grid, LegacyContext(context, ServerConfig(1), strategy))
-    else:
-        grid = kind(app_of(shrink), 4)
-        if front_end == "wrapped":
-            grid = ForwardingGrid(grid)
-        strategy = Compressed(FedBuff(2, 2) if front_end == "fedbuff" else FedAvg())
-        strategy.start(grid, record_of(w=WEIGHTS), 1)
+    grid = kind(app_of(shrink), 4)
+    if front_end == "wrapped":
+        grid = ForwardingGrid(grid)
+    strategy = Compressed(FedBuff(2, 2) if front_end == "fedbuff" else FedAvg())
+    strategy.start(grid, record_of(w=WEIGHTS), 1)
     assert downlink_of(strategy).replays == (kind is Logging)

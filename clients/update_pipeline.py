@@ -19,6 +19,7 @@ from fl_lowrank import feedback as feedbacks
 from fl_lowrank.compat import servers
 from fl_lowrank.compat.plans import convert_findings
 from fl_lowrank.feedback_state import client as protocol
+from fl_lowrank.feedback_state.absence import tighten_request
 from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.flower.arrays import Model, build_array, copy_to_tensors, view_as_tensor
 from fl_lowrank.model.codec import Layout, ModelCodec, layout_of
@@ -225,6 +226,9 @@ def compress_update(
             slot.memory, request, group.layout
         )
         client_state, last = _recall_findings(client_state, received, request)
+        if request.stateless_nmse and not committed.tensors:
+            request = tighten_request(request, request.stateless_nmse)
+            codec = codec.with_error_limit(request.stateless_nmse).without_shared_step()
         trained, update = compute_update(
             received,
             model,
@@ -256,7 +260,9 @@ def compress_update(
             encode_and_review(draft, codec)
         findings = pack_findings(trained.planner.collect_findings())
         client_state = replace(draft.pending, findings=findings)
-        reply = replace(draft.reply, norms=norms)
+        reply = replace(
+            draft.reply, norms=norms, follows_absence=request.follows_absence
+        )
         if request.max_bits and draft.encoded.reaches_bit_limit(request.max_bits):
             reply = replace(reply, reaches_bit_limit=True)
         reply = complete_reply(reply, trained, model, request)

@@ -7,7 +7,7 @@ rounds, so the error targets start tight and relax, for a model of any size.
 A server optimizer amplifies an undelivered error, in late rounds as much as in early
 ones: momentum by up to ``1 / (1 - momentum)``, and FedAdam and its relatives by up to
 ``eta / tau``. The defaults for such strategies therefore never relax. Neither does the
-uplink without error feedback.
+uplink without error feedback, or that of a client which rarely returns.
 
 After any change of these values, ``python -m benchmarks`` measures them again.
 """
@@ -63,6 +63,11 @@ PRESETS = {
         "updates=exponential(1.2, 8.0, rounds=25))",
     ),
 }
+
+#: A client that has been absent for more rounds may never deliver its next residual.
+MAX_ABSENCE = 10
+#: The error target of such a client, by the uplink of each preset.
+ABSENCE_NMSE = {DEFAULT_UPLINK: 0.02, PRESETS["compact"].uplink: 0.1}
 
 
 def selects_default_downlink(value: object) -> bool:

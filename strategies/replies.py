@@ -164,6 +164,11 @@ class ParsedReply(ReceivedReply):
             sliced = cut_model(pending.sent, reply.manifest.resized)
             sliced.identities = pending.sent.identities  # reports concern whole arrays
             pending = replace(pending, sent=sliced)
+        # Older clients do not report the tighter target, and stateless ones choose it.
+        if request.follows_absence or (
+            request.stateless_nmse and reply.follows_absence
+        ):
+            pending = replace(pending, tightened=Reason.LONG_ABSENCE)
         parts, exact, sizes = _read_exact_arrays(pending.sent, message, reply)
         encoded = split_update(reply.lossy, parts.lossy)
         corrections = Corrections(

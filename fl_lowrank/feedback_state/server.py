@@ -331,6 +331,10 @@ class ServerFeedbackState:
             # back.
             self.clients |= {c: AppliedUpdate(secrets.randbits(64) or 1) for c in known}
 
+    def count_absence(self, client: str, round_: int) -> int:
+        """Return the rounds since a client's last update arrived, or the run began."""
+        return round_ - self.clients.get(client, AppliedUpdate()).round
+
     def inactive_since(self, round_: int) -> list[str]:
         """List the clients whose last applied update is older than a round."""
         return [c for c, m in self.clients.items() if m.round < round_]

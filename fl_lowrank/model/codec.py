@@ -280,6 +280,12 @@ class ModelCodec:
         other._max_bits = None
         return other
 
+    def without_shared_step(self) -> Self:
+        """Return a copy in which `shared_compressor` searches for its own step."""
+        other = copy(self)
+        other.server_compressor, other.size_factor = None, 0.0
+        return other
+
     def lossy_names(self, layout: Layout) -> list[str]:
         """Return the names of the tensors with lossy compression, in model order."""
         groups = self.groups(layout)

@@ -441,6 +441,15 @@ class Reason(StrEnum):
         "pass a spec string without nmse and updates",
         is_expected=True,
     )
+    LONG_ABSENCE = Rule(
+        "long-absence",
+        Mode.COMPRESSED,
+        "comes from a client that has not trained for over ten rounds or has no state, "
+        "and so may never deliver its residual",
+        "sample each client more often and keep its state, or pass a spec string as "
+        "uplink=",
+        is_expected=True,
+    )
 
     # Why the server does not compress a message at all; see also `Cause`.
 

@@ -78,7 +78,8 @@ class RateController:
         if _RESET_FACTOR * numel < known:  # too few values to say much about the step
             return
         is_refined = any(p.reason is Reason.LARGE_UPDATE for p in plans.values())
-        if is_refined or reply.reaches_bit_limit:
+        follows_absence = pending.tightened is Reason.LONG_ABSENCE
+        if is_refined or follows_absence or reply.reaches_bit_limit:
             # The client needs a step of its own. If all clients do, nothing would
             # correct the shared step, so they search again.
             self.step.value = self.step.size = 0.0

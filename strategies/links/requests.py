@@ -12,7 +12,8 @@ from flwr.app import Message
 from fl_lowrank import protocol_versions
 from fl_lowrank.compat.specs import strip_ahead_setting
 from fl_lowrank.compressors import plugins
-from fl_lowrank.defaults import DEFAULT_TIMEOUT
+from fl_lowrank.defaults import DEFAULT_TIMEOUT, MAX_ABSENCE
+from fl_lowrank.feedback_state.absence import tighten_request
 from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.rng import stream
@@ -150,7 +151,19 @@ class RequestBuilder:
         if follows_limit and not state.precision.refactoring.is_found:
             layout = pending.sent.layout
             request = state.uplink.add_bit_limit(request, pending.round, layout)
-        return request
+        return self._add_absence_target(request, pending)
+
+    def _add_absence_target(self, request: Request, pending: PendingRequest) -> Request:
+        """Keep the error target tight unless the client returns with its residual."""
+        if pending.round <= MAX_ABSENCE:
+            return request
+        nmse = self.state.uplink.get_absence_nmse(request.codec)
+        if nmse is None:
+            return request
+        absence = self.state.feedback_state.count_absence(pending.client, pending.round)
+        if absence > MAX_ABSENCE:
+            return tighten_request(request, nmse)
+        return replace(request, stateless_nmse=nmse)
 
     def _read_learning_rate(self, message: Message) -> float:
         """Return the learning rate in a message's config, or 1 if there is none."""

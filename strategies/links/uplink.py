@@ -14,7 +14,12 @@ from fl_lowrank.compressors.allocation.bit_limit import (
     compute_byte_limit,
 )
 from fl_lowrank.compressors.combinators.then import walk_compressors
-from fl_lowrank.defaults import DEFAULT_UPLINK, DEFAULT_UPLINK_BITS, PRESETS
+from fl_lowrank.defaults import (
+    ABSENCE_NMSE,
+    DEFAULT_UPLINK,
+    DEFAULT_UPLINK_BITS,
+    PRESETS,
+)
 from fl_lowrank.feedback import ByName, Feedback
 from fl_lowrank.flower.arrays import layout_of_views, views_of
 from fl_lowrank.model.codec import ModelCodec
@@ -112,6 +117,16 @@ class Uplink:
         if is_small or _compute_default_nmse(round_) >= MAX_LIMITED_NMSE:
             return request
         return replace(request, max_bits=DEFAULT_UPLINK_BITS)
+
+    def get_absence_nmse(self, spec: str) -> float | None:
+        """Return the error target after a long absence, if it tightens ``spec``."""
+        nmse = ABSENCE_NMSE.get(str(self.codec))
+        if not self.is_default or nmse is None:
+            return None
+        shared = ModelCodec(spec).shared_compressor
+        if shared is None or shared.nmse is None or shared.nmse <= nmse:
+            return None
+        return nmse
 
     def add_implied_patterns(self, names: Iterable[str]) -> Uplink:
         """List those of the `IMPLIED_PATTERNS` in ``exact`` that the arrays need."""

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Mapping
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
+from hashlib import sha256
 from io import BytesIO
 from itertools import chain
 from math import prod, sqrt
@@ -33,6 +34,7 @@ from ..plan.findings import identify_arrays
 from ..plan.rules import ArrayPlan, Mode, Reason, plan_by_name
 from ..plan.values import compute_squared_norm, is_opaque
 from ..types import Tensors
+from ..wire.framing import crc32
 from ..wire.manifest import Manifest, Record
 from ..wire.payloads import TensorLayout
 from ..wire.requests import REQUEST_KEY, STYPE, Reply
@@ -157,6 +159,12 @@ class Model:
     def layout(self) -> dict[str, TensorLayout]:
         """Shapes and dtypes of all arrays."""
         return layout_of_views(self.views)
+
+    @cached_property
+    def digest(self) -> str:
+        """Identifies the arrays' names and bytes, whatever their order."""
+        checksums = sorted((name, crc32(x.data)) for name, x in self.arrays.items())
+        return sha256(repr(checksums).encode()).hexdigest()
 
     @cached_property
     def norm(self) -> float:

@@ -24,8 +24,11 @@ _RUN: dict[str, Any] = {
     "variates": False,
     "refactoring": {"is_found": False, "last": {}},
 }
-#: Before 0.6, clients multiplied their residuals by their numbers of examples.
-_FEEDBACK_STATE = {"examples": {"clients": {}}, "weighted": True}
+_FEEDBACK_STATE = {
+    "examples": {"clients": {}},
+    "weighted": True,  # before 0.6, residuals were multiplied by numbers of examples
+    "trials": {"first": "unknown", "advanced": ()},  # no model has this digest
+}
 _PROGRESS = {"first": (), "evaluated": True}
 #: A ledger has either its entries, as in early releases, or their totals.
 LEDGER_DEFAULTS = {

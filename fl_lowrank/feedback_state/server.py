@@ -23,12 +23,16 @@ from ..errors import ProtocolError, log
 from ..feedback import Feedback, Tensors
 from ..model.lazy import merge
 from ..wire.requests import TRAIN, Reply, Request, RequestId
+from .trials import TrialTracker
 from .update_statistics import TypicalNumExamples
 
 #: Number of tensor entries that are processed at a time.
 SLICE = 2**16
 #: Template of all requests; `ServerFeedbackState.open_request` fills in a client's IDs.
 REQUEST_TEMPLATE = Request(TRAIN, bytes(16), 0, (0, 0), 0, 0, 1.0, math.inf)
+#: Acknowledged in place of an update when a new trial starts. No client has sent an
+#: update with this ID, so clients of all releases drop their residual.
+NEW_TRIAL = 2**64 - 1
 #: The aggregated state is reset if the ratio of weight to number of examples differs by
 #: more than this factor between clients.
 _MAX_WEIGHT_IMBALANCE = 4.0
@@ -102,6 +106,8 @@ class ServerFeedbackState:
         Total weight by which the sum of this round's updates is divided.
     staged : list of StagedUpdate
         The updates of this round.
+    trials : TrialTracker
+        Tells when a client returns to the run's first model.
     """
 
     feedback: Feedback
@@ -115,6 +121,7 @@ class ServerFeedbackState:
     weighted: bool = False
     divisor: float = 0.0
     staged: list[StagedUpdate] = field(default_factory=list)
+    trials: TrialTracker = field(default_factory=TrialTracker, kw_only=True)
     _seq: int = 0
     _open: dict[str, RequestId] = field(default_factory=dict)
     _arrived: Tensors = field(default_factory=dict)
@@ -134,6 +141,7 @@ class ServerFeedbackState:
             "num_resets": self.num_resets,
             "examples": self.examples.state_dict(),
             "weighted": self.weighted,
+            "trials": self.trials.state_dict(),
         }
 
     @classmethod
@@ -151,6 +159,7 @@ class ServerFeedbackState:
             plain["num_resets"],
             TypicalNumExamples.from_state_dict(plain["examples"]),
             plain["weighted"],
+            trials=TrialTracker.from_state_dict(plain["trials"]),
             **more,
         )
 
@@ -171,6 +180,13 @@ class ServerFeedbackState:
         if keeps and member is not None and member.applied and member.num_examples:
             return member.num_examples
         return 1.0 if individually else self.examples.of(client)
+
+    def record_model(self, client: str, digest: str) -> None:
+        """Record what a client is to train; a new trial makes it drop its residual."""
+        if self.feedback.has_share or not self.feedback.has_memory:
+            return
+        if self.trials.record_request(client, digest):
+            self.clients[client] = AppliedUpdate(NEW_TRIAL)
 
     def open_request(
         self, client: str, template: Request = REQUEST_TEMPLATE

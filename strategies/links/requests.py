@@ -114,6 +114,8 @@ class RequestBuilder:
     ) -> Request:
         """Open a client's request, which acknowledges its last applied update."""
         state = self.state
+        if request.purpose == TRAIN:
+            state.feedback_state.record_model(pending.client, pending.sent.digest)
         request = state.feedback_state.open_request(pending.client, request)
         if state.recovery.exact_model:  # the step-ahead would change the model too
             request = replace(request, feedback=strip_ahead_setting(request.feedback))

@@ -103,6 +103,7 @@ class Task:
     score: Callable[[nn.Module, Tensor, Tensor], float] = measure_accuracy
     local: tuple[str, ...] = ()
     evaluates_on_clients: bool = False  # all do; the models that they get are scored
+    takes_turns: bool = False  # clients train in a fixed order, instead of at random
     run: Callable[[Federation, Settings], Outcome] | None = None
 
 
@@ -117,9 +118,11 @@ class Federation:
 
     def sample_clients(self, round_: int) -> list[int]:
         """Return the clients of a round."""
-        rng = np.random.default_rng((self.seed, round_))
-        order = rng.permutation(self.task.num_clients)
-        return [int(client) for client in order[: self.task.clients_per_round]]
+        num_clients, count = self.task.num_clients, self.task.clients_per_round
+        if self.task.takes_turns:
+            return [(round_ * count + i) % num_clients for i in range(count)]
+        order = np.random.default_rng((self.seed, round_)).permutation(num_clients)
+        return [int(client) for client in order[:count]]
 
     def count_examples(self, client: int) -> int:
         """Return the size of a client's data."""

@@ -15,6 +15,7 @@ from flwr.serverapp.strategy import FedAvg
 from torch import Tensor, nn
 
 from fl_lowrank.compare.pairing import Pairing
+from fl_lowrank.strategies import FedBuff
 from fl_lowrank.strategies.inner.recipients import samples_freely
 
 from .federation import Federation, Outcome, Settings
@@ -67,7 +68,8 @@ def run_on_grid(
         ordered = sorted(messages, key=lambda message: message.metadata.dst_node_id)
         return [ordered[client] for client in federation.sample_clients(round_)]
 
-    vars(strategy)["configure_train"] = configure_train
+    if not isinstance(strategy, FedBuff):  # which samples among its idle clients
+        vars(strategy)["configure_train"] = configure_train
     on_server = None if task.evaluates_on_clients else evaluate
     arrays = ArrayRecord(initial)
     with Pairing(settings, federation.seed) as pairing:

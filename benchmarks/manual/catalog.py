@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from .comparison import COMPARISON
+from .cross_device import CROSS_DEVICE
 from .deployment import OVERHEAD, SLOW_LINKS
 from .fine_tuning import EXAMPLE, PRETRAINED
 from .large_training import LARGE_TRAINING
@@ -20,6 +21,7 @@ BENCHMARKS = {
     "training": TRAINING,
     "short-runs": SHORT_RUNS,
     "large-training": LARGE_TRAINING,
+    "cross-device": CROSS_DEVICE,
     "large-models": RAM,
     "pretrained": PRETRAINED,
     "example": EXAMPLE,

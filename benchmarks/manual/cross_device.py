@@ -1,0 +1,90 @@
+"""Accuracy and traffic on the tasks of `benchmarks.fleet_tasks`."""
+
+from __future__ import annotations
+
+from fl_lowrank.defaults import DEFAULT_UPLINK
+
+from .. import accuracy, federation
+from ..fleet_tasks import TASKS
+from .results import (
+    SEEDS,
+    TIMES,
+    Benchmark,
+    Figures,
+    Results,
+    format_mean,
+    format_table,
+)
+
+METHODS: dict[str, federation.Settings] = {
+    "plain": None,
+    "default": {},
+    # A spec string that is written out relaxes for absent clients too.
+    "relaxing": {"uplink": DEFAULT_UPLINK},
+    "compact": {"preset": "compact"},
+    "unbiased": {"uplink": "sparse_dithering_unbiased(omega=1)", "feedback": "plain"},
+}
+#: The tasks that are trained with all methods.
+MAIN_TASKS = "shakespeare", "cifar10"
+
+
+def measure(task: str, method: str, seed: int) -> Figures:
+    """Return a run's accuracy and bytes."""
+    found = accuracy.run_task(TASKS[task], seed, METHODS[method])
+    return {"accuracy": found.accuracy, "up": found.bytes_up, "down": found.bytes_down}
+
+
+def list_gaps(results: Results, task: str, method: str) -> list[float]:
+    """Return a method's accuracy minus that of plain Flower, by seed."""
+    return results.subtract(
+        "accuracy", {"method": method}, {"method": "plain"}, task=task
+    )
+
+
+def _list_methods(task: str) -> list[str]:
+    return list(METHODS) if task in MAIN_TASKS else ["plain", "default", "relaxing"]
+
+
+def _format_row(results: Results, task: str, method: str) -> list[str]:
+    def format_ratio(*figures: str) -> str:
+        plain, sent = (
+            sum(results.average(name, task=task, method=own) for name in figures)
+            for own in ("plain", method)
+        )
+        return f"{plain / sent:.1f}{TIMES}"
+
+    return [
+        f"`{task}`",
+        f"{results.average('accuracy', task=task, method='plain'):.1f}%",
+        method,
+        format_mean(list_gaps(results, task, method), "+.2f"),
+        format_ratio("up"),
+        format_ratio("down"),
+        format_ratio("up", "down"),
+    ]
+
+
+def tabulate(results: Results) -> str:
+    """Return one row for each task and compressed method."""
+    headings = "Task", "Plain Flower", "Setting", "Difference (pp)"
+    rows = (
+        _format_row(results, task, method)
+        for task in TASKS
+        for method in _list_methods(task)
+        if method != "plain"
+    )
+    return format_table(
+        (*headings, "Uplink ratio", "Downlink ratio", "Total ratio"), rows
+    )
+
+
+CROSS_DEVICE = Benchmark(
+    measure,
+    [
+        {"task": task, "method": method, "seed": seed}
+        for task in TASKS
+        for method in _list_methods(task)
+        for seed in SEEDS[:3]
+    ],
+    tabulate,
+)

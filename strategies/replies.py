@@ -17,7 +17,7 @@ from torch import Tensor
 from fl_lowrank.compat.clients import read_weight
 from fl_lowrank.errors import WireError
 from fl_lowrank.feedback import named
-from fl_lowrank.feedback_state.server import NEW_TRIAL, StagedUpdate
+from fl_lowrank.feedback_state.server import StagedUpdate
 from fl_lowrank.feedback_state.update_statistics import read_num_examples
 from fl_lowrank.flower.arrays import ReplyLayout, SentModel
 from fl_lowrank.flower.lazy_record import build_unread_arrays
@@ -164,8 +164,6 @@ class ParsedReply(ReceivedReply):
             sliced = cut_model(pending.sent, reply.manifest.resized)
             sliced.identities = pending.sent.identities  # reports concern whole arrays
             pending = replace(pending, sent=sliced)
-        if request.applied == NEW_TRIAL:  # the server has asked to drop the residual
-            reply = replace(reply, error_dropped=False)
         # Older clients do not report the tighter target, and stateless ones choose it.
         if request.follows_absence or (
             request.stateless_nmse and reply.follows_absence

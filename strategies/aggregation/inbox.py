@@ -17,6 +17,7 @@ from fl_lowrank.compat.clients import check_zero_step, may_lack_model
 from fl_lowrank.errors import CompressionError, ProtocolError, WireError
 from fl_lowrank.feedback import named
 from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
+from fl_lowrank.feedback_state.server import NEW_TRIAL
 from fl_lowrank.feedback_state.update_statistics import (
     NormLimit,
     UpdateNorm,
@@ -343,7 +344,7 @@ class Inbox:
             gradients = record.get(GRADIENTS_KEY)
             if isinstance(gradients, int) and gradients > 0:
                 run_state.ledger.add_gradients(round_, gradients)
-        if reply.error_dropped:
+        if reply.error_dropped and answer.pending.request.applied != NEW_TRIAL:
             log(WARNING, _DROPPED, run_state.advice.who, answer.pending.client)
         run_state.ledger.add_arrays("up", answer.costs)
         if answer.pending.is_open:  # otherwise the key may have another owner by now

@@ -120,6 +120,7 @@ REPLY_FIELDS = SHARED_FIELDS | {
     "encode_seconds": NUMBERS,
     "error_dropped": st.booleans(),
     "reaches_bit_limit": st.booleans(),
+    "follows_absence": st.booleans(),
     "lossy": PAYLOADS,
     "exact": PAYLOADS,
     "corrections": st.binary(max_size=20) | CORRECTIONS,
@@ -157,6 +158,8 @@ REQUEST_FIELDS = SHARED_FIELDS | {
     "round_seed": NUMBERS,
     "default_nmse": NUMBERS,
     "max_bits": NUMBERS,
+    "follows_absence": st.booleans(),
+    "stateless_nmse": NUMBERS,
 }
 
 

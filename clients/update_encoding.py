@@ -39,9 +39,10 @@ from fl_lowrank.plan.guarantees import (
     find_endangered,
     find_endangered_in_delta,
     find_positive_runs,
+    select_lines,
 )
 from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
-from fl_lowrank.protocol_versions import CORRECTIONS, KEPT
+from fl_lowrank.protocol_versions import CORRECTIONS, KEPT, KEPT_LINES
 from fl_lowrank.rng import Rng
 from fl_lowrank.sampling import Entries, sample_entries
 from fl_lowrank.wire.requests import Reply, Request
@@ -175,7 +176,8 @@ class UpdateDraft(Draft):
         self.model = self.trained.arrays.before
         self.limits_error = self.trained.planner.settings.has_error_target
         self.default_nmse = self.request.default_nmse or None  # 0 on the wire
-        shared = ModelCodec(self.request.codec).shared_compressor
+        self._codec = ModelCodec(self.request.codec)
+        shared = self._codec.shared_compressor
         # Under a size limit, the error may exceed the spec string's own target.
         if shared and shared.nmse and (shared.most or self.request.max_bits):
             self.default_nmse = shared.nmse
@@ -271,8 +273,13 @@ class UpdateDraft(Draft):
         residuals = dict[str, Source]()
         known = set(self.request.known_masks.split())
         for name, t in layout.items():
-            unchanged = self.trained.find_unchanged(name)
+            lines = self._find_disturbed_lines(name)
+            unchanged = self.trained.find_unchanged(name) if lines is None else lines
             correction = self._find_correction(name, unchanged)
+            if lines is not None and lines.ndim > 1:
+                correction = replace(
+                    correction, kept=lines.ravel(), num_rows=len(lines)
+                )
             if not correction.is_empty:
                 base = self.model[name] if name in self.trained.arrays.matched else None
                 packed[name] = correction.pack(base, t.dtype, known)
@@ -284,6 +291,23 @@ class UpdateDraft(Draft):
         if residuals:
             tensors = merge(self.pending.tensors, from_sources(residuals))
             self.pending = replace(self.pending, tensors=tensors)
+
+    def _find_disturbed_lines(self, name: str) -> NDArray[np.bool_] | None:
+        """Return the update's zero rows and columns, if compression has changed any.
+
+        This is for strategies that see only the mean. Others, and deltas, get the mask
+        of `TrainingResult.find_unchanged`.
+        """
+        planner = self.trained.planner
+        settings = planner.settings
+        if settings.shows_replies or planner.is_delta(name):
+            return None
+        if settings.keeps_updates or not settings.receiver.supports(KEPT_LINES):
+            return None  # the server would not apply the mask
+        if not self.plans[name].is_lossy or self._codec.is_common(name):
+            return None  # `Waterfill` keeps such lines at zero too
+        lines = select_lines(np.asarray(self.to_send[name].numpy() == 0.0))
+        return lines if lines.any() and self._read_update(name)[lines].any() else None
 
     def _correct_residual(
         self, name: str, correction: Correction, unchanged: NDArray[np.bool_] | None

@@ -29,8 +29,11 @@ KEPT = 9
 #: Release 0.10: a refusal says whether the client lacks its reference model; clients
 #: follow `Request.max_bits`.
 RESENDS = BIT_LIMIT = 10
+#: Release 0.11, for replies: masks of whole rows and columns, which the server also
+#: applies if the strategy sees only the mean.
+KEPT_LINES = 11
 #: The protocol version of this release.
-NEWEST = 10
+NEWEST = 11
 
 
 def cap_protocol_version(protocol_version: int, *, packed: bool, classed: bool) -> int:

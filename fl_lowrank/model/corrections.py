@@ -13,7 +13,9 @@ The corrections of a message are one sealed frame. For each corrected array, it 
     entries    an index set, and a lossless payload with the values at these indices
     updates    a lossless payload with the updates that these values replace
 
-In a reply, a digest may stand for the index set of a mask; see `known_masks`.
+In a reply, a digest may stand for the index set of a mask; see `known_masks`. A mask
+of whole rows and columns may be the byte 255 and two index sets, the first with its
+length. As single entries, columns would take up to a bit per entry of the array.
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ from .parts import naming_tensor
 
 _HAS_ENTRIES = 4
 _HAS_UPDATES = 8
+_LINES = b"\xff"  # no index set starts with this byte
 
 
 class _MaskFlags(NamedTuple):
@@ -76,6 +79,8 @@ class Correction:
         the server corrects a sum of updates without decoding each of them.
     kept : ndarray, optional
         In a reply, entries that the client has not changed, and that get no update.
+    num_rows : int
+        The array's number of rows, if ``kept`` is to be sent as whole rows and columns.
     """
 
     size: int
@@ -84,6 +89,7 @@ class Correction:
     values: NDArray[Any] = field(default_factory=_create_empty)
     updates: NDArray[Any] = field(default_factory=_create_empty)
     kept: NDArray[np.bool_] | None = None
+    num_rows: int = 0
 
     @property
     def is_empty(self) -> bool:
@@ -127,10 +133,13 @@ class Correction:
                 continue
             flags |= own.is_present
             changed = mask if base is None else mask ^ (base.reshape(-1) == 0.0)
-            if gain * _count_minority(changed) < _count_minority(mask):
+            if own is _KEPT and self.num_rows:
+                data = _encode_lines(mask.reshape(self.num_rows, -1))
+            elif gain * _count_minority(changed) < _count_minority(mask):
                 flags |= own.is_relative
-                mask = changed
-            data = _encode_places(np.flatnonzero(mask), self.size)
+                data = _encode_mask(changed)
+            else:
+                data = _encode_mask(mask)
             if known and (digest := compute_digest(data)) in known:
                 flags |= own.is_known
                 data = bytes.fromhex(digest)
@@ -155,9 +164,8 @@ class Correction:
         reader = Reader(data)
         size = of.numel
         flags, encoded = _read_masks(reader, known)
-        masks = {own: np.zeros(size, np.bool_) for own in encoded}
+        masks = {own: _decode_mask(packed, of) for own, packed in encoded.items()}
         for own, mask in masks.items():
-            mask[decode_indices(encoded[own], size).numpy()] = True
             if flags & own.is_relative:
                 if base is None or base.size != size:
                     raise WireError(f"correction: invalid flags ({flags})")
@@ -235,7 +243,7 @@ class Corrections(Mapping[str, Correction]):
         return [
             n
             for n, data in self._packed.items()
-            if data and data[0] & _ZEROS.is_present
+            if data and data[0] & (_ZEROS.is_present | _KEPT.is_present)
         ]
 
     def iter_encoded_masks(self) -> Iterator[bytes]:
@@ -278,6 +286,31 @@ def _count_minority(mask: NDArray[np.bool_]) -> int:
 
 def _encode_places(places: NDArray[np.int64], size: int) -> bytes:
     return encode_indices(torch.from_numpy(places), size, LITTLE_PATIENCE)
+
+
+def _encode_mask(mask: NDArray[np.bool_]) -> bytes:
+    return _encode_places(np.flatnonzero(mask), mask.size)
+
+
+def _encode_lines(matrix: NDArray[np.bool_]) -> bytes:
+    rows, columns = (_encode_mask(np.asarray(matrix.all(axis))) for axis in (1, 0))
+    return _LINES + prefix_with_length(rows) + columns
+
+
+def _decode_mask(data: bytes, of: TensorLayout) -> NDArray[np.bool_]:
+    """Return the flat mask that `_encode_mask` or `_encode_lines` has written."""
+    mask = np.zeros(of.numel, np.bool_)
+    if not data.startswith(_LINES):
+        mask[decode_indices(data, of.numel).numpy()] = True
+        return mask
+    if len(of.shape) < 2 or of.numel == 0:
+        msg = f"correction: expected rows and columns to mask, found shape {of.shape}"
+        raise WireError(msg)
+    reader = Reader(data[len(_LINES) :])
+    matrix = mask.reshape(of.shape[0], -1)
+    matrix[decode_indices(reader.take_framed(), matrix.shape[0]).numpy()] = True
+    matrix[:, decode_indices(reader.take(), matrix.shape[1]).numpy()] = True
+    return mask
 
 
 def _read_masks(

@@ -34,10 +34,17 @@ def find_untouched(
     same = np.asarray(before == after)
     if same.ndim < 2 or not same.any():
         return same
-    matrix = same.reshape(len(same), -1)
-    lines = np.asarray(matrix.all(1, keepdims=True) | matrix.all(0))
-    are_many = np.count_nonzero(matrix & ~lines) >= _MIN_SCATTERED * (~lines).sum()
-    return same if are_many and not is_rounded else lines.reshape(same.shape)
+    lines = select_lines(same)
+    are_many = np.count_nonzero(same & ~lines) >= _MIN_SCATTERED * (~lines).sum()
+    return same if are_many and not is_rounded else lines
+
+
+def select_lines(mask: NDArray[np.bool_]) -> NDArray[np.bool_]:
+    """Return the complete rows and columns of a mask; of a vector, all entries."""
+    if mask.ndim < 2 or not mask.any():
+        return mask
+    matrix = mask.reshape(len(mask), -1)
+    return np.asarray(matrix.all(1, keepdims=True) | matrix.all(0)).reshape(mask.shape)
 
 
 def find_positive_runs(x: NDArray[Any]) -> NDArray[np.bool_] | None:

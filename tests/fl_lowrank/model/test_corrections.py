@@ -142,3 +142,22 @@ def test_zero_entries_applies_a_flat_mask_to_a_copy() -> None:
     ones = torch.ones(MATRIX.shape)
     assert np.array_equal(zero_entries(ones, ZEROS).numpy(), PRUNED)
     assert ones.all()
+
+
+@pytest.mark.parametrize("share", [0.0, 0.4, 1.0])
+def test_whole_rows_and_columns_take_a_bit_each(share: float) -> None:
+    rng = np.random.default_rng(0)
+    lines = (rng.random((80, 1)) < share) | (rng.random(100) < share)
+    correction = Correction(SIZE, kept=lines.ravel(), num_rows=80)
+    data = correction.pack(PRUNED, torch.float32)
+    assert len(data) < (80 + 100) / 8 + HEADER_BYTES
+    assert_equal(Correction.unpack(data, PRUNED, MATRIX), correction)
+
+
+@pytest.mark.parametrize("shape", [(), (SIZE,), (0, 100), (8, 100)])
+def test_rows_that_do_not_fit_their_array_are_rejected(shape: tuple[int, ...]) -> None:
+    rows = Correction(SIZE, kept=np.repeat(ZEROS[:80], 100), num_rows=80)
+    with pytest.raises(WireError):
+        Correction.unpack(
+            rows.pack(None, torch.float32), None, TensorLayout(shape, torch.float32)
+        )

@@ -132,7 +132,8 @@ class Compressed(Strategy):
         rounds. From a client's second update on, a large model spends about one bit per
         entry on that target. With server momentum or an adaptive server optimizer,
         which amplify compression errors, and without error feedback, the target neither
-        relaxes nor has that limit.
+        relaxes nor has that limit. The same holds for a client that has been absent for
+        over ten rounds, or has no state.
         ``"identity()"`` sends updates losslessly. ``None`` or ``"none"`` leaves all
         messages as in plain Flower, and only counts their bytes.
     feedback : str

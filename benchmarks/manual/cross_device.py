@@ -21,7 +21,6 @@ METHODS: dict[str, federation.Settings] = {
     "default": {},
     # A spec string that is written out relaxes for absent clients too.
     "relaxing": {"uplink": DEFAULT_UPLINK},
-    "compact": {"preset": "compact"},
     "unbiased": {"uplink": "sparse_dithering_unbiased(omega=1)", "feedback": "plain"},
 }
 #: The tasks that are trained with all methods.

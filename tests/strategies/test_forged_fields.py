@@ -143,6 +143,8 @@ REQUEST_FIELDS = SHARED_FIELDS | {
     "protocol_version": st.integers(0, 99),
     "zero_step": st.booleans(),
     "metrics_only": st.booleans(),
+    "nonce": st.text(max_size=5),
+    "asks_parameters": st.booleans(),
     "needs_individual_update": st.booleans(),
     "weight": NUMBERS,
     "example_weight": NUMBERS,

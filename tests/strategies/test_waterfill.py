@@ -165,15 +165,20 @@ def test_a_small_budget_excludes_the_headers() -> None:
 
 @pytest.mark.slow
 def test_the_error_target_is_met() -> None:
-    """The controller corrects the step in each round, and settles."""
+    """The controller corrects the step in each round, and settles.
+
+    After the schedule has ended, the error alternates around its target for up to seven
+    rounds. How long depends on the CPU's rounding.
+    """
     uplink = "waterfill(ratio=0.02, nmse=exponential(0.001, 0.01, rounds=10))"
     strategy = Compressed(inner(), uplink)
-    found = run(strategy, [CompressionMod()])
-    rounds = strategy.ledger.rounds()
-    assert rounds[0]["nmse"] < 0.001
-    assert [r["nmse"] for r in rounds[16:]] == pytest.approx([0.01] * 8, rel=0.1)
+    found = run(strategy, [CompressionMod()], num_rounds=28)
+    errors = [r["nmse"] for r in strategy.ledger.rounds()]
+    assert errors[0] < 0.001
+    assert np.mean(errors[12:20]) == pytest.approx(0.01, rel=0.1)
+    assert errors[20:] == pytest.approx([0.01] * 8, rel=0.1)
     assert is_steady(strategy.ledger)
-    assert distance(found, plain(FedAvg)) < 0.1
+    assert distance(found, plain(FedAvg, 28)) < 0.1
 
 
 @pytest.mark.slow

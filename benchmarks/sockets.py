@@ -20,12 +20,10 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-import psutil
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.processor_time import CpuTime
-from simulations.runner.processes import marked_processes
+from benchmarks.process_monitor import ProcessMonitor, find_processes
 from tests.deployment.counting_proxy import HttpRequest, Link
 from tests.deployment.federation import REPOSITORY, Federation
 
@@ -137,7 +135,9 @@ def _deploy(cases: Sequence[Case], folder: Path, trip_seconds: float) -> list[Ex
         federation.start_nodes()
         asked = folder / "cases.json"
         asked.write_text(json.dumps([asdict(case) for case in cases]), "utf-8")
-        with CpuTime(_transport_processes(federation.link.mark)) as processor:
+        programs = "flower-superlink", "flower-supernode"
+        processes = find_processes(federation.link.mark, *programs)
+        with ProcessMonitor(processes) as monitor:
             federation.start_run(_make_app(folder / "app"), {"cases": str(asked)})
             status = federation.wait_for_end()
     if status != "finished:completed":
@@ -149,19 +149,9 @@ def _deploy(cases: Sequence[Case], folder: Path, trip_seconds: float) -> list[Ex
         *before, last = (e for e in all_exchanges if begin < e[0].begin < end)
         if before:
             begin = before[-1][-1].end
-        seconds = processor.between(begin, end)
+        seconds = monitor.count_cpu_seconds(begin, end)
         found.append(_totals(last, seconds, case["ledger"]))
     return found
-
-
-def _transport_processes(mark: str) -> list[psutil.Process]:
-    """Find a SuperLink and its SuperNodes, without the apps that they start."""
-    names = {"flower-superlink", "flower-supernode"}
-    return [
-        process
-        for process in marked_processes(mark)
-        if names & {Path(part).name for part in process.cmdline()[:2]}
-    ]
 
 
 def _make_app(folder: Path) -> Path:

@@ -8,6 +8,7 @@ from .comparison import COMPARISON
 from .cross_device import CROSS_DEVICE
 from .deployment import OVERHEAD, SLOW_LINKS
 from .fine_tuning import EXAMPLE, PRETRAINED
+from .large_deployment import LARGE_DEPLOYMENT
 from .large_training import LARGE_TRAINING
 from .no_feedback import NO_FEEDBACK
 from .privacy import PRIVACY
@@ -29,6 +30,7 @@ BENCHMARKS = {
     "privacy": PRIVACY,
     "overhead": OVERHEAD,
     "slow-links": SLOW_LINKS,
+    "large-deployment": LARGE_DEPLOYMENT,
 }
 
 

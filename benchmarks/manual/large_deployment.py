@@ -1,0 +1,94 @@
+"""Round times of a large model on a real SuperLink: `benchmarks.large_rounds`."""
+
+from __future__ import annotations
+
+import tempfile
+from dataclasses import asdict
+from pathlib import Path
+from statistics import fmean
+
+from .. import large_rounds
+from .results import Benchmark, Figures, Results, Settings, format_table, pair_runs
+
+SETUPS = [
+    {"mbit": mbit, "database": database}
+    for mbit in (100, None)
+    for database in (True, False)
+]
+#: The numbers of the rounds that are reported together.
+FIRST, LATER = (1,), (2, 3, 4)
+
+
+def measure(mbit: float | None, *, database: bool, compressed: bool) -> Figures:
+    """Return the figures of each round; their names end in its number."""
+    setup = large_rounds.Setup(compressed, mbit, database, rounds=LATER[-1])
+    with tempfile.TemporaryDirectory() as folder:
+        rounds = large_rounds.measure(setup, Path(folder))
+    return {
+        f"{name}_{number}": value
+        for number, found in enumerate(rounds, 1)
+        for name, value in asdict(found).items()
+    }
+
+
+def list_by_round(
+    results: Results, figure: str, rounds: tuple[int, ...], run: Settings
+) -> list[float]:
+    """Return a figure of some rounds of one run."""
+    return [results.average(f"{figure}_{number}", **run) for number in rounds]
+
+
+def describe_setup(setup: Settings) -> tuple[str, str]:
+    """Return the link, and where the SuperLink keeps its state."""
+    link = "no limit" if setup["mbit"] is None else f"{setup['mbit']} Mbit/s"
+    return link, "database" if setup["database"] else "in memory"
+
+
+def _format_figures(
+    results: Results, rounds: tuple[int, ...], run: Settings
+) -> list[str]:
+    def join(figure: str, unit: float = 1.0) -> str:
+        values = list_by_round(results, figure, rounds, run)
+        return ", ".join(f"{value / unit:.0f}" for value in values)
+
+    cpu_seconds = fmean(list_by_round(results, "superlink_seconds", rounds, run))
+    peak_bytes = max(list_by_round(results, "superlink_bytes", rounds, run))
+    return [
+        join("seconds"),
+        join("up", 1e6),
+        join("down", 1e6),
+        f"{cpu_seconds:.0f} s",
+        f"{peak_bytes / 1e9:.2f} GB",
+    ]
+
+
+def _tabulate_rounds(results: Results, title: str, rounds: tuple[int, ...]) -> str:
+    rows = []
+    for run in pair_runs(SETUPS):
+        labels = ("", "defaults")
+        if not run["compressed"]:
+            labels = (", ".join(describe_setup(run)), "plain Flower")
+        rows.append((*labels, *_format_figures(results, rounds, run)))
+    headings = (
+        *(title, "Messages", "Seconds", "Uplink MB", "Downlink MB"),
+        *("SuperLink CPU time per round", "SuperLink peak RAM"),
+    )
+    return format_table(headings, rows)
+
+
+def tabulate(results: Results) -> str:
+    """Return a table of the first round, and one of the later rounds."""
+    first = _tabulate_rounds(results, "Round 1", FIRST)
+    later = _tabulate_rounds(results, "Rounds 2 to 4", LATER)
+    plain, compressed = (
+        results.average(f"loss_{LATER[-1]}", compressed=flag) for flag in (False, True)
+    )
+    return (
+        f"{first}\n{later}\nThe last training loss is {plain:.3f} with plain Flower, "
+        f"and {compressed:.3f} with the defaults.\n"
+    )
+
+
+LARGE_DEPLOYMENT = Benchmark(
+    measure, pair_runs(SETUPS), tabulate, needs_idle_machine=True
+)

@@ -30,7 +30,7 @@ from fl_lowrank.runtime.default_device import device_of_app
 
 from .ledger import select_logged_metrics
 from .nodes.server_errors import retry_on_server_errors
-from .nodes.waiting import InFlightMessages
+from .nodes.waiting import ReplyCollector
 
 #: The number of consecutive rounds without a usable reply that ends a run.
 MAX_EMPTY_ROUNDS = 3
@@ -244,7 +244,7 @@ def run_rounds(
     begin = time.monotonic()
     result = progress.result
     result.arrays = progress.arrays
-    clients = InFlightMessages(plan.grid)
+    clients = ReplyCollector(plan.grid)
     evaluating: list[Message] | None = None  # requests that await their replies
 
     def evaluate() -> None:

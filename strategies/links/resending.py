@@ -61,7 +61,7 @@ class ResendingGrid(ForwardingGrid):
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> Iterable[Message]:
-        """Do the same for a grid that waits by itself; see `InFlightMessages`."""
+        """Do the same for a grid that waits by itself; see `ReplyCollector`."""
         begin = time.monotonic()
         replies = self._restore_ids(super().send_and_receive(messages, timeout=timeout))
         replies, again = self._take_refusals(replies)

@@ -62,9 +62,9 @@ def send_and_receive(
     iterable of Message
         The replies, with error replies for those that will not arrive.
     """
-    in_flight = InFlightMessages(grid)
-    in_flight.send(messages)
-    return in_flight.receive(timeout)
+    collector = ReplyCollector(grid)
+    collector.send(messages)
+    return collector.receive(timeout)
 
 
 def unwrap_grid(grid: Grid) -> Grid:
@@ -128,8 +128,8 @@ def await_delivery(grid: Grid, messages: Iterable[Message]) -> None:
         time.sleep(_POLL_SECONDS)
 
 
-class InFlightMessages:
-    """Sent messages that await their replies.
+class ReplyCollector:
+    """Sends messages, and collects their replies.
 
     Flower's grids are pushed to and polled, so that the wrappers see each reply as it
     arrives. Other grids, such as those of tests, may have a clock of their own. They

@@ -7,7 +7,7 @@ from typing import Any
 
 from ..downlink.client_record import ClientRecord, load_form
 from ..downlink.delta import split_delta
-from ..downlink.message import Link
+from ..downlink.message import StoredDelta
 from ..downlink.precision import MIN_MODEL_BYTES
 from ..downlink.reference_model import ZERO_MODEL, fingerprint, split_link
 from ..downlink.server import Activity, Downlink
@@ -23,15 +23,15 @@ from ..wire.payloads import layout_of, num_bytes
 _LARGE_LINK = 0.01  # as a fraction of a shard
 
 
-def restore_link(before: int, data: bytes) -> Link | None:
-    """Return a link of a checkpoint; None if this release cannot read its format."""
+def restore_link(before: int, data: bytes) -> StoredDelta | None:
+    """Return a delta of a checkpoint; None if this release cannot read its format."""
     try:
         if delta := split_link(data)[1]:
             open_sealed(split_delta(delta)[1])
     except WireError:
         return None
     store = TensorStore({}, to_disk=len(data) > _LARGE_LINK * shard_bytes())
-    return Link(before, store.add_bytes(data))
+    return StoredDelta(before, store.add_bytes(data))
 
 
 def upgrade_references(plain: Mapping[str, Any]) -> dict[str, Any]:

@@ -9,7 +9,7 @@ from ..wire.refusals import Refusal
 from .store import ZEROS
 
 #: After so many compressed messages in a row, a client's earlier refusals are
-#: forgotten. Fewer prove nothing, since some need no reference or hold no link.
+#: forgotten. Fewer prove nothing, since some need no reference or hold no delta.
 _RECOVERY_MESSAGES = 4
 #: The form of a client in a checkpoint of a release whose layouts could not change.
 ANY_FORM = -1
@@ -54,7 +54,7 @@ class ClientRecord:
 
     Replies need not identify the reference, because a client can only reply after it
     has applied the message. Until then it may hold any reference from ``held`` to
-    ``sent``, so the next message repeats all links between them. If training overlaps
+    ``sent``, so the next message repeats all deltas between them. If training overlaps
     an evaluation, the server assumes that reply early, and a refusal corrects it.
 
     Attributes
@@ -119,7 +119,7 @@ class ClientRecord:
     def record_proof(self) -> None:
         """Record that a new node holds the last reference, and perhaps nothing else.
 
-        No earlier link is repeated, and the layout and all exact arrays are sent again.
+        No earlier delta is repeated, and the layout and exact arrays are all resent.
         """
         self.held = self.sent
         self.form = None

@@ -20,7 +20,7 @@ from ..types import Tensors, all_finite
 from ..wire.payloads import Layout, layout_of
 from .delta import NotFiniteError
 from .encoder import Delta
-from .message import Link
+from .message import StoredDelta
 from .precision import MIN_MODEL_BYTES, Requirements, choose_precision, follows_updates
 from .reference_model import ZERO_MODEL, fingerprint, rearrange
 from .store import ZEROS, History, Reference, ReferenceStore
@@ -64,7 +64,7 @@ class Delivery:
     update_rms : float, optional
         See `choose_precision`.
     shares, joins : bool
-        Whether returning clients, and new ones, replay links to share a reference.
+        Whether returning clients, and new ones, replay deltas to share a reference.
         Both are False in a run without replays.
     interval : float
         The rounds after which a reference advances. Earlier deltas are not stored.
@@ -158,7 +158,7 @@ class Sender:
         """Return the first message of a client that has some of the initial arrays.
 
         The initial values of the ``missing`` arrays may have been meant for another
-        client, and a link from them would reveal them. The link's base therefore has
+        client, and a delta from them would reveal them. The delta's base therefore has
         the target's values in their place, which the client is sent anyway.
         """
         encodings = self.delivery.encodings
@@ -325,7 +325,7 @@ class Sender:
         )
         if parent is not None:
             source = TensorStore(target.lossy).add_bytes(data)
-            reference.link = Link(parent.fingerprint, source)
+            reference.link = StoredDelta(parent.fingerprint, source)
             reference.parent = parent.id
         if history is not None and self.store.has_room(target.num_bytes):
             reference.arrays = self.store.write(tensors)

@@ -42,8 +42,8 @@ _IS_UNCOMPRESSED, _HAS_MANIFEST, _IS_APPROXIMATE, _CONTINUES = 1, 2, 4, 8
 
 
 @dataclass(frozen=True)
-class Link:
-    """One delta in the chain of references.
+class StoredDelta:
+    """One delta in the chain of references; the client stores its result.
 
     Attributes
     ----------
@@ -62,6 +62,9 @@ class Link:
         return bytes(self.source)
 
 
+Link = StoredDelta  # the name in strategies that earlier releases have pickled
+
+
 @dataclass(frozen=True)
 class Broadcast:
     """A downlink message.
@@ -75,7 +78,7 @@ class Broadcast:
     is_uncompressed : bool
         Whether the reference accompanies the message as uncompressed arrays. There are
         no deltas in that case.
-    links : tuple of Link
+    links : tuple of StoredDelta
         Deltas of the reference, starting from the oldest one that the client may hold.
     rest, exact : bytes
         See the table in the module's docstring.
@@ -93,7 +96,7 @@ class Broadcast:
     reference: int
     model_bytes: int
     is_uncompressed: bool = False
-    links: tuple[Link, ...] = ()
+    links: tuple[StoredDelta, ...] = ()
     rest: bytes = b""
     exact: bytes = b""
     manifest: Manifest = field(default_factory=Manifest)
@@ -157,7 +160,7 @@ class Broadcast:
         table = header.take(num_links * _LINK.size)
         reader = Reader(data, end)
         links = tuple(
-            Link(before, reader.take(length))
+            StoredDelta(before, reader.take(length))
             for before, length in _LINK.iter_unpack(table)
         )
         rest = reader.take(rest_size)

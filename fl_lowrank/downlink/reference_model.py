@@ -33,7 +33,7 @@ from ..wire.manifest import Manifest
 from ..wire.payloads import Layout, layout_of
 from ..wire.refusals import Refusal
 from .delta import apply_delta, encode_losslessly, working_layout
-from .message import Link
+from .message import StoredDelta
 
 #: Fingerprint that stands for an all-zero reference, which need not be sent.
 ZERO_MODEL = 0
@@ -116,7 +116,7 @@ def rearrange(
 def apply_links(
     reference: Tensors,
     held: int,
-    links: Sequence[Link],
+    links: Sequence[StoredDelta],
     end: int,
     whole: Tensors | None = None,
     *,
@@ -131,7 +131,7 @@ def apply_links(
     held : int
         Its fingerprint, which may occur anywhere in the chain. Earlier deltas are
         skipped.
-    links : sequence of Link
+    links : sequence of StoredDelta
         Deltas of the reference, in order.
     end : int
         Expected fingerprint after all deltas.

@@ -1,8 +1,8 @@
-"""Finds the links that lead from what a client holds to a model.
+"""Finds the deltas that lead from what a client holds to a model.
 
-Without replays, a route consists of the client's own unconfirmed links and one new link
-to its target. Only `_find_replay` and `find_entry` add links that were made for other
-clients, and both ask `_may_replay`.
+Without replays, a route consists of the client's own unconfirmed deltas and one new
+delta to its target. Only `_find_replay` and `find_entry` add deltas that were made for
+other clients, and both ask `_may_replay`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from .initial import OwnArrays
 from .precision import MIN_MODEL_BYTES, START_RATIO, follows_updates
 from .store import ZEROS, Reference, count_link_bytes
 
-#: Links are replayed if they are at most this many times as large as a first message.
+#: Deltas are replayed if they are at most this many times as large as a first message.
 _MAX_REPLAY = 1.5
 #: A client starts again with a model that has grown more, to store it elsewhere.
 _MAX_GROWTH = 4
@@ -30,7 +30,7 @@ class Route(NamedTuple):
     Attributes
     ----------
     start : int, optional
-        The ID of the reference at which the links start. None sends the reference of
+        The ID of the reference at which the deltas start. None sends the reference of
         ``encoding`` uncompressed.
     own : OwnArrays, optional
         The client's initial arrays, if they stand for that start.
@@ -192,7 +192,7 @@ def _encode_from_own_arrays(
 def _can_catch_up(sender: Sender, initial: Reference) -> bool:
     """Return whether a replay and a delta give a client as good a model as the others.
 
-    Late in a run, the links from the initial model are gone. A codec that is sized for
+    Late in a run, the deltas from the initial model are gone. A codec that is sized for
     one round would then leave a large error in the client's first model.
     """
     if not sender.replays:
@@ -232,7 +232,7 @@ def _route_uncompressed(sender: Sender, encoding: Encoding) -> Route:
 
 
 def _can_begin(sender: Sender, start: int, end: Reference) -> bool:
-    """Return whether links lead to a reference, for a client that knows no layout."""
+    """Return whether deltas lead to a reference, for a client that knows no layout."""
     path = sender.store.find_path(start, end.id)
     if path is None or any(reference.changes_layout for reference in path):
         return False
@@ -285,13 +285,13 @@ def _encode_after_replay(
 
 
 def _is_too_long(sender: Sender, path: Sequence[Reference]) -> bool:
-    """Return whether a first message would be clearly smaller than these links."""
+    """Return whether a first message would be clearly smaller than these deltas."""
     if len(path) <= 1:
         return False
     size = sender.target.num_bytes
     if size < MIN_MODEL_BYTES:  # its first message is uncompressed
         return count_link_bytes(path) > size
-    # With precise rules, all messages are larger, and one link shows by how much.
+    # With precise rules, all messages are larger, and one delta shows by how much.
     first = max(START_RATIO * size, count_link_bytes(path[:1]))
     return count_link_bytes(path) > _MAX_REPLAY * first
 

@@ -23,12 +23,12 @@ from .routes import Route, assign_route, find_entry
 from .store import ZEROS, Reference, ReferenceStore
 from .target import Target
 
-#: Clients that share a reference replay the links that they have missed. The reference
+#: Clients that share a reference replay the deltas that they have missed. The reference
 #: advances so rarely that this adds at most this fraction to the traffic.
 CATCH_UP_RATIO = 0.5
 #: The server remembers so many models of a round, which clients may get one by one.
 _MAX_DELIVERIES = 64
-#: The links that are kept for replays, as a multiple of the model's size.
+#: The deltas that are kept for replays, as a multiple of the model's size.
 _LINK_BUDGET = 2
 #: Within a round, unused references are released whenever the store has grown by this
 #: fraction. A release visits all clients, and each may have a model of its own.
@@ -223,7 +223,7 @@ class Downlink:
         """Turn replays off, and forget what could still lead through others' models.
 
         An unconfirmed message may have been a replay, which its client may never have
-        received. Such a client starts again, unless all links were made for it.
+        received. Such a client starts again, unless all deltas were made for it.
         """
         self.replays = False
         own = defaultdict[str, set[int]](set)
@@ -411,7 +411,7 @@ class Downlink:
     ) -> bool:
         """Return whether replays cost less than a reference for each client.
 
-        A reference of its own saves a client the links that it has missed. That needs
+        A reference of its own saves a client the deltas that it has missed. That needs
         a step, an encoding and room for each client, and pays only if many are absent.
         """
         if not follows_updates(codec) or len(codec.compressors) > 1:
@@ -442,7 +442,7 @@ class Downlink:
         - The arrays of one reference for each of the `clients`, of the initial model,
           and of the ``entry`` for new clients. `record_connected` limits the share of
           disconnected clients.
-        - The links that are unconfirmed or belong to this round. With replays, also the
+        - The unconfirmed deltas, and those of this round. With replays, also the
           newest others, up to `_LINK_BUDGET` times the ``target`` that is being sent.
         - With ``needs_room``, only as many old references as leave room for the
           ``target`` within the store's limit.
@@ -479,7 +479,7 @@ class Downlink:
         self._evicted.update(c for c, r in self.clients.items() if r.sent in ids)
 
     def _list_unconfirmed(self) -> set[int]:
-        """Return the IDs of the references whose links may have to be sent again."""
+        """Return the IDs of the references whose deltas may have to be sent again."""
         unconfirmed = set[int]()
         for held, sent in {(r.held, r.sent) for r in self.clients.values()}:
             if held == ZEROS:  # a first message is not repeated, but replaced

@@ -1,7 +1,7 @@
-"""The server's copies of the references that clients hold, and the links between them.
+"""The server's copies of the references that clients hold, and the deltas between them.
 
-A client's first reference is an exact model, or the result of a link from zeros. Each
-later reference is its parent plus one `Link`: a delta that the client stores.
+A client's first reference is an exact model, or the result of a delta from zeros. Each
+later reference is its parent plus one `StoredDelta`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from ..model.lazy import Source, TensorStore, from_sources, sources_of
 from ..model.shards import exceeds_shard, read_size_variable
 from ..types import State, Tensors
 from ..wire.payloads import layout_of, num_bytes
-from .message import MAX_LINKS, Link
+from .message import MAX_LINKS, StoredDelta
 from .proof import hash_array
 from .target import Projections
 
@@ -72,10 +72,10 @@ class Reference:
         The model that the arrays approximate, and the rounds that produced it.
     parent : int, optional
         The ID of the reference to which ``link`` applies; None for an exact model.
-    link : Link, optional
+    link : StoredDelta, optional
         The delta from the parent; None if there is none, or no longer.
     changes_layout : bool
-        Whether the link rearranges the arrays.
+        Whether the delta rearranges the arrays.
     is_replayable : bool
         Whether the reference was made in a run with replays, so any client may see it.
     successor : int, optional
@@ -89,7 +89,7 @@ class Reference:
     digest: str = ""
     completed_rounds: int = 0
     parent: int | None = None
-    link: Link | None = None
+    link: StoredDelta | None = None
     changes_layout: bool = False
     is_replayable: bool = False
     successor: int | None = None
@@ -144,7 +144,7 @@ class ReferenceStore:
         return sum(_count_bytes(self.arrays[key]) for key in keys)
 
     def can_continue(self, id_: int) -> bool:
-        """Return whether a reference still has its arrays, or a link to replay."""
+        """Return whether a reference still has its arrays, or a delta to replay."""
         reference = self.references.get(id_)
         if reference is None:
             return False
@@ -183,7 +183,7 @@ class ReferenceStore:
             self.disk_bytes += sign * _count_bytes(source)
 
     def find_path(self, start: int, end: int) -> list[Reference] | None:
-        """Return the references after ``start`` up to ``end``; None without links."""
+        """Return the references after ``start`` up to ``end``; None without deltas."""
         path = list[Reference]()
         while end != start:
             last = self.references.get(end)
@@ -206,7 +206,7 @@ class ReferenceStore:
     def release_links(
         self, held: Collection[int], unanswered: Collection[int], max_bytes: int
     ) -> None:
-        """Keep the unanswered links, and the newest replayable ones up to a size."""
+        """Keep the unanswered deltas, and the newest replayable ones up to a size."""
         for reference in reversed([*self.references.values()]):
             if reference.is_replayable:
                 max_bytes -= count_link_bytes([reference])
@@ -224,5 +224,5 @@ def _count_bytes(source: Source) -> int:
 
 
 def count_link_bytes(path: Sequence[Reference]) -> int:
-    """Return the size of the links that lead to these references."""
+    """Return the size of the deltas that lead to these references."""
     return sum(len(reference.link.source) for reference in path if reference.link)

@@ -66,7 +66,7 @@ def _build_message(sender: Sender, route: Route) -> ModelMessage:
         whole = merge(tensors, target.exact_tensors)
     else:
         path = sender.store.find_path(route.start, reference.id)
-        assert path is not None  # the route was chosen for its links
+        assert path is not None  # the route was chosen for its deltas
         moved = {
             n: x for n, x in target.exact_tensors.items() if n not in route.unchanged
         }

@@ -15,7 +15,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
 from fl_lowrank.clients import FileHome
 from fl_lowrank.clients.storage import default
 from fl_lowrank.compat.requests import sealed
-from fl_lowrank.downlink.message import MAX_LINKS, Broadcast, Link
+from fl_lowrank.downlink.message import MAX_LINKS, Broadcast, StoredDelta
 from fl_lowrank.downlink.reference_model import apply_delta, fingerprint
 from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.rng import Rng
@@ -45,7 +45,7 @@ def payload(seed: int, numel: int = 64) -> bytes:
 
 MOVE, STEP = payload(1), payload(2)
 SECOND = apply_delta(FIRST, MOVE, LAYOUT)
-LINK = Link(fingerprint(FIRST), MOVE)
+LINK = StoredDelta(fingerprint(FIRST), MOVE)
 CHAIN = Broadcast(fingerprint(SECOND), 256, links=(LINK,), rest=STEP, exact=NO_EXACT)
 
 
@@ -143,11 +143,11 @@ OTHER, _ = ModelCodec("*: natural()").encode(
     {"v": torch.ones(64), "w": torch.ones(9)}, {}, Rng(0)
 )
 HOSTILE = {
-    "another shape": Link(LINK.before, payload(1, numel=65)),
-    "other names": Link(LINK.before, OTHER),
-    "no payload": Link(LINK.before, b""),
-    "not its end": Link(LINK.before, payload(3)),
-    "an unknown beginning": Link(5, MOVE),
+    "another shape": StoredDelta(LINK.before, payload(1, numel=65)),
+    "other names": StoredDelta(LINK.before, OTHER),
+    "no payload": StoredDelta(LINK.before, b""),
+    "not its end": StoredDelta(LINK.before, payload(3)),
+    "an unknown beginning": StoredDelta(5, MOVE),
 }
 
 
@@ -206,7 +206,7 @@ def test_huge_announced_sizes_do_not_allocate_memory() -> None:
     client.start()
     head = bytearray(Broadcast(CHAIN.reference, 2**63, rest=b"").pack()[:-4])
     head[22:38] = b"\xff" * 16
-    many = Broadcast(1, 0, links=(Link(7, MOVE),) * MAX_LINKS).pack()
+    many = Broadcast(1, 0, links=(StoredDelta(7, MOVE),) * MAX_LINKS).pack()
     tracemalloc.start()
     for data in (sealed(bytes(head)), many):
         assert client.send(data).has_error()

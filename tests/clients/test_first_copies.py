@@ -14,7 +14,7 @@ from flwr.common import ndarrays_to_parameters
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients import CompressedClient, ContextHome, FileHome
-from fl_lowrank.downlink.message import Broadcast, Link
+from fl_lowrank.downlink.message import Broadcast, StoredDelta
 from fl_lowrank.downlink.reference_model import ZERO_MODEL, fingerprint
 from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.protocol_versions import NEWEST
@@ -52,7 +52,7 @@ class KeepingClient(DownlinkClient):
         sent = Broadcast(
             fingerprint(model),
             x.nbytes,
-            links=(Link(ZERO_MODEL, delta),),
+            links=(StoredDelta(ZERO_MODEL, delta),),
             exact=NO_EXACT,
             manifest=Manifest(new=LAYOUT),
         )

@@ -9,10 +9,14 @@ import pytest
 
 from fl_lowrank.compat.requests import sealed
 from fl_lowrank.downlink import message
-from fl_lowrank.downlink.message import MAX_LINKS, Broadcast, Link
+from fl_lowrank.downlink.message import MAX_LINKS, Broadcast, StoredDelta
 from fl_lowrank.errors import VersionError, WireError
 
-LINKS = (Link(2**64 - 1, b"first"), Link(7, b""), Link(1, b"third"))
+LINKS = (
+    StoredDelta(2**64 - 1, b"first"),
+    StoredDelta(7, b""),
+    StoredDelta(1, b"third"),
+)
 SENT = Broadcast(3, 2**40, links=LINKS, rest=b"step", exact=b"exact")
 UNCOMPRESSED = Broadcast(3, 12, is_uncompressed=True, rest=b"step")
 HEADER_BYTES = 38 + 3 * 16 + 4

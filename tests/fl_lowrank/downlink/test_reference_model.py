@@ -10,7 +10,7 @@ from torch import Tensor
 
 from fl_lowrank.downlink import message
 from fl_lowrank.downlink.delta import apply_delta, difference
-from fl_lowrank.downlink.message import Link
+from fl_lowrank.downlink.message import StoredDelta
 from fl_lowrank.downlink.reference_model import (
     apply_links,
     fingerprint,
@@ -71,7 +71,7 @@ class ReferenceChain:
 
 
 def advance(chain: ReferenceChain, data: bytes, layout: Layout = LAYOUT) -> None:
-    chain.links.append(Link(chain.end, data))
+    chain.links.append(StoredDelta(chain.end, data))
     chain.tensors = apply_delta(chain.tensors, data, layout)
 
 
@@ -156,10 +156,10 @@ def test_a_reference_outside_the_chain_is_rejected() -> None:
 def test_corrupted_links_are_rejected() -> None:
     chain, references = make_chain("*: topk(fraction=0.2)", 2)
     first, second = chain.links
-    cut = [Link(first.before, first.data[:-1]), second]
+    cut = [StoredDelta(first.before, first.data[:-1]), second]
     with pytest.raises(WireError):
         apply_links(references[0], first.before, cut, chain.end)
-    doubled = [first, Link(second.before, first.data)]
+    doubled = [first, StoredDelta(second.before, first.data)]
     with pytest.raises(ProtocolError, match="reference is corrupted"):
         apply_links(references[0], first.before, doubled, chain.end)
 
@@ -168,7 +168,9 @@ def test_the_number_and_the_size_of_stored_links_are_bounded() -> None:
     store = ReferenceStore()
     for i in range(300):
         store.add(
-            Reference(i + 1, 8, parent=i, link=Link(i, bytes(10)), is_replayable=True)
+            Reference(
+                i + 1, 8, parent=i, link=StoredDelta(i, bytes(10)), is_replayable=True
+            )
         )
     assert len(store.find_path(0, message.MAX_LINKS)) == message.MAX_LINKS
     assert store.find_path(0, message.MAX_LINKS + 1) is None

@@ -13,7 +13,7 @@ from dataclasses import replace
 import numpy as np
 import torch
 
-from fl_lowrank.downlink.message import Broadcast, Link
+from fl_lowrank.downlink.message import Broadcast, StoredDelta
 from fl_lowrank.downlink.reference_model import ZERO_MODEL, apply_links
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.types import Tensors
@@ -36,7 +36,7 @@ def _to_tensor(x: np.ndarray) -> torch.Tensor:
 
 def _apply_link(start: Tensors, data: bytes) -> Tensors:
     """Apply one link without verifying fingerprints."""
-    return dict(apply_links(start, 1, [Link(1, data)], 2, is_approximate=True))
+    return dict(apply_links(start, 1, [StoredDelta(1, data)], 2, is_approximate=True))
 
 
 class _CuriousClient:

@@ -85,7 +85,7 @@ class Pairing(Patches):
         # A request waits for its turn; `PairedGrid` applies the timeout instead.
         check = "fl_lowrank.clients.request_mod.check_deadline"
         self.enter_context(patch(check, lambda request: None))
-        clock = "fl_lowrank.strategies.links.in_flight.time"
+        clock = "fl_lowrank.strategies.messaging.in_flight.time"
         self.enter_context(patch(clock, time=lambda: 0.0))
         for module in ("nodes.sampling", "grid"):  # sample as plain Flower does
             name = f"fl_lowrank.strategies.{module}.seed_global_random"

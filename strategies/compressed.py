@@ -32,9 +32,9 @@ from .grid import CompressedGrid
 from .inner import traits
 from .inner.recipients import has_unmodified_methods, lists_all_nodes, samples_freely
 from .ledger import Ledger, Purpose
-from .links.client_selection import ClientSelectionGrid
-from .links.resending import ResendingGrid
 from .loop import EvaluateFn, Patience, RunArguments, ShouldStop, run_rounds
+from .messaging.client_selection import ClientSelectionGrid
+from .messaging.resending import ResendingGrid
 from .nodes.coalescing import with_coalescing
 from .nodes.nonblocking_grid import with_nonblocking_pull
 from .nodes.sampling import OrderedGrid

@@ -40,17 +40,17 @@ from .checkpoint.files import (
 from .checkpoint.references import ReferenceFolder
 from .inner.state import InnerState
 from .ledger import Purpose
-from .links.cached_downlink import CachedDownlink
-from .links.compressed_downlink import CompressedDownlink
-from .links.downlink_setting import check_codec
-from .links.in_flight import SentMessage
-from .links.outbox import Outbox
-from .links.plain_downlink import PlainDownlink
-from .links.run_state import RunState
-from .links.uplink import LOSSLESS, Uplink
-from .links.widening import list_narrow_arrays
 from .loop import TrainingProgress
 from .matching import PendingRequest
+from .messaging.cached_downlink import CachedDownlink
+from .messaging.compressed_downlink import CompressedDownlink
+from .messaging.downlink_setting import check_codec
+from .messaging.in_flight import SentMessage
+from .messaging.outbox import Outbox
+from .messaging.plain_downlink import PlainDownlink
+from .messaging.run_state import RunState
+from .messaging.uplink import LOSSLESS, Uplink
+from .messaging.widening import list_narrow_arrays
 from .nodes.waiting import unwrap_grid
 from .recovery import Recovery
 from .settings import DEFAULT_WEIGHT_KEY, Settings

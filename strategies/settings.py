@@ -26,8 +26,8 @@ from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
 from fl_lowrank.types import Compressor
 
 from .inner import traits
-from .links.downlink_setting import is_auto, parse_downlink
-from .links.uplink import Uplink
+from .messaging.downlink_setting import is_auto, parse_downlink
+from .messaging.uplink import Uplink
 
 if TYPE_CHECKING:
     from .moments import Moments

@@ -70,7 +70,7 @@ MAY_USE_INTERNALS = {
     "tests/releases/changing_client.py",
     "tests/clients/storage/test_state_format.py",
     "tests/simulations/runner/test_flower.py",
-    "tests/strategies/links/test_downlink.py",
+    "tests/strategies/messaging/test_downlink.py",
     "tests/strategies/nodes/superlink.py",
     "tests/strategies/nodes/test_nonblocking_grid.py",
     "tests/strategies/nodes/test_simulated.py",

@@ -34,6 +34,8 @@ _RENAMED = {
     "spec": "parsing.rules",
     "syntax": "parsing.syntax",
 }
+#: Inner packages whose name has changed. Pickled strategies contain the old names.
+_RENAMED_FOLDERS = {"strategies.links": "strategies.messaging"}
 #: Modules that offer old names in addition to the current ones.
 WITH_OLD_NAMES = {
     name: f"compat.{name}" for name in ("allocate", "consensus", "envelope")
@@ -98,5 +100,8 @@ def _find_current_name(top: str, rest: str) -> str | None:
         return None
     if whole := WITH_OLD_NAMES.get(rest) or _RENAMED.get(rest):
         return f"fl_lowrank.{whole}"
+    for old, new in _RENAMED_FOLDERS.items():
+        if f"{rest}.".startswith(f"{old}."):
+            return f"fl_lowrank.{new}{rest.removeprefix(old)}"
     first, dot, inner = rest.partition(".")
     return f"fl_lowrank.{MOVED[first]}{dot}{inner}" if first in MOVED else None

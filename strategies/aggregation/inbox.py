@@ -38,7 +38,6 @@ from fl_lowrank.wire.refusals import Refusal, read_refusal
 from fl_lowrank.wire.requests import GRADIENTS_KEY, OMITTED_KEY
 
 from ..ledger import Purpose
-from ..links.run_state import RunState
 from ..matching import (
     NO_REQUEST,
     MatchedReply,
@@ -50,6 +49,7 @@ from ..matching import (
     match_by_request_id,
     read_refusal_reason,
 )
+from ..messaging.run_state import RunState
 from ..replies import ParsedReply, ReceivedReply, restore_evaluation_reply
 from .checks import find_diverged
 

@@ -20,7 +20,7 @@ from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.legacy import federation as legacy
 from tests.strategies.federation import app_of, record_of, run_state_of, train
-from tests.strategies.links.federation import downlink_of
+from tests.strategies.messaging.federation import downlink_of
 
 FRONT_ENDS = "strategy", "grid", "legacy"
 

@@ -29,7 +29,7 @@ from fl_lowrank.wire.requests import REQUEST_KEY
 from tests.fl_lowrank.downlink.network import Network, measure_nmse, normal, train_model
 from tests.legacy import federation as legacy
 from tests.strategies.federation import Overriding, OwnLoop, app_of, record_of, train
-from tests.strategies.links.federation import broadcast_in, downlink_of, inner
+from tests.strategies.messaging.federation import broadcast_in, downlink_of, inner
 
 #: Two groups take turns, each with its own model. Client 5 first appears in round 4.
 GROUPS = {1: [0, 1, 2], 2: [3, 4], 3: [0, 1, 2], 4: [3, 4, 5], 5: [0, 1, 2]}

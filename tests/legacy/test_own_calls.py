@@ -33,7 +33,7 @@ from tests.legacy.federation import (
     train,
     wrapped,
 )
-from tests.strategies.links.federation import downlink_of, read_reference
+from tests.strategies.messaging.federation import downlink_of, read_reference
 
 TOPK = "topk(fraction=0.1)"
 

@@ -17,9 +17,9 @@ from fl_lowrank.wire.requests import REQUEST_KEY
 from tests.legacy import federation as legacy
 from tests.legacy.programs import modded_app
 from tests.legacy.test_entry_points import run_server_app
-from tests.strategies.links.federation import downlink_of
-from tests.strategies.links.test_owners import Choosing, Logging, describe
-from tests.strategies.links.test_restarts import WEIGHTS
+from tests.strategies.messaging.federation import downlink_of
+from tests.strategies.messaging.test_owners import Choosing, Logging, describe
+from tests.strategies.messaging.test_restarts import WEIGHTS
 
 
 @pytest.mark.parametrize("case", ["named", "unnamed", "folder", "large", "other site"])

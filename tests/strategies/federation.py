@@ -24,7 +24,7 @@ from flwr.serverapp.strategy import FedAvg, Result, Strategy
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.flower.internals import ClientAppCallable, Mod
 from fl_lowrank.strategies import Compressed
-from fl_lowrank.strategies.links.run_state import RunState
+from fl_lowrank.strategies.messaging.run_state import RunState
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
 

@@ -37,7 +37,7 @@ from tests.strategies.federation import (
     run_state_of,
     train,
 )
-from tests.strategies.links.federation import DOWNLINK, check_references
+from tests.strategies.messaging.federation import DOWNLINK, check_references
 
 CLIENTS = {0, 1, 2}
 #: Random faults in which no client loses its state.

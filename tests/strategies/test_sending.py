@@ -16,7 +16,7 @@ from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import HELLO, REQUEST_KEY, Request
 from tests.strategies.decentralised import federation
 from tests.strategies.federation import NUM_NODES, logged, quadratic_app, train
-from tests.strategies.links.federation import DOWNLINK, UPLINK, inner
+from tests.strategies.messaging.federation import DOWNLINK, UPLINK, inner
 
 TIMEOUT = 600.0
 

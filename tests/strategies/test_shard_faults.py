@@ -18,7 +18,7 @@ from tests.clients.storage.test_file import (  # noqa: F401
     test_truncations_and_bit_flips_count_as_lost_state,
     warnings,
 )
-from tests.strategies.links.test_downlink_faults import (  # noqa: F401
+from tests.strategies.messaging.test_downlink_faults import (  # noqa: F401
     _tune_for_small_runs,
     test_client_that_lost_its_state_receives_the_uncompressed_model,
     test_crash_before_the_reference_is_saved_is_detected,

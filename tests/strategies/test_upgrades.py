@@ -31,7 +31,7 @@ from tests.strategies.federation import (
     quadratic_app,
     train,
 )
-from tests.strategies.links.federation import DOWNLINK, inner
+from tests.strategies.messaging.federation import DOWNLINK, inner
 
 UPLINK = "*: topk(fraction=0.5)"
 

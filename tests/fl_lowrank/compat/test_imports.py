@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import pickle
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -36,6 +37,8 @@ def test_released_path_is_the_current_module(old):
     [
         ("fl_lowrank.testing.transport", "fl_lowrank.tools.testing.transport"),
         ("fl_lowrank.consensus.relay", "fl_lowrank.research.consensus.relay"),
+        ("fl_lowrank.strategies.links", "fl_lowrank.strategies.messaging"),
+        ("strategies.links.uplink", "fl_lowrank.strategies.messaging.uplink"),
         ("clients", "fl_lowrank.clients"),
         ("clients.storage.file", "fl_lowrank.clients.storage.file"),
         ("strategies.ledger", "fl_lowrank.strategies.ledger"),
@@ -104,3 +107,14 @@ def test_an_apps_own_package_named_clients_is_left_alone(tmp_path):
 @pytest.mark.slow
 def test_released_command_runs():
     assert "Copy fl-lowrank into" in run_python("-m", "fl_lowrank.vendor", "--help")
+
+
+@pytest.mark.parametrize(
+    ("module", "old", "current"),
+    [
+        ("downlink.message", "Link", "StoredDelta"),
+        ("strategies.links.run_state", "RunState", "RunState"),
+    ],
+)
+def test_class_in_an_earlier_pickle_is_found(module, old, current):
+    assert pickle.loads(f"cfl_lowrank.{module}\n{old}\n.".encode()).__name__ == current

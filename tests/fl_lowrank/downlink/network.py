@@ -16,7 +16,7 @@ from fl_lowrank.flower.serialization import pack, unpack
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.protocol_versions import NEWEST
 from fl_lowrank.strategies.checkpoint.references import ReferenceFolder
-from fl_lowrank.strategies.links.packing import build_messages
+from fl_lowrank.strategies.messaging.packing import build_messages
 from fl_lowrank.wire.requests import REQUEST_KEY, TRAIN, Request
 
 #: The root mean square of the updates that clients report.

@@ -20,7 +20,7 @@ from tests.strategies.federation import (
     quadratic_app,
     train,
 )
-from tests.strategies.links.federation import (
+from tests.strategies.messaging.federation import (
     ALL_DELTAS,
     ALL_UNCOMPRESSED,
     RecordingGrid,

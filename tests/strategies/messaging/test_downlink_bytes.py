@@ -11,7 +11,7 @@ from tests.strategies.federation import (
     initial_arrays,
     train,
 )
-from tests.strategies.links.federation import (
+from tests.strategies.messaging.federation import (
     UPLINK,
     RecordingGrid,
     compress,

@@ -11,7 +11,7 @@ from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
 from tests.strategies.federation import app_of, record_of, run_state_of, train
-from tests.strategies.links.federation import broadcast_in, downlink_of
+from tests.strategies.messaging.federation import broadcast_in, downlink_of
 
 START, CHANGE, NOISE = np.random.default_rng(0).normal(size=(3, 80, 60)).astype("f4")
 

@@ -24,7 +24,7 @@ from tests.strategies.federation import (
     record_of,
     record_requests,
 )
-from tests.strategies.links.federation import broadcast_in
+from tests.strategies.messaging.federation import broadcast_in
 
 WEIGHTS = legacy.initial_model()[0]
 

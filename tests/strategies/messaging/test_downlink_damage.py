@@ -8,7 +8,7 @@ from flwr.app import Array, Message
 
 from fl_lowrank.wire.requests import REQUEST_KEY, STYPE
 from tests.strategies.federation import NUM_NODES, initial_arrays, train
-from tests.strategies.links.federation import (
+from tests.strategies.messaging.federation import (
     RecordingGrid,
     broadcast_in,
     check_references,

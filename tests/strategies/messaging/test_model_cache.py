@@ -17,7 +17,7 @@ from tests.strategies.federation import (
     record_of,
     train,
 )
-from tests.strategies.links.test_restarts import WEIGHTS, Fleet, forget_state
+from tests.strategies.messaging.test_restarts import WEIGHTS, Fleet, forget_state
 
 UPLINK = "*: topk(fraction=0.3)"
 

@@ -22,7 +22,7 @@ from tests.strategies.federation import (
     record_of,
     train,
 )
-from tests.strategies.links.federation import broadcast_in, inner
+from tests.strategies.messaging.federation import broadcast_in, inner
 
 NUM_NODES = 6
 Arrays = dict[str, np.ndarray]

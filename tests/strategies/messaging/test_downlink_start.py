@@ -9,7 +9,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.tools.testing import Faults, LoopbackGrid, RandomFaults
 from tests.strategies.federation import NUM_NODES, quadratic_app, train
-from tests.strategies.links.federation import (
+from tests.strategies.messaging.federation import (
     RecordingGrid,
     check_references,
     compress,

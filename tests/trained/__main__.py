@@ -59,15 +59,20 @@ def try_app(name: str, arguments: argparse.Namespace) -> Score:
 
 
 def score_commit(commit: str) -> dict[str, Score]:
-    """Run this command on the library of a commit, with our tests and pairing."""
+    """Run this command on the library of a commit, with our tests.
+
+    The commit's own `Pairing` runs them, since only that one fits its library. The apps
+    seed their data, batches and sampling themselves, so the runs stay paired.
+    """
     with tempfile.TemporaryDirectory() as folder:
         archive = Path(folder, "commit.zip")
-        git = ["git", "archive", "--output", archive, commit, ":!tests", ":!compare"]
+        git = ["git", "archive", "--output", archive, commit, ":!tests"]
         if subprocess.run(git, cwd=ROOT).returncode:
             sys.exit(2)  # git has printed the reason
         shutil.unpack_archive(archive, folder)
+        if not Path(folder, "compare", "pairing.py").exists():
+            sys.exit(f"expected release 0.9 or a later commit, found {commit}")
         shutil.copytree(ROOT / "tests", Path(folder, "tests"))
-        shutil.copytree(ROOT / "compare", Path(folder, "fl_lowrank", "compare"))
         output = subprocess.check_output(
             [sys.executable, "-m", "tests.trained", "--json", *sys.argv[1:]],
             cwd=folder,

@@ -44,6 +44,7 @@ from fl_lowrank.wire.requests import (
     Request,
 )
 
+from . import overrides
 from .storage import Home, client_key, home_of
 
 #: Whether an outer mod is serving a request.
@@ -133,7 +134,8 @@ class RequestMod(ABC):
             # The server is wrapped, even if it has skipped the registration.
             _mark_logged(context, self._no_request_warning)
             plugins.require(request.plugins)
-            check_deadline(request)
+            if overrides.active.checks_deadlines:
+                check_deadline(request)
             return self._serve(message, context, call_next, request)
         except CompressionError as error:
             # An unreadable request does not show the server's release.

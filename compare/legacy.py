@@ -21,9 +21,11 @@ from flwr.server.compat.grid_client_proxy import GridClientProxy
 from flwr.server.server import init_defaults, run_fl
 from flwr.serverapp import ServerApp
 
+from fl_lowrank.strategies import Compressed
+
 from .failures import describe_error
 from .grid import TOO_FEW_CLIENTS, PairedGrid
-from .patches import Patches
+from .patches import Patches, wrap_function
 from .record import AppError
 from .recorder import Recorder
 
@@ -65,8 +67,12 @@ def run_server(grid: PairedGrid, arguments: Mapping[str, Any]) -> History:
 
 def pair_legacy_api(
     patches: Patches, recorder: Recorder, wrap_strategy: Callable[[Any], Any]
-) -> None:
-    """Wrap the strategy of every server and workflow, and call clients in order."""
+) -> Callable[[object, str, Callable[..., Any]], Callable[..., Any]]:
+    """Wrap the strategy of every server and workflow, and call clients in order.
+
+    Returns the ``wrap_legacy_method`` of `ServerOverrides`, which observes the methods
+    of a `Compressed`. Those of any other strategy are replaced.
+    """
     wrappers: dict[int, Any] = {}
     record = recorder.record
 
@@ -79,10 +85,21 @@ def pair_legacy_api(
             record.is_legacy = True
             wrapper = wrap_strategy(strategy)
             wrappers[id(strategy)] = wrappers[id(wrapper)] = wrapper
-            for handler in (configure_fit, evaluate):
-                if isfunction(getattr_static(type(wrapper), handler.__name__, None)):
-                    patches.intercept(type(wrapper), handler.__name__, handler)
+            if not isinstance(wrapper, Compressed):
+                intercept_methods(type(wrapper))
         return wrappers[id(strategy)]
+
+    def intercept_methods(cls: type) -> None:
+        for name, handler in handlers.items():
+            if isfunction(getattr_static(cls, name, None)):
+                patches.intercept(cls, name, handler)
+
+    def wrap_method(
+        wrapper: object, name: str, method: Callable[..., Any]
+    ) -> Callable[..., Any]:
+        if id(wrapper) not in wrappers:  # no server calls this strategy
+            return method
+        return wrap_function(method, handlers[name])
 
     def set_strategy(owner: object, strategy: object) -> None:
         vars(owner)["strategy"] = strategy
@@ -115,6 +132,7 @@ def pair_legacy_api(
                 record.client_errors.append(text)
             raise
 
+    handlers = {"configure_fit": configure_fit, "evaluate": evaluate}
     for name in ("fit", "evaluate"):
         patches.intercept(GridClientProxy, name, call_proxy)
     # Properties also cover subclasses that set these attributes themselves.
@@ -125,6 +143,7 @@ def pair_legacy_api(
         patches.intercept(History, name, partial(add_to_history, source))
     patches.intercept(SimpleClientManager, "wait_for", _check_num_clients)
     patches.intercept(concurrent.futures, "wait", _sort_results)
+    return wrap_method
 
 
 def _check_num_clients(

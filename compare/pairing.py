@@ -1,18 +1,19 @@
 """Runs an app in this process, so that two runs differ only in their compression.
 
 An unchanged app creates and starts its strategy itself. While a `Pairing` is active,
-it therefore replaces a few attributes of Flower's classes and of our own.
+it therefore replaces a few attributes of Flower's classes, and sets the overrides of
+our strategies and clients.
 """
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
-from contextlib import nullcontext, suppress
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Self
-from unittest.mock import patch
 
 import numpy as np
 from flwr.app import Context, Message
@@ -21,12 +22,11 @@ from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import Result, Strategy
 
 from fl_lowrank.clients import CompressionMod
-from fl_lowrank.flower.internals import ClientAppCallable
+from fl_lowrank.clients import overrides as client_overrides
+from fl_lowrank.flower.internals import ClientAppCallable, Mod
 from fl_lowrank.parsing.values import parse_path
 from fl_lowrank.strategies import Compressed, CompressedGrid, Ledger
-from fl_lowrank.strategies.decentralised.base import Decentralised
-from fl_lowrank.strategies.run import Run
-from fl_lowrank.strategies.settings import Settings
+from fl_lowrank.strategies import overrides as server_overrides
 
 from .client import PairedClients, is_added_by_mod
 from .grid import PairedGrid
@@ -82,24 +82,28 @@ class Pairing(Patches):
         self.enter_context(seed_temporarily(self.seed))
         # NumPy draws the seed of ``default_rng()`` from this function.
         self.replace(np.random.bit_generator, "randbits", entropy.getrandbits)
-        # A request waits for its turn; `PairedGrid` applies the timeout instead.
-        check = "fl_lowrank.clients.request_mod.check_deadline"
-        self.enter_context(patch(check, lambda request: None))
-        clock = "fl_lowrank.strategies.messaging.in_flight.time"
-        self.enter_context(patch(clock, time=lambda: 0.0))
-        for module in ("nodes.sampling", "grid"):  # sample as plain Flower does
-            name = f"fl_lowrank.strategies.{module}.seed_global_random"
-            self.enter_context(patch(name, nullcontext))
         # Unlike a replaced ``start``, this also covers subclasses that override it.
         self.intercept(Strategy, "__getattribute__", self._get_attribute)
-        self.intercept(Settings, "parse", self._parse_settings)
-        self.intercept(Run, "__init__", self._create_run)
-        self.intercept(CompressionMod, "__call__", self._call_mod)
-        self.replace(Decentralised, "start", _refuse_decentralised)
+        # A request waits for its turn, so neither end may let it expire; `PairedGrid`
+        # applies the timeout instead.
+        clients = client_overrides.ClientOverrides(
+            checks_deadlines=False,
+            wrap_mod=lambda mod, answer: partial(self._call_mod, mod, answer),
+        )
+        server = server_overrides.ServerOverrides(
+            clock=lambda: 0.0,
+            seeds_sampling=False,  # sample as plain Flower does
+            adjust_arguments=self._adjust_arguments,
+            on_run=self._record_run,
+            on_decentralised_start=_refuse_decentralised,
+        )
         with suppress(ImportError):  # Flower may have dropped the legacy API
             from .legacy import pair_legacy_api
 
-            pair_legacy_api(self, self.recorder, self.wrap_strategy)
+            wrap_method = pair_legacy_api(self, self.recorder, self.wrap_strategy)
+            server = replace(server, wrap_legacy_method=wrap_method)
+        self.enter_context(client_overrides.activate(clients))
+        self.enter_context(server_overrides.activate(server))
         self.callback(self._complete_record)
         return self
 
@@ -154,8 +158,12 @@ class Pairing(Patches):
             kwargs["evaluate_fn"] = partial(self._evaluate, evaluate, rounds_before)
         self._num_starts += 1
         self.recorder.end_round()
-        with patch.object(self, "_is_started", True), self.recorder.charge("server"):
-            result = self.wrap_strategy(strategy).start(*args, **kwargs)
+        was_started, self._is_started = self._is_started, True
+        try:
+            with self.recorder.charge("server"):
+                result = self.wrap_strategy(strategy).start(*args, **kwargs)
+        finally:
+            self._is_started = was_started
         if isinstance(result, Result):
             added = _LEDGER_KEYS if self._ledgers else ()
             for source, rounds in (
@@ -178,25 +186,29 @@ class Pairing(Patches):
             self.record.report("server", rounds_before + args[0], metrics)
         return metrics
 
-    def _parse_settings(self, parse: Any, /, *args: Any, **given: Any) -> Any:
+    def _adjust_arguments(self, given: dict[str, Any]) -> dict[str, Any]:
         """Override the settings of a wrapper, and keep it from the app's files."""
         if self.settings is None:
             self.record.own_settings = {name: str(given[name]) for name in DEFAULTS}
-        given |= _PLAIN if self.settings is None else self.settings
+        given = {**given, **(_PLAIN if self.settings is None else self.settings)}
         for name in ("checkpoint", "memory_dir"):
             if parse_path(given[name]):
                 given[name] = self._folder and self._folder / name
-        return parse(*args, **given | {"resume": None})
+        return given | {"resume": None}
 
-    def _create_run(self, create: Any, run: Any, *args: Any, **kwargs: Any) -> None:
-        create(run, *args, **kwargs)
-        self._ledgers.append(run.state.ledger)
-        if run.settings.who != "Compressed" and not self._is_started:
+    def _record_run(self, who: str, ledger: Ledger) -> None:
+        self._ledgers.append(ledger)
+        if who != "Compressed" and not self._is_started:
             self._has_compressed_grid = True
 
     def _call_mod(
-        self, call: Any, mod: Any, message: Message, context: Context, call_next: Any
-    ) -> Any:
+        self,
+        mod: CompressionMod,
+        answer: Mod,
+        message: Message,
+        context: Context,
+        call_next: ClientAppCallable,
+    ) -> Message:
         """Time a mod. Keep one of the app from its files and random numbers."""
         if mod is not self._mod:
             self.record.has_mod = True
@@ -205,7 +217,7 @@ class Pairing(Patches):
             received_type = message.metadata.message_type
             call_next = partial(_call_with_new_seed, call_next, received_type)
         with self.recorder.charge("mod"):
-            return call(mod, message, context, self.recorder.charge("app")(call_next))
+            return answer(message, context, self.recorder.charge("app")(call_next))
 
     def _complete_record(self) -> None:
         self.recorder.switch_account("app")
@@ -227,7 +239,7 @@ def _call_with_new_seed(
         return app(message, context)
 
 
-def _refuse_decentralised(strategy: object, *args: Any, **kwargs: Any) -> None:
+def _refuse_decentralised(strategy: object) -> None:
     raise AppError(
         f"expected an app with a global model, found {type(strategy).__name__}, which "
         'plain Flower lacks; compare it with a run whose compressor is "identity()"'

@@ -1,4 +1,7 @@
-"""Temporary replacements of attributes."""
+"""Temporary replacements of attributes of Flower and other packages.
+
+The modules ``overrides`` of our strategies and clients make this unnecessary there.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +21,16 @@ class Patches(ExitStack):
 
     def intercept(self, owner: object, name: str, handler: Callable[..., Any]) -> None:
         """Replace a function by ``handler(function, ...)`` until the context ends."""
-        function = getattr(owner, name)
+        self.replace(owner, name, wrap_function(getattr(owner, name), handler))
 
-        @wraps(function)
-        def call(*args: Any, **kwargs: Any) -> Any:
-            return handler(function, *args, **kwargs)
 
-        self.replace(owner, name, call)
+def wrap_function(
+    function: Callable[..., Any], handler: Callable[..., Any]
+) -> Callable[..., Any]:
+    """Return a stand-in for a function, which calls ``handler(function, ...)``."""
+
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return handler(function, *args, **kwargs)
+
+    return call

@@ -25,6 +25,7 @@ from fl_lowrank.rng import stream
 from fl_lowrank.runtime.default_device import cpu_by_default, device_of_app
 from fl_lowrank.types import Compressor
 
+from . import overrides
 from .aggregation.inbox import Inbox
 from .aggregation.round import Round
 from .fedbuff import FedBuff
@@ -344,7 +345,8 @@ class Compressed(Strategy):
         arguments["linear"] = values.parse_optional(
             values.parse_bool, "Compressed", "linear", arguments["linear"]
         )
-        self._run_settings = Settings.parse("Compressed", self.inner, **arguments)
+        adjusted = overrides.active.adjust_arguments(arguments)
+        self._run_settings = Settings.parse("Compressed", self.inner, **adjusted)
         self._arguments = arguments
 
     @property

@@ -30,6 +30,7 @@ from fl_lowrank.plan.rules import Reason
 from fl_lowrank.runtime.default_device import cpu_by_default
 from fl_lowrank.runtime.simulated_state import get_run_cache, remove_with
 
+from . import overrides
 from .aggregation.inbox import Inbox
 from .checkpoint.files import (
     describe_layout,
@@ -154,6 +155,7 @@ class Run:
         self._to_evict: tuple[str, ...] = ()
         path = settings.checkpoint
         self._references = None if path is None else ReferenceFolder(path, settings.who)
+        overrides.active.on_run(settings.who, self.state.ledger)
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the locks, so that an app can copy or pickle its strategy."""

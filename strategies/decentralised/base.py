@@ -45,6 +45,7 @@ from fl_lowrank.runtime.simulated_state import remove_with
 from fl_lowrank.types import all_finite
 from fl_lowrank.wire.requests import EVALUATE, TRAIN
 
+from .. import overrides
 from ..checkpoint.decentralised import resume_relay, save_relay
 from ..ledger import Ledger
 from ..loop import EvaluateFn, Patience, RunArguments, ShouldStop, TrainingProgress
@@ -251,6 +252,7 @@ class Decentralised(Clocked):
         SettingError
             If the settings do not match the model or the checkpoint.
         """
+        overrides.active.on_decentralised_start(self)
         check_initial(self.name, initial_arrays)
         tensors = record_to_tensors(initial_arrays)
         check_names(tensors, exact=self.exact)

@@ -17,6 +17,7 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.internals import NUMPY, log
 from fl_lowrank.legacy.arrays import to_tensors
 
+from .. import overrides
 from ..inner.traits import unwrap_strategies
 from ..ledger import Purpose
 from ..run import Run
@@ -289,7 +290,10 @@ class LegacyStrategy(Strategy):
     def __getattribute__(self, name: str) -> Any:
         if name in _SHARED_NAMES and hasattr(self.inner, name):
             return getattr(self.inner, name)
-        return object.__getattribute__(self, name)
+        value = object.__getattribute__(self, name)
+        if name in ("configure_fit", "evaluate"):  # also those of the app's subclass
+            return overrides.active.wrap_legacy_method(self, name, value)
+        return value
 
     def __getattr__(self, name: str) -> Any:
         """Return an attribute of the inner strategy, or else a setting."""

@@ -9,7 +9,6 @@ client, and its reply can still be decoded until the request expires.
 
 from __future__ import annotations
 
-import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -21,6 +20,7 @@ from flwr.app import ArrayRecord, Message, Metadata
 from fl_lowrank.flower.arrays import SentModel
 from fl_lowrank.flower.stored_arrays import store_arrays
 
+from .. import overrides
 from ..ledger import Purpose
 from ..matching import NO_REQUEST, PendingRequest, RequestState
 
@@ -148,7 +148,7 @@ class InFlight:
 
     def list_busy_clients(self) -> set[str]:
         """Return the clients with an awaited request that has not expired."""
-        now = time.time()
+        now = overrides.active.clock()
         every = (sent.pending for sent in self.list_awaited())
         return {p.client for p in every if p.is_open and p.request.deadline > now}
 
@@ -196,7 +196,7 @@ class InFlight:
 
     def begin_second_attempts(self, refused: Collection[str]) -> list[SentMessage]:
         """Await the open requests again that were refused once, and return them."""
-        now = time.time()
+        now = overrides.active.clock()
         again = [
             sent
             for sent in self.messages
@@ -243,7 +243,7 @@ class InFlight:
 
     def drop_overdue(self, clients: Collection[str]) -> None:
         """Before new requests to some clients, end those that are past the deadline."""
-        now = time.time()
+        now = overrides.active.clock()
 
         def is_overdue(pending: PendingRequest) -> bool:
             if pending.client not in clients or pending.request is NO_REQUEST:

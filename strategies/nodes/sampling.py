@@ -13,6 +13,7 @@ from flwr.serverapp import Grid
 from fl_lowrank.errors import ProtocolError
 from fl_lowrank.rng import Rng
 
+from .. import overrides
 from .registry import ClientRegistry
 from .waiting import ForwardingGrid
 
@@ -20,6 +21,9 @@ from .waiting import ForwardingGrid
 @contextmanager
 def seed_global_random(draws: Rng) -> Iterator[None]:
     """Temporarily seed the global ``random``, which strategies use for sampling."""
+    if not overrides.active.seeds_sampling:
+        yield
+        return
     before = random.getstate()
     random.seed(draws.key)
     try:

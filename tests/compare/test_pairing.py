@@ -10,14 +10,18 @@ import pytest
 from flwr.app import ArrayRecord, Error, Message, MetricRecord, RecordDict
 from flwr.client import NumPyClient
 from flwr.clientapp import ClientApp
-from flwr.server import ServerConfig
+from flwr.common import Parameters
+from flwr.server import Server, ServerConfig, SimpleClientManager
+from flwr.server import strategy as legacy
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients import CompressionMod
+from fl_lowrank.clients import overrides as client_overrides
 from fl_lowrank.compare.grid import PairedGrid
 from fl_lowrank.compare.legacy import run_server
 from fl_lowrank.compare.pairing import Pairing
-from fl_lowrank.strategies import CompressedGrid
+from fl_lowrank.strategies import Compressed, CompressedGrid
+from fl_lowrank.strategies import overrides as server_overrides
 from tests.compare.app import answer, create_model
 
 
@@ -141,3 +145,32 @@ def test_the_mods_call_of_get_parameters_shifts_no_seed(has_mod, seeds_calls):
         draws.append(pairing.record.curves["train draw"])
     assert 1 in asked  # within a training request
     assert draws[0] == draws[1]
+
+
+def test_the_overrides_end_with_a_failed_run():
+    before = server_overrides.active, client_overrides.active
+    with pytest.raises(StopIteration), Pairing({}, 0):
+        raise StopIteration
+    assert (server_overrides.active, client_overrides.active) == before
+
+
+class Renaming(Compressed):
+    def evaluate(self, server_round, parameters):
+        return 2.0, {"own": 3.0}
+
+
+@pytest.mark.parametrize(
+    ("cls", "expected"),
+    [
+        (Compressed, {"server loss": {0: 1.0}}),
+        (Renaming, {"server loss": {0: 2.0}, "server own": {0: 3.0}}),
+    ],
+)
+def test_a_legacy_wrapper_is_observed_without_a_change_to_its_class(cls, expected):
+    strategy = cls(legacy.FedAvg(evaluate_fn=lambda *arguments: (1.0, {})))
+    members = dict(vars(type(strategy)))
+    with Pairing({}, 0) as pairing:
+        server = Server(client_manager=SimpleClientManager(), strategy=strategy)
+        server.strategy.evaluate(0, Parameters([], "numpy.ndarray"))
+        assert vars(type(strategy)) == members
+    assert pairing.record.curves == expected

@@ -1,0 +1,45 @@
+"""Where `fl_lowrank.compare` changes and observes the clients of an unchanged app."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from fl_lowrank.flower.internals import Mod
+
+if TYPE_CHECKING:
+    from .compression import CompressionMod
+
+
+@dataclass(frozen=True)
+class ClientOverrides:
+    """Applies to all mods. The defaults change nothing.
+
+    Attributes
+    ----------
+    checks_deadlines : bool
+        Whether a request is rejected after its deadline.
+    wrap_mod : callable
+        Takes a `CompressionMod` and the function with which the mod answers a message.
+        Returns the function to call instead.
+    """
+
+    checks_deadlines: bool = True
+    wrap_mod: Callable[[CompressionMod, Mod], Mod] = lambda mod, answer: answer
+
+
+#: Not a context variable, since Flower and the app start threads of their own.
+active = ClientOverrides()
+
+
+@contextmanager
+def activate(overrides: ClientOverrides) -> Iterator[None]:
+    """Apply the overrides in the whole process until the context ends."""
+    global active
+    previous, active = active, overrides
+    try:
+        yield
+    finally:
+        active = previous

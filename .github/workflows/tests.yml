@@ -9,6 +9,17 @@ permissions:
   contents: read
 
 jobs:
+  check:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - name: Check formatting, lint, types and documentation
+        run: make check
+
   test:
     strategy:
       fail-fast: false

@@ -5,11 +5,12 @@ from __future__ import annotations
 import logging
 import re
 import shutil
+import tomllib
 from pathlib import Path
 
 import pytest
 import torch
-from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.clientapp.mod import fixedclipping_mod
 from flwr.serverapp import strategy as flower_strategies
@@ -124,3 +125,29 @@ def test_clipping_in_the_app_gives_the_quoted_warning(caplog):
 
     federate(Compressed(create_fedavg()), take_clipped_step)
     assert_quoted("privacy.md", "the same norm", caplog.text)
+
+
+def test_the_app_of_the_deployment_guide_trains_and_resumes(
+    caplog, monkeypatch, tmp_path
+):
+    monkeypatch.chdir(tmp_path)
+    exec(find_block("deployment.md", "python -c").split('"')[1], {})
+    client = run_block("deployment.md", "ClientApp(mods")["app"]
+    server = run_block("deployment.md", "ServerApp()")["app"]
+    project = tomllib.loads(find_block("deployment.md", "[tool.flwr.app]"))
+    config = project["tool"]["flwr"]["app"]["config"] | {"out": str(tmp_path / "run")}
+    nodes = [{"data-path": str(tmp_path / f"{i}.pt")} for i in range(2)]
+    inputs, targets = torch.load(tmp_path / "0.pt")
+
+    def train(config):
+        caplog.clear()
+        grid = LoopbackGrid(client, 2, node_configs=nodes)
+        server(grid, Context(1, 0, {}, RecordDict(), config))
+        model = torch.load(tmp_path / "run" / "model.pt")
+        return torch.dist(inputs @ model["weight"].T + model["bias"], targets)
+
+    error = train(config)
+    assert error < 0.5 * targets.norm()
+    assert_quoted("deployment.md", "Clients sent", caplog.text)
+    assert train(config | {"num-rounds": 5}) < error
+    assert "starting with round 4" in caplog.text

@@ -6,7 +6,7 @@ A server of release 0.8 may also send an own model; see `compat.own_model`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -26,9 +26,11 @@ from fl_lowrank.flower.arrays import (
     layout_of_views,
     provide_tensors,
     record_of_views,
+    view_as_tensor,
     views_of,
 )
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
+from fl_lowrank.model.lazy import Deferred, merge, sources_of
 from fl_lowrank.types import Tensors
 from fl_lowrank.wire.manifest import Manifest, Record
 from fl_lowrank.wire.payloads import layout_of, num_bytes
@@ -170,8 +172,25 @@ def _restore_shared_model(
             views = views_of({name: arrays[name] for name in lossy})
             first_copies = record_first_copies(client_state.first_copies, views)
             client_state = replace(client_state, first_copies=first_copies)
-        slot.save(client_state)
+        tensors = _reuse_arrays(client_state.tensors, model, arrays)
+        slot.save(replace(client_state, tensors=tensors))
     return arrays, client_state.first_copies
+
+
+def _reuse_arrays(
+    reference: Tensors, model: Tensors, arrays: Mapping[str, Array]
+) -> Tensors:
+    """Return a reference that uses the model's arrays in RAM, where they are the same.
+
+    Saving a large reference would otherwise read these arrays from disk again.
+    """
+    of_model = sources_of(model)
+    same = {
+        name: arrays[name]
+        for name, source in sources_of(reference).items()
+        if isinstance(source, Deferred) and source is of_model[name]
+    }
+    return merge(reference, {n: view_as_tensor(x) for n, x in views_of(same).items()})
 
 
 def _read_arrays(model: Tensors, pairs: Collection[str]) -> dict[str, Array]:

@@ -22,7 +22,8 @@ from .delta import NotFiniteError
 from .encoder import Delta
 from .message import StoredDelta
 from .precision import MIN_MODEL_BYTES, Requirements, choose_precision, follows_updates
-from .reference_model import ZERO_MODEL, fingerprint, rearrange
+from .proof import hash_array
+from .reference_model import ZERO_MODEL, Fingerprinter, fingerprint, rearrange
 from .store import ZEROS, History, Reference, ReferenceStore
 from .target import Target
 
@@ -315,8 +316,15 @@ class Sender:
     ) -> Reference:
         """Store a result; without a history, it only has a new layout."""
         target = self.target
+        stores_arrays = history is not None and self.store.has_room(target.num_bytes)
+        fingerprinter = Fingerprinter(target.receiver.protocol_version)
+        hashes = dict[str, str]()
+        for name, x in tensors.items():  # each pass reads a large model from disk
+            fingerprinter.add_array(name, x)
+            if stores_arrays:
+                hashes[name] = hash_array(x)
         reference = Reference(
-            fingerprint(tensors, target.receiver.protocol_version),
+            fingerprinter.value,
             target.receiver.protocol_version,
             "" if history is None else target.digest,
             self.delivery.completed_rounds,
@@ -327,8 +335,8 @@ class Sender:
             source = TensorStore(target.lossy).add_bytes(data)
             reference.link = StoredDelta(parent.fingerprint, source)
             reference.parent = parent.id
-        if history is not None and self.store.has_room(target.num_bytes):
-            reference.arrays = self.store.write(tensors)
+        if history is not None and stores_arrays:
+            reference.arrays = self.store.write(tensors, hashes)
             reference.history = history
         self.delivery.created.append(self.store.add(reference).id)
         return reference

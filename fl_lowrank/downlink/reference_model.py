@@ -17,6 +17,8 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping, Sequence
 
+from torch import Tensor
+
 from ..errors import ProtocolError, WireError
 from ..model.lazy import (
     bytes_of,
@@ -42,19 +44,36 @@ _REARRANGED = b"FB"
 _MIN_CHECKSUM_BYTES = 1 << 14
 
 
+class Fingerprinter:
+    """Computes a `fingerprint` from one array after another."""
+
+    def __init__(self, protocol_version: int) -> None:
+        self._allows_checksums = protocol_version >= CORRECTIONS
+        self._digest = hashlib.blake2b(digest_size=8)
+
+    def add_array(self, name: str, x: Tensor) -> None:
+        """Add the next array of the model."""
+        self._digest.update(repr((name, str(x.dtype), tuple(x.shape))).encode())
+        data = bytes_of(x)
+        is_quick = self._allows_checksums and len(data) >= _MIN_CHECKSUM_BYTES
+        self._digest.update(checksum(data) if is_quick else data)
+
+    @property
+    def value(self) -> int:
+        """The fingerprint of the arrays so far."""
+        return int.from_bytes(self._digest.digest(), "little") or 1
+
+
 def fingerprint(tensors: Tensors, protocol_version: int = FIRST) -> int:
     """Return a 64-bit hash of a model's names, shapes, dtypes and values.
 
     The hash is never `ZERO_MODEL`. If the protocol version allows it, a large array
     enters by its CRC-32, which is five times as fast as BLAKE2b.
     """
-    digest = hashlib.blake2b(digest_size=8)
-    for name, tensor in tensors.items():
-        digest.update(repr((name, str(tensor.dtype), tuple(tensor.shape))).encode())
-        data = bytes_of(tensor)
-        is_quick = protocol_version >= CORRECTIONS and len(data) >= _MIN_CHECKSUM_BYTES
-        digest.update(checksum(data) if is_quick else data)
-    return int.from_bytes(digest.digest(), "little") or 1
+    fingerprinter = Fingerprinter(protocol_version)
+    for name, x in tensors.items():
+        fingerprinter.add_array(name, x)
+    return fingerprinter.value
 
 
 def match_fingerprint(tensors: Tensors, expected: int) -> int:

@@ -156,25 +156,28 @@ class ReferenceStore:
         # A reference and its successor always fit, or no delta could ever be stored.
         return used <= size or used + size <= self.max_bytes
 
-    def write(self, tensors: Tensors) -> dict[str, str]:
-        """Store arrays, and return their hashes by name; none if the disk is full."""
+    def write(
+        self, tensors: Tensors, hashes: Mapping[str, str] | None = None
+    ) -> dict[str, str]:
+        """Store arrays, and return their hashes by name; none if the disk is full.
+
+        With the ``hashes`` of `hash_array`, arrays that are on disk are not read.
+        """
+        if hashes is None:
+            hashes = {name: hash_array(x) for name, x in tensors.items()}
         layout = layout_of(tensors)
         fits = self.ram_bytes + num_bytes(layout) <= _MAX_RAM_BYTES
         to_disk = exceeds_shard(layout) or not fits
-        keys = {}
         for name, source in sources_of(tensors).items():
-            x = tensors[name]
-            key = keys[name] = hash_array(x)
-            if key in self.arrays:
+            if hashes[name] in self.arrays:
                 continue
-            is_in_ram = source is x
-            if to_disk and is_in_ram and x.numel() > 0:
-                source = TensorStore(layout, to_disk=True).add(x)
-                if source is x:  # the write has failed
+            if to_disk and isinstance(source, Tensor) and source.numel() > 0:
+                source = TensorStore(layout, to_disk=True).add(source)
+                if isinstance(source, Tensor):  # the write has failed
                     return {}
-            self.arrays[key] = source
+            self.arrays[hashes[name]] = source
             self._count(source, 1)
-        return keys
+        return dict(hashes)
 
     def _count(self, source: Source, sign: int) -> None:
         if isinstance(source, Tensor):

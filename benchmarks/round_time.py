@@ -3,8 +3,9 @@
 ``python -m benchmarks.round_time mlp cnn --against ae123ea`` trains two clients on real
 data, on one thread, and measures this checkout and a commit in turns. Times are
 nanoseconds per parameter for one client plus the server, without local training: the
-mean of the first and of the last four rounds, and the median of the repetitions. Above
-the break-even speed, compression saves no time.
+mean of the first and of the last four rounds, and the median of the repetitions. The
+break-even speed leaves out what Flower spends on moving and storing large messages,
+which `benchmarks.large_rounds` measures.
 """
 
 from __future__ import annotations

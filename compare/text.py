@@ -180,6 +180,10 @@ def list_notes(comparison: Measurements) -> Iterator[str]:
     if len(metrics) > _MAX_METRICS:
         yield f"--json and --out have all {len(metrics)} metrics."
     yield _describe_repetition(comparison)
+    yield (
+        "Estimates of saved time leave out what Flower itself spends on moving and "
+        "storing large messages, which compression also saves."
+    )
     for name in effects if comparison.is_repeatable else ():
         pairs = comparison.list_pairs(name)
         if any(a.list_participants() != b.list_participants() for a, b in pairs):

@@ -124,4 +124,5 @@ def transfer_table(rows: Sequence[Transfer]) -> str:
         if best.text != DEFAULT and math.isfinite(totals.get(DEFAULT, math.inf)):
             ratio = totals[UNCOMPRESSED] / totals[DEFAULT]
             verdict += f" The default, {DEFAULT}, is {ratio:.3g} times as fast."
-    return f"{table(head, lines)}\n\n{paragraph(verdict)}"
+    omission = "The times leave out what Flower spends on moving and storing messages."
+    return f"{table(head, lines)}\n\n{paragraph(verdict)}\n\n{paragraph(omission)}"

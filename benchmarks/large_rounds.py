@@ -118,16 +118,17 @@ def _create_federation(setup: Setup, folder: Path) -> Federation:
     return Federation(folder, 1, link_options=options, network=link, preload=_MODULES)
 
 
-def measure(setup: Setup, folder: Path) -> list[Round]:
-    """Deploy and run the app in an empty folder; return the figures of each round."""
-    _download_model(setup.model)
-    text = folder / "text.txt"
-    text.write_text(read_shakespeare(), "utf-8")
+def measure(setup: Setup, folder: Path, text: str) -> list[Round]:
+    """Deploy the app in an empty folder, train on a text, and measure each round."""
+    if not Path(setup.model).is_dir():
+        _download_model(setup.model)
+    text_path = folder / "text.txt"
+    text_path.write_text(text, "utf-8")
     config = {
         "model": setup.model,
         "compressed": setup.compressed,
         "rounds": setup.rounds,
-        "text": str(text),
+        "text": str(text_path),
     }
     with _create_federation(setup, folder) as federation:
         federation.start_nodes()
@@ -171,7 +172,9 @@ def _parse_setup(arguments: Sequence[str] | None) -> Setup:
     add("--mbit", type=float, help="bandwidth of each direction (default: no limit)")
     add("--database", action="store_true", help="keep the SuperLink's state in SQLite")
     add(
-        "--model", default=Setup.model, help="Hugging Face model (default: %(default)s)"
+        "--model",
+        default=Setup.model,
+        help="Hugging Face model or its folder (default: %(default)s)",
     )
     add("--rounds", type=int, default=Setup.rounds, help="number of rounds")
     return Setup(**vars(parser.parse_args(arguments)))
@@ -181,7 +184,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Print one row for each round."""
     setup = _parse_setup(arguments)
     with tempfile.TemporaryDirectory() as folder:
-        rounds = measure(setup, Path(folder))
+        rounds = measure(setup, Path(folder), read_shakespeare())
     table = Table(
         *("Round", "Seconds", "Uplink\n(MB)", "Downlink\n(MB)"),
         *("SuperLink\nCPU (s)", "SuperLink\nRAM (MB)", "Training\nloss"),

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import json
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import torch
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
-from flwr.clientapp.typing import ClientAppCallable
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg, Strategy
 from transformers import AutoModelForCausalLM, AutoTokenizer
@@ -23,7 +23,7 @@ _BATCHES_SHAPE = 2, 4, 64  # steps, sequences and tokens
 
 
 def compress_if_configured(
-    message: Message, context: Context, call_next: ClientAppCallable
+    message: Message, context: Context, call_next: Callable[[Message, Context], Message]
 ) -> Message:
     """Act as `CompressionMod` in a compressed run."""
     if not context.run_config["compressed"]:

@@ -40,17 +40,22 @@ def list_gaps(results: Results, task: str, method: str) -> list[float]:
     )
 
 
+def compute_ratio(results: Results, task: str, method: str, *figures: str) -> float:
+    """Return the sum of some sizes with plain Flower, over that with a method."""
+    plain, sent = (
+        sum(results.average(name, task=task, method=own) for name in figures)
+        for own in ("plain", method)
+    )
+    return plain / sent
+
+
 def _list_methods(task: str) -> list[str]:
     return list(METHODS) if task in MAIN_TASKS else ["plain", "default", "relaxing"]
 
 
 def _format_row(results: Results, task: str, method: str) -> list[str]:
     def format_ratio(*figures: str) -> str:
-        plain, sent = (
-            sum(results.average(name, task=task, method=own) for name in figures)
-            for own in ("plain", method)
-        )
-        return f"{plain / sent:.1f}{TIMES}"
+        return f"{compute_ratio(results, task, method, *figures):.1f}{TIMES}"
 
     return [
         f"`{task}`",

@@ -52,6 +52,12 @@ def compute_image_ratio(results: Results, links: Settings) -> float:
     return plain / results.average("kilobytes", **links)
 
 
+def compute_loss_change(results: Results, links: Settings) -> float:
+    """Return by what fraction the final loss exceeds the uncompressed one."""
+    final = f"loss {_NUM_ROUNDS}"
+    return results.average(final, **links) / results.average(final, **PLAIN_LINKS) - 1.0
+
+
 def compute_delay(results: Results, links: Settings) -> float:
     """Return the most rounds by which the mean loss trails the uncompressed one."""
     plain, own = (

@@ -7,6 +7,8 @@ from dataclasses import asdict
 from pathlib import Path
 from statistics import fmean
 
+from simulations.data.plays import read_shakespeare
+
 from .. import large_rounds
 from .results import Benchmark, Figures, Results, Settings, format_table, pair_runs
 
@@ -23,7 +25,7 @@ def measure(mbit: float | None, *, database: bool, compressed: bool) -> Figures:
     """Return the figures of each round; their names end in its number."""
     setup = large_rounds.Setup(compressed, mbit, database, rounds=LATER[-1])
     with tempfile.TemporaryDirectory() as folder:
-        rounds = large_rounds.measure(setup, Path(folder))
+        rounds = large_rounds.measure(setup, Path(folder), read_shakespeare())
     return {
         f"{name}_{number}": value
         for number, found in enumerate(rounds, 1)
@@ -38,10 +40,10 @@ def list_by_round(
     return [results.average(f"{figure}_{number}", **run) for number in rounds]
 
 
-def describe_setup(setup: Settings) -> tuple[str, str]:
-    """Return the link, and where the SuperLink keeps its state."""
-    link = "no limit" if setup["mbit"] is None else f"{setup['mbit']} Mbit/s"
-    return link, "database" if setup["database"] else "in memory"
+def describe_setup(setup: Settings) -> str:
+    """Name the link, and where the SuperLink keeps its state."""
+    link = "No limit" if setup["mbit"] is None else f"{setup['mbit']} Mbit/s"
+    return f"{link}, {'with a database' if setup['database'] else 'in memory'}"
 
 
 def _format_figures(
@@ -67,7 +69,7 @@ def _tabulate_rounds(results: Results, title: str, rounds: tuple[int, ...]) -> s
     for run in pair_runs(SETUPS):
         labels = ("", "defaults")
         if not run["compressed"]:
-            labels = (", ".join(describe_setup(run)), "plain Flower")
+            labels = (describe_setup(run), "plain Flower")
         rows.append((*labels, *_format_figures(results, rounds, run)))
     headings = (
         *(title, "Messages", "Seconds", "Uplink MB", "Downlink MB"),

@@ -29,6 +29,13 @@ _CONTROL_LINKS = {"uplink": "f16()", "downlink": "none"}
 NETWORKS, EMBEDDING = ("cnn", "resnet", "unet", "transformer"), "embedding"
 #: These are also trained without compression.
 _MAIN_TASKS = *NETWORKS, EMBEDDING
+#: The sizes that a run measures, and the headings of their ratios.
+_RATIOS = {
+    "first_up": "First uplink ratio",
+    "later_up": "Later uplink ratio",
+    "first_down": "First downlink ratio",
+    "later_down": "Later downlink ratio",
+}
 
 
 def measure(task: str, seed: int, **links: str) -> Figures:
@@ -62,56 +69,62 @@ def list_mean_gaps(results: Results) -> list[float]:
     return [fmean(of_seed) for of_seed in zip(*gaps, strict=True)]
 
 
-def tabulate(results: Results) -> str:
-    """Return a table against plain Flower, and one against the run without a limit."""
+def compute_total_ratio(results: Results, task: str) -> float:
+    """Return the default's compression ratio over both directions and all rounds."""
+    plain, sent = (
+        sum(results.average(figure, task=task, **links) for figure in _RATIOS)
+        for links in (PLAIN_LINKS, DEFAULT_LINKS)
+    )
+    return plain / sent
 
-    def format_gap(task: str, links: Settings, baseline: Settings) -> str:
-        gap = format_mean(list_gaps(results, task, links, baseline), "+.2f")
+
+def _describe_bit_limit(results: Results) -> str:
+    """Say what the bit limit saves and costs on the `NETWORKS`."""
+    factors = [
+        results.average("later_up", task=task, **UNLIMITED_LINKS)
+        / results.average("later_up", task=task, **DEFAULT_LINKS)
+        for task in NETWORKS
+    ]
+    gaps = {x: list_gaps(results, x, DEFAULT_LINKS, UNLIMITED_LINKS) for x in NETWORKS}
+    worst = min(gaps, key=lambda task: fmean(gaps[task]))
+    mean = format_mean(list_mean_gaps(results), "+.2f")
+    return (
+        "On the first four tasks, the [bit limit](how-it-works.md#the-bit-limit) makes "
+        f"later updates {min(factors):.1f} to {max(factors):.1f} times smaller.\n"
+        f"The limit changes the score by {mean} pp on average, and by "
+        f"{format_mean(gaps[worst], '+.2f')} pp on `{worst}`.\n"
+    )
+
+
+def tabulate(results: Results) -> str:
+    """Return a table against plain Flower, and the effect of the bit limit."""
+
+    def format_gap(task: str, links: Settings) -> str:
+        gap = format_mean(list_gaps(results, task, links, PLAIN_LINKS), "+.2f")
         return f"loss {gap}%" if task == EMBEDDING else gap
 
-    def format_ratio(task: str, figure: str, baseline: Settings) -> str:
+    def format_ratio(task: str, figure: str) -> str:
         sent = results.average(figure, task=task, **DEFAULT_LINKS)
-        return f"{results.average(figure, task=task, **baseline) / sent:.1f}{TIMES}"
+        return f"{results.average(figure, task=task, **PLAIN_LINKS) / sent:.1f}{TIMES}"
 
     def format_score(task: str) -> str:
         score = results.average("score", task=task, **PLAIN_LINKS)
         return f"loss {score:.3f}" if task == EMBEDDING else f"{score:.1f}%"
 
-    ratios = {
-        "first_up": "First uplink ratio",
-        "later_up": "Later uplink ratio",
-        "first_down": "First downlink ratio",
-        "later_down": "Later downlink ratio",
-    }
-    against_plain = format_table(
-        ("Task", "Plain Flower", "`f16()` (pp)", "Default (pp)", *ratios.values()),
+    headings = "Task", "Plain Flower", "`f16()` (pp)", "Default (pp)"
+    rows = (
         (
-            (
-                f"`{task}`",
-                format_score(task),
-                format_gap(task, _CONTROL_LINKS, PLAIN_LINKS),
-                format_gap(task, DEFAULT_LINKS, PLAIN_LINKS),
-                *(format_ratio(task, figure, PLAIN_LINKS) for figure in ratios),
-            )
-            for task in _MAIN_TASKS
-        ),
+            f"`{task}`",
+            format_score(task),
+            format_gap(task, _CONTROL_LINKS),
+            format_gap(task, DEFAULT_LINKS),
+            *(format_ratio(task, figure) for figure in _RATIOS),
+            f"{compute_total_ratio(results, task):.1f}{TIMES}",
+        )
+        for task in _MAIN_TASKS
     )
-    against_unlimited = format_table(
-        ("Task", "Effect of the bit limit (pp)", "Later uplink is smaller by"),
-        (
-            (
-                f"`{task}`",
-                format_gap(task, DEFAULT_LINKS, UNLIMITED_LINKS),
-                format_ratio(task, "later_up", UNLIMITED_LINKS),
-            )
-            for task in TASKS
-        ),
-    )
-    mean = format_mean(list_mean_gaps(results), "+.2f")
-    return (
-        f"{against_plain}\n{against_unlimited}\n"
-        f"The limit's mean effect on the first four tasks is {mean} pp.\n"
-    )
+    table = format_table((*headings, *_RATIOS.values(), "Total ratio"), rows)
+    return f"{table}\n{_describe_bit_limit(results)}"
 
 
 LARGE_TRAINING = Benchmark(

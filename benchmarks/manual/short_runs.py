@@ -17,7 +17,8 @@ from .results import (
     format_table,
 )
 
-TASKS = "sgd", "adam", "lr_decay", "batchnorm"
+#: Five rounds of "batchnorm" would measure only noise.
+TASKS = "sgd", "adam", "lr_decay"
 _NUM_ROUNDS = 5
 
 

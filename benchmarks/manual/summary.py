@@ -1,204 +1,140 @@
-"""The README's tables of savings and costs; each row links to its evidence."""
+"""The README's results, round times and costs; each links to its evidence."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from functools import partial
-from statistics import fmean, median
+from collections.abc import Mapping, Sequence
+from statistics import fmean
 
 from . import (
-    comparison,
+    cross_device,
     deployment,
     fine_tuning,
+    large_deployment,
     large_training,
     ram,
     short_runs,
     training,
 )
-from .results import TIMES, Results, Settings, format_mean, format_table
-
-_Rows = Iterator[tuple[str, str]]
-_TRAINING, _LARGE = "accuracy-and-traffic", "large-models"
-#: The README's names for the tasks of `large_training`, with their trained parameters.
-_LARGE_TASKS = {
-    "cnn": "CNN, 1.1 million",
-    "unet": "U-Net, 1.2 million",
-    "transformer": "Last block of DINOv2, 1.8 million",
-    "resnet": "Last block of ResNet-18, 4.7 million",
-    large_training.EMBEDDING: "Embedding table, 1.0 million",
-}
-#: The task of `short_runs` that shows what a delay costs; "batchnorm" shows only noise.
-_SHORT_TASK = "lr_decay"
+from .fine_tuning import DEFAULT_LINKS, PLAIN_LINKS
+from .results import TIMES, Results, Settings, format_table
 
 
 def _link(title: str, section: str) -> str:
     return f"[{title}](docs/benchmarks.md#{section})"
 
 
-def _describe_savings(results: Mapping[str, Results]) -> _Rows:
-    ratios = training.list_ratios(results["training"], "up", "down")
-    yield (
-        _link("Traffic", _TRAINING),
-        (
-            f"**{min(ratios):.0f}{TIMES} to {max(ratios):.0f}{TIMES} less** in "
-            f"{len(ratios)} training tasks"
-        ),
+def _format_range(values: Sequence[float], spec: str, unit: str = "") -> str:
+    """Format the smallest and the largest value, or one value if they look the same."""
+    ends = (f"{value:{spec}}{unit}" for value in (min(values), max(values)))
+    return " to ".join(dict.fromkeys(ends))
+
+
+def _format_row(title: str, ratios: Sequence[float], quality: str) -> list[str]:
+    return [title, f"**{_format_range(ratios, '.0f', TIMES)}**", quality]
+
+
+def _format_points(gaps_by_task: Sequence[Sequence[float]]) -> str:
+    return f"{_format_range([fmean(gaps) for gaps in gaps_by_task], '+.2f')} points"
+
+
+def _describe_large_models(runs: Results) -> list[str]:
+    tasks = large_training.NETWORKS
+    gaps = [
+        large_training.list_gaps(runs, x, DEFAULT_LINKS, PLAIN_LINKS) for x in tasks
+    ]
+    return _format_row(
+        _link("A few sites with a large model", "training-large-models")
+        + ": 1 to 5 million weights, 6 to 12 rounds",
+        [large_training.compute_total_ratio(runs, task) for task in tasks],
+        _format_points(gaps),
     )
-    gaps = training.list_gaps(results["training"])
-    yield (
-        _link("Accuracy", _TRAINING),
-        f"**{fmean(gaps):+.2f} percentage points** on average, "
-        f"{min(gaps):+.2f} at worst",
+
+
+def _describe_fine_tuning(runs: Results) -> list[str]:
+    return _format_row(
+        _link("Fine-tuning from a common checkpoint", "pretrained-models")
+        + ": 22 million weights, 4 rounds",
+        [fine_tuning.compute_image_ratio(runs, DEFAULT_LINKS)],
+        f"loss {fine_tuning.compute_loss_change(runs, DEFAULT_LINKS):+.1%}",
     )
+
+
+def _describe_large_fleets(runs: Results) -> list[str]:
+    tasks = cross_device.MAIN_TASKS
+    return _format_row(
+        _link("A large fleet", "large-fleets") + ": 4 or 5 of 200 clients, 60 rounds",
+        [cross_device.compute_ratio(runs, x, "default", "up", "down") for x in tasks],
+        _format_points([cross_device.list_gaps(runs, x, "default") for x in tasks]),
+    )
+
+
+def _describe_short_runs(runs: Results) -> list[str]:
+    tasks = short_runs.TASKS
+    return _format_row(
+        _link("A short run", "short-runs") + ": small models, 5 rounds",
+        [short_runs.compute_ratio(runs, task, DEFAULT_LINKS) for task in tasks],
+        _format_points([short_runs.list_gaps(runs, x, DEFAULT_LINKS) for x in tasks]),
+    )
+
+
+def summarize_results(results: Mapping[str, Results]) -> str:
+    """Return the total ratio and the difference in quality, by kind of federation."""
+    return format_table(
+        ("Federation", "Total ratio", "Quality against plain Flower"),
+        [
+            _describe_large_models(results["large-training"]),
+            _describe_fine_tuning(results["pretrained"]),
+            _describe_large_fleets(results["cross-device"]),
+            _describe_short_runs(results["short-runs"]),
+        ],
+    )
+
+
+def _compare_seconds(runs: Results, setup: Settings, rounds: tuple[int, ...]) -> str:
+    plain, compressed = (
+        large_deployment.list_by_round(
+            runs, "seconds", rounds, {**setup, "compressed": flag}
+        )
+        for flag in (False, True)
+    )
+    return f"{fmean(compressed):.0f} s instead of {fmean(plain):.0f} s"
+
+
+def summarize_round_times(results: Mapping[str, Results]) -> str:
+    """Return a list of the measured round times, against those of plain Flower."""
+    runs, lines = results["large-deployment"], []
+    for setup in large_deployment.SETUPS:
+        first = _compare_seconds(runs, setup, large_deployment.FIRST)
+        later = _compare_seconds(runs, setup, large_deployment.LATER)
+        label = large_deployment.describe_setup(setup)
+        lines.append(f"- {label}: **{later}**; in the first round, {first}.\n")
     up, _ = deployment.LINKS[0]
     plain, compressed = results["slow-links"].select("seconds", mbit_up=up)
-    yield (
-        _link("Slow links", "slow-links"),
-        f"{compressed:.1f} s per round instead of {plain:.1f} s on a "
-        f"{up} Mbit/s uplink",
+    return (
+        f"{''.join(lines)}\nWith a {_link('small CNN', 'slow-links')} on a {up} Mbit/s "
+        f"uplink, a round takes **{compressed:.1f} s instead of {plain:.1f} s**.\n"
     )
 
 
-def _describe_costs(results: Mapping[str, Results]) -> _Rows:
-    speed = median(training.list_break_even_speeds(results["training"]))
-    yield (
-        _link("Fast links", _TRAINING),
-        f"No time saved above about {speed:.0f} Mbit/s in the median task",
-    )
-    factors = [1.0 / x for x in training.list_ratios(results["training"], "seconds")]
-    yield (
-        _link("CPU time", _TRAINING),
-        f"{min(factors):.1f} to {max(factors):.1f} times as much, with brief training",
-    )
+def summarize_costs(results: Mapping[str, Results]) -> str:
+    """Return a list of what the defaults cost."""
+    ratios = training.list_ratios(results["training"], "seconds")
+    factors = _format_range([1.0 / ratio for ratio in ratios], ".1f")
     server, client = (
-        1.0 / results[_LARGE].compute_ratio(f"{end}_ram", model=ram.GPT2)
+        1.0 / results["large-models"].compute_ratio(f"{end}_ram", model=ram.GPT2)
         for end in ("server", "client")
     )
-    yield (
-        _link("RAM", _LARGE),
-        f"{server:.0%} on the server and {client:.0%} on a client, with GPT-2",
-    )
-    yield (
-        "[Client disk](docs/client-state.md)",
-        "Two to three copies of the model, plus two temporary ones above 16 MB",
-    )
-    yield (
-        "[Server disk](docs/downlink.md#cost)",
-        "Up to two copies per client of the largest connected fleet, within 4 GB, "
-        "plus four above 16 MB; checkpoints come on top",
-    )
-
-
-def summarize(results: Mapping[str, Results]) -> str:
-    """Return the table, from the results of each benchmark."""
-    return format_table(
-        ("Default settings", "Against plain Flower, on two CPU cores"),
-        [*_describe_savings(results), *_describe_costs(results)],
-    )
-
-
-def _format_ratios(first: float, later: float) -> str:
-    return f"{first:.1f}{TIMES}, then **{later:.1f}{TIMES}**"
-
-
-def _describe_large_task(runs: Results, task: str) -> list[str]:
-    default, plain = fine_tuning.DEFAULT_LINKS, fine_tuning.PLAIN_LINKS
-
-    def compute_ratio(figure: str) -> float:
-        sent = runs.average(figure, task=task, **default)
-        return runs.average(figure, task=task, **plain) / sent
-
-    gap = format_mean(large_training.list_gaps(runs, task, default, plain), "+.2f")
-    return [
-        _link(_LARGE_TASKS[task], "larger-models"),
-        _format_ratios(compute_ratio("first_up"), compute_ratio("later_up")),
-        _format_ratios(compute_ratio("first_down"), compute_ratio("later_down")),
-        f"loss {gap}%" if task == large_training.EMBEDDING else f"{gap} points",
-    ]
-
-
-def _describe_gpt2(runs: Results) -> list[str]:
-    compute_ratio = partial(runs.compute_ratio, model=ram.GPT2)
-    return [
-        _link("GPT-2, 124 million", _LARGE),
-        _format_ratios(compute_ratio("up_1"), compute_ratio("up_2", "up_3")),
-        _format_ratios(compute_ratio("down_1"), compute_ratio("down_2", "down_3")),
-        "not measured; only three rounds",
-    ]
-
-
-def _describe_gpt2_time(runs: Results) -> str:
-    client, server = (
-        fmean(runs.subtract_plain(f"{end}_seconds", model=ram.GPT2))
-        for end in ("client", "server")
-    )
-    speed = ram.compute_break_even(runs, ram.GPT2)
     return (
-        f"With GPT-2 and two clients, a round takes {client:.0f} s more CPU time on "
-        f"each client and {server:.0f} s more on the server.\n"
-        f"Compression saves time there on links below about {speed:.0f} Mbit/s.\n"
+        f"- {_link('CPU time', 'accuracy-and-traffic')}: {factors} times that of plain "
+        "Flower, if clients train only briefly.\n"
+        f"- {_link('RAM', 'ram-and-cpu-time')}: with GPT-2, {server:.0%} of plain "
+        f"Flower's on the server, and {client:.0%} on a client.\n"
     )
 
 
-def _describe_fine_tuning(runs: Results) -> str:
-    ratio = fine_tuning.compute_image_ratio(runs, fine_tuning.DEFAULT_LINKS)
-    delay = fine_tuning.compute_delay(runs, fine_tuning.DEFAULT_LINKS)
-    task = _link("fine-tune all 22 million weights", "pretrained-models")
-    return (
-        f"Clients that load DINOv2 themselves and {task} need\n"
-        f"**{ratio:.0f}{TIMES}** less traffic over four rounds, including the first. "
-        f"Their loss is at most {delay:.2f} rounds behind.\n"
-    )
-
-
-def summarize_large_models(results: Mapping[str, Results]) -> str:
-    """Return what the defaults save in first and later rounds, and what they cost."""
-    headings = (
-        "Model and trained parameters",
-        "Uplink: first round, later rounds",
-        "Downlink: first round, later rounds",
-        "Quality against plain Flower",
-    )
-    rows = [_describe_large_task(results["large-training"], x) for x in _LARGE_TASKS]
-    paragraphs = (
-        format_table(headings, [*rows, _describe_gpt2(results[_LARGE])]),
-        _describe_gpt2_time(results[_LARGE]),
-        _describe_fine_tuning(results["pretrained"]),
-    )
-    return "\n".join(paragraphs)
-
-
-def _describe_short_run(runs: Results, preset: Settings) -> str:
-    ratio = short_runs.compute_ratio(runs, _SHORT_TASK, preset)
-    gap = format_mean(short_runs.list_gaps(runs, _SHORT_TASK, preset), "+.1f")
-    return f"**{ratio:.0f}{TIMES}** less traffic, {gap} points"
-
-
-def compare_presets(results: Mapping[str, Results]) -> str:
-    """Return what each preset saves and costs, in long and in short runs."""
-    runs, tuning = results["comparison"], results["pretrained"]
-    first = [_link("Training a CNN on CIFAR-10", "why-not-something-simpler")]
-    for method in comparison.DEFAULT, comparison.COMPACT:
-        ratio = comparison.compute_ratio(runs, "cifar10", method, "megabytes")
-        gap = format_mean(comparison.list_gaps(runs, "cifar10", method), "+.1f")
-        first.append(f"**{ratio:.0f}{TIMES}** less traffic, {gap} points")
-    second = [_link("Fine-tuning all weights of DINOv2", "pretrained-models")]
-    for links in fine_tuning.DEFAULT_LINKS, fine_tuning.COMPACT_LINKS:
-        ratio = fine_tuning.compute_image_ratio(tuning, links)
-        delay = fine_tuning.compute_delay(tuning, links)
-        second.append(f"**{ratio:.0f}{TIMES}** less traffic, {delay:.2f} rounds behind")
-    third = [
-        _link(f"Only five rounds of the task `{_SHORT_TASK}`", "short-runs"),
-        _describe_short_run(results["short-runs"], fine_tuning.DEFAULT_LINKS),
-        _describe_short_run(results["short-runs"], fine_tuning.COMPACT_LINKS),
-    ]
-    headings = "Against plain Flower", "Default", '`preset="compact"`'
-    return format_table(headings, [first, second, third])
-
-
-#: The functions that return the tables, by the names of their blocks.
+#: The functions that return the README's figures, by the names of their blocks.
 SUMMARIES = {
-    "large-summary": summarize_large_models,
-    "summary": summarize,
-    "presets": compare_presets,
+    "summary": summarize_results,
+    "round-times": summarize_round_times,
+    "costs": summarize_costs,
 }

@@ -44,7 +44,7 @@ def _describe_large_models(runs: Results) -> list[str]:
     ]
     return _format_row(
         _link("A few sites with a large model", "training-large-models")
-        + ": 1 to 5 million weights, 6 to 12 rounds",
+        + ": networks of 1 to 5 million weights, 6 to 12 rounds",
         [large_training.compute_total_ratio(runs, task) for task in tasks],
         _format_points(gaps),
     )

@@ -14,8 +14,10 @@ from flwr.serverapp.strategy import FedAvg, FedMedian
 
 from fl_lowrank.clients import CompressionMod, FileHome
 from fl_lowrank.clients.storage import file_slot, state_format
+from fl_lowrank.clients.storage.reference import ReferenceSlot
 from fl_lowrank.compressors.allocation.joint_quantizer import JointQuantizer
-from fl_lowrank.downlink import delivery, reference_model
+from fl_lowrank.downlink.reference_model import Fingerprinter
+from fl_lowrank.downlink.store import ReferenceStore
 from fl_lowrank.model import parts
 from fl_lowrank.model.lazy import Deferred
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
@@ -68,8 +70,7 @@ def test_a_round_does_each_step_once(num_shards, tmp_path, monkeypatch) -> None:
     count("analyses", JointQuantizer, "__init__")
     count("encodings", JointQuantizer, "quantize")
     count("parses", parts, "unpack_body")
-    count("fingerprints", reference_model, "fingerprint")
-    count("fingerprints", delivery, "fingerprint")
+    count("fingerprints", Fingerprinter, "__init__")
     count("rule checks", values, "is_symmetric")
     count("reads", state_format, "read_body", lambda h, _: h.body_size > model_bytes)
     count("reads", file_slot, "verify_file_checksum")
@@ -96,6 +97,32 @@ def test_a_round_does_each_step_once(num_shards, tmp_path, monkeypatch) -> None:
         "reads": 3 * NUM_CLIENTS,  # the reference in both messages, the residual once
         "writes": NUM_CLIENTS + 1,  # the clients of a machine share their reference
     }
+
+
+def test_a_new_reference_is_not_read_again_to_store_it(tmp_path, monkeypatch) -> None:
+    """The server has hashed a large model's arrays, and the client has loaded them."""
+    monkeypatch.setenv(SHARD_BYTES_VARIABLE, "250000")
+    reads, read_into = [], Block.read_into
+    monkeypatch.setattr(Block, "read_into", lambda *x: reads.append(1) or read_into(*x))
+    reads_by_call = []
+
+    def count_reads(function):
+        def counted(*arguments):
+            before = len(reads)
+            result = function(*arguments)
+            reads_by_call.append(len(reads) - before)
+            return result
+
+        return counted
+
+    monkeypatch.setattr(ReferenceStore, "write", count_reads(ReferenceStore.write))
+    monkeypatch.setattr(ReferenceSlot, "save", count_reads(ReferenceSlot.save))
+    rng = np.random.default_rng(0)
+    model = {f"w{i}": Array(rng.standard_normal(SHAPE, "f")) for i in range(NUM_ARRAYS)}
+    grid = LoopbackGrid(create_app(tmp_path), NUM_CLIENTS, raise_errors=True)
+    Compressed(FedAvg(fraction_evaluate=0.0)).start(grid, ArrayRecord(model), 3)
+    assert reads
+    assert reads_by_call == [0] * 3 * (1 + NUM_CLIENTS)
 
 
 @pytest.mark.sampled

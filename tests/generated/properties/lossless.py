@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from tests.generated.app import OPTIMIZERS, App
+from tests.generated.app import NODE_CHANGES, OPTIMIZERS, App
 from tests.generated.behaviors import FOLLOWERS, to_real
 from tests.generated.process import observe_app
 from tests.generated.properties.compare import (
@@ -41,6 +41,8 @@ def check_lossless(record: Record) -> Iterator[str]:
     for round_, expected in plain.models.items():
         if app.front_end == "FedBuff" and 0 < app.resume_after < round_:
             return  # the jobs that were in flight are lost
+        if app.front_end == "FedBuff" and _follows_node_change(app, round_):
+            return  # the new node starts at another time, which reorders the jobs
         model = record.models[round_]
         require(list(model) == list(expected), "other arrays", f"round {round_}")
         for index, x in model.items():
@@ -52,6 +54,10 @@ def check_lossless(record: Record) -> Iterator[str]:
                 found, wanted = to_real(x), to_real(expected[index])
                 require_close(found, wanted, tolerance, "differs from Flower", where)
                 yield "array"
+
+
+def _follows_node_change(app: App, round_: int) -> bool:
+    return any(m.kind in NODE_CHANGES and m.round <= round_ for m in app.mishaps)
 
 
 def _is_like_plain(app: App, index: int) -> bool:

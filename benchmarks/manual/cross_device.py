@@ -42,11 +42,7 @@ def list_gaps(results: Results, task: str, method: str) -> list[float]:
 
 def compute_ratio(results: Results, task: str, method: str, *figures: str) -> float:
     """Return the sum of some sizes with plain Flower, over that with a method."""
-    plain, sent = (
-        sum(results.average(name, task=task, method=own) for name in figures)
-        for own in ("plain", method)
-    )
-    return plain / sent
+    return results.divide(figures, {"method": "plain"}, {"method": method}, task=task)
 
 
 def _list_methods(task: str) -> list[str]:

@@ -48,8 +48,7 @@ def measure_images(uplink: str, downlink: str, seed: int) -> Figures:
 
 def compute_image_ratio(results: Results, links: Settings) -> float:
     """Return the total compression ratio of the image task."""
-    plain = results.average("kilobytes", **PLAIN_LINKS)
-    return plain / results.average("kilobytes", **links)
+    return results.divide(["kilobytes"], PLAIN_LINKS, links)
 
 
 def compute_loss_change(results: Results, links: Settings) -> float:

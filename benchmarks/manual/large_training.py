@@ -71,18 +71,13 @@ def list_mean_gaps(results: Results) -> list[float]:
 
 def compute_total_ratio(results: Results, task: str) -> float:
     """Return the default's compression ratio over both directions and all rounds."""
-    plain, sent = (
-        sum(results.average(figure, task=task, **links) for figure in _RATIOS)
-        for links in (PLAIN_LINKS, DEFAULT_LINKS)
-    )
-    return plain / sent
+    return results.divide(_RATIOS, PLAIN_LINKS, DEFAULT_LINKS, task=task)
 
 
 def _describe_bit_limit(results: Results) -> str:
     """Say what the bit limit saves and costs on the `NETWORKS`."""
     factors = [
-        results.average("later_up", task=task, **UNLIMITED_LINKS)
-        / results.average("later_up", task=task, **DEFAULT_LINKS)
+        results.divide(["later_up"], UNLIMITED_LINKS, DEFAULT_LINKS, task=task)
         for task in NETWORKS
     ]
     gaps = {x: list_gaps(results, x, DEFAULT_LINKS, UNLIMITED_LINKS) for x in NETWORKS}
@@ -104,8 +99,8 @@ def tabulate(results: Results) -> str:
         return f"loss {gap}%" if task == EMBEDDING else gap
 
     def format_ratio(task: str, figure: str) -> str:
-        sent = results.average(figure, task=task, **DEFAULT_LINKS)
-        return f"{results.average(figure, task=task, **PLAIN_LINKS) / sent:.1f}{TIMES}"
+        ratio = results.divide([figure], PLAIN_LINKS, DEFAULT_LINKS, task=task)
+        return f"{ratio:.1f}{TIMES}"
 
     def format_score(task: str) -> str:
         score = results.average("score", task=task, **PLAIN_LINKS)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import json
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
@@ -107,13 +107,25 @@ class Results:
             figure, {"compressed": True}, {"compressed": False}, **settings
         )
 
+    def divide(
+        self,
+        figures: Collection[str],
+        baseline: Settings,
+        own: Settings,
+        **common: object,
+    ) -> float:
+        """Return the sum of some figures of a baseline, over that of other runs."""
+        numerator, denominator = (
+            sum(self.average(name, **common, **side) for name in figures)
+            for side in (baseline, own)
+        )
+        return numerator / denominator
+
     def compute_ratio(self, *figures: str, **settings: object) -> float:
         """Return the sum of some figures without compression, over that with it."""
-        plain, compressed = (
-            sum(self.average(name, **settings, compressed=flag) for name in figures)
-            for flag in (False, True)
+        return self.divide(
+            figures, {"compressed": False}, {"compressed": True}, **settings
         )
-        return plain / compressed
 
     def compute_break_even(self, *times: str, **settings: object) -> float:
         """Return the Mbit/s at which the transfer time saved equals the time added."""

@@ -36,8 +36,7 @@ def list_gaps(results: Results, task: str, links: Settings) -> list[float]:
 
 def compute_ratio(results: Results, task: str, links: Settings) -> float:
     """Return a preset's total compression ratio."""
-    plain = results.average("bytes", task=task, **PLAIN_LINKS)
-    return plain / results.average("bytes", task=task, **links)
+    return results.divide(["bytes"], PLAIN_LINKS, links, task=task)
 
 
 def tabulate(results: Results) -> str:

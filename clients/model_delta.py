@@ -257,16 +257,15 @@ def _match_arrays(
     flat = {name: renamed.get(name, name) for name in returned}
     copies = {flat[n] for n, found in sources.items() if flat[n] not in found}
     masked = relations.find_masked(old, {flat[name]: x for name, x in new.items()})
-    after = _restore_dtypes(sent, {flat[n]: x for n, x in returned.items()}, masked)
+    # Masks would no longer cancel after rounding. An array that fits its own name was
+    # not converted by the app, even if it resembles an array of another dtype.
+    keep_dtype = masked | {flat[name] for name in _list_matched(sent, returned)}
+    after = _restore_dtypes(sent, {flat[n]: x for n, x in returned.items()}, keep_dtype)
     # A personalized array counts as unchanged, so its values stay on the client.
     for name in after:
         if matches(name, request.personal):
             after[name] = sent.get(name, _zeros_like(after[name]))
-    matched = [
-        name
-        for name, x in after.items()
-        if name in sent and (sent[name].shape, sent[name].dtype) == (x.shape, x.dtype)
-    ]
+    matched = _list_matched(sent, after)
     before = {name: _zeros_like(x) for name, x in after.items()}
     before |= {name: sent[name] for name in matched}
     after |= replace_first_copies(first_copies, sent, after, matched)
@@ -290,15 +289,21 @@ def has_request_layout(
     return is_same and len(model.records) == 1 and not renamed
 
 
-def _restore_dtypes(
-    sent: Arrays, returned: Arrays, masked: Collection[str]
-) -> dict[str, NDArray[Any]]:
-    """Convert the returned arrays to the precision that they were received in.
+def _list_matched(sent: Arrays, returned: Arrays) -> list[str]:
+    """Return the names that were received and returned with one shape and dtype."""
+    return [
+        name
+        for name, x in returned.items()
+        if name in sent and (sent[name].shape, sent[name].dtype) == (x.shape, x.dtype)
+    ]
 
-    Masked arrays are not rounded, because their masks would no longer cancel.
-    """
+
+def _restore_dtypes(
+    sent: Arrays, returned: Arrays, excepted: Collection[str]
+) -> dict[str, NDArray[Any]]:
+    """Convert the returned arrays to the precision that they were received in."""
     restored = dict(returned)
-    for name in (returned.keys() & sent.keys()).difference(masked):
+    for name in (returned.keys() & sent.keys()).difference(excepted):
         if sent[name].dtype.kind == returned[name].dtype.kind == "f":
             with np.errstate(over="ignore"):  # infinite values are rejected later
                 restored[name] = returned[name].astype(sent[name].dtype, copy=False)

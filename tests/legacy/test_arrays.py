@@ -241,6 +241,25 @@ def test_any_list_of_arrays_passes_in_both_directions(sent, returned):
     assert_same(model, reply)
 
 
+@pytest.mark.parametrize("exact", [[], [0, 1]], ids=["default", "exact"])
+def test_an_array_that_resembles_a_float16_array_is_not_rounded(exact):
+    rng = np.random.default_rng(0)
+    close, other, last = rng.normal(size=(3, 6, 4)).astype("f4")
+
+    class Replying(NumPyClient):
+        def __init__(self, index):
+            pass
+
+        def fit(self, parameters, config):
+            return [other.astype("f2"), close], 1, {}
+
+    parameters = ndarrays_to_parameters([close.astype("f2"), last])
+    inner = First(**options(1, initial_parameters=parameters, fraction_evaluate=0.0))
+    model, _ = train(Compressed(inner, exact=exact), wrapped(Replying, 1), 1)
+    assert [x.dtype for x in model] == [np.float16, np.float32]
+    np.testing.assert_allclose(model[1], close, atol=1e-6)
+
+
 @pytest.mark.slow
 def test_a_model_may_shrink_after_the_first_round():
     """As when the server starts with a full model, and clients keep their heads."""

@@ -2,7 +2,8 @@
 
 Three clients call ``set_weights``, ``fit`` and ``get_weights``, as in Flower's Keras
 examples. A high learning rate amplifies any small change of the model, so the table
-also shows the noise control of ``fl-lowrank compare``, which only rounds the updates.
+also shows the noise control of ``fl-lowrank compare``, which only rounds the updates,
+and plain Flower with another order of the batches.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ _HEADINGS = (
     "Plain Flower",
     "Setting",
     "Difference (pp)",
-    "Worst seed (pp)",
+    "Range of the seeds (pp)",
     "Uplink ratio",
     "Downlink ratio",
 )
@@ -78,13 +79,15 @@ class App(NamedTuple):
     task: Task
     build_model: Callable[[Any], Any]
     learning_rate: float
+    batch_order: int = 0
 
 
 _SITES = Task(num_clients=3, clients_per_round=3, num_rounds=10)
-#: The rates are plain Flower's best on seed 0, of 0.03, 0.06 and 0.12, except that
-#: ``fashion`` collapses at four times 0.12. Only its updates can reach the bit limit.
+_DIGITS = replace(_SITES, dataset="digits", num_samples=450, batch_size=16)
+#: Both apps still train at four times their rates. Only the updates of ``fashion`` can
+#: reach the bit limit.
 APPS = {
-    "digits": App(replace(_SITES, dataset="digits"), build_small_cnn, 0.12),
+    "digits": App(_DIGITS, build_small_cnn, 0.03),
     "fashion": App(replace(_SITES, num_samples=1000), build_large_cnn, 0.06),
 }
 
@@ -104,7 +107,7 @@ def run_keras(federation: Federation, settings: Settings, app: App) -> Outcome:
         model.set_weights([x.numpy() for x in arrays.values()])
 
     def train(client: int, round_: int, received: State) -> State:
-        rng = np.random.default_rng((federation.seed, round_, client))
+        rng = np.random.default_rng((federation.seed, round_, client, app.batch_order))
         samples = rng.permutation(federation.partitions[client])
         images, labels = data.train_x[samples].movedim(1, -1), data.train_y[samples]
         set_weights(received)
@@ -132,7 +135,8 @@ def _format_comparison(plain: Sequence[Outcome], runs: Sequence[Outcome]) -> lis
     up = sum(x.bytes_up for x in plain) / sum(x.bytes_up for x in runs)
     down = sum(x.bytes_down for x in plain) / sum(x.bytes_down for x in runs)
     ratios = (f"{ratio:.1f}{TIMES}" for ratio in (up, down))
-    return [format_mean(gaps, "+.2f"), f"{min(gaps):+.2f}", *ratios]
+    extremes = f"{min(gaps):+.2f} to {max(gaps):+.2f}"
+    return [format_mean(gaps, "+.2f"), extremes, *ratios]
 
 
 def compare_settings(
@@ -141,8 +145,10 @@ def compare_settings(
     """Yield a row of the table for each setting, paired with plain Flower by seed."""
     plain = run_seeds(app, seeds, None)
     score = f"{fmean(run.accuracy for run in plain):.1f}%"
+    others = {"other batches": run_seeds(app._replace(batch_order=1), seeds, None)}
     for label, settings in cases.items():
-        runs = run_seeds(app, seeds, settings)
+        others[label] = run_seeds(app, seeds, settings)
+    for label, runs in others.items():
         yield app.learning_rate, score, label, *_format_comparison(plain, runs)
 
 

@@ -165,11 +165,21 @@ class Run:
         vars(self).update(state, lock=RLock(), registration_lock=Lock())
 
     @_synchronized
-    def begin(self, initial: ArrayRecord, grid: Grid | None = None) -> TrainingProgress:
+    def begin(
+        self,
+        initial: ArrayRecord,
+        grid: Grid | None = None,
+        *,
+        has_own_loop: bool = False,
+    ) -> TrainingProgress:
         """Fit the settings to the model, and restore the checkpoint if there is one.
 
         The temporary state of simulated clients is removed with the ``grid``, or with
         this object if no checkpoint could continue the run.
+
+        With ``has_own_loop``, ``initial`` is whatever the app's loop sends first, and
+        is not compared with the checkpoint. A loop may send other arrays in every
+        round: submodels, fragments, or the float64 arrays that FedAdam produces.
 
         Returns
         -------
@@ -196,7 +206,9 @@ class Run:
         progress = TrainingProgress(initial, first=describe_layout(initial))
         if settings.resume is not None:
             feedback = self._match_stored_feedback(feedback)
-            progress = read_progress(settings.who, settings.resume, stored, initial)
+            progress = self.progress
+            if not has_own_loop:
+                progress = read_progress(settings.who, settings.resume, stored, initial)
             self.restore_strategy()
 
         feedback_state = create_server_state(

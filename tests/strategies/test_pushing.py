@@ -106,6 +106,29 @@ def test_replies_to_requests_from_before_a_restart_are_errors(tmp_path: Path) ->
     assert not reply.has_error()
 
 
+@pytest.mark.parametrize(
+    ("name", "size", "dtype"),
+    [("w", 20_000, "f8"), ("w", 10_000, "f4"), ("v", 20_000, "f4")],
+    ids=["after FedAdam", "submodel", "next fragment"],
+)
+def test_a_resumed_loop_may_send_other_arrays_than_its_last(
+    tmp_path: Path, name: str, size: int, dtype: str
+) -> None:
+    app = app_of(lambda arrays, partition: {n: 0.9 * x for n, x in arrays.items()})
+    loopback = LoopbackGrid(app, 1)
+    grid = CompressedGrid(loopback, checkpoint=tmp_path / "checkpoint")
+    grid.pull_messages(push(grid, model(1), loopback.node_ids))
+    grid.save()
+
+    grid = CompressedGrid(loopback, resume=tmp_path / "checkpoint")
+    x = model(2, size)["w"].numpy().astype(dtype)
+    later = ArrayRecord({name: Array(x)})
+    (reply,) = grid.pull_messages(push(grid, later, loopback.node_ids))
+    found = reply.content["arrays"][name].numpy()
+    assert found.dtype == x.dtype
+    assert np.std(found - 0.9 * x) < 0.1 * np.std(0.1 * x)
+
+
 def test_a_new_node_is_listed_once_it_has_registered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

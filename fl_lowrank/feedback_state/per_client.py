@@ -68,6 +68,10 @@ class PerClientFeedbackState(ServerFeedbackState):
         else:
             super()._handle_state_mismatch(client, base, applied)
 
+    def _get_sums(self) -> Mapping[str, Tensor]:
+        """Include the sums of this round, which grow as each update arrives."""
+        return self.total | self._change
+
     def update_client_copy(
         self,
         client: str,

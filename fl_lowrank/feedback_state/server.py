@@ -21,6 +21,7 @@ from torch import Tensor
 
 from ..errors import ProtocolError, log
 from ..feedback import Feedback, Tensors
+from ..model.codec import Layout
 from ..model.lazy import merge
 from ..wire.requests import TRAIN, Reply, Request, RequestId
 from .trials import TrialTracker
@@ -238,6 +239,29 @@ class ServerFeedbackState:
             raise ProtocolError(msg)
         msg = f"its state ends with update {base:x}, but the server applied {applied:x}"
         raise ProtocolError(msg)
+
+    def check_shapes(self, layout: Layout) -> None:
+        """Check that an update can be added to the aggregated feedback state.
+
+        Raises
+        ------
+        ProtocolError
+            If an array has another shape there; all clients are reset after this round.
+        """
+        for name, known in self._get_sums().items():
+            if name in layout and layout[name].shape != tuple(known.shape):
+                self._reset = True
+                msg = (
+                    f"expected {name!r} in the shape {tuple(known.shape)} of the "
+                    f"aggregated feedback state, found {layout[name].shape}, so the "
+                    "state of all clients is reset in the next round; if clients train "
+                    'models of different shapes, use feedback="ef"'
+                )
+                raise ProtocolError(msg)
+
+    def _get_sums(self) -> Mapping[str, Tensor]:
+        """Return the sums to which further updates are added."""
+        return self.total
 
     def stage_updates(
         self,

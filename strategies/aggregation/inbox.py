@@ -310,7 +310,7 @@ class Inbox:
         Raises
         ------
         CompressionError
-            If the reply is late or repeated.
+            If the reply is late or repeated, or does not fit the feedback state.
         """
         feedback_state = self.run_state.feedback_state
         individually = answer.pending.needs_individual_update
@@ -322,6 +322,8 @@ class Inbox:
             answer.update = _complete_overtaken_update(answer, update)
             return
         feedback_state.close_request(answer.pending.client, answer.reply)
+        if not zero_step:
+            feedback_state.check_shapes(answer.parts.lossy)
         if isinstance(update, ParsedUpdate):  # only the running sum needs it
             return
         if isinstance(feedback_state, PerClientFeedbackState) and not zero_step:

@@ -371,6 +371,21 @@ REGRESSIONS = {
         has_checkpoint=True,
         seed=218,
     ),
+    "a loop cannot resume once FedAdam has changed the dtype of its models": App(
+        arrays=(
+            ArraySpec(),
+            ArraySpec(behavior="pruned"),
+            ArraySpec(),
+            ArraySpec(),
+            ArraySpec(start="zeros"),
+        ),
+        front_end="CompressedGrid",
+        strategy="FedAdam",
+        num_rounds=2,
+        own_models="head",
+        resume_after=1,
+        is_killed=True,
+    ),
 }
 
 

@@ -12,6 +12,7 @@ import numpy as np
 
 from tests.generated.app import App
 from tests.generated.behaviors import Model, to_real
+from tests.generated.front_ends import list_settings
 from tests.generated.properties.compare import (
     FRAMING_BYTES,
     TINY,
@@ -201,12 +202,13 @@ def _has_few_values(x: np.ndarray, call: Call, *, is_default: bool) -> bool:
 
 def check_few_values(record: Record) -> Iterator[str]:
     app = record.app
+    downlink = list_settings(app)["downlink"]  # with a rule, this is a spec string
     for call, index, where in _list_sent(record):
         sent = call.sent[index]
         if app.arrays[index].role == "weight" and _has_few_values(
             sent,
             call,
-            is_default=app.uplink == "auto" and app.downlink in (None, "auto"),
+            is_default=app.uplink == "auto" and downlink in (None, "auto"),
         ):
             is_exact = is_equal(app, index, call.received[index], sent)
             require(is_exact, "few values are not exact", where)

@@ -157,9 +157,12 @@ def _compute_rms(a: Model, b: Model) -> float:
 
 
 def _find_default_step(
-    app: App, call: Call, updates: dict[Call, float]
+    app: App, call: Call, updates: dict[Call, float], last: Call | None
 ) -> float | None:
-    """Return the largest step that the manual allows; None before the first update."""
+    """Return the largest step that the manual allows; None before the first update.
+
+    ``last`` is the client's previous call.
+    """
     version = call.round if call.trained else call.round + 1
     rounds = [other.round for other in updates if other.round < version]
     if not rounds:
@@ -168,6 +171,9 @@ def _find_default_step(
         typical = max(list(updates.values())[-3 * app.num_clients :])
     else:
         typical = np.median([x for c, x in updates.items() if c.round == rounds[-1]])
+    if app.strategy == "FedAdam" and last is not None:  # it may outrun the updates
+        move = _compute_rms(call.sent, last.sent) / max(call.round - last.round, 1)
+        typical = max(typical, move)
     is_strict = app.downlink == "auto" and app.strategy in OPTIMIZERS
     spec = MOMENTUM_DOWNLINK if is_strict else PRESETS[app.preset].downlink
     (factor,) = re.findall(r"updates=([^,)]+)", parse_scheduled(spec).at(version))
@@ -186,8 +192,10 @@ def check_default_downlink(record: Record) -> Iterator[str]:
         return
     turns = {turn.call: turn for turn in list_turns(record)}
     updates: dict[Call, float] = {}
+    last_calls: dict[int, Call] = {}
     for call in record.calls:
-        step = _find_default_step(app, call, updates)
+        step = _find_default_step(app, call, updates, last_calls.get(call.client))
+        last_calls[call.client] = call
         if step is not None:
             error = _compute_rms(call.sent, call.restored)
             where = f"{call}: {error / step:.3g} steps"

@@ -84,7 +84,8 @@ BEHAVIORS: dict[str, Callable[[Step], np.ndarray]] = {
     "uneven": lambda s: s.x + (s.y - s.x + 0.01 * s.noise) * _spread(s.x),
     "copied": lambda s: s.first,
     "averaged": lambda s: 0.8 * s.x + 0.2 * s.first,
-    "squares": lambda s: s.first**2 + 1e-3,
+    # Without a first array to follow, an array squares itself, and could overflow.
+    "squares": lambda s: np.minimum(s.first**2, 100.0) + 1e-3,
     "moments": lambda s: 0.9 * np.abs(s.x) + 0.01 * (1.0 + s.noise**2),
 }
 #: The behaviors that depend on the model's first array.

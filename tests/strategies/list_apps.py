@@ -159,8 +159,8 @@ def collect_ledgers() -> Iterator[list[Ledger]]:
     """Collect the ledgers of all runs that begin, whichever wrapper owns them."""
     ledgers, begin = list[Ledger](), Run.begin
 
-    def begin_and_collect(run: Run, *arguments: Any) -> Any:
-        progress = begin(run, *arguments)
+    def begin_and_collect(run: Run, *arguments: Any, **options: Any) -> Any:
+        progress = begin(run, *arguments, **options)
         ledgers.append(run.state.ledger)
         return progress
 

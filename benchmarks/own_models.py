@@ -22,6 +22,7 @@ class _OwnModels(FedAvg):
     """Sends each client the model that `select_model` returns."""
 
     def select_model(self, client: int, model: State) -> State:
+        """Return a client's model; each subclass has its own rule."""
         raise NotImplementedError
 
     def configure_train(

@@ -91,6 +91,7 @@ class Feedback(ABC):
 
     def after(self, memory: Tensors, sent: Tensors) -> dict[str, Tensor]:
         """Return the state after the message ``sent`` was applied."""
+        # No default fits all methods, so each subclass defines its own.
         raise NotImplementedError
 
     def share(self, sent: Tensors) -> dict[str, Tensor]:

@@ -31,6 +31,7 @@ RELEASES = {
     "01fa5a9": ["message", "legacy"],
     "7f7c0e3": ["message", "legacy"],
     "fdc20b1": ["message", "legacy"],
+    "4c0c2ec": ["message", "legacy"],
 }
 NUM_ROUNDS = 4
 OTHER_VERSION = " runs fl-lowrank "
@@ -139,6 +140,10 @@ def test_old_and_new_releases_train_together(
         ("01fa5a9", "message", 50_000),
         ("7f7c0e3", "legacy", None),
         ("7f7c0e3", "message", 50_000),
+        ("fdc20b1", "legacy", None),
+        ("fdc20b1", "message", 50_000),
+        ("4c0c2ec", "legacy", None),
+        ("4c0c2ec", "message", 50_000),
     ],
     indirect=["old"],
 )

@@ -21,8 +21,8 @@ from fl_lowrank.strategies import Compressed
 from fl_lowrank.wire.payloads import layout_of
 from tests.conversations.listening import record_transcript
 from tests.conversations.trainings import TRAININGS
-from tests.instances import INSTANCES
-from tests.strategies.federation import quadratic_app, train
+from tests.support.instances import INSTANCES
+from tests.support.small_runs import quadratic_app, train
 
 DRAWS = fll.rng.stream(6)
 X = DRAWS.normal(48, 2) @ DRAWS.child(1).normal(2, 40) + DRAWS.normal(48, 40) / 64

@@ -15,7 +15,7 @@ import pytest
 from flwr.serverapp.strategy import Result
 
 from fl_lowrank.strategies import Compressed
-from tests.examples import FOLDER, run
+from tests.support.examples import FOLDER, run
 
 pytestmark = pytest.mark.slow
 REASON = "needs transformers and peft: pip install fl-lowrank[finetuning]"

@@ -31,8 +31,8 @@ from fl_lowrank.strategies.nodes.server_errors import retry_on_server_errors
 from fl_lowrank.strategies.nodes.waiting import needs_liveness_polling
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.transport import set_metadata
-from tests.missing_names import expect_one_warning, renamed_in_source
-from tests.strategies.federation import logged, quadratic_app, train
+from tests.support.missing_names import expect_one_warning, renamed_in_source
+from tests.support.small_runs import logged, quadratic_app, train
 
 ROOT = Path(__file__).parents[1]
 INTERNALS = "fl_lowrank/flower/internals.py"
@@ -54,12 +54,13 @@ LEGACY = (
     "compare/legacy.py",
     "tests/compare/",
     "tests/legacy/",
+    "tests/support/legacy_",
     "tests/clients/test_first_copies.py",
     "tests/conversations/legacy.py",
     "tests/generated/",
-    "tests/trained/federation.py",
+    "tests/trained/runs.py",
     "tests/strategies/checkpoint/test_flower_types.py",
-    "tests/strategies/list_apps.py",
+    "tests/support/list_apps.py",
     "examples/numpy-client/",
     "benchmarks/legacy",
 )
@@ -71,10 +72,10 @@ MAY_USE_INTERNALS = {
     "tests/clients/storage/test_state_format.py",
     "tests/simulations/runner/test_flower.py",
     "tests/strategies/messaging/test_downlink.py",
-    "tests/strategies/nodes/superlink.py",
+    "tests/support/superlink_grid.py",
     "tests/strategies/nodes/test_nonblocking_grid.py",
     "tests/strategies/nodes/test_simulated.py",
-    "tests/strategies/test_compressed_none.py",
+    "tests/scenarios/settings/test_none.py",
 }
 #: The names that the installed Flower should have.
 NAMES = [n for n in PRIVATE_NAMES if n != "TaskIdentity" or not is_older_than((1, 38))]

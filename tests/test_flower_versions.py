@@ -1,6 +1,6 @@
 """Run the tests that depend on Flower with its oldest supported and newest release.
 
-Runs on Ray with these releases are in ``strategies/test_compressed_ray.py`` (oldest)
+Runs on Ray with these releases are in ``scenarios/settings/test_ray.py`` (oldest)
 and ``test_wheel.py`` (newest).
 """
 
@@ -21,7 +21,7 @@ FLOWER_TESTS = (
     "tests/clients/test_compression.py",
     "tests/strategies/nodes",
     "tests/strategies/test_loop.py",
-    "tests/strategies/test_compressed_messages.py",
+    "tests/strategies/test_compressed.py",
     "tests/strategies/inner/test_traits.py",
 )
 

@@ -8,7 +8,7 @@ from io import BytesIO
 import pytest
 from flwr.cli.build import build_fab_from_disk
 
-from tests.examples import FOLDER
+from tests.support.examples import FOLDER
 
 
 @pytest.mark.filterwarnings("ignore:GitWildMatchPattern")  # a warning in Flower

@@ -256,7 +256,7 @@ from fl_lowrank.clients import CompressionMod
 from fl_lowrank.strategies import Compressed
 
 assert not [name for name in sys.modules if name.startswith("fl_lowrank.tools")]
-from tests.strategies.federation import train
+from tests.support.small_runs import train
 
 assert train(Compressed(FedAvg()), num_rounds=3).arrays
 print(*(name for name in sys.modules if name.startswith("fl_lowrank.")))

@@ -16,7 +16,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 
-from .test_layers import ROOT, sources
+from tests.test_layers import ROOT, sources
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 #: Modules and names of the standard library that Windows lacks.
@@ -164,7 +164,7 @@ def train(folder: Path, missing: list[str]) -> tuple[dict[str, object], str]:
 import sys
 import torch, flwr.clientapp, flwr.serverapp.strategy  # they check the system instead
 sys.modules.update(dict.fromkeys({missing}))
-from tests.portable_run import main
+from tests.support.portable_run import main
 main({str(folder)!r})
 """
     done = subprocess.run(

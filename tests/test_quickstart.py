@@ -9,7 +9,7 @@ import pytest
 import torch
 from sklearn import datasets
 
-from tests.examples import FOLDER, run
+from tests.support.examples import FOLDER, run
 
 
 def learn(num_rounds: int, patch: pytest.MonkeyPatch) -> tuple[float, float]:

@@ -19,8 +19,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.examples import FOLDER
 from tests.other_flower import ROOT, site_packages
+from tests.support.examples import FOLDER
 from tests.test_wheel import strangers_python, wheel
 
 __all__ = ["strangers_python", "wheel"]  # fixtures

@@ -19,8 +19,8 @@ from textwrap import dedent
 import pytest
 
 from simulations.runner.superlink import CONNECTION, LocalSuperLink
-from tests.compare.folders import read_files, write_app
 from tests.other_flower import ROOT, python_with, site_packages
+from tests.support.compared_folders import read_files, write_app
 
 pytestmark = pytest.mark.slow
 

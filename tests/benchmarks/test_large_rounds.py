@@ -11,7 +11,7 @@ import torch
 
 from benchmarks import large_rounds
 from benchmarks.process_monitor import ProcessMonitor
-from tests.platforms import posix_only
+from tests.support.platforms import posix_only
 
 
 def test_the_monitor_counts_only_its_interval() -> None:

@@ -46,8 +46,8 @@ from fl_lowrank.wire.requests import (
     Reply,
     Request,
 )
-from tests.clients.memories import is_pending, save, to_bytes
-from tests.strategies.federation import logged
+from tests.support.client_states import is_pending, save, to_bytes
+from tests.support.small_runs import logged
 
 FID = bytes(range(16))
 BEFORE = np.linspace(0, 1, 64, dtype=np.float32)

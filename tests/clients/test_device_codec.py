@@ -12,7 +12,7 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.rng import Rng
 from fl_lowrank.wire.requests import TRAIN, Request
-from tests.clients.simulated_gpu import SimulatedGpu, on_gpu
+from tests.support.simulated_gpu import SimulatedGpu, on_gpu
 
 needs_no_gpu = pytest.mark.skipif(torch.cuda.is_available(), reason="has a CUDA device")
 

@@ -21,7 +21,6 @@ from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.rng import Rng
 from fl_lowrank.tools.testing.transport import become_server, set_metadata
 from fl_lowrank.wire.requests import EVALUATE, REQUEST_KEY, STYPE
-from tests.clients.memories import to_bytes
 from tests.clients.test_compression import (
     BEFORE,
     FID,
@@ -31,6 +30,7 @@ from tests.clients.test_compression import (
     reply_in,
     request,
 )
+from tests.support.client_states import to_bytes
 
 LAYOUT = layout_of({"w": torch.zeros(64)})
 FIRST = {"w": torch.from_numpy(BEFORE)}

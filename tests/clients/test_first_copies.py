@@ -26,8 +26,8 @@ from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.requests import EVALUATE, TRAIN
 from tests.clients.test_compression import FID, reply_in
 from tests.clients.test_downlink import NO_EXACT, DownlinkClient
-from tests.legacy import federation as legacy
-from tests.strategies.federation import app_of
+from tests.support import legacy_runs as legacy
+from tests.support.small_runs import app_of
 
 FROZEN, NOISE = np.random.default_rng(0).standard_normal((2, 512, 32), np.float32)
 FIRST = FROZEN + 0.02 * NOISE

@@ -41,8 +41,8 @@ from fl_lowrank.tools.testing.transport import (
     set_metadata,
 )
 from fl_lowrank.wire.requests import EVALUATE, REQUEST_KEY, TRAIN, Reply, Request
-from tests.clients.memories import to_bytes
-from tests.strategies.federation import logged, partition_of, quadratic_app, train
+from tests.support.client_states import to_bytes
+from tests.support.small_runs import logged, partition_of, quadratic_app, train
 
 NODE, RUN, EXAMPLES, SCALE = 7, 1, 10, 0.5
 FACTOR = EXAMPLES / SCALE

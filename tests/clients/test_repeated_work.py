@@ -17,7 +17,7 @@ from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.requests import EVALUATE
 from tests.clients.test_compression import FID, Client, reply_in
 from tests.clients.test_downlink import CHAIN, LAYOUT, SECOND, DownlinkClient
-from tests.strategies.federation import logged
+from tests.support.small_runs import logged
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from flwr.serverapp.strategy import FedAvg
 from fl_lowrank.clients import CompressionMod, request_mod
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.strategies.federation import partition_of, record_of
+from tests.support.small_runs import partition_of, record_of
 
 Records = dict[str, ArrayRecord | ConfigRecord]
 WARNING = "the server does not request compression"

@@ -18,7 +18,7 @@ from fl_lowrank.compare.process import run_here
 from fl_lowrank.compare.record import PLAIN
 from fl_lowrank.strategies import Compressed
 from tests.compare.app import NUM_ROUNDS, Client, build_legacy_strategy
-from tests.compare.folders import PYPROJECT, write_app
+from tests.support.compared_folders import PYPROJECT, write_app
 
 
 @pytest.fixture(autouse=True)

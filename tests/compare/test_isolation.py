@@ -16,8 +16,8 @@ from fl_lowrank.compare.process import run_job
 from fl_lowrank.compare.progress import Progress
 from fl_lowrank.compare.workspace import Relocation, Workspace
 from tests.compare.app import Client, build_legacy_strategy
-from tests.compare.folders import write_app
-from tests.platforms import posix_only
+from tests.support.compared_folders import write_app
+from tests.support.platforms import posix_only
 
 
 @posix_only("symbolic links")

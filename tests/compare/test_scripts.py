@@ -22,7 +22,7 @@ from fl_lowrank.compare.progress import Progress
 from fl_lowrank.compare.record import PLAIN
 from fl_lowrank.compare.scripts import read_scripts
 from fl_lowrank.compare.workspace import Workspace
-from tests.compare.folders import read_files
+from tests.support.compared_folders import read_files
 
 #: Takes the place of Ray, which a failing test must not start.
 RAY = "def init(*args, **kwargs):\n    raise SystemExit('Ray was started')\n"

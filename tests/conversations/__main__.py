@@ -150,7 +150,7 @@ def temporary_checkout(commit: str) -> Iterator[Path]:
         if added.returncode:
             sys.exit(2)  # git has printed the reason
         try:
-            shutil.copytree(HERE, tree / HERE.relative_to(ROOT), dirs_exist_ok=True)
+            shutil.copytree(HERE.parent, tree / "tests", dirs_exist_ok=True)
             yield tree
         finally:
             subprocess.run([*git, "remove", "--force", tree], check=True)

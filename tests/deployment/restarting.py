@@ -21,7 +21,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients import CompressedClient, CompressionMod
 from fl_lowrank.strategies import Compressed
-from tests.legacy.federation import Quadratic, fedavg, initial_model
+from tests.support.legacy_runs import Quadratic, fedavg, initial_model
 
 NUM_CLIENTS = 2
 NUM_ROUNDS = 7

@@ -19,7 +19,7 @@ from tests.deployment.scenario import (
     check_recovery,
     run_with_two_failures,
 )
-from tests.simulations.runs import ROUNDED, decentralised_in_process
+from tests.support.simulation_runs import ROUNDED, decentralised_in_process
 
 pytestmark = pytest.mark.timeout(1800)
 

@@ -23,7 +23,7 @@ from fl_lowrank.schedules import (
     Steps,
 )
 from fl_lowrank.types import Compressor
-from tests.instances import INSTANCES
+from tests.support.instances import INSTANCES
 
 # --- schedule functions --------------------------------------------------------------
 

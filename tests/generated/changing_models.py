@@ -28,9 +28,9 @@ from flwr.serverapp.strategy import FedAvg
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.faults import LOST, Fault, Faults
-from tests.legacy import federation as legacy
 from tests.releases.app import LegacyProxy, Model, from_record, parse_message, to_record
 from tests.releases.changing_client import answer, name_arrays, train_array
+from tests.support import legacy_runs as legacy
 
 NUM_CLIENTS = 4
 FRONT_ENDS = "Compressed", "CompressedGrid", "legacy"

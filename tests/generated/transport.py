@@ -23,7 +23,7 @@ from tests.generated.app import CRASHES, LOSSES, App
 from tests.generated.behaviors import Model
 from tests.generated.clients import Clients
 from tests.generated.record import Call, Job, Node, Transfer
-from tests.legacy.federation import LocalProxy
+from tests.support.legacy_runs import LocalProxy
 
 
 class ServerKilled(Exception):

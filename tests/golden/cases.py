@@ -20,7 +20,7 @@ from torch import Tensor
 import fl_lowrank as fll
 from fl_lowrank.codecs.numbers import decode_raw, encode_raw
 from fl_lowrank.types import Shape
-from tests.instances import EXAMPLE_SHAPE, list_examples_beyond
+from tests.support.instances import EXAMPLE_SHAPE, list_examples_beyond
 
 FOLDER = Path(__file__).parent
 #: Messages that the encoder no longer produces, but that must still be decoded.

@@ -13,7 +13,7 @@ from torch import nn
 from fl_lowrank.errors import SettingError
 from fl_lowrank.legacy.arrays import name_statistics
 from fl_lowrank.strategies import Compressed
-from tests.legacy.federation import (
+from tests.support.legacy_runs import (
     Quadratic,
     fedavg,
     initial_model,

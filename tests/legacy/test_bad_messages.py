@@ -28,8 +28,11 @@ from fl_lowrank.legacy import wire
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import RandomFaults
 from fl_lowrank.wire.requests import REQUEST_KEY
-from tests.legacy import programs
-from tests.legacy.federation import (
+from tests.legacy.test_entry_points import run_server_app
+from tests.strategies.aggregation.test_inbox import ATTACKS, put
+from tests.support import legacy_programs as programs
+from tests.support import small_runs as message_api
+from tests.support.legacy_runs import (
     Counting,
     Quadratic,
     distance,
@@ -41,9 +44,6 @@ from tests.legacy.federation import (
     train,
     wrapped,
 )
-from tests.legacy.test_entry_points import run_server_app
-from tests.strategies import federation as message_api
-from tests.strategies.test_compressed_hostile import ATTACKS, put
 
 LOSSLESS = "identity()"
 #: A legacy result has a single list of tensors, and an integer number of examples.

@@ -15,9 +15,9 @@ from flwr.server.workflow import DefaultWorkflow
 from fl_lowrank.clients import CompressedClient, CompressionMod
 from fl_lowrank.errors import SettingError
 from fl_lowrank.strategies import Compressed
-from tests.legacy.federation import NUM_CLIENTS, Counting, Quadratic
-from tests.legacy.programs import client_fn, plain_client_fn
 from tests.legacy.test_entry_points import run_server_app
+from tests.support.legacy_programs import client_fn, plain_client_fn
+from tests.support.legacy_runs import NUM_CLIENTS, Counting, Quadratic
 
 DP = 10.0, 1e-6, 10.0, 0.1
 MOD = CompressionMod()

@@ -29,8 +29,8 @@ from simulations.runner.local import answers, free_port
 from simulations.runner.superlink import CONNECTION, LocalSuperLink
 from tests.deployment.federation import Federation
 from tests.deployment.node import wait_for
-from tests.legacy import programs
-from tests.legacy.federation import (
+from tests.support import legacy_programs as programs
+from tests.support.legacy_runs import (
     NUM_CLIENTS,
     distance,
     fedavg,

@@ -15,7 +15,7 @@ from fl_lowrank.errors import WireError
 from fl_lowrank.legacy import wire
 from fl_lowrank.legacy.arrays import to_record
 from fl_lowrank.strategies import Compressed
-from tests.legacy.federation import (
+from tests.support.legacy_runs import (
     NUM_CLIENTS,
     Counting,
     LocalProxy,

@@ -18,9 +18,9 @@ from fl_lowrank.errors import CompressionError
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.legacy import federation as legacy
-from tests.strategies.federation import app_of, record_of, run_state_of, train
-from tests.strategies.messaging.federation import downlink_of
+from tests.support import legacy_runs as legacy
+from tests.support.downlink_runs import downlink_of
+from tests.support.small_runs import app_of, record_of, run_state_of, train
 
 FRONT_ENDS = "strategy", "grid", "legacy"
 

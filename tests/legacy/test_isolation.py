@@ -26,10 +26,10 @@ from fl_lowrank.strategies import Compressed, CompressedGrid, DiLoCo, FedBuff
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.payloads import layout_of
 from fl_lowrank.wire.requests import REQUEST_KEY
-from tests.fl_lowrank.downlink.network import Network, measure_nmse, normal, train_model
-from tests.legacy import federation as legacy
-from tests.strategies.federation import Overriding, OwnLoop, app_of, record_of, train
-from tests.strategies.messaging.federation import broadcast_in, downlink_of, inner
+from tests.support import legacy_runs as legacy
+from tests.support.downlink_network import Network, measure_nmse, normal, train_model
+from tests.support.downlink_runs import broadcast_in, downlink_of, inner
+from tests.support.small_runs import Overriding, OwnLoop, app_of, record_of, train
 
 #: Two groups take turns, each with its own model. Client 5 first appears in round 4.
 GROUPS = {1: [0, 1, 2], 2: [3, 4], 3: [0, 1, 2], 4: [3, 4, 5], 5: [0, 1, 2]}

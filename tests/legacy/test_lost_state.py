@@ -13,7 +13,7 @@ from flwr.server.workflow import DefaultWorkflow
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.legacy.federation import NUM_CLIENTS, Quadratic, distance, options
+from tests.support.legacy_runs import NUM_CLIENTS, Quadratic, distance, options
 
 NUM_ROUNDS = 3
 

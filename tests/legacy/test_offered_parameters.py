@@ -15,7 +15,8 @@ from flwr.server import SimpleClientManager
 from fl_lowrank.clients import CompressedClient, CompressionMod
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.wire.requests import OFFERED_KEY
-from tests.legacy.federation import (
+from tests.legacy.test_entry_points import run_server_app
+from tests.support.legacy_runs import (
     Counting,
     LocalProxy,
     Quadratic,
@@ -24,8 +25,7 @@ from tests.legacy.federation import (
     proxies_of,
     train,
 )
-from tests.legacy.test_entry_points import run_server_app
-from tests.strategies.federation import logged
+from tests.support.small_runs import logged
 
 MODEL_BYTES = sum(x.nbytes for x in initial_model())
 

@@ -22,7 +22,8 @@ from flwr.server.strategy import FedAvg
 
 from fl_lowrank.errors import SettingError
 from fl_lowrank.strategies import Compressed
-from tests.legacy.federation import (
+from tests.support.downlink_runs import downlink_of, read_reference
+from tests.support.legacy_runs import (
     Counting,
     Quadratic,
     distance,
@@ -33,7 +34,6 @@ from tests.legacy.federation import (
     train,
     wrapped,
 )
-from tests.strategies.messaging.federation import downlink_of, read_reference
 
 TOPK = "topk(fraction=0.1)"
 

@@ -18,7 +18,7 @@ sys.modules.update(dict.fromkeys(sys.argv[1:]))  # importing these now fails
 from fl_lowrank.clients import CompressedClient
 from fl_lowrank.errors import MissingPackageError
 from fl_lowrank.strategies import Compressed
-from tests.strategies.federation import train
+from tests.support.small_runs import train
 
 assert train(Compressed(FedAvg()), num_rounds=2).arrays
 for wrap in (CompressedClient, Compressed):

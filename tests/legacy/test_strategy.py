@@ -25,7 +25,7 @@ from flwr.server.strategy import FedAvg, Strategy
 from fl_lowrank.clients import CompressedClient
 from fl_lowrank.errors import SettingError
 from fl_lowrank.strategies import Compressed
-from tests.legacy.federation import (
+from tests.support.legacy_runs import (
     NUM_CLIENTS,
     SHAPES,
     LocalProxy,

@@ -18,7 +18,7 @@ from simulations.report.summary import read_summaries
 from simulations.results import RunFolder
 from simulations.runner.arguments import read_arguments
 from simulations.runner.gpus import gpu_share
-from tests.simulations.runs import run
+from tests.support.simulation_runs import run
 
 
 def rows(*arguments: str) -> list[tuple[str, str]]:

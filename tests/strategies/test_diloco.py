@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 
 from fl_lowrank.strategies import Compressed, DiLoCo
-from tests.strategies.federation import (
+from tests.support.small_runs import (
     DIM,
     NUM_NODES,
     local_steps,

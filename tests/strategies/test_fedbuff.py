@@ -22,7 +22,8 @@ from fl_lowrank.tools.testing import (
     ScriptedFaults,
     TimedGrid,
 )
-from tests.strategies.federation import (
+from tests.support.moments_runs import EXACT, loss_of, run
+from tests.support.small_runs import (
     DIM,
     LR,
     NUM_NODES,
@@ -38,7 +39,6 @@ from tests.strategies.federation import (
     record_of,
     train,
 )
-from tests.strategies.moments_federation import EXACT, loss_of, run
 
 
 def make_strategies(*args: object, **options: object) -> list[Strategy]:

@@ -23,7 +23,7 @@ from fl_lowrank.tools.testing import (
     ScriptedFaults,
     late,
 )
-from tests.strategies.federation import (
+from tests.support.small_runs import (
     DIM,
     LR,
     NUM_NODES,

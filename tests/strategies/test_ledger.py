@@ -23,7 +23,7 @@ from fl_lowrank.plan.rules import Reason
 from fl_lowrank.strategies import Compressed, Ledger
 from fl_lowrank.strategies.ledger import Entry, MessageContext, select_logged_metrics
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.strategies.federation import (
+from tests.support.small_runs import (
     DIM,
     NUM_NODES,
     changing,

@@ -17,7 +17,7 @@ from fl_lowrank.strategies.loop import (
     run_rounds,
 )
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.strategies.federation import NUM_NODES, initial_arrays, quadratic_app
+from tests.support.small_runs import NUM_NODES, initial_arrays, quadratic_app
 
 
 def run(num_rounds: int, should_stop: ShouldStop | None = None) -> tuple[Result, int]:

@@ -28,15 +28,15 @@ from fl_lowrank.strategies.moments import MomentAverage
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.faults import RandomFaults
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
-from tests.strategies import moments_federation as federation
-from tests.strategies.federation import (
+from tests.scenarios.runs.test_upgrades import FirstRelease
+from tests.support import moments_runs as federation
+from tests.support.small_runs import (
     Overriding,
     changing,
     distance,
     logged,
     partition_of,
 )
-from tests.strategies.test_upgrades import FirstRelease
 
 LOSSLESS = Moments(**federation.IDENTITY)
 LOCAL = Moments(first_period=0, second_period=0)

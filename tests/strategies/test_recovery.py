@@ -14,7 +14,7 @@ from fl_lowrank.clients import CompressionMod
 from fl_lowrank.errors import ProtocolError
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.strategies.federation import (
+from tests.support.small_runs import (
     Arrays,
     app_of,
     logged,

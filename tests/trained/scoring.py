@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from tests.trained.apps import App
-from tests.trained.federation import Run, run_app
+from tests.trained.runs import Run, run_app
 
 #: By how much a client's loss may exceed that of plain Flower one round earlier.
 MAX_EXCESS = 0.1

@@ -12,8 +12,8 @@ import pytest
 from fl_lowrank.clients import FileHome
 from fl_lowrank.clients.storage import cleanup
 from fl_lowrank.feedback_state.client import ClientState
-from tests.clients.memories import FULL, context
-from tests.platforms import posix_only
+from tests.support.client_states import FULL, context
+from tests.support.platforms import posix_only
 
 DAY = 86_400.0
 

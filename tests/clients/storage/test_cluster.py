@@ -10,7 +10,7 @@ from flwr.app import Context
 from fl_lowrank.clients import ContextHome, FileHome
 from fl_lowrank.clients.storage import choose, default
 from fl_lowrank.errors import SettingError
-from tests.clients.memories import FID, FULL, context
+from tests.support.client_states import FID, FULL, context
 
 LARGE = default.LARGE_BYTES + 1
 

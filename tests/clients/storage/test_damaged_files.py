@@ -12,8 +12,8 @@ import torch
 
 from fl_lowrank.errors import WireError
 from fl_lowrank.feedback_state.client import ClientState
-from tests.clients.memories import from_bytes, to_bytes
-from tests.forged_messages import mutated
+from tests.support.client_states import from_bytes, to_bytes
+from tests.support.forged_messages import mutated
 
 NUM_MUTATIONS = 10_000
 _FRAME = struct.Struct("<4sI")

@@ -23,7 +23,7 @@ from fl_lowrank.errors import SettingError, WireError
 from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.model.lazy import merge
 from fl_lowrank.runtime import files as fll_files
-from tests.clients.memories import (
+from tests.support.client_states import (
     FID,
     FULL,
     NODE,
@@ -33,7 +33,7 @@ from tests.clients.memories import (
     context,
     numbers,
 )
-from tests.platforms import posix_only
+from tests.support.platforms import posix_only
 
 NEWER = replace(
     FULL, seen=(1_790_000_001, 1), tensors={"w": numbers(50, 4)}, pending=(5, b"new")

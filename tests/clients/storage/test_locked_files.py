@@ -13,14 +13,6 @@ from flwr.app import Context, Message
 
 from fl_lowrank.clients import CompressionMod, FileHome
 from fl_lowrank.feedback_state.client import ClientState
-from tests.clients.memories import FULL, assert_same, is_pending
-from tests.clients.storage.writers import (
-    NUM_KILLS,
-    NUM_PROCESSES,
-    NUM_STEPS,
-    count_together,
-    count_until_killed,
-)
 from tests.clients.test_compression import (
     FID,
     STEP,
@@ -28,6 +20,14 @@ from tests.clients.test_compression import (
     message,
     reply_in,
     request,
+)
+from tests.support.client_states import FULL, assert_same, is_pending
+from tests.support.state_writers import (
+    NUM_KILLS,
+    NUM_PROCESSES,
+    NUM_STEPS,
+    count_together,
+    count_until_killed,
 )
 
 

@@ -13,7 +13,7 @@ from fl_lowrank.clients import FileHome
 from fl_lowrank.clients.storage import reference
 from fl_lowrank.clients.storage.file_slot import FileSlot
 from fl_lowrank.feedback_state.client import REFERENCE, ClientState
-from tests.clients.memories import context
+from tests.support.client_states import context
 
 FID = bytes(range(16))
 NUM_ENTRIES = 100_000

@@ -14,8 +14,8 @@ from fl_lowrank.clients.storage import Home, default
 from fl_lowrank.clients.storage.simulation_folder import Scratch
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.strategies.federation import NUM_NODES, distance, logged, quadratic_app
-from tests.strategies.federation import train as run
+from tests.support.small_runs import NUM_NODES, distance, logged, quadratic_app
+from tests.support.small_runs import train as run
 
 NUM_ROUNDS = 8
 UPLINK = "topk(fraction=0.1)"

@@ -15,8 +15,8 @@ import pytest
 from fl_lowrank.clients.storage import locked_files, simulation_folder
 from fl_lowrank.clients.storage.simulation_folder import Scratch
 from fl_lowrank.errors import SettingError
-from tests import processes
-from tests.platforms import posix_only
+from tests.support import processes
+from tests.support.platforms import posix_only
 
 
 def run_id(number: int) -> bytes:

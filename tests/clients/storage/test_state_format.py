@@ -18,7 +18,7 @@ from fl_lowrank.clients.storage import default, state_format
 from fl_lowrank.errors import InputError, WireError
 from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.wire.framing import CHECKSUM_SIZE, checksum
-from tests.clients.memories import (
+from tests.support.client_states import (
     FID,
     FULL,
     assert_same,

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fl_lowrank import Contractive, Ecsq, Sketch, SparseDithering, Spherical, Uniform
-from tests.fl_lowrank.compressors.compressing import error, send
+from tests.support.compressing import error, send
 
 COMPRESSORS = {
     "ecsq": st.builds(Ecsq, nmse=st.floats(1e-5, 0.99)),

@@ -17,7 +17,7 @@ from torch import Tensor
 import fl_lowrank as fll
 from fl_lowrank import SparseDithering, SparseDitheringUnbiased
 from fl_lowrank.research import bounds
-from tests.fl_lowrank.compressors.compressing import signs
+from tests.support.compressing import signs
 
 D = 100_000
 

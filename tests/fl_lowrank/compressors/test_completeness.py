@@ -20,7 +20,7 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.tools import checks
 from fl_lowrank.types import Coding, Compressor, Kind, Payload
 from tests.golden.cases import COMMAND, FOLDER, read
-from tests.instances import INSTANCES
+from tests.support.instances import INSTANCES
 
 ROOT = Path(__file__).parents[3]
 MODULES = [

@@ -17,7 +17,7 @@ import fl_lowrank as fll
 from fl_lowrank.numerics.lloyd_max import normal_levels
 from fl_lowrank.tools import checks
 from fl_lowrank.types import Compressor
-from tests.instances import INSTANCES
+from tests.support.instances import INSTANCES
 
 #: One instance of each class. Other settings change the algorithm's parameters, but
 #: not how shapes and dtypes are handled.

@@ -15,7 +15,7 @@ from benchmarks.updates import local_update
 from fl_lowrank.tools import checks
 from fl_lowrank.types import Compressor
 from simulations.data import load_dataset
-from tests.instances import INSTANCES
+from tests.support.instances import INSTANCES
 
 #: Only this many rows of the large matrix are used, since checks take 200 draws.
 NUM_ROWS = 4

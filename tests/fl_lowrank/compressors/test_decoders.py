@@ -9,7 +9,7 @@ import torch
 
 from fl_lowrank import Compressor, Natural, rng
 from fl_lowrank.compressors import decoders
-from tests.instances import INSTANCES
+from tests.support.instances import INSTANCES
 
 X = rng.stream(3).normal(24, 40)
 

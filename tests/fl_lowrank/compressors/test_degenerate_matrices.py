@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fl_lowrank.errors import InputError
 from fl_lowrank.rng import Rng
-from tests.fl_lowrank.compressors.compressing import error, send
+from tests.support.compressing import error, send
 
 #: Compressors that use ``torch.linalg``, with a bound on the NMSE of every message.
 LOW_RANK = {

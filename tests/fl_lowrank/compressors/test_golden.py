@@ -13,7 +13,6 @@ from fl_lowrank.compressors.lowrank.tensor_train import TRAIN
 from fl_lowrank.compressors.lowrank.tucker import TUCKER
 from fl_lowrank.compressors.quantization.eden_payload import EDEN
 from fl_lowrank.types import Payload
-from tests.fl_lowrank.compressors.compressing import error
 from tests.golden.cases import (
     CASES,
     COMMAND,
@@ -23,6 +22,7 @@ from tests.golden.cases import (
     encode,
     read,
 )
+from tests.support.compressing import error
 
 #: Kinds whose matrix products or transforms may round differently on other machines.
 PRODUCTS = {kind.name for kind in (LOWRANK, PROJECTED, TUCKER, TRAIN, EDEN, ROTATED)}

@@ -23,7 +23,7 @@ from fl_lowrank.compressors import COMPRESSORS, plugins
 from fl_lowrank.compressors.decoders import DECODERS, KINDS
 from fl_lowrank.errors import SettingError, SpecError, WireError
 from fl_lowrank.tools import checks
-from tests import processes
+from tests.support import processes
 
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs" / "custom-compressors.md").read_text("utf-8")

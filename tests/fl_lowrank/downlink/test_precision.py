@@ -14,7 +14,7 @@ from fl_lowrank.downlink.store import NO_HISTORY, History
 from fl_lowrank.downlink.target import Target
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.plan.rules import Reason
-from tests.fl_lowrank.downlink.network import (
+from tests.support.downlink_network import (
     UPDATE,
     Network,
     measure_nmse,

@@ -12,7 +12,7 @@ from fl_lowrank.defaults import DEFAULT_DOWNLINK
 from fl_lowrank.downlink.delivery import MAX_ENCODINGS
 from fl_lowrank.downlink.store import MAX_BYTES_VARIABLE
 from fl_lowrank.wire.refusals import Refusal
-from tests.fl_lowrank.downlink.network import Network, measure_nmse, normal, train_model
+from tests.support.downlink_network import Network, measure_nmse, normal, train_model
 
 MODEL_BYTES = train_model(0)["w"].nbytes
 CLIENTS = [str(i) for i in range(60)]

@@ -13,7 +13,7 @@ from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
 from fl_lowrank.plan.values import is_nonzero_symmetric, is_simplex
 from fl_lowrank.protocol_versions import NEWEST, PLANS
 from fl_lowrank.strategies.checkpoint.references import ReferenceFolder
-from tests.fl_lowrank.downlink.network import Network, normal, to_model
+from tests.support.downlink_network import Network, normal, to_model
 
 WATERFILL = "waterfill(ratio=0.02, nmse=0.5)"
 

@@ -18,7 +18,7 @@ from fl_lowrank.feedback_state.vector_files import VectorFiles
 from fl_lowrank.flower.internals import ClientAppCallable
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.strategies.federation import (
+from tests.support.small_runs import (
     NUM_NODES,
     fedavg_by_hand,
     logged,

@@ -14,7 +14,7 @@ import fl_lowrank as fll
 from fl_lowrank.errors import WireError
 from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.wire.framing import open_sealed, seal
-from tests.forged_messages import gaussian, mutated
+from tests.support.forged_messages import gaussian, mutated
 
 NUM_MODELS = 500
 

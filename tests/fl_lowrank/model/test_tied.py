@@ -14,7 +14,7 @@ from fl_lowrank.model.compressed_sum import UpdateSum
 from fl_lowrank.protocol_versions import CLASSED, TIED
 from fl_lowrank.rng import stream
 from fl_lowrank.wire.framing import seal
-from tests.instances import INSTANCES
+from tests.support.instances import INSTANCES
 
 DRAWS = stream(1, "tied")
 

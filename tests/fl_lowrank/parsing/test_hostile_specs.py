@@ -23,7 +23,7 @@ from fl_lowrank.parsing.rules import MAX_RULES
 from fl_lowrank.parsing.syntax import MAX_DEPTH
 from fl_lowrank.wire.framing import checksum
 from fl_lowrank.wire.requests import Request
-from tests.forged_messages import SENDERS
+from tests.support.forged_messages import SENDERS
 
 _CHILD = """
 import json, sys, time, torch
@@ -31,8 +31,8 @@ from dataclasses import fields
 import fl_lowrank as fll
 from fl_lowrank.errors import CompressionError
 from fl_lowrank.types import format_setting
-from tests.processes import limit_memory
-from tests.instances import INSTANCES
+from tests.support.processes import limit_memory
+from tests.support.instances import INSTANCES
 
 torch.set_num_threads(1)
 INTS = [0, -1, 1, 2, 65, 2**16, 2**31 - 1, 2**31, 2**53 + 1, 2**63 - 1, 2**63, 2**64,

@@ -14,7 +14,7 @@ from fl_lowrank.errors import CompressionError, SettingError, SpecError
 from fl_lowrank.feedback import named
 from fl_lowrank.parsing import names, numbers
 from fl_lowrank.parsing.syntax import MAX_LENGTH
-from tests.instances import INSTANCES
+from tests.support.instances import INSTANCES
 
 #: Canonical spec strings, each with equivalent spellings.
 COMPRESSORS = {

@@ -10,7 +10,7 @@ from torch import Tensor
 
 import fl_lowrank as fll
 from fl_lowrank.errors import InputError, ProtocolError, WireError
-from tests.instances import INSTANCES
+from tests.support.instances import INSTANCES
 
 SHAPES = {"matrix": (30, 20), "bias": (30,), "scalar": ()}
 TOPK = "topk(fraction=0.1) >> natural()"

@@ -17,7 +17,7 @@ import pytest
 
 from fl_lowrank.runtime import blocks
 from fl_lowrank.runtime.blocks import Block, write_block
-from tests.platforms import posix_only
+from tests.support.platforms import posix_only
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 needs_fork = posix_only("Windows has no fork")

@@ -11,7 +11,7 @@ import torch
 from fl_lowrank import ModelCodec, rng
 from fl_lowrank.runtime.default_device import cpu_by_default, device_of_app
 from fl_lowrank.wire.payloads import layout_of
-from tests.instances import INSTANCES
+from tests.support.instances import INSTANCES
 
 
 def default_device() -> str:

@@ -18,7 +18,7 @@ from fl_lowrank.runtime.files import (
     temporary_folder,
     write_atomically,
 )
-from tests.platforms import posix_only
+from tests.support.platforms import posix_only
 
 
 @pytest.mark.parametrize("code", [errno.EINVAL, errno.ENOSYS, errno.ENOTSUP])

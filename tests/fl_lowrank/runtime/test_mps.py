@@ -13,7 +13,7 @@ import fl_lowrank as fll
 from fl_lowrank.rng import Rng, stream
 from fl_lowrank.tools import report
 from fl_lowrank.types import Compressor, Payload, State
-from tests.instances import INSTANCES
+from tests.support.instances import INSTANCES
 
 aten = torch.ops.aten
 

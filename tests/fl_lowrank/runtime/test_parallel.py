@@ -12,7 +12,7 @@ import torch
 
 from fl_lowrank.runtime import parallel
 from fl_lowrank.runtime.parallel import map_in_threads
-from tests.platforms import posix_only
+from tests.support.platforms import posix_only
 
 
 @pytest.fixture(autouse=True)

@@ -13,7 +13,7 @@ import pytest
 
 from fl_lowrank.runtime import system
 from fl_lowrank.runtime.files import write_atomically
-from tests.platforms import posix_only
+from tests.support.platforms import posix_only
 
 
 def test_file_is_replaced_although_a_reader_has_it_open(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from packaging.requirements import Requirement
 import fl_lowrank
 from fl_lowrank.errors import SettingError
 from fl_lowrank.tools import vendor
-from tests.examples import FOLDER
+from tests.support.examples import FOLDER
 
 ROOT = Path(__file__).parents[3]
 

@@ -18,7 +18,7 @@ from fl_lowrank.wire.requests import (
     Reply,
     Request,
 )
-from tests.forged_messages import mutated
+from tests.support.forged_messages import mutated
 
 UINT64_MAX = 2**64 - 1
 REQUEST = Request(

@@ -19,7 +19,7 @@ from simulations.report.main import write_report
 from simulations.results import Round, RunFolder
 from simulations.runner.superlink import LocalSuperLink
 from simulations.server_app import run_federated
-from tests.simulations.runs import (
+from tests.support.simulation_runs import (
     ROUNDED,
     decentralised_in_process,
     decentralised_on_ray,

@@ -23,7 +23,7 @@ from simulations.runner.cluster import check_cluster
 from simulations.runner.local import command, free_port
 from simulations.runner.local_ray import THIS_MACHINE_ONLY
 from simulations.runner.processes import MARK, stop_marked_processes
-from tests.simulations.runs import run
+from tests.support.simulation_runs import run
 
 pytestmark = pytest.mark.timeout(1200)
 

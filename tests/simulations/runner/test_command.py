@@ -19,7 +19,7 @@ from simulations.experiments import EXPERIMENTS, Run
 from simulations.results import RunFolder
 from simulations.runner.arguments import read_arguments
 from simulations.runner.main import main
-from tests.simulations.runs import Started, run
+from tests.support.simulation_runs import Started, run
 
 SMALL = (
     *("--engine", "loopback", "--num-clients", "3", "--num-rounds", "2"),

@@ -15,7 +15,7 @@ from simulations.results import RunFolder
 from simulations.runner.app_folder import copy_app
 from simulations.runner.flower import to_toml
 from simulations.runner.superlink import CONNECTION, LocalSuperLink
-from tests.simulations.runs import ONE_WORKER, REPOSITORY, Started, run
+from tests.support.simulation_runs import ONE_WORKER, REPOSITORY, Started, run
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -19,8 +19,8 @@ from simulations.runner.local_ray import (
 )
 from simulations.runner.superlink import LocalSuperLink
 from tests.loopback_only.sitecustomize import LOG_VARIABLE
-from tests.platforms import posix_only
-from tests.simulations.runs import ONE_WORKER, REPOSITORY, run
+from tests.support.platforms import posix_only
+from tests.support.simulation_runs import ONE_WORKER, REPOSITORY, run
 
 pytestmark = posix_only("symbolic links and HOME")
 

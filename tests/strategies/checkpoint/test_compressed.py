@@ -32,7 +32,7 @@ from fl_lowrank.runtime import files
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.strategies.inner.state import InnerState
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.strategies.federation import (
+from tests.support.small_runs import (
     LR,
     NUM_NODES,
     Arrays,

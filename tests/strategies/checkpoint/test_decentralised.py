@@ -18,7 +18,7 @@ from fl_lowrank.research.mixing.weights import max_degree
 from fl_lowrank.strategies import AsynchronousGossip, Compressed, Consensus, Gossip
 from fl_lowrank.strategies.decentralised.base import Decentralised
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.strategies.decentralised.federation import (
+from tests.support.decentralised_runs import (
     COMPRESSED,
     CYCLE,
     MIXING,
@@ -29,7 +29,7 @@ from tests.strategies.decentralised.federation import (
     sum_of_models,
     train,
 )
-from tests.strategies.federation import Killed, killing
+from tests.support.small_runs import Killed, killing
 
 MAKERS: dict[str, Any] = {
     "consensus": lambda **options: Consensus(MIXING, 2, **options),

@@ -16,9 +16,9 @@ from flwr.serverapp.strategy import FedAvg
 from fl_lowrank.flower.serialization import pack, unpack
 from fl_lowrank.strategies import Compressed, DiLoCo
 from fl_lowrank.strategies.inner.state import InnerState
-from tests.legacy import federation as legacy
-from tests.strategies.federation import logged, train
-from tests.strategies.flower_strategies import LINEAR, OTHERS
+from tests.support import legacy_runs as legacy
+from tests.support.flower_strategies import LINEAR, OTHERS
+from tests.support.small_runs import logged, train
 
 ARRAY = Array(np.arange(6.0).reshape(2, 3))
 RECORDS = {

@@ -12,8 +12,8 @@ from torch import nn
 
 from fl_lowrank.flower.serialization import pack, unpack
 from fl_lowrank.strategies.inner.state import InnerState
-from tests.clients.simulated_gpu import GPU, OnGpu, SimulatedGpu
-from tests.strategies.federation import logged
+from tests.support.simulated_gpu import GPU, OnGpu, SimulatedGpu
+from tests.support.small_runs import logged
 
 X = torch.tensor([[1.5, 0.0, -2.0], [0.0, 0.25, 3.0]])
 TENSORS = {

@@ -17,7 +17,7 @@ from fl_lowrank.research.mixing.weights import max_degree
 from fl_lowrank.strategies import AsynchronousGossip, Consensus, Gossip
 from fl_lowrank.strategies.decentralised import exchange as requests
 from fl_lowrank.tools.testing import Fault, Faults, LoopbackGrid, RandomFaults
-from tests.strategies.decentralised.federation import (
+from tests.support.decentralised_runs import (
     COMPRESSED,
     CYCLE,
     DIM,
@@ -34,7 +34,7 @@ from tests.strategies.decentralised.federation import (
     target,
     train,
 )
-from tests.strategies.federation import logged
+from tests.support.small_runs import logged
 
 W = MIXING.matrix.numpy()
 

@@ -24,7 +24,7 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.research.mixing.weights import Mixing, metropolis
 from fl_lowrank.strategies import AsynchronousGossip, Consensus, Gossip
 from fl_lowrank.tools.testing import Fault, LoopbackGrid, ScriptedFaults
-from tests.strategies.decentralised.federation import (
+from tests.support.decentralised_runs import (
     CYCLE,
     MIXING,
     NUM_NODES,
@@ -34,7 +34,7 @@ from tests.strategies.decentralised.federation import (
     models,
     train,
 )
-from tests.strategies.federation import logged
+from tests.support.small_runs import logged
 
 BAD = 1
 

@@ -19,7 +19,8 @@ from flwr.serverapp.strategy import FedAvg, Result
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.flower.internals import ClientAppCallable, Mod
 from fl_lowrank.strategies import Compressed
-from tests.strategies.federation import (
+from tests.support.flower_strategies import LINEAR, OTHERS
+from tests.support.small_runs import (
     DIM,
     LR,
     NUM_NODES,
@@ -29,7 +30,6 @@ from tests.strategies.federation import (
     quadratic_app,
     train,
 )
-from tests.strategies.flower_strategies import LINEAR, OTHERS
 
 KEPT = 9
 #: Names the array, since an update that dwarfs the model would otherwise be lossless.

@@ -21,7 +21,8 @@ from fl_lowrank.clients.storage import default
 from fl_lowrank.errors import ProtocolError, SettingError
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.strategies.federation import (
+from tests.support.flower_strategies import LINEAR, OTHERS, clipped
+from tests.support.small_runs import (
     LR,
     NUM_NODES,
     Overriding,
@@ -31,7 +32,6 @@ from tests.strategies.federation import (
     quadratic_app,
     train,
 )
-from tests.strategies.flower_strategies import LINEAR, OTHERS, clipped
 
 
 class Delegating(Strategy):

@@ -12,8 +12,8 @@ from fl_lowrank.defaults import DEFAULT_UPLINK
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import Request
-from tests.legacy import federation as legacy
-from tests.strategies.federation import app_of, record_of, record_requests, train
+from tests.support import legacy_runs as legacy
+from tests.support.small_runs import app_of, record_of, record_requests, train
 
 START = np.random.default_rng(0).normal(size=(100, 80)).astype("f4")
 

@@ -7,7 +7,7 @@ from flwr.serverapp.strategy import FedAdagrad, FedAdam, FedYogi
 from fl_lowrank.defaults import MOMENTUM_DOWNLINK
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.strategies.federation import NUM_NODES, app_of, record_of, train
+from tests.support.small_runs import NUM_NODES, app_of, record_of, train
 
 START, CHANGE = np.random.default_rng(0).normal(size=(2, 200, 150)).astype("f4")
 

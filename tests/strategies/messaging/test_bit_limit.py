@@ -19,7 +19,7 @@ from fl_lowrank.strategies.messaging.refactoring import RefactoringDetector
 from fl_lowrank.strategies.messaging.uplink import Uplink
 from fl_lowrank.strategies.nodes.registry import ClientRegistry
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.strategies.federation import app_of, record_of, record_requests, train
+from tests.support.small_runs import app_of, record_of, record_requests, train
 
 START = np.random.default_rng(0).normal(size=(20_000, 24)).astype("f4")
 SPEC = "waterfill(ratio=0.01, nmse=0.003)"

@@ -21,7 +21,7 @@ from fl_lowrank.defaults import (
 )
 from fl_lowrank.strategies import Compressed, CompressedGrid, DiLoCo
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.strategies.federation import NUM_NODES, Arrays, app_of, record_of, train
+from tests.support.small_runs import NUM_NODES, Arrays, app_of, record_of, train
 
 COMPACT = PRESETS["compact"]
 WITH_MOMENTUM = partial(FedAvgM, server_momentum=0.9)

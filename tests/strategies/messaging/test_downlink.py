@@ -11,7 +11,13 @@ from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, Strategy
 from fl_lowrank.errors import SettingError
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.strategies.federation import (
+from tests.support.downlink_runs import (
+    DOWNLINK,
+    UPLINK,
+    compress,
+    run,
+)
+from tests.support.small_runs import (
     DIM,
     NUM_NODES,
     distance,
@@ -19,12 +25,6 @@ from tests.strategies.federation import (
     initial_arrays,
     quadratic_app,
     train,
-)
-from tests.strategies.messaging.federation import (
-    DOWNLINK,
-    UPLINK,
-    compress,
-    run,
 )
 
 

@@ -6,16 +6,16 @@ import pytest
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.strategies import Compressed
-from tests.strategies.federation import (
-    DIM,
-    initial_arrays,
-    train,
-)
-from tests.strategies.messaging.federation import (
+from tests.support.downlink_runs import (
     UPLINK,
     RecordingGrid,
     compress,
     run,
+)
+from tests.support.small_runs import (
+    DIM,
+    initial_arrays,
+    train,
 )
 
 

@@ -7,14 +7,14 @@ import pytest
 from flwr.app import Array, Message
 
 from fl_lowrank.wire.requests import REQUEST_KEY, STYPE
-from tests.strategies.federation import NUM_NODES, initial_arrays, train
-from tests.strategies.messaging.federation import (
+from tests.support.downlink_runs import (
     RecordingGrid,
     broadcast_in,
     check_references,
     compress,
     inner,
 )
+from tests.support.small_runs import NUM_NODES, initial_arrays, train
 
 
 @pytest.mark.sampled

@@ -16,13 +16,8 @@ import fl_lowrank.strategies.nodes.registry
 from fl_lowrank.clients import ContextHome, FileHome
 from fl_lowrank.downlink.reference_model import apply_delta
 from fl_lowrank.tools.testing import LOST, Fault, Faults, ScriptedFaults, late
-from tests.strategies.federation import (
-    NUM_NODES,
-    partition_of,
-    quadratic_app,
-    train,
-)
-from tests.strategies.messaging.federation import (
+from tests.scenarios.faults.test_faults import ALL_FAULTS
+from tests.support.downlink_runs import (
     ALL_DELTAS,
     ALL_UNCOMPRESSED,
     RecordingGrid,
@@ -32,7 +27,12 @@ from tests.strategies.messaging.federation import (
     inner,
     train_rounds,
 )
-from tests.strategies.test_faults import ALL_FAULTS
+from tests.support.small_runs import (
+    NUM_NODES,
+    partition_of,
+    quadratic_app,
+    train,
+)
 
 
 @pytest.fixture(autouse=True)

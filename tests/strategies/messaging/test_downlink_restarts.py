@@ -12,15 +12,7 @@ from flwr.serverapp.strategy import FedAdam, Strategy
 
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.strategies.federation import (
-    LR,
-    NUM_NODES,
-    Killed,
-    killing,
-    quadratic_app,
-    train,
-)
-from tests.strategies.messaging.federation import (
+from tests.support.downlink_runs import (
     ALL_DELTAS,
     ALL_UNCOMPRESSED,
     RecordingGrid,
@@ -29,6 +21,14 @@ from tests.strategies.messaging.federation import (
     downlink_of,
     inner,
     train_rounds,
+)
+from tests.support.small_runs import (
+    LR,
+    NUM_NODES,
+    Killed,
+    killing,
+    quadratic_app,
+    train,
 )
 
 

@@ -8,8 +8,8 @@ from flwr.app import Array, ArrayRecord
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.tools.testing import Faults, LoopbackGrid, RandomFaults
-from tests.strategies.federation import NUM_NODES, quadratic_app, train
-from tests.strategies.messaging.federation import (
+from tests.scenarios.runs.test_upgrades import FirstRelease
+from tests.support.downlink_runs import (
     RecordingGrid,
     check_references,
     compress,
@@ -17,7 +17,7 @@ from tests.strategies.messaging.federation import (
     inner,
     read_reference,
 )
-from tests.strategies.test_upgrades import FirstRelease
+from tests.support.small_runs import NUM_NODES, quadratic_app, train
 
 DOWNLINK = "ecsq(nmse=0.2)"
 

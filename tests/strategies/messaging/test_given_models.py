@@ -12,7 +12,7 @@ from flwr.serverapp.strategy import FedAvg, Strategy
 from fl_lowrank.defaults import DOWNLINK_50X
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.strategies.federation import Arrays, Overriding, app_of, record_of, train
+from tests.support.small_runs import Arrays, Overriding, app_of, record_of, train
 
 NUM_CLIENTS, SIZE, RANK = 6, 600, 10
 

@@ -14,15 +14,15 @@ from fl_lowrank.clients import CompressedClient, CompressionMod
 from fl_lowrank.errors import SettingError
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.legacy import federation as legacy
-from tests.strategies.federation import (
+from tests.support import legacy_runs as legacy
+from tests.support.downlink_runs import broadcast_in, inner
+from tests.support.small_runs import (
     app_of,
     logged,
     partition_of,
     record_of,
     train,
 )
-from tests.strategies.messaging.federation import broadcast_in, inner
 
 NUM_NODES = 6
 Arrays = dict[str, np.ndarray]

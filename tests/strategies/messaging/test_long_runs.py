@@ -13,10 +13,10 @@ from fl_lowrank.downlink.delivery import MAX_ENCODINGS
 from fl_lowrank.downlink.store import MAX_BYTES_VARIABLE
 from fl_lowrank.strategies import CompressedGrid
 from fl_lowrank.tools.testing import LOST, Fault, Faults, LoopbackGrid
-from tests.strategies.federation import app_of, logged, record_of
-from tests.strategies.messaging.federation import broadcast_in
 from tests.strategies.messaging.test_owners import describe, shrink
 from tests.strategies.messaging.test_restarts import WEIGHTS, Fleet, create_messages
+from tests.support.downlink_runs import broadcast_in
+from tests.support.small_runs import app_of, logged, record_of
 
 
 def record_broadcasts(nodes):

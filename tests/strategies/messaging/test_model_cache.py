@@ -10,14 +10,14 @@ from flwr.serverapp.strategy import FedAvg, Result
 
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.strategies.federation import (
+from tests.strategies.messaging.test_restarts import WEIGHTS, Fleet, forget_state
+from tests.support.small_runs import (
     NUM_NODES,
     initial_arrays,
     quadratic_app,
     record_of,
     train,
 )
-from tests.strategies.messaging.test_restarts import WEIGHTS, Fleet, forget_state
 
 UPLINK = "*: topk(fraction=0.3)"
 

@@ -22,8 +22,8 @@ from flwr.serverapp.strategy import FedAvg, Strategy
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.strategies.federation import NUM_NODES, app_of, record_of, train
-from tests.strategies.messaging.federation import broadcast_in
+from tests.support.downlink_runs import broadcast_in
+from tests.support.small_runs import NUM_NODES, app_of, record_of, train
 
 #: The clients' optimum; large enough for the downlink to be compressed.
 TARGET = np.random.default_rng(5).normal(size=(64, 80)).astype(np.float32)

@@ -18,9 +18,9 @@ from fl_lowrank.strategies.nodes import registry
 from fl_lowrank.strategies.nodes.waiting import ForwardingGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import PROOF_KEY, REQUEST_KEY
-from tests.strategies.federation import app_of, logged, record_of, record_requests
-from tests.strategies.messaging.federation import broadcast_in, downlink_of
 from tests.strategies.messaging.test_restarts import WEIGHTS, create_messages
+from tests.support.downlink_runs import broadcast_in, downlink_of
+from tests.support.small_runs import app_of, logged, record_of, record_requests
 
 OLD, NEW, THIRD = 10, 11, 12
 

@@ -16,15 +16,15 @@ from fl_lowrank.downlink.store import MAX_BYTES_VARIABLE
 from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
 from fl_lowrank.tools.testing import Fault, LoopbackGrid, ScriptedFaults, late
 from fl_lowrank.wire.refusals import Refusal, read_refusal
-from tests.legacy import federation as legacy
-from tests.strategies.federation import (
+from tests.support import legacy_runs as legacy
+from tests.support.downlink_runs import broadcast_in
+from tests.support.small_runs import (
     app_of,
     logged,
     partition_of,
     record_of,
     record_requests,
 )
-from tests.strategies.messaging.federation import broadcast_in
 
 WEIGHTS = legacy.initial_model()[0]
 

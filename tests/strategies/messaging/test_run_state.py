@@ -12,7 +12,7 @@ from flwr.serverapp.strategy import FedAvg
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LOST, Fault, LoopbackGrid, ScriptedFaults
 from simulations.array_sizes import array_sizes
-from tests.strategies.federation import (
+from tests.support.small_runs import (
     NUM_NODES,
     app_of,
     quadratic_app,

@@ -10,8 +10,8 @@ from fl_lowrank.defaults import VARIATES_DOWNLINK, VARIATES_UPLINK
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
-from tests.strategies.federation import app_of, record_of, run_state_of, train
-from tests.strategies.messaging.federation import broadcast_in, downlink_of
+from tests.support.downlink_runs import broadcast_in, downlink_of
+from tests.support.small_runs import app_of, record_of, run_state_of, train
 
 START, CHANGE, NOISE = np.random.default_rng(0).normal(size=(3, 80, 60)).astype("f4")
 

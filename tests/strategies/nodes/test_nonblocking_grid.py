@@ -24,8 +24,8 @@ from fl_lowrank.flower.internals import (
 from fl_lowrank.strategies.nodes import nonblocking_grid as module
 from fl_lowrank.strategies.nodes.nonblocking_grid import with_nonblocking_pull
 from fl_lowrank.tools.testing.transport import become_server, set_metadata
-from tests.missing_names import expect_one_warning, renamed_in_source
-from tests.strategies.federation import logged
+from tests.support.missing_names import expect_one_warning, renamed_in_source
+from tests.support.small_runs import logged
 
 # Older Flower releases have a different deployment grid, which is not wrapped.
 HttpGrid = pytest.importorskip(HTTP_GRID_MODULE).HttpGrid

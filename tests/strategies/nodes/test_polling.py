@@ -16,8 +16,8 @@ from fl_lowrank.strategies import Compressed, FedBuff
 from fl_lowrank.strategies.asynchronous import NodeQueues
 from fl_lowrank.strategies.nodes import waiting
 from fl_lowrank.strategies.nodes.polling import poll_in_background
-from tests.strategies.federation import train
-from tests.strategies.nodes.superlink import SuperLink
+from tests.support.small_runs import train
+from tests.support.superlink_grid import SuperLink
 
 TIMEOUT = 2.0
 

@@ -27,7 +27,7 @@ from fl_lowrank.tools.testing import (
 )
 from fl_lowrank.tools.testing.transport import set_metadata
 from fl_lowrank.wire.requests import REQUEST_KEY
-from tests.strategies.federation import NUM_NODES, logged, quadratic_app, train
+from tests.support.small_runs import NUM_NODES, logged, quadratic_app, train
 
 FID = bytes(16)
 

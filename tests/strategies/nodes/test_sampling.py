@@ -21,7 +21,7 @@ from fl_lowrank.strategies import Compressed
 from fl_lowrank.strategies.nodes.registry import ClientRegistry
 from fl_lowrank.strategies.nodes.sampling import OrderedGrid
 from fl_lowrank.tools.testing import LoopbackGrid, RandomFaults
-from tests.strategies.federation import DIM, initial_arrays, quadratic_app, train
+from tests.support.small_runs import DIM, initial_arrays, quadratic_app, train
 
 NUM_NODES = 12
 UPLINK = "topk(fraction=0.2) >> natural_stochastic()"

@@ -12,7 +12,7 @@ from fl_lowrank.flower.internals import HTTP_GRID_MODULE
 from fl_lowrank.strategies.nodes import server_errors
 from fl_lowrank.strategies.nodes.server_errors import retry_on_server_errors
 from fl_lowrank.strategies.nodes.waiting import ForwardingGrid
-from tests.strategies.federation import logged
+from tests.support.small_runs import logged
 
 
 class SuperLink(BaseHTTPRequestHandler):

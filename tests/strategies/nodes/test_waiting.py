@@ -19,13 +19,13 @@ from fl_lowrank.strategies.nodes.lost_replies import LostReplyDetector
 from fl_lowrank.strategies.nodes.waiting import send_and_receive
 from fl_lowrank.tools.testing import Fault, LoopbackGrid, ScriptedFaults
 from fl_lowrank.wire.requests import REQUEST_KEY
-from tests.strategies.federation import (
+from tests.support.http_network import NUM_NODES, Network
+from tests.support.small_runs import (
     initial_arrays,
     logged,
     quadratic_app,
     train,
 )
-from tests.strategies.nodes.network import NUM_NODES, Network
 
 
 @pytest.mark.sampled

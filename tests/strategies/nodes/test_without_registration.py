@@ -10,13 +10,13 @@ from fl_lowrank.errors import ProtocolError, SettingError
 from fl_lowrank.flower.coalescing import is_coalesced
 from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.strategies.federation import (
+from tests.support.http_network import NUM_NODES
+from tests.support.small_runs import (
     OwnLoop,
     fedavg_by_hand,
     quadratic_app,
     train,
 )
-from tests.strategies.nodes.network import NUM_NODES
 
 
 def keys_of(grid):

@@ -11,7 +11,7 @@ import torch
 import fl_lowrank as fll
 from fl_lowrank import Budget, Contractive
 from fl_lowrank.errors import InputError, SettingError
-from tests.fl_lowrank.compressors.compressing import error, send, signs
+from tests.support.compressing import error, send, signs
 
 RNG = fll.rng.stream(0, "budget")
 

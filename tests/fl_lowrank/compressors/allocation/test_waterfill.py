@@ -21,7 +21,7 @@ from fl_lowrank.model.step_controller import sizes_relative_to_target
 from fl_lowrank.numerics.entries import true_indices
 from fl_lowrank.tools import checks
 from fl_lowrank.types import Payload, State
-from tests.fl_lowrank.compressors.compressing import error, send
+from tests.support.compressing import error, send
 
 RNG = fll.rng.stream(0, "waterfill")
 

@@ -9,7 +9,7 @@ import fl_lowrank as fll
 from fl_lowrank import Contractive, Flat, ModelCodec, PowerSgd, TopK
 from fl_lowrank.errors import InputError
 from fl_lowrank.model.codec import layout_of
-from tests.fl_lowrank.compressors.compressing import send
+from tests.support.compressing import send
 
 RNG = fll.rng.stream(0, "flat")
 

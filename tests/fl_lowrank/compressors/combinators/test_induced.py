@@ -12,7 +12,7 @@ from fl_lowrank import Induced, NoGuarantee, TopK
 from fl_lowrank.compressors import decoders
 from fl_lowrank.errors import SettingError
 from fl_lowrank.types import Coding, Field, Payload
-from tests.fl_lowrank.compressors.compressing import encode, error, moments, send, signs
+from tests.support.compressing import encode, error, moments, send, signs
 
 
 def test_induced_has_no_guarantee_if_the_biased_part_has_none() -> None:

@@ -8,7 +8,7 @@ import torch
 import fl_lowrank as fll
 from fl_lowrank import Root
 from fl_lowrank.errors import SettingError
-from tests.fl_lowrank.compressors.compressing import send
+from tests.support.compressing import send
 
 DEFAULT = "root(svd(rank=4) >> uniform(bits=8))"
 

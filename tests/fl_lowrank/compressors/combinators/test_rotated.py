@@ -24,7 +24,7 @@ from fl_lowrank.compressors import Eden
 from fl_lowrank.errors import InputError
 from fl_lowrank.numerics.hadamard import rotate
 from fl_lowrank.rng import Rng
-from tests.fl_lowrank.compressors.compressing import encode, error, moments, send
+from tests.support.compressing import encode, error, moments, send
 
 
 def spike(d: int = 600) -> torch.Tensor:

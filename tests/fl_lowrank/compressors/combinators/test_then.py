@@ -24,7 +24,7 @@ from fl_lowrank import (
     Unbiased,
 )
 from fl_lowrank.errors import InputError, SettingError
-from tests.fl_lowrank.compressors.compressing import encode, error, moments, send, signs
+from tests.support.compressing import encode, error, moments, send, signs
 
 
 @pytest.mark.sampled

@@ -15,8 +15,8 @@ from fl_lowrank.types import Coding
 from fl_lowrank.wire import payloads
 from fl_lowrank.wire.framing import open_sealed, seal
 from fl_lowrank.wire.payloads import TensorLayout
-from tests import processes
-from tests.forged_messages import (
+from tests.support import processes
+from tests.support.forged_messages import (
     ALL,
     FORGED,
     INDUCED,
@@ -36,7 +36,7 @@ from tests.forged_messages import (
     sketched,
     valid_messages,
 )
-from tests.processes import limit_memory
+from tests.support.processes import limit_memory
 
 resource = pytest.importorskip("resource", reason="Windows has no resource limits")
 

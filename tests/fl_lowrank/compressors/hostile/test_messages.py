@@ -17,7 +17,7 @@ from fl_lowrank.errors import WireError
 from fl_lowrank.types import Coding
 from fl_lowrank.wire.framing import open_sealed, seal
 from fl_lowrank.wire.payloads import TensorLayout
-from tests.forged_messages import (
+from tests.support.forged_messages import (
     ALL,
     DENSE,
     EDEN,
@@ -49,7 +49,7 @@ from tests.forged_messages import (
     spherical,
     valid_messages,
 )
-from tests.instances import EXAMPLE_SHAPE
+from tests.support.instances import EXAMPLE_SHAPE
 
 
 def test_valid_messages_cover_every_kind_and_compressor() -> None:

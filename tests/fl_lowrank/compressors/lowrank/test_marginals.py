@@ -7,7 +7,7 @@ import torch
 import fl_lowrank as fll
 from fl_lowrank import Marginals
 from fl_lowrank.model.codec import ModelCodec, layout_of
-from tests.fl_lowrank.compressors.compressing import error, send
+from tests.support.compressing import error, send
 
 RNG = fll.rng.stream(0, "marginals")
 

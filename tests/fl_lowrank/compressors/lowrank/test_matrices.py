@@ -12,7 +12,7 @@ import fl_lowrank as fll
 from fl_lowrank import Contractive, Exact, PowerSgd, Rsvd, Svd
 from fl_lowrank.numerics.linalg import orthonormal
 from fl_lowrank.types import Compressor, State
-from tests.fl_lowrank.compressors.compressing import encode, error, moments, send
+from tests.support.compressing import encode, error, moments, send
 
 METHODS = (Svd(4), Rsvd(4), PowerSgd(4))
 

@@ -16,7 +16,7 @@ from fl_lowrank.compressors.quantization.rounding import (
     QuantizedLevels,
     nearest_levels,
 )
-from tests.fl_lowrank.compressors.compressing import encode, error, send, signs
+from tests.support.compressing import encode, error, send, signs
 
 D = 200_000  # larger than the sample that the step search uses
 

@@ -14,7 +14,7 @@ from fl_lowrank.compressors.quantization.eden_payload import split_rate
 from fl_lowrank.errors import InputError
 from fl_lowrank.numerics.hadamard import rotate
 from fl_lowrank.rng import Rng
-from tests.fl_lowrank.compressors.compressing import encode, error, moments, send, signs
+from tests.support.compressing import encode, error, moments, send, signs
 
 #: Upper limits on the mean error of 20 seeds, at 1 to 4 bits.
 MAX_ERRORS = {

@@ -10,7 +10,7 @@ import torch
 import fl_lowrank as fll
 from fl_lowrank import Contractive, Natural, NaturalStochastic, Unbiased
 from fl_lowrank.errors import InputError
-from tests.fl_lowrank.compressors.compressing import encode, error, moments, send, signs
+from tests.support.compressing import encode, error, moments, send, signs
 
 DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 

@@ -10,7 +10,7 @@ import torch
 import fl_lowrank as fll
 from fl_lowrank import NaturalDithering
 from fl_lowrank.errors import InputError
-from tests.fl_lowrank.compressors.compressing import (
+from tests.support.compressing import (
     encode,
     error,
     moments,

@@ -15,7 +15,7 @@ import fl_lowrank as fll
 from fl_lowrank import Field, Nf4
 from fl_lowrank.compressors.quantization.nf4 import LEVELS, SCALE_LEVELS
 from fl_lowrank.errors import WireError
-from tests.fl_lowrank.compressors.compressing import error, send, signs
+from tests.support.compressing import error, send, signs
 
 RNG = fll.rng.stream(0, "nf4")
 DTYPES = (torch.float16, torch.bfloat16, torch.float32)

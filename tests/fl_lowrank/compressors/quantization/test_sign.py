@@ -12,7 +12,7 @@ import fl_lowrank as fll
 from fl_lowrank import Contractive, Sign
 from fl_lowrank.errors import InputError, WireError
 from fl_lowrank.types import Coding, Field, Payload
-from tests.fl_lowrank.compressors.compressing import encode, error, send, signs
+from tests.support.compressing import encode, error, send, signs
 
 
 def expected_error(x: torch.Tensor) -> float:

@@ -10,7 +10,7 @@ import torch
 import fl_lowrank as fll
 from fl_lowrank import SparseDithering, SparseDitheringUnbiased, Unbiased
 from fl_lowrank.research.bounds import sparse_dithering_bits
-from tests.fl_lowrank.compressors.compressing import encode, error, moments, send, signs
+from tests.support.compressing import encode, error, moments, send, signs
 
 
 def worst_inputs(d: int) -> dict[str, torch.Tensor]:

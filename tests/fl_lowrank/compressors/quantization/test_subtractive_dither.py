@@ -12,7 +12,7 @@ import fl_lowrank as fll
 from fl_lowrank import Contractive, Dither, DitherUnbiased, Unbiased
 from fl_lowrank.errors import InputError
 from fl_lowrank.rng import Rng
-from tests.fl_lowrank.compressors.compressing import encode, error, moments, send, signs
+from tests.support.compressing import encode, error, moments, send, signs
 
 
 def inputs(d: int) -> dict[str, Tensor]:

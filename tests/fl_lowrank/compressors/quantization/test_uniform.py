@@ -11,7 +11,7 @@ from torch import Tensor
 import fl_lowrank as fll
 from fl_lowrank import Contractive, Uniform, UniformStochastic
 from fl_lowrank.errors import InputError
-from tests.fl_lowrank.compressors.compressing import (
+from tests.support.compressing import (
     encode,
     error,
     moments,

@@ -21,7 +21,7 @@ from fl_lowrank.compressors.sketch.peeling import (
 )
 from fl_lowrank.errors import InputError, SketchError, WireError
 from fl_lowrank.types import Payload
-from tests.fl_lowrank.compressors.compressing import encode, error, send, signs
+from tests.support.compressing import encode, error, send, signs
 
 D = 20_000
 

@@ -30,7 +30,7 @@ from fl_lowrank.compressors.sparse.importance_sampling import inclusion_probabil
 from fl_lowrank.errors import InputError, SettingError
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.types import Importance, State
-from tests.fl_lowrank.compressors.compressing import error, send
+from tests.support.compressing import error, send
 
 GREEDY = (MdGreedy, MdGreedyWeighted, MdWeightedGreedy)
 D = 400

@@ -16,7 +16,7 @@ import fl_lowrank as fll
 from fl_lowrank import Coding, Contractive, DctTopK, Field
 from fl_lowrank.compressors.sparse import dct_topk
 from fl_lowrank.errors import InputError, WireError
-from tests.fl_lowrank.compressors.compressing import error, send, signs
+from tests.support.compressing import error, send, signs
 
 RNG = fll.rng.stream(0, "dct")
 

@@ -10,7 +10,7 @@ import torch
 import fl_lowrank as fll
 from fl_lowrank import Contractive, Exact, NoGuarantee, Threshold
 from fl_lowrank.tools import checks
-from tests.fl_lowrank.compressors.compressing import error, send, signs
+from tests.support.compressing import error, send, signs
 
 
 @pytest.mark.parametrize("relative", [0.1, 0.5, 1.0, 2.0, 3.0])

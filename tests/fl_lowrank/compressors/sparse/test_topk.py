@@ -8,7 +8,7 @@ import torch
 import fl_lowrank as fll
 from fl_lowrank import Contractive, Exact, RandK, TopK, Unbiased
 from fl_lowrank.errors import InputError
-from tests.fl_lowrank.compressors.compressing import encode, error, moments, send, signs
+from tests.support.compressing import encode, error, moments, send, signs
 
 
 @pytest.mark.sampled

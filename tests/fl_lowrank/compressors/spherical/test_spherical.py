@@ -16,7 +16,7 @@ from fl_lowrank.compressors.spherical.log_scales import relative_variance
 from fl_lowrank.compressors.spherical.spherical import Caps
 from fl_lowrank.errors import InputError, SettingError
 from fl_lowrank.research import bounds
-from tests.fl_lowrank.compressors.compressing import encode, error, moments, send, signs
+from tests.support.compressing import encode, error, moments, send, signs
 
 SETTINGS = [(0.5, 8), (0.3, 4), (0.1, 5), (0.9, 32), (0.01, 2), (0.7, 3)]
 

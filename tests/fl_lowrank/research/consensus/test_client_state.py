@@ -24,7 +24,7 @@ from fl_lowrank.research.consensus import (
 )
 from fl_lowrank.research.mixing.weights import max_degree, metropolis
 from fl_lowrank.wire.payloads import layout_of
-from tests.clients.consensus_network import (
+from tests.support.consensus_network import (
     ConsensusNetwork,
     Training,
     idle,

@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import fl_lowrank as fll
 from fl_lowrank.research.ddp_comm_hooks import CompressionState, compression_hook
-from tests.fl_lowrank.research.ddp_comm_hooks.processes import COUNT, Processes
+from tests.support.ddp_processes import COUNT, Processes
 
 PAGE = Path(__file__).parents[4] / "docs" / "pytorch.md"
 SHAPES = {"conv": (8, 3, 3, 3), "bias": (8,), "wide": (40, 90), "scalar": ()}

@@ -19,8 +19,8 @@ from flwr.serverapp.strategy import FedAvg
 from fl_lowrank.flower.internals import ErrorCode
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import EventKind, Fault, Federation, ScriptedFaults
-from tests.platforms import posix_only
-from tests.strategies.federation import initial_arrays, quadratic_app
+from tests.support.platforms import posix_only
+from tests.support.small_runs import initial_arrays, quadratic_app
 
 ROOT = Path(__file__).parents[4]
 pytest_plugins = ["fl_lowrank.tools.testing.fixtures"]

@@ -12,7 +12,7 @@ from flwr.serverapp.strategy import FedAvg
 from fl_lowrank.flower.internals import ErrorCode
 from fl_lowrank.strategies import Compressed, FedBuff
 from fl_lowrank.tools.testing import LOST, Fault, Federation, ScriptedFaults, TimedGrid
-from tests.strategies.federation import app_of, record_of, train
+from tests.support.small_runs import app_of, record_of, train
 
 pytest_plugins = ["fl_lowrank.tools.testing.fixtures"]
 

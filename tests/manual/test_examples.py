@@ -1,0 +1,153 @@
+"""The manual's examples run, and the logs that it quotes are what a user sees."""
+
+from __future__ import annotations
+
+import logging
+import re
+import shutil
+import tomllib
+from pathlib import Path
+
+import pytest
+import torch
+from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.clientapp.mod import fixedclipping_mod
+from flwr.serverapp import strategy as flower_strategies
+from flwr.serverapp.strategy import FedAvg
+
+from fl_lowrank.clients import CompressionMod, FileHome
+from fl_lowrank.strategies import Compressed
+from fl_lowrank.tools.testing import LoopbackGrid
+
+DOCS = Path(__file__).parents[2] / "docs"
+
+
+@pytest.fixture(autouse=True)
+def _seed_and_capture(caplog):
+    torch.manual_seed(0)
+    caplog.set_level(logging.INFO, "flwr")
+
+
+def find_block(page, words):
+    """Return the only code block of a page that contains some words."""
+    blocks = re.findall(
+        r"```\w+\n(.*?)```", (DOCS / page).read_text("utf-8"), re.DOTALL
+    )
+    (block,) = (block for block in blocks if words in block)
+    return block
+
+
+def run_block(page, words, **names):
+    exec(find_block(page, words), names)
+    return names
+
+
+def assert_quoted(page, words, output):
+    """Compare a quote with an output, apart from numbers, spacing and each "..."."""
+
+    def normalize(text):
+        return " ".join(re.sub(r"\d+(\.\d+)?( [kM]?B)?", "0", text).split())
+
+    for part in find_block(page, words).split("..."):
+        assert normalize(part) in normalize(output)
+
+
+def step(weight):
+    return weight + 0.1 * torch.randn(128, 1) * torch.randn(128)
+
+
+def federate(strategy, change=step, mods=None, **arguments):
+    """Run three rounds in which four clients apply ``change`` to a matrix."""
+    app = ClientApp(mods=mods or [CompressionMod()])
+
+    @app.train()
+    def train(msg, context):
+        model = msg.content["arrays"].to_torch_state_dict()
+        arrays = ArrayRecord({name: change(x) for name, x in model.items()})
+        metrics = MetricRecord({"num-examples": 1})
+        return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=msg)
+
+    initial = ArrayRecord({"backbone.weight": torch.randn(128, 128)})
+    strategy.start(LoopbackGrid(app, 4), initial, **arguments)
+    return strategy
+
+
+def create_fedavg():
+    return FedAvg(fraction_evaluate=0.0)
+
+
+def test_the_example_of_the_guarantees_holds(caplog):
+    run_block("guarantees.md", "import torch")
+    assert_quoted("guarantees.md", "Clients sent", caplog.text)
+
+
+def test_the_ledger_and_the_log_show_the_first_message(caplog, capsys):
+    strategy = federate(Compressed(create_fedavg()), num_rounds=4)
+    assert_quoted("downlink.md", "the initial model makes up", caplog.text)
+    run_block("downlink.md", "ledger.rounds()", strategy=strategy)
+    assert_quoted("downlink.md", " bytes\n", capsys.readouterr().out)
+    run_block("lossless-arrays.md", "ledger.arrays()[", strategy=strategy)
+    assert capsys.readouterr().out.splitlines()[0].endswith("compressed initial")
+
+
+def test_the_log_explains_an_array_that_clients_keep(caplog):
+    own = torch.randn(128, 128)
+    federate(Compressed(create_fedavg()), lambda _: own)
+    assert_quoted("lossless-arrays.md", "cost most", caplog.text)
+
+
+def test_the_log_reports_a_deleted_state_folder(caplog, tmp_path):
+    def delete_state(*_):
+        shutil.rmtree(tmp_path / "partition-0.memory", ignore_errors=True)
+
+    mods = [CompressionMod(memory=FileHome(tmp_path))]
+    federate(Compressed(create_fedavg()), mods=mods, evaluate_fn=delete_state)
+    assert_quoted("client-state.md", "its request again", caplog.text)
+    assert_quoted("client-state.md", "keeps losing", caplog.text)
+
+
+def test_client_side_clipping_logs_its_defaults(caplog):
+    names = vars(flower_strategies) | {
+        "Compressed": Compressed,
+        "FedAvg": create_fedavg,
+    }
+    strategy = run_block("privacy.md", "ClientSideFixedClipping", **names)["strategy"]
+    federate(strategy, mods=[CompressionMod(), fixedclipping_mod])
+    assert_quoted("privacy.md", "relies on client-side clipping", caplog.text)
+    assert strategy.ledger.compute_ratio("up") == pytest.approx(3.0, abs=0.3)
+
+
+def test_clipping_in_the_app_gives_the_quoted_warning(caplog):
+    def take_clipped_step(weight):
+        update = torch.randn_like(weight)
+        return weight + update / update.norm()
+
+    federate(Compressed(create_fedavg()), take_clipped_step)
+    assert_quoted("privacy.md", "the same norm", caplog.text)
+
+
+def test_the_app_of_the_deployment_guide_trains_and_resumes(
+    caplog, monkeypatch, tmp_path
+):
+    monkeypatch.chdir(tmp_path)
+    exec(find_block("deployment.md", "python -c").split('"')[1], {})
+    client = run_block("deployment.md", "ClientApp(mods")["app"]
+    server = run_block("deployment.md", "ServerApp()")["app"]
+    project = tomllib.loads(find_block("deployment.md", "[tool.flwr.app]"))
+    config = project["tool"]["flwr"]["app"]["config"] | {"out": str(tmp_path / "run")}
+    nodes = [{"data-path": str(tmp_path / f"{i}.pt")} for i in range(2)]
+    inputs, targets = torch.load(tmp_path / "0.pt")
+
+    def train(config):
+        caplog.clear()
+        grid = LoopbackGrid(client, 2, node_configs=nodes)
+        server(grid, Context(1, 0, {}, RecordDict(), config))
+        model = torch.load(tmp_path / "run" / "model.pt")
+        return torch.dist(inputs @ model["weight"].T + model["bias"], targets)
+
+    error = train(config)
+    assert error < 0.5 * targets.norm()
+    assert_quoted("deployment.md", "Clients sent", caplog.text)
+    assert train(config | {"num-rounds": 5}) < error
+    assert "starting with round 4" in caplog.text

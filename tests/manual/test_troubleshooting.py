@@ -1,0 +1,43 @@
+"""The messages that docs/troubleshooting.md quotes exist in the source."""
+
+from __future__ import annotations
+
+import ast
+import re
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+#: The rows of a table whose first column has the heading "Message".
+_TABLE = re.compile(r"^\| Message \|.*\n\|---.*\n((?:\|.*\n)+)", re.MULTILINE)
+
+
+def quoted_fragments() -> list[str]:
+    """Return the quoted messages, split at each "..." that stands for a value."""
+    page = (ROOT / "docs" / "troubleshooting.md").read_text(encoding="utf-8")
+    cells = [row.split("|")[1] for t in _TABLE.findall(page) for row in t.splitlines()]
+    quotes = [quote for cell in cells for quote in re.findall(r"`([^`]+)`", cell)]
+    return [part.strip() for quote in quotes for part in quote.split("...")]
+
+
+def source_strings() -> str:
+    """Return all string literals of the library except docstrings, one per line."""
+    strings = []
+    for package in ("fl_lowrank", "clients", "strategies"):
+        for path in (ROOT / package).rglob("*.py"):
+            nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
+            docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+            strings += [
+                node.value
+                for node in nodes
+                if isinstance(node, ast.Constant)
+                and isinstance(node.value, str)
+                and node not in docstrings
+            ]
+    return "\n".join(strings)
+
+
+def test_quoted_messages_exist_in_the_source() -> None:
+    fragments, source = quoted_fragments(), source_strings()
+    assert fragments
+    missing = [fragment for fragment in fragments if fragment not in source]
+    assert not missing, "update these quotes in docs/troubleshooting.md"

@@ -1,0 +1,27 @@
+"""The example and the versions in docs/wire-format.md are true."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import torch
+
+from fl_lowrank.downlink.message import Broadcast
+from fl_lowrank.downlink.reference_model import apply_links, fingerprint
+from fl_lowrank.protocol_versions import NEWEST
+
+PAGE = (Path(__file__).parents[2] / "docs" / "wire-format.md").read_text("utf-8")
+
+
+def test_the_example_decodes_to_the_stated_model() -> None:
+    listing, stated = re.findall(r"```\w+\n(.*?)```", PAGE, re.DOTALL)
+    sent = Broadcast.unpack(bytes.fromhex(re.sub("#.*", "", listing)))
+    held = {"weight": torch.ones(4, 2), "bias": torch.ones(2)}
+    model = apply_links(held, fingerprint(held), sent.links, sent.reference)
+    assert {name: x.tolist() for name, x in model.items()} == json.loads(stated)
+
+
+def test_the_table_ends_with_the_newest_protocol_version() -> None:
+    assert re.findall(r"^\| (\d+) \|", PAGE, re.MULTILINE)[-1] == str(NEWEST)

@@ -1,0 +1,436 @@
+"""Typical Flower apps reach about the same accuracy with and without compression.
+
+Each app is a row of the table in docs/apps.md. It trains on real data with a real
+optimizer, and uses the settings that the table lists.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+import torch
+from flwr.app import (
+    Array,
+    ArrayRecord,
+    ConfigRecord,
+    Context,
+    Message,
+    MetricRecord,
+    RecordDict,
+)
+from flwr.clientapp import ClientApp
+from flwr.serverapp import Grid
+from flwr.serverapp.strategy import (
+    DifferentialPrivacyServerSideFixedClipping,
+    FedAvg,
+    Result,
+    Strategy,
+)
+from sklearn.datasets import load_digits
+from sklearn.linear_model import SGDClassifier
+from torch import nn
+
+from fl_lowrank.clients import CompressionMod
+from fl_lowrank.strategies import Compressed, CompressedGrid
+from fl_lowrank.tools.testing import LoopbackGrid
+from tests.support.list_apps import check_ledger, collect_ledgers
+
+#: Tolerance for strategies that receive individual updates. Over eight initial models,
+#: they ended 1 to 4 pp below plain Flower, 2.5 pp on average.
+INDIVIDUAL_TOLERANCE = 0.05
+NUM_CLIENTS, NUM_ROUNDS, CLASSES = 4, 25, np.arange(10)
+X, Y = load_digits(return_X_y=True)
+X = (X / 16).astype(np.float32)
+_ORDER = np.argsort(Y[:1400] + 8 * np.random.default_rng(0).random(1400))
+PARTS = np.array_split(_ORDER, [150, 400, 800])  # unbalanced and non-IID
+
+Records = Mapping[str, ArrayRecord | MetricRecord]
+Train = Callable[[Message, Context, np.ndarray, np.ndarray], Records]
+
+
+def client(train: Train, compressed: bool) -> ClientApp:
+    """Return a ClientApp that calls a user's training function."""
+    app = ClientApp(mods=[CompressionMod()] if compressed else [])
+
+    @app.train()
+    def fit(message: Message, context: Context) -> Message:
+        indices = PARTS[int(context.node_config["partition-id"])]
+        records = train(message, context, X[indices], Y[indices])
+        metrics = {"num-examples": len(indices), **records.get("metrics", {})}
+        content = RecordDict({**records, "metrics": MetricRecord(metrics)})
+        return Message(content, reply_to=message)
+
+    return app
+
+
+def network(norm: bool = False) -> nn.Sequential:
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        middle = [nn.BatchNorm1d(32)] if norm else []
+        return nn.Sequential(nn.Linear(64, 32), *middle, nn.ReLU(), nn.Linear(32, 10))
+
+
+def sgd(model: nn.Module, x: np.ndarray, y: np.ndarray, lr: float = 0.1) -> None:
+    """Train for one epoch."""
+    model.train()
+    optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr)
+    for inputs, labels in zip(
+        torch.from_numpy(x).split(32), torch.from_numpy(y).split(32), strict=True
+    ):
+        if len(inputs) > 1:
+            optimizer.zero_grad()
+            nn.functional.cross_entropy(model(inputs), labels).backward()
+            optimizer.step()
+
+
+def accuracy(model: nn.Module, labels: np.ndarray = CLASSES) -> float:
+    """Return the accuracy on the test images that have these labels."""
+    model.eval()
+    x, y = (part[1400:][np.isin(Y[1400:], labels)] for part in (X, Y))
+    with torch.no_grad():
+        found = model(torch.from_numpy(x)).argmax(1).numpy()
+    return float((found == y).mean())
+
+
+def pytorch(message, context, x, y):
+    model = network()
+    model.load_state_dict(message.content["arrays"].to_torch_state_dict())
+    sgd(model, x, y)
+    return {"arrays": ArrayRecord(model.state_dict())}
+
+
+def state_dict_accuracy(result: Result, model: nn.Module) -> float:
+    model.load_state_dict(result.arrays.to_torch_state_dict(), strict=False)
+    return accuracy(model)
+
+
+class Module(nn.Module):
+    """Wraps the network and counts steps in a buffer, like a LightningModule."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.model = network(norm=True)
+        self.register_buffer("global_step", torch.tensor(0))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return self.model(x)
+
+
+def lightning(message, context, x, y):
+    module = Module()
+    module.load_state_dict(message.content["arrays"].to_torch_state_dict())
+    sgd(module, x, y)
+    module.global_step += len(x) // 32
+    return {"arrays": ArrayRecord(module.state_dict())}
+
+
+class Adapted(nn.Module):
+    """A frozen base with a low-rank adapter; only the adapter is sent."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.base = network()
+        self.base.requires_grad_(requires_grad=False)
+        self.lora_a = nn.Parameter(torch.linspace(-0.3, 0.3, 64 * 8).reshape(64, 8))
+        self.lora_b = nn.Parameter(torch.zeros(8, 10))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return self.base(x) + 4 * x @ self.lora_a.sin() @ self.lora_b
+
+    def adapter(self) -> dict[str, torch.Tensor]:
+        return {k: v for k, v in self.state_dict().items() if "lora" in k}
+
+
+def lora(message, context, x, y):
+    model = Adapted()
+    model.load_state_dict(message.content["arrays"].to_torch_state_dict(), strict=False)
+    sgd(model, x, y)
+    return {"arrays": ArrayRecord(model.adapter())}
+
+
+def classifier(arrays: ArrayRecord) -> SGDClassifier:
+    model = SGDClassifier(loss="log_loss", learning_rate="constant", eta0=0.01)
+    model.random_state = 0
+    model.partial_fit(np.zeros((10, 64)), CLASSES, classes=CLASSES)
+    model.coef_, model.intercept_ = map(np.array, arrays.to_numpy_ndarrays())
+    return model
+
+
+def scikit_learn(message, context, x, y):
+    model = classifier(message.content["arrays"])
+    model.partial_fit(x.astype(np.float64), y)
+    return {"arrays": ArrayRecord([model.coef_, model.intercept_])}
+
+
+def keras(message, context, x, y):
+    """Send a list of unnamed arrays, like the result of Keras's ``get_weights()``."""
+    model = network(norm=True)
+    names = list(model.state_dict())
+    given = message.content["arrays"].to_numpy_ndarrays()
+    model.load_state_dict(
+        {n: torch.from_numpy(a.copy()) for n, a in zip(names, given, strict=True)}
+    )
+    sgd(model, x, y)
+    return {"arrays": ArrayRecord([v.numpy() for v in model.state_dict().values()])}
+
+
+def list_accuracy(result: Result) -> float:
+    model = network(norm=True)
+    found = zip(model.state_dict(), result.arrays.to_numpy_ndarrays(), strict=True)
+    model.load_state_dict({n: torch.from_numpy(np.array(a)) for n, a in found})
+    return accuracy(model)
+
+
+def personal(message, context, x, y):
+    """Keep the last layer on the client, as personalised apps do."""
+    model = network()
+    model.load_state_dict(message.content["arrays"].to_torch_state_dict())
+    if "head" in context.state:
+        head = context.state["head"].to_torch_state_dict()
+        model.load_state_dict(head, strict=False)
+    sgd(model, x, y)
+    state = model.state_dict()
+    context.state["head"] = ArrayRecord({k: v for k, v in state.items() if "2." in k})
+    metrics = MetricRecord({"accuracy": accuracy(model, y)})
+    return {"arrays": ArrayRecord(state), "metrics": metrics}
+
+
+def client_accuracy(result: Result) -> float:
+    """Return the accuracy that the clients reported in the last round."""
+    return float(result.train_metrics_clientapp[NUM_ROUNDS]["accuracy"])
+
+
+def scaffold(message, context, x, y):
+    """Correct client drift with control variates, which are sent in a second record."""
+    model, lr, steps = network(), 0.1, 8
+    sent = message.content["arrays"].to_torch_state_dict()
+    model.load_state_dict(sent)
+    global_control = message.content["controls"].to_torch_state_dict()
+    local_control = {k: torch.zeros_like(v) for k, v in global_control.items()}
+    if "own" in context.state:
+        local_control = context.state["own"].to_torch_state_dict()
+    for _ in range(steps):
+        model.zero_grad()
+        loss = nn.functional.cross_entropy(
+            model(torch.from_numpy(x)), torch.from_numpy(y)
+        )
+        loss.backward()
+        with torch.no_grad():
+            for name, p in model.named_parameters():
+                p -= lr * (p.grad - local_control[name] + global_control[name])
+    new = {
+        name: local_control[name]
+        - global_control[name]
+        + (sent[name] - value) / (steps * lr)
+        for name, value in model.state_dict().items()
+    }
+    context.state["own"] = ArrayRecord(new)
+    change = {name: value - local_control[name] for name, value in new.items()}
+    return {
+        "arrays": ArrayRecord(model.state_dict()),
+        "control-changes": ArrayRecord(change),
+    }
+
+
+class Scaffold(FedAvg):
+    """Averages the models, and updates the global control variate."""
+
+    controls: dict[str, np.ndarray] | None = None
+
+    def configure_train(self, server_round, arrays, config, grid):
+        if self.controls is None:
+            self.controls = {k: np.zeros_like(a.numpy()) for k, a in arrays.items()}
+        controls = ArrayRecord({k: Array(v) for k, v in self.controls.items()})
+        messages = list(super().configure_train(server_round, arrays, config, grid))
+        for message in messages:
+            content = RecordDict(dict(message.content.items()))
+            content["controls"] = controls
+            message.content = content
+        return messages
+
+    def aggregate_train(self, server_round, replies):
+        replies = [r for r in replies if not r.has_error()]
+
+        def mean(key: str) -> dict[str, np.ndarray]:
+            records = [r.content[key] for r in replies]
+            return {
+                k: np.mean([r[k].numpy() for r in records], 0).astype(np.float32)
+                for k in records[0]
+            }
+
+        assert self.controls is not None
+        for name, change in mean("control-changes").items():
+            self.controls[name] = self.controls[name] + change
+        model = {k: Array(v) for k, v in mean("arrays").items()}
+        return ArrayRecord(model), MetricRecord({"replies": len(replies)})
+
+
+class Saving(FedAvg):
+    """Overrides ``start``, and adds a method that other strategies do not have."""
+
+    def save_to(self, folder: str) -> None:
+        self.folder = folder
+
+    def start(self, *args: object, **options: object) -> Result:
+        assert self.folder
+        return super().start(*args, **options)
+
+
+class Counting(FedAvg):
+    """Reads the individual replies before averaging them."""
+
+    num_replies = 0
+
+    def aggregate_train(self, server_round, replies):
+        replies = list(replies)
+        self.num_replies += len(replies)
+        return super().aggregate_train(server_round, replies)
+
+
+def with_strategy(make: Callable[[], Strategy], **settings: object):
+    """Return a function that runs the strategy, with or without `Compressed`."""
+
+    def run(grid: Grid, arrays: ArrayRecord, compressed: bool) -> Result:
+        strategy = make()
+        if compressed:
+            strategy = Compressed(strategy, **settings)
+        if hasattr(strategy, "save_to"):
+            strategy.save_to("runs")
+        return strategy.start(grid, arrays, num_rounds=NUM_ROUNDS)
+
+    return run
+
+
+def custom_loop(grid: Grid, arrays: ArrayRecord, compressed: bool) -> Result:
+    """Run a custom loop on the grid, without a strategy."""
+    grid = CompressedGrid(grid) if compressed else grid
+    for _ in range(NUM_ROUNDS):
+        content = RecordDict({"arrays": arrays, "config": ConfigRecord({"lr": 0.1})})
+        messages = [Message(content, node, "train") for node in grid.get_node_ids()]
+        replies = [r.content for r in grid.send_and_receive(messages)]
+        weights = [r["metrics"]["num-examples"] for r in replies]
+        means = {
+            name: np.average([r["arrays"][name].numpy() for r in replies], 0, weights)
+            for name in arrays
+        }
+        arrays = ArrayRecord({k: Array(v.astype(np.float32)) for k, v in means.items()})
+    return Result(arrays)
+
+
+def clipped() -> Strategy:
+    inner = FedAvg(fraction_evaluate=0.0)
+    return DifferentialPrivacyServerSideFixedClipping(inner, 0.01, 2.0, NUM_CLIENTS)
+
+
+@dataclass(frozen=True)
+class App:
+    """An app's client code, server code, initial model, metric and tolerance."""
+
+    train: Train
+    run: Callable[[Grid, ArrayRecord, bool], Result]
+    arrays: Callable[[], ArrayRecord]
+    worth: Callable[[Result], float]
+    within: float = 0.03
+
+
+def averaging() -> Strategy:
+    return FedAvg(fraction_evaluate=0.0)
+
+
+def plain_arrays() -> ArrayRecord:
+    return ArrayRecord(network().state_dict())
+
+
+def plain_accuracy(result: Result) -> float:
+    return state_dict_accuracy(result, network())
+
+
+APPS: dict[str, App] = {
+    "PyTorch": App(pytorch, with_strategy(averaging), plain_arrays, plain_accuracy),
+    "Lightning": App(
+        lightning,
+        with_strategy(averaging),
+        lambda: ArrayRecord(Module().state_dict()),
+        lambda result: state_dict_accuracy(result, Module()),
+    ),
+    "LoRA": App(
+        lora,
+        with_strategy(averaging),
+        lambda: ArrayRecord(Adapted().adapter()),
+        lambda result: state_dict_accuracy(result, Adapted()),
+    ),
+    "scikit-learn": App(
+        scikit_learn,
+        with_strategy(averaging),
+        lambda: ArrayRecord([np.zeros((10, 64)), np.zeros(10)]),
+        lambda result: float(classifier(result.arrays).score(X[1400:], Y[1400:])),
+    ),
+    "lists of arrays": App(
+        keras,
+        with_strategy(averaging),
+        lambda: ArrayRecord([v.numpy() for v in network(True).state_dict().values()]),
+        list_accuracy,
+    ),
+    "own start()": App(
+        pytorch,
+        with_strategy(lambda: Saving(fraction_evaluate=0.0)),
+        plain_arrays,
+        plain_accuracy,
+        within=INDIVIDUAL_TOLERANCE,
+    ),
+    "own aggregate_train()": App(
+        pytorch,
+        with_strategy(lambda: Counting(fraction_evaluate=0.0)),
+        plain_arrays,
+        plain_accuracy,
+        within=INDIVIDUAL_TOLERANCE,
+    ),
+    "own loop": App(pytorch, custom_loop, plain_arrays, plain_accuracy),
+    "SCAFFOLD": App(
+        scaffold,
+        with_strategy(lambda: Scaffold(fraction_evaluate=0.0)),
+        plain_arrays,
+        plain_accuracy,
+    ),
+    "personal layers": App(
+        personal,
+        with_strategy(averaging, personal=["2.*", "3.*"]),
+        plain_arrays,
+        client_accuracy,
+    ),
+    "differential privacy": App(
+        pytorch,
+        with_strategy(clipped, feedback="plain", uplink="*: topk(fraction=0.3)"),
+        plain_arrays,
+        plain_accuracy,
+        within=0.06,
+    ),
+}
+
+
+def check(app: App) -> None:
+    """Compare an app's metric with and without compression, and check the ledger."""
+    scores, sizes = [], []
+    for compressed in (False, True):
+        random.seed(1)
+        np.random.seed(1)  # noqa: NPY002  # Flower's DP noise uses this generator
+        grid = LoopbackGrid(client(app.train, compressed), NUM_CLIENTS)
+        with collect_ledgers() as ledgers:
+            scores.append(app.worth(app.run(grid, app.arrays(), compressed)))
+        sizes.append(grid.array_bytes_up + grid.array_bytes_down)
+    check_ledger(ledgers[0], counted=sizes[1], plain=sizes[0])
+    plain, compressed_score = scores
+    assert plain > 0.7
+    assert compressed_score >= plain - app.within, (
+        f"{compressed_score:.3f}, plain {plain:.3f}"
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", APPS)
+def test_compression_preserves_accuracy(name: str) -> None:
+    check(APPS[name])

@@ -1,0 +1,124 @@
+"""Tied weights have several names in a model's state dict, and are sent once."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+from flwr.app import Context, Message
+from flwr.serverapp.strategy import FedAvg, FedMedian
+
+from fl_lowrank.clients import CompressionMod
+from fl_lowrank.flower.internals import ClientAppCallable
+from fl_lowrank.strategies import Compressed
+from fl_lowrank.wire.requests import Request
+from tests.support.small_runs import (
+    NUM_NODES,
+    Arrays,
+    app_of,
+    partition_of,
+    record_of,
+    train,
+)
+
+SHAPE = (100, 20)
+NUM_ROUNDS = 4
+Step = Callable[[Arrays, int], Arrays]
+
+
+class OlderClients(CompressionMod):
+    """Makes some clients act like older releases, which do not support tied arrays."""
+
+    def __init__(self, partitions: Sequence[int] = ()) -> None:
+        super().__init__()
+        self.partitions = partitions
+
+    def _serve(
+        self,
+        message: Message,
+        context: Context,
+        call_next: ClientAppCallable,
+        request: Request,
+    ) -> Message:
+        if partition_of(context) in self.partitions:
+            request = replace(request, protocol_version=5)
+        return super()._serve(message, context, call_next, request)
+
+
+def moved(x: np.ndarray, partition: int, name: str = "embed") -> np.ndarray:
+    """Move halfway to an optimum that depends on the client and the array's name."""
+    rng = np.random.default_rng([partition, *name.encode()])
+    return x + 0.5 * (rng.normal(size=SHAPE).astype(np.float32) - x)
+
+
+def tied(arrays: Arrays, partition: int) -> Arrays:
+    embed = moved(arrays["embed"], partition)
+    return dict.fromkeys(arrays, embed)
+
+
+def untying(every: int = 1) -> Step:
+    """Return a step in which each ``every``-th client unties the arrays in round 3."""
+    rounds = Counter[int]()
+
+    def step(arrays: Arrays, partition: int) -> Arrays:
+        rounds[partition] += 1
+        if rounds[partition] < 3 or partition % every:
+            return tied(arrays, partition)
+        return {name: moved(x, partition, name) for name, x in arrays.items()}
+
+    return step
+
+
+def trained(
+    names: str, strategy: Compressed, step: Step = tied, older: Sequence[int] = ()
+) -> Arrays:
+    start = record_of(**{n: np.zeros(SHAPE, np.float32) for n in names.split()})
+    app = app_of(step, [OlderClients(older)])
+    result = train(strategy, app, arrays=start, num_rounds=NUM_ROUNDS)
+    return {name: a.numpy() for name, a in result.arrays.items()}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {},
+        {"downlink": True},
+        {"uplink": "identity()", "exact": "*"},
+        {"uplink": "*: topk(fraction=0.3)", "feedback": "ef21"},
+        {"inner": FedMedian(fraction_evaluate=0.0), "feedback": "plain"},
+    ],
+    ids=lambda settings: "-".join(settings) or "default",
+)
+def test_a_tied_array_costs_almost_no_bytes(settings: dict[str, Any]) -> None:
+    settings = {"inner": FedAvg(fraction_evaluate=0.0)} | settings
+    one, two = Compressed(**settings), Compressed(**settings)
+    expected, found = trained("embed", one), trained("embed head", two)
+    for name in ("embed", "head"):
+        np.testing.assert_allclose(found[name], expected["embed"], atol=1e-6)
+    for column in ("bytes_up", "bytes_down"):
+        sent, alone = (sum(r[column] for r in s.ledger.rounds()) for s in (two, one))
+        assert sent < 1.02 * alone + 100 * NUM_NODES * NUM_ROUNDS
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("feedback", ["ef", "ef21"])
+@pytest.mark.parametrize("make", [lambda: tied, untying, lambda: untying(2)])
+def test_tied_arrays_train_as_if_both_were_sent(
+    make: Callable[[], Step], feedback: str
+) -> None:
+    """This also holds if clients untie the arrays later, or run an older release."""
+
+    def found(*older: int) -> Arrays:
+        inner = FedAvg(fraction_evaluate=0.0)
+        strategy = Compressed(inner, "*: topk(fraction=0.2)", feedback)
+        return trained("embed head", strategy, make(), older)
+
+    expected = found(*range(NUM_NODES))
+    for older in ((), (1, 2)):
+        for name, x in found(*older).items():
+            np.testing.assert_allclose(x, expected[name], atol=1e-6)

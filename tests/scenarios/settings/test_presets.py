@@ -1,0 +1,81 @@
+"""`preset="compact"` sends fewer bytes on every front end, within its error target."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from flwr.serverapp.strategy import FedAvg
+
+from fl_lowrank.defaults import PRESETS
+from fl_lowrank.errors import SettingError
+from fl_lowrank.strategies import Compressed
+from simulations.config import Settings
+from simulations.strategy import build_strategy
+from tests.generated.app import App, ArraySpec
+from tests.generated.front_ends import run_app
+from tests.support.small_runs import app_of, record_of, train
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    "front_end", ["Compressed", "CompressedGrid", "legacy", "FedBuff"]
+)
+def test_the_compact_preset_sends_less_in_both_directions(front_end, tmp_path) -> None:
+    app = App((ArraySpec((200, 200)),), front_end, downlink="auto", num_rounds=4)
+    default, compact = (
+        run_app(replace(app, preset=name), tmp_path / name, compresses=True).ledger
+        for name in ("default", "compact")
+    )
+    for key in "bytes_up", "bytes_down":
+        assert 0 < compact.round(3)[key] < 0.8 * default.round(3)[key]
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("size", [1.0, 0.3, 4.0])
+def test_large_updates_do_not_make_the_compact_preset_costlier(size: float) -> None:
+    def count_bytes(preset: str) -> int:
+        rng = np.random.default_rng(0)
+
+        def step(arrays, partition):
+            return {"w": arrays["w"] + size * rng.standard_normal(20_000, "f")}
+
+        strategy = Compressed(FedAvg(fraction_evaluate=0.0), preset=preset)
+        model = record_of(w=rng.standard_normal(20_000, "f"))
+        train(strategy, app_of(step), arrays=model, num_rounds=2)
+        return sum(row["bytes_up"] for row in strategy.ledger.rounds())
+
+    assert count_bytes("compact") <= 1.02 * count_bytes("default")
+
+
+def test_simulations_take_a_preset() -> None:
+    strategy = build_strategy(Settings(preset="compact"))
+    assert (str(strategy.uplink.codec), str(strategy.downlink)) == PRESETS["compact"]
+
+
+def test_a_preset_can_be_assigned_and_an_unknown_one_is_rejected() -> None:
+    strategy = Compressed(FedAvg())
+    strategy.preset = "compact"
+    with pytest.raises(SettingError, match="or preset=\"compact\", found 'small'"):
+        strategy.preset = "small"
+    assert strategy.preset == "compact"
+    assert str(strategy.downlink) == PRESETS["compact"].downlink
+
+
+@pytest.mark.slow
+def test_the_error_target_holds_while_all_clients_refine_the_shared_step() -> None:
+    """Small, heavy-tailed updates set a step that is too coarse for the later ones."""
+    rng, rounds = np.random.default_rng(0), []
+
+    def step(arrays, partition):
+        rounds.append(partition)
+        noise = rng.standard_normal(40_000, "f")
+        is_first = rounds.count(partition) == 1
+        return {"w": arrays["w"] + (0.001 * noise**5 if is_first else 0.15 * noise)}
+
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), "waterfill(nmse=0.2)")
+    model = record_of(w=rng.standard_normal(40_000, "f"))
+    train(strategy, app_of(step), arrays=model, num_rounds=5)
+    assert "large-update" in {row["reason"] for row in strategy.ledger.arrays()}
+    assert max(row["nmse"] for row in strategy.ledger.rounds()[2:]) < 0.22

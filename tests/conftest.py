@@ -18,6 +18,9 @@ from pathlib import Path
 import hypothesis
 import pytest
 
+pytest.register_assert_rewrite("tests.support")
+pytest_plugins = ["tests.support.installed_wheel"]
+
 # Fixed examples and no deadline, so that only a change in the code can fail a test.
 examples = 100 if "CI" in os.environ else 30
 hypothesis.settings.register_profile(

@@ -6,16 +6,13 @@ A new module of `fl_lowrank` fails the test until it is added to `TIERS`.
 
 from __future__ import annotations
 
-import ast
 import re
 import subprocess
 import sys
-from functools import cache
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[1]
+from tests.support.sources import ROOT, imports, sources
 
 #: What a package may import besides the standard library and, relatively, itself.
 PACKAGES: dict[str, set[str]] = {
@@ -81,20 +78,6 @@ TIER = {name: number for number, names in enumerate(TIERS) for name in names}
 Import = tuple[str, str, int]  # what, level and line
 
 
-@cache
-def imports(source: str) -> list[tuple[int, str, int]]:
-    """Return the relative level, dotted name and line number of each import."""
-    found = []
-    for node in ast.walk(ast.parse(source)):
-        if isinstance(node, ast.Import):
-            found += [(0, alias.name, node.lineno) for alias in node.names]
-        elif isinstance(node, ast.ImportFrom):
-            start = f"{node.module}." if node.module else ""
-            names = [start + alias.name for alias in node.names]
-            found += [(node.level, name, node.lineno) for name in names]
-    return found
-
-
 def package_faults(package: str, where: str, source: str) -> list[str]:
     """Return one line for each import that the package's layer forbids."""
     allowed = PACKAGES[package] | sys.stdlib_module_names
@@ -145,10 +128,6 @@ def tier_faults(where: str, source: str) -> list[str]:
                 f"(tier {TIER[other]})"
             )
     return faults
-
-
-def sources(package: str) -> list[Path]:
-    return sorted((ROOT / package).rglob("*.py"))
 
 
 @pytest.mark.parametrize("package", PACKAGES)

@@ -21,9 +21,6 @@ import pytest
 
 from tests.other_flower import ROOT, site_packages
 from tests.support.examples import FOLDER
-from tests.test_wheel import strangers_python, wheel
-
-__all__ = ["strangers_python", "wheel"]  # fixtures
 
 
 def can_unshare() -> bool:

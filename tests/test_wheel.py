@@ -10,16 +10,14 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-import sysconfig
 import zipfile
-from importlib.metadata import distributions
 from pathlib import Path, PurePosixPath
 from textwrap import dedent
 
 import pytest
 
 from simulations.runner.superlink import CONNECTION, LocalSuperLink
-from tests.other_flower import ROOT, python_with, site_packages
+from tests.other_flower import ROOT
 from tests.support.compared_folders import read_files, write_app
 
 pytestmark = pytest.mark.slow
@@ -97,44 +95,6 @@ USER_APP = {
             out.write_text(json.dumps(found))
         """,
 }
-
-
-@pytest.fixture(scope="module")
-def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("wheel")
-    options = ["--wheel", "--no-isolation", "--outdir", str(folder), str(ROOT)]
-    subprocess.run([sys.executable, "-m", "build", *options], check=True)
-    (built,) = folder.glob("*.whl")
-    return built
-
-
-@pytest.fixture(scope="module")
-def strangers_python(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Create an environment with the wheel, which shares all other packages."""
-    folder = tmp_path_factory.mktemp("environment")
-    subprocess.run(
-        [sys.executable, "-m", "venv", "--without-pip", str(folder)], check=True
-    )
-    python = folder / "bin" / "python"
-    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
-    install = ["--python", str(python), "install", "--quiet", "--no-deps", "--no-index"]
-    subprocess.run([*pip, *install, str(wheel)], check=True)
-    newest = python_with("newest")
-    dependencies = [Path(sysconfig.get_path("purelib"))]
-    if newest is not None:
-        dependencies.insert(0, site_packages(newest.parents[1]))
-    # Python does not process .pth files in the folders that a .pth file lists, so the
-    # editable install of the repository stays invisible.
-    lines = "".join(f"{path}\n" for path in dependencies)
-    (site_packages(folder) / "dependencies.pth").write_text(lines)
-    # Flower starts its helpers by name.
-    flower = next(iter(distributions(name="flwr", path=list(map(str, dependencies)))))
-    for command in flower.entry_points:
-        call = f"from {command.module} import {command.attr}; {command.attr}()"
-        script = folder / "bin" / command.name
-        script.write_text(f"#!{python}\n{call}\n")
-        script.chmod(0o755)
-    return python
 
 
 def test_wheel_has_one_package_that_contains_clients_and_strategies(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import secrets
 import sys
-import time
 from dataclasses import replace
 
 import numpy as np
@@ -14,15 +13,12 @@ import torch
 from flwr.app import (
     Array,
     ArrayRecord,
-    ConfigRecord,
     Context,
     Message,
-    MetricRecord,
-    RecordDict,
 )
 
 from fl_lowrank import ModelCodec
-from fl_lowrank.clients import CompressionMod, request_mod
+from fl_lowrank.clients import request_mod
 from fl_lowrank.clients.storage import client_key, default
 from fl_lowrank.feedback_state.client import (
     ClientState,
@@ -32,86 +28,24 @@ from fl_lowrank.feedback_state.client import (
 from fl_lowrank.flower.internals import ErrorCode
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.rng import Rng
-from fl_lowrank.tools.testing.transport import (
-    acting_as_client,
-    become_server,
-    set_metadata,
-)
 from fl_lowrank.wire.requests import (
     EVALUATE,
     HELLO,
     REQUEST_KEY,
-    STYPE,
-    TRAIN,
-    Reply,
-    Request,
 )
 from tests.support.client_states import is_pending, save, to_bytes
+from tests.support.mod_requests import (
+    BEFORE,
+    FID,
+    STEP,
+    Client,
+    message,
+    reply_in,
+    request,
+)
 from tests.support.small_runs import logged
 
-FID = bytes(range(16))
-BEFORE = np.linspace(0, 1, 64, dtype=np.float32)
-STEP = np.linspace(1, 2, 64, dtype=np.float32)
 LAYOUT = layout_of({"w": torch.zeros(64)})
-NODE, RUN = 7, 1
-
-
-def request(**changes: object) -> Request:
-    plain = Request(
-        purpose=TRAIN,
-        run_id=FID,
-        generation=1,
-        request_id=(1, 1),
-        applied=0,
-        seed=5,
-        learning_rate=0.5,
-        deadline=time.time() + 100.0,
-        codec="identity()",
-        feedback="ef",
-    )
-    return replace(plain, **changes)
-
-
-def message(data: bytes | None, config: dict[str, object] | None = None) -> Message:
-    become_server(RUN)
-    content = RecordDict({"arrays": ArrayRecord({"w": Array(BEFORE)})})
-    values = dict(config or {}) | ({} if data is None else {REQUEST_KEY: data})
-    if values:
-        content["config" if config else REQUEST_KEY] = ConfigRecord(values)
-    result = Message(content, dst_node_id=NODE, message_type="train")
-    set_metadata(result, message_id="m")
-    return result
-
-
-class Client:
-    """A minimal app behind the mod, with its Context."""
-
-    def __init__(self, partition: int | None = 3) -> None:
-        config = {} if partition is None else {"partition-id": partition}
-        self.context = Context(RUN, NODE, config, RecordDict(), {})
-        self.mod = CompressionMod()
-        self.saw: list[list[str]] = []
-
-    def app(self, message: Message, context: Context) -> Message:
-        del context
-        self.saw.append([f"{k}.{n}" for k, r in message.content.items() for n in r])
-        arrays = ArrayRecord({"w": Array(BEFORE + STEP)})
-        content = {"arrays": arrays, "metrics": MetricRecord({"num-examples": 10})}
-        return Message(RecordDict(content), reply_to=message)
-
-    def answer(self, asked: Message) -> Message:
-        with acting_as_client(RUN, NODE):
-            return self.mod(asked, self.context, self.app)
-
-    def serve(self, **changes: object) -> Message:
-        return self.answer(message(request(**changes).pack()))
-
-
-def reply_in(answer: Message) -> Reply:
-    (array,) = answer.content["arrays"].values()
-    assert (array.stype, array.dtype) == (STYPE, "uint8")
-    assert array.shape == (len(array.data),)
-    return Reply.unpack(array.data)
 
 
 def test_update_is_weighted_by_examples_and_divided_by_the_scale() -> None:

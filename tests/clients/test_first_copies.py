@@ -24,9 +24,9 @@ from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.requests import EVALUATE, TRAIN
-from tests.clients.test_compression import FID, reply_in
-from tests.clients.test_downlink import NO_EXACT, DownlinkClient
 from tests.support import legacy_runs as legacy
+from tests.support.downlink_client import NO_EXACT, DownlinkClient
+from tests.support.mod_requests import FID, reply_in
 from tests.support.small_runs import app_of
 
 FROZEN, NOISE = np.random.default_rng(0).standard_normal((2, 512, 32), np.float32)

@@ -18,7 +18,7 @@ from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
 from fl_lowrank.plan.uplink import TrainedArrays, UplinkPlanner, UplinkSettings
 from fl_lowrank.protocol_versions import NEWEST, PLANS, TIED
 from fl_lowrank.wire.requests import TRAIN, Request
-from tests.fl_lowrank.plan.test_findings import noise
+from tests.support.random_arrays import noise
 
 REQUEST = Request(
     TRAIN,

@@ -9,7 +9,7 @@ from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordD
 
 from fl_lowrank import ModelCodec
 from fl_lowrank.model.codec import layout_of
-from tests.clients.test_compression import Client, message, reply_in, request
+from tests.support.mod_requests import Client, message, reply_in, request
 
 MASK = np.eye(8, dtype=np.float32)
 COUNT = np.array(3)

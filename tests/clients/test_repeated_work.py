@@ -15,8 +15,8 @@ from fl_lowrank.downlink import reference_model
 from fl_lowrank.protocol_versions import NEWEST
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.requests import EVALUATE
-from tests.clients.test_compression import FID, Client, reply_in
-from tests.clients.test_downlink import CHAIN, LAYOUT, SECOND, DownlinkClient
+from tests.support.downlink_client import CHAIN, LAYOUT, SECOND, DownlinkClient
+from tests.support.mod_requests import FID, Client, reply_in
 from tests.support.small_runs import logged
 
 

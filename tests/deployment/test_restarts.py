@@ -19,7 +19,7 @@ from tests.deployment import restarting
 from tests.deployment.federation import REPOSITORY, Federation
 from tests.deployment.node import TIMEOUT_SECONDS, wait_for
 from tests.deployment.restarting import NUM_CLIENTS, NUM_ROUNDS
-from tests.legacy.test_entry_points import started
+from tests.support.legacy_entry_points import started
 
 pytestmark = pytest.mark.timeout(1800)
 

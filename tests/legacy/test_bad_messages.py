@@ -28,10 +28,10 @@ from fl_lowrank.legacy import wire
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import RandomFaults
 from fl_lowrank.wire.requests import REQUEST_KEY
-from tests.legacy.test_entry_points import run_server_app
-from tests.strategies.aggregation.test_inbox import ATTACKS, put
 from tests.support import legacy_programs as programs
 from tests.support import small_runs as message_api
+from tests.support.invalid_replies import ATTACKS, put
+from tests.support.legacy_entry_points import run_server_app
 from tests.support.legacy_runs import (
     Counting,
     Quadratic,

@@ -15,7 +15,7 @@ from flwr.server.workflow import DefaultWorkflow
 from fl_lowrank.clients import CompressedClient, CompressionMod
 from fl_lowrank.errors import SettingError
 from fl_lowrank.strategies import Compressed
-from tests.legacy.test_entry_points import run_server_app
+from tests.support.legacy_entry_points import run_server_app
 from tests.support.legacy_programs import client_fn, plain_client_fn
 from tests.support.legacy_runs import NUM_CLIENTS, Counting, Quadratic
 

@@ -4,32 +4,26 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
-import sys
-from contextlib import ExitStack, contextmanager
-from pathlib import Path
+from contextlib import ExitStack
 
 import numpy as np
 import pytest
-from flwr.app import Context, RecordDict
+from flwr.app import Context
 from flwr.client.mod import fixedclipping_mod, secaggplus_mod
 from flwr.clientapp import ClientApp
-from flwr.common import parameters_to_ndarrays
-from flwr.server import LegacyContext, ServerAppComponents, ServerConfig
 from flwr.server.strategy import DifferentialPrivacyClientSideFixedClipping
 from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
 from flwr.server.workflow.default_workflows import default_fit_workflow
-from flwr.serverapp import ServerApp
 
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.errors import SettingError
 from fl_lowrank.strategies import Compressed, CompressedGrid
-from fl_lowrank.tools.testing import LoopbackGrid
 from simulations.runner.local import answers, free_port
 from simulations.runner.superlink import CONNECTION, LocalSuperLink
 from tests.deployment.federation import Federation
 from tests.deployment.node import wait_for
 from tests.support import legacy_programs as programs
+from tests.support.legacy_entry_points import ROOT, run_server_app, started
 from tests.support.legacy_runs import (
     NUM_CLIENTS,
     distance,
@@ -40,7 +34,6 @@ from tests.support.legacy_runs import (
     wrapped,
 )
 
-ROOT = Path(__file__).parents[2]
 APPS = {
     "wrapper": programs.wrapping_app,
     "mod": programs.modded_app,
@@ -65,20 +58,6 @@ path = "{path}"
 num-clients = {num_clients}
 num-rounds = {num_rounds}
 """
-
-
-def run_server_app(strategy, app, num_rounds=3, workflow=None, **options):
-    """Run ``server_fn``, or a workflow, on a loopback grid; return the last model."""
-    models = []
-    strategy.inner.evaluate = lambda _, parameters: models.append(parameters)
-    grid, config = LoopbackGrid(app, NUM_CLIENTS, **options), ServerConfig(num_rounds)
-    if workflow is None:
-        components = ServerAppComponents(strategy=strategy, config=config)
-        grid.run_app(ServerApp(server_fn=lambda context: components))
-    else:
-        context = Context(grid.run.run_id, 1, {}, RecordDict(), {})
-        workflow(grid, LegacyContext(context, config, strategy))
-    return parameters_to_ndarrays(models[-1])
 
 
 def top_k_strategy():
@@ -177,19 +156,6 @@ def test_secure_aggregation_is_rejected_at_once():
 def importable_tests(monkeypatch):
     """Let subprocesses import from the repository, whatever their working directory."""
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
-
-
-@contextmanager
-def started(log: Path, *arguments, cwd=ROOT):
-    """Run Python with its output in a file; kill it if the block ends first."""
-    with log.open("ab") as file:
-        command = [sys.executable, *map(str, arguments)]
-        process = subprocess.Popen(command, cwd=cwd, stdout=file, stderr=file)
-    try:
-        yield process
-    finally:
-        process.kill()
-        process.wait()
 
 
 def run_over_grpc(log, server, clients, port, cwd=ROOT):

@@ -15,7 +15,7 @@ from flwr.server import SimpleClientManager
 from fl_lowrank.clients import CompressedClient, CompressionMod
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.wire.requests import OFFERED_KEY
-from tests.legacy.test_entry_points import run_server_app
+from tests.support.legacy_entry_points import run_server_app
 from tests.support.legacy_runs import (
     Counting,
     LocalProxy,

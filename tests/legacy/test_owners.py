@@ -14,12 +14,12 @@ from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.legacy import wire
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.wire.requests import REQUEST_KEY
-from tests.legacy.test_entry_points import run_server_app
-from tests.strategies.messaging.test_owners import Choosing, Logging, describe
-from tests.strategies.messaging.test_restarts import WEIGHTS
 from tests.support import legacy_runs as legacy
 from tests.support.downlink_runs import downlink_of
+from tests.support.fleet import WEIGHTS
+from tests.support.legacy_entry_points import run_server_app
 from tests.support.legacy_programs import modded_app
+from tests.support.owners import Choosing, Logging, describe
 
 
 @pytest.mark.parametrize("case", ["named", "unnamed", "folder", "large", "other site"])

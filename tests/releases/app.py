@@ -229,3 +229,8 @@ APIS = {
     "message": (start_clients, run_server),
     "legacy": (start_legacy_clients, run_legacy_server),
 }
+
+
+def distance(a: Model, b: Model) -> float:
+    assert [(n, x.shape) for n, x in a.items()] == [(n, x.shape) for n, x in b.items()]
+    return float(np.sqrt(sum(np.sum((a[name] - b[name]) ** 2) for name in a)))

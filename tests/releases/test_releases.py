@@ -13,7 +13,13 @@ import numpy as np
 import pytest
 
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
-from tests.releases.app import NUM_CLIENTS, Model, initial_model, train_uncompressed
+from tests.releases.app import (
+    NUM_CLIENTS,
+    Model,
+    distance,
+    initial_model,
+    train_uncompressed,
+)
 from tests.releases.peers import OldPeer, Outcome, Peer, start_release, train
 
 pytestmark = pytest.mark.slow
@@ -42,11 +48,6 @@ LOSSY = {
     "ef21": {"uplink": f"{TOPK} >> natural()", "feedback": "ef21", "downlink": None},
 }
 TODAY = Peer()
-
-
-def distance(a: Model, b: Model) -> float:
-    assert [(n, x.shape) for n, x in a.items()] == [(n, x.shape) for n, x in b.items()]
-    return float(np.sqrt(sum(np.sum((a[name] - b[name]) ** 2) for name in a)))
 
 
 @cache

@@ -28,8 +28,8 @@ from fl_lowrank.strategies.moments import MomentAverage
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.faults import RandomFaults
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
-from tests.scenarios.runs.test_upgrades import FirstRelease
 from tests.support import moments_runs as federation
+from tests.support.older_clients import FirstRelease
 from tests.support.small_runs import (
     Overriding,
     changing,

@@ -13,8 +13,8 @@ from fl_lowrank.clients import CompressionMod, ContextHome, FileHome
 from fl_lowrank.clients.storage import choose, default
 from fl_lowrank.clients.storage.simulation_folder import Scratch
 from fl_lowrank.errors import SettingError
-from tests.clients.test_compression import Client, message, request
 from tests.support.client_states import FID, FULL, context, save
+from tests.support.mod_requests import Client, message, request
 
 SMALL, LARGE = 1_000_000, 1_000_001
 

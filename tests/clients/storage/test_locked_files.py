@@ -13,7 +13,8 @@ from flwr.app import Context, Message
 
 from fl_lowrank.clients import CompressionMod, FileHome
 from fl_lowrank.feedback_state.client import ClientState
-from tests.clients.test_compression import (
+from tests.support.client_states import FULL, assert_same, is_pending
+from tests.support.mod_requests import (
     FID,
     STEP,
     Client,
@@ -21,7 +22,6 @@ from tests.clients.test_compression import (
     reply_in,
     request,
 )
-from tests.support.client_states import FULL, assert_same, is_pending
 from tests.support.state_writers import (
     NUM_KILLS,
     NUM_PROCESSES,

@@ -21,7 +21,7 @@ from fl_lowrank.codecs.planning import PATIENCE
 from fl_lowrank.codecs.symbols import encode_symbols
 from fl_lowrank.codecs.tables import INT64_MAX, INT64_MIN
 from fl_lowrank.errors import WireError
-from tests.fl_lowrank.codecs.test_packed_symbols import integers
+from tests.support.symbols import integers
 
 
 def decaying_rows(num_rows: int, length: int) -> torch.Tensor:

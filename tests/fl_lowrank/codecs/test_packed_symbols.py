@@ -23,13 +23,9 @@ from fl_lowrank.codecs.packed_symbols import (
 from fl_lowrank.codecs.symbols import encode_symbols
 from fl_lowrank.codecs.tables import INT64_MAX, INT64_MIN
 from fl_lowrank.errors import WireError
-from tests.fl_lowrank.codecs.test_symbols import EIGHT_BIT_STREAMS
+from tests.support.symbols import EIGHT_BIT_STREAMS, integers
 
 COUNT = 200_000
-
-
-def integers(found: PackedSymbols | torch.Tensor) -> torch.Tensor:
-    return found if isinstance(found, torch.Tensor) else found.integers()
 
 
 @pytest.mark.sampled

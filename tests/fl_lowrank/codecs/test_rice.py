@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 
 from fl_lowrank.codecs.rice import MAX_BITS, decode_rice, encode_rice
 from fl_lowrank.errors import InputError, WireError
-from tests.fl_lowrank.codecs.conftest import Mutate
 
 
 @given(st.lists(st.integers(0, 2**12), max_size=60), st.integers(0, 27))
@@ -84,7 +83,7 @@ def test_malformed_bytes_are_rejected(data: bytes, count: int) -> None:
         decode_rice(data, count)
 
 
-def test_corrupted_bytes_decode_or_raise_wire_error(mutations: Mutate) -> None:
+def test_corrupted_bytes_decode_or_raise_wire_error(mutations) -> None:
     draws = np.random.default_rng(1)
     data = encode_rice(torch.from_numpy(draws.geometric(0.01, 50)))
     num_rejected = 0

@@ -21,6 +21,7 @@ from fl_lowrank.plan.findings import (
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.plan.uplink import TrainedArrays, UplinkPlanner, UplinkSettings
 from fl_lowrank.wire.requests import TRAIN, Request
+from tests.support.random_arrays import noise
 
 Model = dict[str, np.ndarray]
 
@@ -53,11 +54,6 @@ def average_with_others(step: int, sent: np.ndarray, trained: np.ndarray) -> np.
     """Average with three other clients, whose updates are random noise."""
     others = noise(1000 + step, sent.shape, float(np.std(trained - sent)) / 2)
     return (0.75 * sent + 0.25 * trained + others).astype(sent.dtype)
-
-
-def noise(step: int, shape: tuple[int, ...], size: float = 1.0) -> np.ndarray:
-    drawn = np.random.default_rng(step).normal(size=shape) * size
-    return drawn.astype(np.float32)
 
 
 def test_trained_weights_are_not_recomputed() -> None:

@@ -14,7 +14,7 @@ from fl_lowrank.plan.facts import ArrayFacts, Patterns
 from fl_lowrank.plan.rules import Mode, Reason
 from fl_lowrank.plan.uplink import TrainedArrays, UplinkPlanner, UplinkSettings
 from fl_lowrank.sampling import Arrays, sample_entries
-from tests.fl_lowrank.plan.test_findings import noise
+from tests.support.random_arrays import noise
 
 
 def lossless_reasons(sent: Arrays, trained: Arrays) -> dict[str, str]:

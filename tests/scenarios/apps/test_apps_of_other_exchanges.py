@@ -17,7 +17,7 @@ from sklearn.datasets import load_diabetes
 from torch import nn
 
 from fl_lowrank.strategies import CompressedGrid
-from tests.scenarios.apps.test_apps import (
+from tests.support.digit_apps import (
     NUM_CLIENTS,
     NUM_ROUNDS,
     PARTS,

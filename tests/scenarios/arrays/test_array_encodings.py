@@ -14,11 +14,11 @@ from flwr.serverapp.strategy import FedAvg, Result
 from fl_lowrank.strategies import Compressed, CompressedGrid, Moments
 from fl_lowrank.strategies.ledger import Ledger
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.scenarios.faults.test_mistakes import OwnLoop
 from tests.support import moments_runs as moments_federation
 from tests.support.small_runs import (
     LR,
     NUM_NODES,
+    OwnLoop,
     distance,
     initial_arrays,
     quadratic_app,

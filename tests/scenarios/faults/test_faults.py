@@ -32,6 +32,7 @@ from fl_lowrank.tools.testing import (
 )
 from fl_lowrank.wire.requests import Reply
 from tests.support.downlink_runs import DOWNLINK, check_references
+from tests.support.random_faults import ALL_FAULTS, NETWORK_FAULTS
 from tests.support.small_runs import (
     logged,
     quadratic_app,
@@ -40,20 +41,6 @@ from tests.support.small_runs import (
 )
 
 CLIENTS = {0, 1, 2}
-#: Random faults in which no client loses its state.
-NETWORK_FAULTS = RandomFaults(
-    seed=0,
-    lose_request=0.1,
-    lose_reply=0.1,
-    duplicate_request=0.2,
-    duplicate_reply=0.2,
-    delay=0.15,
-    crash_before_save=0.05,
-    offline=0.02,
-    damage_reply=0.05,
-    begin=2,
-)
-ALL_FAULTS = replace(NETWORK_FAULTS, crash_after_reply=0.1, lose_memory=0.05)
 METHODS = [
     ("ef", "sum"),
     ("ef21", "sum"),

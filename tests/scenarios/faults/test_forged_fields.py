@@ -30,7 +30,7 @@ from fl_lowrank.wire.framing import DTYPES
 from fl_lowrank.wire.manifest import Manifest, Record
 from fl_lowrank.wire.payloads import TensorLayout
 from fl_lowrank.wire.requests import REQUEST_KEY, Reply, Request, UpdateNorms
-from tests.strategies.aggregation.test_inbox import encoded, on_reply
+from tests.support.invalid_replies import encoded, on_reply
 from tests.support.small_runs import app_of, logged, partition_of, record_of, train
 
 NUM_NODES, NUM_ROUNDS = 3, 3

@@ -9,9 +9,8 @@ import pytest
 from fl_lowrank.compat.compressors import downgrade_downlink_spec
 from fl_lowrank.errors import ProtocolError
 from fl_lowrank.protocol_versions import FIRST, PLANS, TIED, WATERFILL
-from tests.releases.app import Model, train_uncompressed
+from tests.releases.app import Model, distance, train_uncompressed
 from tests.releases.peers import Peer, start_release, train
-from tests.releases.test_releases import distance
 from tests.support.downlink_network import Network, train_model
 
 #: Each new compressor, and an older one of the same rate.

@@ -16,7 +16,6 @@ import fl_lowrank.strategies.nodes.registry
 from fl_lowrank.clients import ContextHome, FileHome
 from fl_lowrank.downlink.reference_model import apply_delta
 from fl_lowrank.tools.testing import LOST, Fault, Faults, ScriptedFaults, late
-from tests.scenarios.faults.test_faults import ALL_FAULTS
 from tests.support.downlink_runs import (
     ALL_DELTAS,
     ALL_UNCOMPRESSED,
@@ -27,6 +26,7 @@ from tests.support.downlink_runs import (
     inner,
     train_rounds,
 )
+from tests.support.random_faults import ALL_FAULTS
 from tests.support.small_runs import (
     NUM_NODES,
     partition_of,

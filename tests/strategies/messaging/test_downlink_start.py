@@ -8,7 +8,6 @@ from flwr.app import Array, ArrayRecord
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.tools.testing import Faults, LoopbackGrid, RandomFaults
-from tests.scenarios.runs.test_upgrades import FirstRelease
 from tests.support.downlink_runs import (
     RecordingGrid,
     check_references,
@@ -17,6 +16,7 @@ from tests.support.downlink_runs import (
     inner,
     read_reference,
 )
+from tests.support.older_clients import FirstRelease
 from tests.support.small_runs import NUM_NODES, quadratic_app, train
 
 DOWNLINK = "ecsq(nmse=0.2)"

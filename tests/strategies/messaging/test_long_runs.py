@@ -13,9 +13,9 @@ from fl_lowrank.downlink.delivery import MAX_ENCODINGS
 from fl_lowrank.downlink.store import MAX_BYTES_VARIABLE
 from fl_lowrank.strategies import CompressedGrid
 from fl_lowrank.tools.testing import LOST, Fault, Faults, LoopbackGrid
-from tests.strategies.messaging.test_owners import describe, shrink
-from tests.strategies.messaging.test_restarts import WEIGHTS, Fleet, create_messages
 from tests.support.downlink_runs import broadcast_in
+from tests.support.fleet import WEIGHTS, Fleet, create_messages
+from tests.support.owners import describe, shrink
 from tests.support.small_runs import app_of, logged, record_of
 
 

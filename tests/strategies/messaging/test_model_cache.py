@@ -10,7 +10,7 @@ from flwr.serverapp.strategy import FedAvg, Result
 
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.strategies.messaging.test_restarts import WEIGHTS, Fleet, forget_state
+from tests.support.fleet import WEIGHTS, Fleet, forget_state
 from tests.support.small_runs import (
     NUM_NODES,
     initial_arrays,

@@ -11,27 +11,17 @@ import pytest
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients import CompressionMod
-from fl_lowrank.downlink.message import Broadcast
-from fl_lowrank.downlink.reference_model import ZERO_MODEL
 from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
 from fl_lowrank.strategies.nodes import registry
 from fl_lowrank.strategies.nodes.waiting import ForwardingGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import PROOF_KEY, REQUEST_KEY
-from tests.strategies.messaging.test_restarts import WEIGHTS, create_messages
 from tests.support.downlink_runs import broadcast_in, downlink_of
+from tests.support.fleet import WEIGHTS, create_messages
+from tests.support.owners import Choosing, Logging, describe, shrink
 from tests.support.small_runs import app_of, logged, record_of, record_requests
 
 OLD, NEW, THIRD = 10, 11, 12
-
-
-def shrink(arrays, client):
-    return {"w": 0.99 * arrays["w"]}
-
-
-def describe(sent: Broadcast) -> str:
-    is_first = sent.is_uncompressed or any(x.before == ZERO_MODEL for x in sent.links)
-    return "first" if is_first else "delta"
 
 
 class Namesakes(LoopbackGrid):
@@ -203,15 +193,6 @@ def test_registration_is_off_or_the_log_says_why(tmp_path, monkeypatch, is_deplo
         train(grid, OLD, 2)
     assert set(grid.ledger.clients) == {f"node-{OLD}" if is_deployed else "partition-0"}
     assert sum("registration=False" in line for line in lines) == (not is_deployed)
-
-
-class Logging(LoopbackGrid):
-    """A Grid of the app that lists the nodes as its base class does."""
-
-
-class Choosing(LoopbackGrid):
-    def get_node_ids(self):
-        return self.node_ids[:3]
 
 
 @pytest.mark.parametrize("front_end", ["strategy", "wrapped", "fedbuff"])

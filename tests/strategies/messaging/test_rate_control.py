@@ -25,7 +25,7 @@ from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.strategies.ledger import Ledger
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import Reply
-from tests.scenarios.runs.test_upgrades import FirstRelease, ThirdRelease
+from tests.support.older_clients import FirstRelease, ThirdRelease
 from tests.support.small_runs import (
     Killed,
     app_of,

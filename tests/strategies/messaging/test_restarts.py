@@ -3,51 +3,25 @@
 from __future__ import annotations
 
 import shutil
-from collections import Counter
 
 import numpy as np
 import pytest
-from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
-from fl_lowrank.clients import CompressedClient, CompressionMod, FileHome
+from fl_lowrank.clients import CompressedClient, FileHome
 from fl_lowrank.downlink import reference_model
 from fl_lowrank.downlink.store import MAX_BYTES_VARIABLE
 from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
 from fl_lowrank.tools.testing import Fault, LoopbackGrid, ScriptedFaults, late
 from fl_lowrank.wire.refusals import Refusal, read_refusal
 from tests.support import legacy_runs as legacy
-from tests.support.downlink_runs import broadcast_in
+from tests.support.fleet import WEIGHTS, Fleet, create_messages, forget_state
 from tests.support.small_runs import (
     app_of,
     logged,
-    partition_of,
     record_of,
     record_requests,
 )
-
-WEIGHTS = legacy.initial_model()[0]
-
-
-class Fleet(LoopbackGrid):
-    """Counts the calls of the app, and records the broadcasts to client 0."""
-
-    def __init__(self, num_nodes=3, outer_mods=()):
-        self.calls = Counter()
-        self.broadcasts = []
-        self.diverges = False
-        mods = [self.record, *outer_mods, CompressionMod()]
-        super().__init__(app_of(self.step, mods), num_nodes)
-
-    def step(self, arrays, client):
-        self.calls[client] += 1
-        change = 0.05 * (legacy.target_of(client)[0] - arrays["w"])
-        return {"w": arrays["w"] + (np.nan * change if self.diverges else change)}
-
-    def record(self, message, context, call_next):
-        if partition_of(context) == 0 and (sent := broadcast_in(message)):
-            self.broadcasts.append(sent)
-        return call_next(message, context)
 
 
 class Polling:
@@ -60,19 +34,6 @@ class Polling:
     def send_and_receive(self, messages, timeout=None):
         ids = self.grid.push_messages(list(messages))
         return [reply for id_ in ids for reply in self.grid.pull_messages([id_])]
-
-
-def create_messages(nodes, round_):
-    arrays = record_of(w=WEIGHTS + 0.01 * round_ * WEIGHTS[::-1])
-    config = ConfigRecord({"server-round": round_})
-    content = RecordDict({"arrays": arrays, "config": config})
-    return [Message(content, node, "train") for node in nodes]
-
-
-def forget_state(message, context, call_next):
-    if partition_of(context) == 0:
-        context.state = RecordDict()
-    return call_next(message, context)
 
 
 @pytest.mark.parametrize("front_end", ["strategy", "grid", "polling", "fedbuff"])

@@ -6,28 +6,13 @@ from itertools import pairwise
 
 import pytest
 import torch
-from torch import Tensor
 
 import fl_lowrank as fll
 from fl_lowrank import Contractive, Exact, PowerSgd, Rsvd, Svd
 from fl_lowrank.numerics.linalg import orthonormal
 from fl_lowrank.types import Compressor, State
 from tests.support.compressing import encode, error, moments, send
-
-METHODS = (Svd(4), Rsvd(4), PowerSgd(4))
-
-
-def spectrum(values: Tensor, m: int, n: int, key: int = 0) -> Tensor:
-    """Return a random m x n matrix with these singular values."""
-    r = len(values)
-    rng = fll.rng.stream(30, key)
-    u = orthonormal(rng.child("u").normal(m, r).to(torch.float64))
-    v = orthonormal(rng.child("v").normal(n, r).to(torch.float64))
-    return (u * values) @ v.T
-
-
-def harmonic(m: int, n: int) -> Tensor:
-    return spectrum(1.0 / torch.arange(1, min(m, n) + 1, dtype=torch.float64), m, n)
+from tests.support.matrices import METHODS, harmonic, spectrum
 
 
 @pytest.mark.parametrize("shape", [(32, 32), (20, 48), (48, 20), (200, 9), (9, 200)])

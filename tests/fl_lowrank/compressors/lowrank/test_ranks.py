@@ -29,7 +29,6 @@ from fl_lowrank.compressors.lowrank.ranks import Ranked
 from fl_lowrank.errors import SpecError
 from fl_lowrank.rng import Rng
 from fl_lowrank.types import Compressor, Guarantee, Payload, Shape, State
-from tests.fl_lowrank.compressors.lowrank.test_matrices import harmonic, spectrum
 from tests.support.compressing import (
     count_values,
     encode,
@@ -37,6 +36,7 @@ from tests.support.compressing import (
     moments,
     send,
 )
+from tests.support.matrices import harmonic, spectrum
 
 SHAPES: list[Shape] = [(64, 48), (30, 100), (100, 30), (16, 3, 5, 5), (960,)]
 

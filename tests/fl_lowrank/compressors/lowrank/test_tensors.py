@@ -15,8 +15,8 @@ from fl_lowrank.compressors.lowrank.tensor_format import TensorFormat
 from fl_lowrank.compressors.lowrank.tucker import TUCKER
 from fl_lowrank.numerics.linalg import orthonormal
 from fl_lowrank.types import Coding, Field, Payload, Shape
-from tests.fl_lowrank.compressors.lowrank.test_matrices import METHODS, harmonic
 from tests.support.compressing import count_values, encode, error, send
+from tests.support.matrices import METHODS, harmonic
 
 FORMATS: list[type[TensorFormat]] = [Tucker, TensorTrain]
 SHAPES: list[Shape] = [(16, 8, 3, 3), (40, 24), (24, 40), (960,), (7, 11, 13)]

@@ -15,8 +15,8 @@ from fl_lowrank.compressors.lowrank.random_projection import PROJECTED, hartley
 from fl_lowrank.errors import InputError, WireError
 from fl_lowrank.types import Coding, Field, Payload, Shape
 from fl_lowrank.wire import payloads
-from tests.fl_lowrank.compressors.lowrank.test_matrices import harmonic, spectrum
 from tests.support.compressing import encode, moments, send
+from tests.support.matrices import harmonic, spectrum
 
 SHAPES: list[Shape] = [(20, 48), (48, 20), (31, 31), (97,), (6, 2, 3, 3)]
 

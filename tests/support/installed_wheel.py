@@ -1,0 +1,51 @@
+"""Build the wheel, and install it in an environment without the clone."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import sysconfig
+from importlib.metadata import distributions
+from pathlib import Path
+
+import pytest
+
+from tests.other_flower import ROOT, python_with, site_packages
+
+
+@pytest.fixture(scope="session")
+def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("wheel")
+    options = ["--wheel", "--no-isolation", "--outdir", str(folder), str(ROOT)]
+    subprocess.run([sys.executable, "-m", "build", *options], check=True)
+    (built,) = folder.glob("*.whl")
+    return built
+
+
+@pytest.fixture(scope="session")
+def strangers_python(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Create an environment with the wheel, which shares all other packages."""
+    folder = tmp_path_factory.mktemp("environment")
+    subprocess.run(
+        [sys.executable, "-m", "venv", "--without-pip", str(folder)], check=True
+    )
+    python = folder / "bin" / "python"
+    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
+    install = ["--python", str(python), "install", "--quiet", "--no-deps", "--no-index"]
+    subprocess.run([*pip, *install, str(wheel)], check=True)
+    newest = python_with("newest")
+    dependencies = [Path(sysconfig.get_path("purelib"))]
+    if newest is not None:
+        dependencies.insert(0, site_packages(newest.parents[1]))
+    # Python does not process .pth files in the folders that a .pth file lists, so the
+    # editable install of the repository stays invisible.
+    lines = "".join(f"{path}\n" for path in dependencies)
+    (site_packages(folder) / "dependencies.pth").write_text(lines)
+    # Flower starts its helpers by name.
+    flower = next(iter(distributions(name="flwr", path=list(map(str, dependencies)))))
+    for command in flower.entry_points:
+        call = f"from {command.module} import {command.attr}; {command.attr}()"
+        script = folder / "bin" / command.name
+        script.write_text(f"#!{python}\n{call}\n")
+        script.chmod(0o755)
+    return python

@@ -95,6 +95,17 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
             pytest.skip("needs a CUDA device")
 
 
+@pytest.fixture(params=["usual shards", "tiny shards"])
+def both_shard_sizes(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Run a test a second time, with every array in a shard of its own."""
+    from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
+
+    if request.param == "tiny shards":
+        monkeypatch.setenv(SHARD_BYTES_VARIABLE, "16")
+
+
 @pytest.fixture(scope="module", autouse=True)
 def _freeze_existing_objects() -> None:
     """Exclude the tests and the imported modules from garbage collection.

@@ -123,6 +123,7 @@ def rotated(num_rounds: int) -> np.ndarray:
 @pytest.mark.sampled
 @pytest.mark.parametrize("make", [FedAvg, FedMedian])
 @pytest.mark.parametrize("downlink", [None, "topk(fraction=0.05)"])
+@pytest.mark.usefixtures("both_shard_sizes")
 def test_array_that_must_be_lossless_is_named(
     make: type[FedAvg], downlink: str | None
 ) -> None:

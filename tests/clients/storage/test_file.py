@@ -203,6 +203,7 @@ def test_rollback_tensors_are_not_written_twice(home: FileHome) -> None:
     assert files(home).keys() == {f"{FID.hex()}.full", "lock"}
 
 
+@pytest.mark.usefixtures("both_shard_sizes")
 def test_rollback_tensors_are_written_without_hard_links(
     home: FileHome, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -216,6 +217,7 @@ def test_rollback_tensors_are_written_without_hard_links(
 
 
 @pytest.mark.parametrize("damage", ["missing", "cut", "another"])
+@pytest.mark.usefixtures("both_shard_sizes")
 def test_corrupted_rollback_file_is_rejected(home: FileHome, damage: str) -> None:
     save_updates(home, 2)
     path = home.path(context(), FID).with_suffix(".before")
@@ -274,6 +276,7 @@ KILL_POINTS = {
         ),
     ],
 )
+@pytest.mark.usefixtures("both_shard_sizes")
 def test_kill_at_any_step_leaves_the_old_or_the_new_state(
     home: FileHome, monkeypatch: pytest.MonkeyPatch, death: str, state_alone: bool
 ) -> None:
@@ -328,6 +331,7 @@ def test_partially_written_file_is_ignored_and_removed(home: FileHome) -> None:
 
 @pytest.mark.parametrize("state_alone", [False, True])
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS])
+@pytest.mark.usefixtures("both_shard_sizes")
 def test_full_disk_is_logged_once_and_keeps_the_old_state(
     home: FileHome,
     monkeypatch: pytest.MonkeyPatch,
@@ -417,6 +421,7 @@ def assert_lost(home: FileHome, warnings: pytest.LogCaptureFixture) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("which", ["state", "full"])
+@pytest.mark.usefixtures("both_shard_sizes")
 def test_truncations_and_bit_flips_count_as_lost_state(
     home: FileHome, warnings: pytest.LogCaptureFixture, which: str
 ) -> None:

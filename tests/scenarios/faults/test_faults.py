@@ -131,6 +131,7 @@ def test_a_fault_costs_at_most_its_own_update(feedback, name):
     ("feedback", "memory", "in_files"),
     [(*m, True) for m in METHODS[:2]] + [(*m, False) for m in METHODS],
 )
+@pytest.mark.usefixtures("both_shard_sizes")
 def test_only_the_accepted_updates_leave_a_trace(feedback, memory, in_files, tmp_path):
     """The run equals one in which all other requests are lost."""
     folder = tmp_path if in_files else None

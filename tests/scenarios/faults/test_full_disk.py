@@ -89,6 +89,7 @@ def test_a_run_survives_a_full_client_disk(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("both_shard_sizes")
 def test_a_run_with_a_downlink_survives_a_full_client_disk(
     tmp_path: Path, after_round: Callable[[int, ArrayRecord], None]
 ) -> None:
@@ -101,6 +102,7 @@ def test_a_run_with_a_downlink_survives_a_full_client_disk(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("both_shard_sizes")
 def test_a_run_survives_a_failed_checkpoint(
     tmp_path: Path, after_round: Callable[[int, ArrayRecord], None]
 ) -> None:

@@ -46,6 +46,7 @@ def _tune_for_small_runs(monkeypatch: pytest.MonkeyPatch) -> None:
 # Exchange 1 registers the nodes; then each round is one exchange.
 
 
+@pytest.mark.usefixtures("both_shard_sizes")
 def test_lost_reply_causes_one_redundant_delta() -> None:
     """The client is ahead of what the server assumes, and skips the first delta."""
     grid = RecordingGrid(faults=ScriptedFaults({(3, 0): Fault(reply=LOST)}))
@@ -86,6 +87,7 @@ def test_late_request_does_not_revert_the_reference() -> None:
     assert all(not whole for _, whole in rounds[3])
 
 
+@pytest.mark.usefixtures("both_shard_sizes")
 def test_client_that_lost_its_state_receives_the_uncompressed_model() -> None:
     grid = RecordingGrid(faults=ScriptedFaults({(3, 2): Fault(lose_memory=True)}))
     strategy = compress(inner())
@@ -96,6 +98,7 @@ def test_client_that_lost_its_state_receives_the_uncompressed_model() -> None:
     check_references(grid, strategy)
 
 
+@pytest.mark.usefixtures("both_shard_sizes")
 def test_crash_before_the_reference_is_saved_is_detected() -> None:
     grid = RecordingGrid(faults=ScriptedFaults({(3, 1): Fault(crash="after_reply")}))
     strategy = compress(inner())
@@ -132,6 +135,7 @@ def test_late_reply_does_not_acknowledge_a_newer_model() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("where", ["context", "file"])
+@pytest.mark.usefixtures("both_shard_sizes")
 def test_references_agree_under_many_faults(where: str, tmp_path: Path) -> None:
     home = FileHome(tmp_path, durable=False) if where == "file" else ContextHome()
     grid = RecordingGrid(faults=ALL_FAULTS, home=home)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
 
 from flwr.app import Context
 
@@ -14,6 +15,9 @@ from .storage import Home
 
 #: Most characters of a name; the server accepts client keys of up to 128.
 _MAX_NAME = 100
+#: The apps' clients that have been given a model in any run, by ID, since they need not
+#: be hashable. A wrapper cannot remember that: ``client_fn`` builds one per message.
+_has_model = WeakValueDictionary[int, object]()
 
 if TYPE_CHECKING:
     from fl_lowrank.legacy.client import ClientWithMod
@@ -61,7 +65,7 @@ class CompressedClient(ClientWithMod):
         Where the residual is stored; see `CompressionMod`. With an absolute path and a
         ``name``, the residual survives a restart of the process.
     **options
-        Other arguments of `CompressionMod`, such as ``device``.
+        Other arguments of `CompressionMod`, such as ``initial_arrays``.
 
     Raises
     ------
@@ -100,11 +104,22 @@ class CompressedClient(ClientWithMod):
         mod = CompressionMod(memory=memory, **options)
         super().__init__(client, mod, text, context)
 
+    def get_properties(self, ins: Any) -> Any:
+        """Answer the server's registration, or return the client's properties."""
+        if self._mod.initial_arrays is True and id(self._get_owner()) in _has_model:
+            self._mod.initial_arrays = False  # get_parameters may show private data
+        return super().get_properties(ins)
+
     def fit(self, ins: Any) -> Any:
         """Restore the global model, train it, and compress the update."""
-        try:
-            return super().fit(ins)
-        finally:
-            # From now on, also in later runs, get_parameters may show private data.
-            if self._mod.initial_arrays is None:
-                self._mod.initial_arrays = False
+        self._record_model()
+        return super().fit(ins)
+
+    def evaluate(self, ins: Any) -> Any:
+        """Restore the global model and evaluate it."""
+        self._record_model()
+        return super().evaluate(ins)
+
+    def _record_model(self) -> None:
+        owner = self._get_owner()
+        _has_model[id(owner)] = owner

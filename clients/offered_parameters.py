@@ -1,23 +1,23 @@
-"""A legacy client's ``get_parameters``, in the role of its ``initial_arrays``.
+"""``initial_arrays=True``: a legacy client's ``get_parameters`` as its initial arrays.
 
-A server without an initial model takes that model from one client. The other clients
-have often loaded the same weights, and need not download them.
+Once an app has been given a model, that method may return weights that were trained on
+private data. No fingerprint of such weights must reach the server.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from logging import DEBUG
+from logging import WARNING
 from typing import Any
 
 import numpy as np
 import torch
-from flwr.app import ArrayRecord, Context
+from flwr.app import ConfigRecord, Context
 
-from fl_lowrank.downlink.initial import fingerprint_content
+from fl_lowrank.downlink.initial import MIN_OFFERED_BYTES, fingerprint_content
 from fl_lowrank.errors import ProtocolError
 from fl_lowrank.flower.arrays import provide_tensors, views_of
 from fl_lowrank.flower.internals import is_deployed, log
@@ -25,12 +25,17 @@ from fl_lowrank.model.lazy import Source, TensorStore, from_sources, select, sou
 from fl_lowrank.runtime.simulated_state import get_run_cache
 from fl_lowrank.types import Tensors
 from fl_lowrank.wire.refusals import Refusal
-from fl_lowrank.wire.requests import OFFERED_KEY
+from fl_lowrank.wire.requests import OFFERED_KEY, REQUEST_KEY
 
 from .initial_arrays import LOADING
+from .request_mod import LEGACY_PARAMETERS
 
-#: A smaller array may have so few possible values that its fingerprint reveals it.
-_MIN_BYTES = 1024
+#: Key of a record in the Context of a client whose app has been given a model.
+_HAS_MODEL_KEY = f"{REQUEST_KEY}-has-model"
+_FAILED = (
+    "CompressionMod: get_parameters has raised %r, so this client downloads the "
+    "initial model; fix that method, or remove initial_arrays=True"
+)
 
 
 @dataclass
@@ -60,23 +65,42 @@ def _get_copy(run_id: bytes) -> _ProcessCopy:
     return copy
 
 
-def record_model_in_process(run_id: bytes) -> None:
-    """Record that an app in this process is about to be given a model."""
-    with LOADING:
-        _get_copy(run_id).is_final = True
+def record_model_in_context(context: Context) -> None:
+    """Record that a client's app is given a model, for the client's later messages."""
+    context.state[_HAS_MODEL_KEY] = ConfigRecord()
+
+
+def has_model_in_context(context: Context) -> bool:
+    """Return whether `record_model_in_context` has been called for a client."""
+    return _HAS_MODEL_KEY in context.state
 
 
 @dataclass
 class OfferedParameters:
-    """Offers the result of ``get_parameters``, for a client's first model only."""
+    """Offers the result of ``get_parameters``, for a client's first model only.
 
-    get_parameters: Callable[[], ArrayRecord]
+    Attributes
+    ----------
+    is_closed : bool
+        Whether the mod has passed a model to an app, in any run. A mod may serve many
+        simulated clients, and those that follow offer only the copy of the process.
+    """
+
+    is_closed: bool = False
+
+    def record_model(self, run_id: bytes) -> None:
+        """Record that an app in this process is about to be given a model of a run."""
+        with LOADING:
+            _get_copy(run_id).is_final = True
 
     def describe(self, run_id: bytes) -> dict[str, bytes]:
         """Return the arrays' fingerprints for a registration."""
         with LOADING:
             copy = _get_copy(run_id)
-            keys = list(copy.arrays or ()) if copy.is_final else list(self._load(copy))
+            if copy.is_final or self.is_closed:
+                keys = list(copy.arrays or ())
+            else:
+                keys = list(self._load(copy))
         data = b"".join(int(key, 16).to_bytes(8, "little") for key in keys)
         return {OFFERED_KEY: data} if data else {}
 
@@ -106,15 +130,15 @@ class OfferedParameters:
         """Call the app; return its large arrays by fingerprint, or none if it fails."""
         try:
             with _restoring_generators():
-                arrays = provide_tensors(views_of(self.get_parameters()))
+                arrays = provide_tensors(views_of(LEGACY_PARAMETERS.get()()))
             sources = sources_of(arrays)
             large = {
                 f"{fingerprint_content(x):x}": sources[name]
                 for name, x in arrays.items()
-                if x.nbytes >= _MIN_BYTES
+                if x.nbytes >= MIN_OFFERED_BYTES
             }
         except Exception as error:  # plain Flower might never have called this client
-            log(DEBUG, "CompressionMod: get_parameters has failed: %r", error)
+            log(WARNING, _FAILED, error)
             return {}
         returned = from_sources(large)
         copy.add(returned)

@@ -60,9 +60,8 @@ _NO_REQUEST_WARNING = (
 #: A legacy server may let a client train this often before its strategy starts the run.
 _WARM_UP_CALLS = 2
 #: Records by which the messages of Flower's legacy API are recognized.
-_LEGACY_RECORDS = frozenset(
-    ("fitins.config", "evaluateins.config", "getpropertiesins.config")
-)
+LEGACY_MODEL_RECORDS = frozenset(("fitins.config", "evaluateins.config"))
+_LEGACY_RECORDS = LEGACY_MODEL_RECORDS | {"getpropertiesins.config"}
 #: Key of a record in a deployed client's Context. It maps each message that is
 #: logged once per run to the last run that logged it.
 _LOGGED_KEY = "fl-lowrank-told"
@@ -138,8 +137,13 @@ class RequestMod(ABC):
                 check_deadline(request)
             return self._serve(message, context, call_next, request)
         except CompressionError as error:
-            # An unreadable request does not show the server's release.
-            as_error = request is None or servers.is_first_release(request)
+            # An unreadable request does not show the server's release, and servers
+            # read the reason for a failed registration only from an error.
+            as_error = (
+                request is None
+                or request.purpose == HELLO
+                or servers.is_first_release(request)
+            )
             return self._reject(message, error, as_error=as_error)
         finally:
             _is_serving.reset(token)

@@ -24,8 +24,8 @@ class Capabilities:
     initial : frozenset of int
         Fingerprints of the initial arrays that a client has locally.
     is_offered : bool
-        Whether these arrays come from ``get_parameters``, and not from a setting. They
-        then serve for one message only, and may differ without a warning.
+        Whether these arrays come from ``get_parameters``. They then serve for one
+        message only, and omit the small arrays.
     """
 
     protocol_version: int = FIRST

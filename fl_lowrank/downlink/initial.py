@@ -14,12 +14,16 @@ from typing import NamedTuple
 
 from torch import Tensor
 
+from ..capabilities import Capabilities
 from ..errors import log
 from ..protocol_versions import FIRST
 from .precision import MIN_MODEL_BYTES, START_RATIO
 from .reference_model import fingerprint, fingerprints
 from .target import Target
 
+#: Of its ``get_parameters``, a client offers no smaller array, which may have so few
+#: possible values that its fingerprint reveals it.
+MIN_OFFERED_BYTES = 1024
 _DIFFERS = (
     "Compressed: %s has different initial arrays from the server. %s of %s differ, "
     "such as %r, and are sent: %.3g MB. To avoid this, initial_arrays must "
@@ -103,12 +107,19 @@ class InitialModel:
         return OwnArrays(self.reference, self._differing_names(own), known)
 
     def warn_if_different(
-        self, client: str, own: Collection[int], target: Target
+        self, client: str, capabilities: Capabilities, target: Target
     ) -> None:
         """Log the first client whose initial arrays differ from the server's."""
-        if self.has_logged or not self._is_comparable(own, target):
+        if self.has_logged or not self._is_comparable(capabilities.initial, target):
             return
-        if other := self._differing_names(own):
+        other = self._differing_names(capabilities.initial)
+        if capabilities.is_offered:
+            other = frozenset(
+                name
+                for name in other
+                if target.count_bytes([name]) >= MIN_OFFERED_BYTES
+            )
+        if other:
             self.has_logged = True
             size = target.count_bytes(other) / 1e6
             details = len(other), len(self.arrays), min(other), size

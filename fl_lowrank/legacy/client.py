@@ -70,6 +70,8 @@ class ClientWithMod(Client):
         self._name, self._mod, self._node_id = name, mod, secrets.randbits(63)
         self._flower_context = running_context() if context is None else context
         self._follows_app = context is None
+        built_for = self._flower_context
+        self._is_temporary = built_for is not None and not _has_identity(built_for)
         self.client = client  # last: from now on, assignments are forwarded
 
     def __getattr__(self, name: str) -> Any:
@@ -146,7 +148,7 @@ class ClientWithMod(Client):
         context = self._find_flower_context()
         if context is not None and sent is not None and not key:
             return context  # a call without a request needs no identity
-        if context is None or not (context.node_id > 0 or context.node_config):
+        if context is None or not _has_identity(context):
             own = key or self._get_own_key()
             context = Context(
                 0, self._node_id, {"partition-id": own}, _state_of(own), {}
@@ -158,6 +160,15 @@ class ClientWithMod(Client):
         named = {**context.node_config, "partition-id": name}
         identity = context.run_id, context.node_id, named
         return Context(*identity, context.state, context.run_config)
+
+    def _get_owner(self) -> object:
+        """Return the object of the app that stands for this client in later runs.
+
+        With ``start_client``, a ``client_fn`` may build a new client for each message
+        around one model, and nothing but the client's class remains.
+        """
+        client = getattr(self.client, "numpy_client", self.client)  # see ``to_client``
+        return type(client) if self._is_temporary else client
 
     def _get_own_key(self) -> str:
         """Return the key under which a client without a Context of Flower registers."""
@@ -177,6 +188,11 @@ class ClientWithMod(Client):
             self._follows_app = current is not None
             self._flower_context = current or self._flower_context
         return self._flower_context
+
+
+def _has_identity(context: Context) -> bool:
+    """Return whether a Context identifies a node, unlike that of ``start_client``."""
+    return context.node_id > 0 or bool(context.node_config)
 
 
 @lru_cache(maxsize=_MAX_CLIENTS)

@@ -62,7 +62,12 @@ def serve(
         record = content.array_records.get(f"{task}ins.parameters")
         if record and wire.holds_request(to_tensors(record), _type_of(record)):
             return _serve_request(task, answer, message, context, app)
-    return answer(message, context, app)
+
+    def call_app(message: Message, context: Context) -> Message:
+        with _hiding_own_state(context):
+            return app(message, context)
+
+    return answer(message, context, call_app)
 
 
 def fetch_parameters(

@@ -83,7 +83,6 @@ class LegacyStrategy(Strategy):
         self._set_initial_model(transport.calls, initial)
         saved = transport.calls.run.progress.arrays
         if not self._resumed_round or not saved:
-            transport.calls.run.state.registry.asks_parameters = initial is None
             return initial
         resumed = Parameters(to_tensors(saved), NUMPY)
         # FedAvgM keeps the current model in an attribute that earlier releases omitted.
@@ -185,6 +184,7 @@ class LegacyStrategy(Strategy):
             )
             self._transport = transport = Transport(Calls(run))
             self._resumed_round = run.progress.round
+            run.state.registry.is_resumed = self._resumed_round > 0
             self._is_running = True
             self._last_round = 0
             self._last_model = None

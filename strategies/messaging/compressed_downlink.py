@@ -103,10 +103,9 @@ class CompressedDownlink(PlainDownlink):
             )
             for client in group:
                 capabilities = batch.pending[client].capabilities
-                if not capabilities.is_offered:
-                    self.server.initial.warn_if_different(
-                        client, capabilities.initial, sender.target
-                    )
+                self.server.initial.warn_if_different(
+                    client, capabilities, sender.target
+                )
             encoded |= build_messages(sender, routes)
             self.server.finish(sender)
 

@@ -85,8 +85,8 @@ class ClientRegistry:
     ----------
     asks_initial : bool
         Whether clients should report which initial arrays they have locally.
-    asks_parameters : bool
-        Whether a legacy client's ``get_parameters`` may serve as these arrays.
+    is_resumed : bool
+        Whether the run continues a checkpoint, so that any client may have trained.
     needs_proofs : callable, optional
         Returns whether clients should prove which reference they hold.
     """
@@ -104,7 +104,7 @@ class ClientRegistry:
         self._key = key
         self._asks = asks
         self.asks_initial = False
-        self.asks_parameters = False
+        self.is_resumed = False
         self.needs_proofs: Callable[[], bool] | None = None
         self._num_logged = 0
         self._message_type = MessageType.TRAIN
@@ -192,7 +192,7 @@ class ClientRegistry:
             run_id=run_id,
             deadline=time.time() + timeout,
             asks_initial_arrays=self.asks_initial,
-            asks_parameters=self.asks_parameters and not record.has_model,
+            follows_model=self.is_resumed or record.has_model,
             nonce=record.proof.nonce,
         ).pack()
 

@@ -145,6 +145,7 @@ REQUEST_FIELDS = SHARED_FIELDS | {
     "metrics_only": st.booleans(),
     "nonce": st.text(max_size=5),
     "asks_parameters": st.booleans(),
+    "follows_model": st.booleans(),
     "needs_individual_update": st.booleans(),
     "weight": NUMBERS,
     "example_weight": NUMBERS,

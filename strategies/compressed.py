@@ -433,8 +433,9 @@ class Compressed(Strategy):
         Raises
         ------
         ProtocolError
-            If no client replies, three rounds in a row have no usable reply, or the
-            checkpoint cannot be read.
+            If no client registers, or the checkpoint cannot be read. Also after three
+            rounds in a row without a usable reply, if the run has never had one, or if
+            fl-lowrank has rejected the replies.
         SettingError
             If the checkpoint has a different model, strategy or error-feedback method,
             or if ``evict`` names an unknown client.

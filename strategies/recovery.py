@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from logging import WARNING
+from logging import INFO, WARNING
 from typing import Any
 
 import torch
@@ -28,8 +28,12 @@ from .advice import format_array_names
 from .matching import is_unanswered
 
 _FAILED = (
-    "%s: all %s responding clients failed on a model that compression had changed "
-    "(%s). %s The last error was: %s"
+    "%s: a client reports: %s\n\tAll %s responding clients failed on a model that "
+    "compression had changed (%s). %s"
+)
+_NOT_THE_CAUSE = (
+    "%s: clients also fail on the last model that they could train, so compression was "
+    "not the cause. It is turned on again when they answer"
 )
 _EXACT_MODEL = (
     "Clients receive the exact global model %s. If the app requires that, for example "
@@ -71,7 +75,8 @@ class Recovery:
     to the last model that clients could train, and sends updates uncompressed.
 
     If clients have trained the result of compressed updates before, the failure may be
-    transient, and the fallback lasts for one round. Otherwise it is permanent.
+    transient, and the fallback lasts for one round. Otherwise it is permanent, unless
+    clients fail at the last stage too, as they do in an outage.
 
     Attributes
     ----------
@@ -155,6 +160,7 @@ class Recovery:
             self._has_worked = False
         elif self.lossy:
             self._has_worked = True
+        self._has_given_up = False
         self.last_good_model = None
         self.lossy = lossy
         if sent is not None and lossy:
@@ -195,31 +201,38 @@ class Recovery:
         # Arrays that only the downlink compressed come first: clients sent them
         # losslessly, usually because they must be.
         names = [*(name for name in sent_lossy if name not in self.lossy), *self.lossy]
-        if not raised or not names or self._has_given_up:
+        if not raised or self._has_given_up:
+            return None
+        if self.uncompressed and self.last_good_model is not None:
+            log(INFO, _NOT_THE_CAUSE, who)
+            self._give_up()
+            return None
+        if not names:
             return None
         period = "for one round" if self._has_worked else "from now on"
         # Placeholders show whether a step-ahead changes the models that clients train.
         residuals = dict.fromkeys(self.lossy, torch.zeros(1, dtype=torch.float32))
         model, action = None, ""
         if not self.exact_model and (sent_lossy or feedback.begin(residuals)):
-            self._set_fallback(Fallback.EXACT_MODEL)
+            self._fall_back(Fallback.EXACT_MODEL)
             action = _EXACT_MODEL % period
         elif self.last_good_model is not None:
-            self._set_fallback(Fallback.UNCOMPRESSED)
+            self._fall_back(Fallback.UNCOMPRESSED)
             model, action = self.last_good_model(), _UNCOMPRESSED % period
             self.lossy = ()
         else:
-            self._has_given_up = True  # only the custom loop can repair its model
-        if not self._has_worked:
-            self._permanent = self.fallback
-        advice = action + _NAME_ARRAYS
-        log(
-            WARNING,
-            _FAILED,
-            who,
-            len(raised),
-            format_array_names(names),
-            advice,
-            raised[-1].reason,
-        )
+            self._give_up()  # only the custom loop can repair its model
+        details = len(raised), format_array_names(names), action + _NAME_ARRAYS
+        log(WARNING, _FAILED, who, raised[-1].reason, *details)
         return model
+
+    def _fall_back(self, fallback: Fallback) -> None:
+        self._set_fallback(fallback)
+        if not self._has_worked:
+            self._permanent = fallback
+
+    def _give_up(self) -> None:
+        """Wait for a success; a fallback that has not helped then ends."""
+        self._has_given_up = True
+        if not self._has_worked:
+            self._permanent = Fallback.NONE

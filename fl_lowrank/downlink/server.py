@@ -6,6 +6,8 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+import numpy as np
+
 from ..capabilities import Capabilities
 from ..flower.arrays import Model
 from ..model.codec import Layout, ModelCodec
@@ -21,7 +23,7 @@ from .precision import Requirements, follows_updates
 from .proof import Proof
 from .routes import Route, assign_route, find_entry
 from .store import ZEROS, Reference, ReferenceStore
-from .target import Target
+from .target import Target, project_array
 
 #: Clients that share a reference replay the deltas that they have missed. The reference
 #: advances so rarely that this adds at most this fraction to the traffic.
@@ -244,8 +246,25 @@ class Downlink:
         return ModelCodec(self.requirements.spec.at(round_))
 
     def list_lossy_arrays(self) -> list[str]:
-        """Return the arrays of the last model that clients received approximately."""
-        return self.create_current_codec().lossy_names(self._lossy)
+        """Return the arrays that compression has changed in the unanswered models."""
+        records = (self.clients.get(client) for client in self.activity.served)
+        changed = set[str]()
+        for id_ in {record.sent for record in records if record and record.is_awaited}:
+            changed |= self._find_changed_arrays(self.store.references.get(id_))
+        lossy = self.create_current_codec().lossy_names(self._lossy)
+        return [name for name in lossy if name in changed]
+
+    def _find_changed_arrays(self, reference: Reference | None) -> set[str]:
+        """Compare a reference with its model; if that is impossible, all may differ."""
+        digests = {key.partition(" ")[0] for key in self.deliveries}
+        if reference is None or reference.digest not in digests or not reference.arrays:
+            return set(self._lossy)
+        projections = reference.history.projections
+        return {
+            name
+            for name, x in self.store.read(reference).items()
+            if not np.array_equal(project_array(x.numpy()), projections.get(name, ()))
+        }
 
     def record_reply(self, client: str) -> None:
         """Record that a client holds what it was last sent."""

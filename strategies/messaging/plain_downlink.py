@@ -108,7 +108,7 @@ class PlainDownlink:
         """From now on, reveal to each client only the models that it is sent."""
 
     def list_lossy_arrays(self) -> list[str]:
-        """Return the arrays of the last model that clients received approximately."""
+        """Return the arrays that compression has changed in the unanswered models."""
         return []
 
     def save(self, folder: ReferenceFolder) -> dict[str, Any] | None:

@@ -13,11 +13,12 @@ from flwr.serverapp.strategy import FedAvg, FedMedian, Strategy
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.errors import ProtocolError
 from fl_lowrank.strategies import Compressed, CompressedGrid
-from fl_lowrank.tools.testing import LoopbackGrid
+from fl_lowrank.tools.testing import LOST, Fault, LoopbackGrid, ScriptedFaults
 from tests.support.small_runs import (
     Arrays,
     app_of,
     logged,
+    quadratic_app,
     record_of,
     train,
 )
@@ -237,6 +238,80 @@ def test_clients_that_need_the_exact_global_model_lose_one_round(
     assert wrapper.ledger.rounds()[-1]["bytes_up"] < zeros.nbytes
     (warning,) = [line for line in lines if "failed on a model" in line]
     assert 'downlink=None and feedback="ef(ahead=0)"' in warning
+
+
+def train_through_outage(rounds, front_end, error=None, **settings):
+    """Return the ledger of ten rounds, in some of which all clients fail."""
+    calls, noise = iter(range(10**6)), np.random.default_rng(0)
+
+    def step(arrays: Arrays, partition: int) -> Arrays:
+        if next(calls) // 2 + 1 in rounds:
+            if error is None:
+                return {"w": arrays["w"] * np.nan}
+            raise error
+        return {"w": arrays["w"] + noise.normal(size=(100, 80)).astype(np.float32)}
+
+    strategy, grid = FedAvg(fraction_evaluate=0.0), LoopbackGrid(app_of(step), 2)
+    if front_end is CompressedGrid:
+        grid = wrapper = CompressedGrid(grid, **settings)
+    else:
+        strategy = wrapper = Compressed(strategy, **settings)
+    arrays = record_of(w=noise.normal(size=(100, 80)).astype(np.float32))
+    train(strategy, grid=grid, arrays=arrays, num_rounds=10)
+    return wrapper.ledger
+
+
+@pytest.mark.parametrize("front_end", [Compressed, CompressedGrid])
+@pytest.mark.parametrize("first", [2, 3])
+def test_compression_returns_after_a_long_outage(first, front_end) -> None:
+    outage = range(first, first + 4)
+    ledger = train_through_outage(outage, front_end, ConnectionError("no data store"))
+    rows = ledger.rounds()
+    assert [row["num_replies"] for row in rows] == [
+        0 if round_ in outage else 2 for round_ in range(1, 11)
+    ]
+    assert rows[-1]["bytes_up"] < rows[-1]["bytes_up_dense"] / 4
+    assert rows[-1]["bytes_down"] < rows[-1]["bytes_down_dense"] / 4
+
+
+@pytest.mark.parametrize("resumes", [False, True])
+def test_silent_clients_do_not_end_a_run_that_has_worked(resumes, tmp_path) -> None:
+    lost = {(e, node): Fault(reply=LOST) for e in range(3, 9) for node in range(2)}
+    grid = LoopbackGrid(quadratic_app(), 2, faults=ScriptedFaults(lost))
+    if resumes:  # the third exchange is then a registration
+        grid.faults = ScriptedFaults({k: f for k, f in lost.items() if k[0] > 3})
+    path = tmp_path / "run"
+    for num_rounds in [1, 9] if resumes else [9]:
+        strategy = Compressed(FedAvg(fraction_evaluate=0.0), checkpoint=path)
+        resume = path if path.exists() else None
+        train(strategy, grid=grid, num_rounds=num_rounds, resume=resume)
+    replies = [row["num_replies"] for row in strategy.ledger.rounds()]
+    assert replies[:5] == [2, 0, 0, 0, 0]
+    assert replies[-1] == 2
+
+
+def test_refused_updates_end_a_run_that_has_worked() -> None:
+    with pytest.raises(ProtocolError, match=r"3 rounds in a row .*finite"):
+        train_through_outage(range(3, 6), Compressed)
+
+
+@pytest.mark.parametrize("model", ["of the clients", "zeros", "random"])
+def test_compression_is_blamed_only_for_a_model_that_it_has_changed(model) -> None:
+    w = np.random.default_rng(0).normal(size=(100, 80)).astype(np.float32)
+    w *= model != "zeros"
+    received = []
+
+    def step(arrays: Arrays, partition: int) -> Arrays:
+        received.append(arrays["w"])
+        raise FileNotFoundError("no data")
+
+    mod = CompressionMod(initial_arrays=[w] if model == "of the clients" else None)
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0))
+    with logged() as lines:
+        train(strategy, app_of(step, [mod]), arrays=record_of(w=w), num_rounds=2)
+    warnings = [line for line in lines if "compression had changed" in line]
+    assert len(warnings) == (not np.array_equal(received[0], w)) == (model == "random")
+    assert all(x.index("no data") < x.index("compression had") for x in warnings)
 
 
 def test_an_app_that_always_fails_triggers_no_recovery() -> None:

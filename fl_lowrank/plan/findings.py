@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..sampling import Arrays, Entries
-from .relations import Samples
+from .relations import Sample, Samples
 from .rules import REASONS, Reason
 
 _HALF_BITS = 32  # of an identity
@@ -41,6 +41,8 @@ class Finding:
         See `UplinkFacts`.
     entries : ndarray
         Two rows of sampled entries, before and after training; empty on the server.
+    has_varied : bool
+        Whether the client has ever returned two different results for the array.
     """
 
     identity: int
@@ -48,6 +50,7 @@ class Finding:
     is_delta: bool = False
     is_recomputed: bool = False
     entries: Entries = field(default_factory=lambda: np.empty((2, 0)), compare=False)
+    has_varied: bool = field(default=False, compare=False)
 
 
 Findings: TypeAlias = Mapping[str, Finding]
@@ -97,7 +100,15 @@ def select_valid(
 def pack_findings(findings: Findings) -> bytes:
     """Serialize findings as one line of JSON, followed by the sampled entries."""
     rows = [
-        [name, f.identity, f.reason, f.is_delta, f.is_recomputed, f.entries.shape[1]]
+        [
+            name,
+            f.identity,
+            f.reason,
+            f.is_delta,
+            f.is_recomputed,
+            f.entries.shape[1],
+            f.has_varied,
+        ]
         for name, f in findings.items()
     ]
     entries = (f.entries.astype("<f8").tobytes() for f in findings.values())
@@ -110,10 +121,14 @@ def unpack_findings(data: bytes) -> dict[str, Finding]:
     if not header:
         return {}
     entries, findings = np.frombuffer(rest, "<f8"), dict[str, Finding]()
-    for name, identity, reason, is_delta, is_recomputed, size in json.loads(header):
+    for row in json.loads(header):
+        name, identity, reason, is_delta, is_recomputed, size = row[:6]
+        has_varied = len(row) > 6 and row[6]  # from release 0.12 on
         own, entries = entries[: 2 * size].reshape(2, size), entries[2 * size :]
         reason = REASONS.get(reason, Reason.DEFAULT)
-        findings[name] = Finding(identity, reason, is_delta, is_recomputed, own)
+        findings[name] = Finding(
+            identity, reason, is_delta, is_recomputed, own, has_varied
+        )
     return findings
 
 
@@ -126,6 +141,31 @@ def find_added(received: Samples, last: Findings) -> set[str]:
         if len(old) == len(received[name].entries)
         and 2.0 * old.dot(received[name].entries) > old.dot(old)
     }
+
+
+def find_varied(returned: Samples, last: Findings) -> set[str]:
+    """Find the arrays whose result differs from the last one, or has done so before."""
+    return {
+        name
+        for name, sample in returned.items()
+        if name in last and (last[name].has_varied or not _repeats(sample, last[name]))
+    }
+
+
+def has_stopped(returned: Samples, last: Findings) -> bool:
+    """Return whether a client that used to train repeats its reply in every array.
+
+    With early stopping, a client returns its best weights again. Such a reply does not
+    show what training recomputes, unlike replies that have always been equal.
+    """
+    return any(finding.has_varied for finding in last.values()) and all(
+        name in last and _repeats(sample, last[name])
+        for name, sample in returned.items()
+    )
+
+
+def _repeats(sample: Sample, finding: Finding) -> bool:
+    return np.array_equal(sample.entries, finding.entries[1])
 
 
 def find_recomputed(received: Samples, returned: Samples, last: Findings) -> set[str]:

@@ -14,7 +14,15 @@ from ..capabilities import CURRENT_PEER, Capabilities
 from ..sampling import Arrays, Entries
 from . import relations, values
 from .facts import NameFacts, Patterns, UplinkFacts
-from .findings import Finding, Findings, find_added, find_recomputed, identify_arrays
+from .findings import (
+    Finding,
+    Findings,
+    find_added,
+    find_recomputed,
+    find_varied,
+    has_stopped,
+    identify_arrays,
+)
 from .rules import ArrayPlan, Mode, Reason, plan_array, plan_by_name
 from .small_arrays import is_tiny, select_smallest
 
@@ -145,6 +153,7 @@ class UplinkPlanner:
         ]
         self._old = relations.sample_floats({n: arrays.before[n] for n in names})
         self._new = relations.sample_floats({n: arrays.after[n] for n in names})
+        self._varied = find_varied(self._new, last)
         roles = self._find_roles(last)
 
         self._facts = self._collect_facts(roles, last)
@@ -179,7 +188,11 @@ class UplinkPlanner:
             candidates = unexplained.keys() - moments - never_deltas
             deltas |= self._find_variate_deltas(companions, candidates)
 
-        recomputed = find_recomputed(old, _omit_samples(new, deltas), last)
+        results = _omit_samples(new, deltas)
+        if has_stopped(new, last):
+            recomputed = {name for name in results if last[name].is_recomputed}
+        else:
+            recomputed = find_recomputed(old, results, last)
         return _Roles(deltas, squares, moments, companions, recomputed)
 
     def _find_variate_deltas(
@@ -330,6 +343,7 @@ class UplinkPlanner:
                 self._facts[name].is_delta,
                 self._facts[name].is_recomputed,
                 np.stack((self._old[name].entries, new.entries)),
+                name in self._varied,
             )
             for name, new in self._new.items()
         }

@@ -22,6 +22,7 @@ _RUN: dict[str, Any] = {
     "masks": {},
     "narrow": (),
     "variates": False,
+    "absences": (),
     "refactoring": {"is_found": False, "last": {}},
 }
 _FEEDBACK_STATE = {

@@ -444,8 +444,8 @@ class Reason(StrEnum):
     LONG_ABSENCE = Rule(
         "long-absence",
         Mode.COMPRESSED,
-        "comes from a client that has not trained for over ten rounds or has no state, "
-        "and so may never deliver its residual",
+        "comes from a client that may never deliver its residual: it has no state, or "
+        "it or most sampled clients have not trained for over ten rounds",
         "sample each client more often and keep its state, or pass a spec string as "
         "uplink=",
         is_expected=True,

@@ -8,6 +8,7 @@ from typing import Any
 
 from fl_lowrank.defaults import VARIATES_UPLINK
 from fl_lowrank.downlink.precision import REFACTORED_NMSE, Observations, exceeds_error
+from fl_lowrank.feedback_state.absence import AbsenceCounts
 from fl_lowrank.flower.arrays import Model
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.step_controller import StepController
@@ -41,6 +42,8 @@ class PrecisionPolicy:
         Adjusts the `Waterfill` quantization step that the clients share.
     refactoring : RefactoringDetector
         Tells whether the server factors its model again in every round.
+    absences : AbsenceCounts
+        Tells whether most clients return only after a long absence.
     has_variates : bool
         Whether the messages have shown control variates.
     narrow_arrays, ratio_factor
@@ -51,6 +54,7 @@ class PrecisionPolicy:
     is_private: bool
     rate_controller: RateController = field(default_factory=RateController)
     refactoring: RefactoringDetector = field(default_factory=RefactoringDetector)
+    absences: AbsenceCounts = field(default_factory=AbsenceCounts)
     has_variates: bool = False
     narrow_arrays: Sequence[str] = ()
     ratio_factor: float = 1.0
@@ -108,6 +112,7 @@ class PrecisionPolicy:
             "narrow": list(self.narrow_arrays),
             "variates": self.has_variates,
             "refactoring": self.refactoring.state_dict(),
+            "absences": [list(pair) for pair in self.absences.by_round.items()],
             "step": self.rate_controller.step.state_dict(),
             "step_numel": self.rate_controller.max_numel,
         }
@@ -117,5 +122,6 @@ class PrecisionPolicy:
         self.narrow_arrays = stored["narrow"]
         self.has_variates = stored["variates"]
         self.refactoring = RefactoringDetector.from_state_dict(stored["refactoring"])
+        self.absences = AbsenceCounts(dict(stored["absences"]))
         self.rate_controller.step = StepController.from_state_dict(stored["step"])
         self.rate_controller.max_numel = stored["step_numel"]

@@ -156,14 +156,17 @@ class RequestBuilder:
         return self._add_absence_target(request, pending)
 
     def _add_absence_target(self, request: Request, pending: PendingRequest) -> Request:
-        """Keep the error target tight unless the client returns with its residual."""
+        """Keep the error target tight unless the client is likely to return soon."""
+        state = self.state
+        absence = state.feedback_state.count_absence(pending.client, pending.round)
+        is_absent = absence > MAX_ABSENCE
+        state.precision.absences.record_request(pending.round, is_absent=is_absent)
         if pending.round <= MAX_ABSENCE:
             return request
-        nmse = self.state.uplink.get_absence_nmse(request.codec)
+        nmse = state.uplink.get_absence_nmse(request.codec)
         if nmse is None:
             return request
-        absence = self.state.feedback_state.count_absence(pending.client, pending.round)
-        if absence > MAX_ABSENCE:
+        if is_absent or state.precision.absences.are_common(pending.round):
             return tighten_request(request, nmse)
         return replace(request, stateless_nmse=nmse)
 

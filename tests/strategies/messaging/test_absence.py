@@ -9,6 +9,7 @@ from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.defaults import DEFAULT_UPLINK
+from fl_lowrank.feedback_state.absence import AbsenceCounts
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import Request
@@ -115,6 +116,7 @@ def test_a_client_without_state_is_absent_since_the_start(preset, nmse):
 def test_an_absent_client_has_no_bit_limit():
     loop = Loop(np.resize(START, (5001, 77)))
     loop.exchange(1)
+    loop.exchange(10, client=1)  # so that long absences are not the majority
     assert loop.exchange(12) == TIGHT
     loop.exchange(13)
     assert [request.max_bits for request in loop.requests[-2:]] == [0.0, 1.0]
@@ -142,6 +144,7 @@ def test_a_busy_client_is_not_absent():
     loop = Loop()
     slow = loop.push(1, client=1)
     loop.exchange(25)
+    loop.exchange(25)  # so that long absences are not the majority
     assert len(list(loop.grid.pull_messages(slow))) == 1
     loop.exchange(26, client=1)
     assert count_tight_updates(loop.grid.ledger) == 1  # that of the other client
@@ -170,9 +173,9 @@ def test_tight_updates_do_not_move_the_shared_step():
 
 def test_a_step_from_before_many_tight_updates_is_not_reused():
     loop = Loop()
-    for round_ in 1, 2, 30:
+    for round_ in 1, 2, 30, 31:
         loop.exchange(round_)
-    assert loop.exchange(31) == meets(0.3)
+    assert loop.exchange(32) == meets(0.3)
 
 
 def test_a_client_that_ignores_the_new_options_gets_the_target(monkeypatch):
@@ -193,6 +196,37 @@ def test_absences_survive_a_resume(tmp_path):
     ledger, _ = run(rounds, grid, resume=tmp_path / "run")
     assert ledger.error(13) == TIGHT
     assert count_tight_updates(ledger) == 1
+
+
+def test_one_short_gap_does_not_relax_the_target_of_a_rarely_sampled_fleet():
+    loop = Loop()
+    for client in 0, 1:
+        loop.exchange(20, client)
+    loop.exchange(21, client=2)
+    assert loop.exchange(22) == TIGHT  # three of three requests followed an absence
+    assert loop.exchange(23) == TIGHT
+    assert loop.exchange(24) == TIGHT
+    assert loop.exchange(25) == meets(0.3)  # three of six are not most
+
+
+def test_the_absences_of_the_fleet_count_for_ten_rounds():
+    absences = AbsenceCounts()
+    absences.record_request(20, is_absent=True)
+    assert [r for r in range(40) if absences.are_common(r)] == [*range(21, 31)]
+    for round_ in range(21, 1000):
+        absences.record_request(round_, is_absent=False)
+    assert len(absences.by_round) == 11
+
+
+def test_the_absences_of_the_fleet_survive_a_resume(tmp_path):
+    first = Loop(checkpoint=tmp_path / "run")
+    for client in range(3):
+        first.exchange(20, client)
+    first.exchange(21)
+    resumed = CompressedGrid(first.nodes, downlink=None, resume=tmp_path / "run")
+    resumed.begin(record_of(w=START))
+    first.grid = resumed
+    assert first.exchange(22) == TIGHT
 
 
 def test_the_legacy_api_counts_absences():

@@ -15,7 +15,7 @@ from torch import Tensor
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.compat import servers
 from fl_lowrank.errors import InputError
-from fl_lowrank.flower.arrays import Model, layout_of_views
+from fl_lowrank.flower.arrays import Model, check_readable, layout_of_views
 from fl_lowrank.model.codec import Layout, ModelCodec, layout_of
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.model.lazy import provide
@@ -165,12 +165,13 @@ def compute_update(
     ProtocolError
         If the reply's arrays do not match the received ones.
     InputError
-        If training has produced non-finite values.
+        If training has produced non-finite values, or a damaged array.
     """
     settings = _read_settings(request)
     if settings.keeps_updates:
         settings = replace(settings, shared=stored)
     arrays, renamed = _match_arrays(received, model, request, settings, first_copies)
+    check_readable(received.views, arrays.after)
     layout = layout_of_views(arrays.after)
     if request.is_from_older_server:
         servers.check_layout(received.layout, layout, request)

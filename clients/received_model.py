@@ -23,6 +23,7 @@ from fl_lowrank.errors import CompressionError
 from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.flower.arrays import (
     as_complex,
+    is_complex,
     layout_of_views,
     provide_tensors,
     record_of_views,
@@ -154,7 +155,7 @@ def _restore_shared_model(
 ) -> tuple[dict[str, Array], bytes]:
     """Apply a broadcast and save the reference; return arrays and first copies."""
     # The reference stores complex arrays as pairs of reals, so record their names.
-    pairs = {name for name, x in whole.items() if x.dtype.startswith("complex")}
+    pairs = {name for name, x in whole.items() if is_complex(x)}
     notes = {
         _COMPLEX + name: torch.empty(0, dtype=torch.float32)
         for name in pairs | sent.manifest.complex
@@ -195,8 +196,8 @@ def _reuse_arrays(
 
 def _read_arrays(model: Tensors, pairs: Collection[str]) -> dict[str, Array]:
     """Convert a model, which may be read from the stored state until that is saved."""
-    return {name: _to_array(x, is_complex=name in pairs) for name, x in model.items()}
+    return {name: _to_array(x, is_paired=name in pairs) for name, x in model.items()}
 
 
-def _to_array(x: Tensor, *, is_complex: bool) -> Array:
-    return record_of_views({"": as_complex(x.numpy()) if is_complex else x.numpy()})[""]
+def _to_array(x: Tensor, *, is_paired: bool) -> Array:
+    return record_of_views({"": as_complex(x.numpy()) if is_paired else x.numpy()})[""]

@@ -199,7 +199,7 @@ class UpdateDraft(Draft):
                 if safe is not x:
                     self.to_send = merge(self.to_send, {name: safe})
         self.pending, self.reply, self.encoded = encode_update(
-            self.start, self.request, self.to_send, codec, self.plans
+            self.start, self.request, self._fill_masks(codec), codec, self.plans
         )
         self.data = self.encoded[0]
         self.signal = self.encoded.squared_norm / self.trained.factor**2
@@ -207,6 +207,24 @@ class UpdateDraft(Draft):
         self._residuals = select(self.pending.tensors, keys)
         with suppress(AttributeError):  # nothing may be cached yet
             del self._decoded
+
+    def _fill_masks(self, codec: ModelCodec) -> Tensors:
+        """Return the tensors to compress, so that no masked zero lowers a scale."""
+        if self._feedback.has_share:  # the server would add the filled entries to it
+            return self.to_send
+        layout = layout_of(self.to_send)
+        store = TensorStore(layout)
+        filled = dict[str, Source]()
+        for name, block in codec.list_mean_blocks(layout).items():
+            if self.plans[name].mode is not Mode.COMPRESSED:
+                continue
+            masks = self.trained.list_settled(name)
+            if (lines := self._find_zero_lines(name)) is not None:
+                masks.append(lines)
+            if masks:
+                masked = np.logical_or.reduce(masks)
+                filled[name] = store.add(_fill(self.to_send[name], masked, block))
+        return merge(self.to_send, from_sources(filled)) if filled else self.to_send
 
     @cached_property
     def _decoded(self) -> Tensors:
@@ -293,7 +311,13 @@ class UpdateDraft(Draft):
             self.pending = replace(self.pending, tensors=tensors)
 
     def _find_disturbed_lines(self, name: str) -> NDArray[np.bool_] | None:
-        """Return the update's zero rows and columns, if compression has changed any.
+        """Return the update's zero rows and columns, if compression has changed any."""
+        lines = self._find_zero_lines(name)
+        is_disturbed = lines is not None and self._read_update(name)[lines].any()
+        return lines if is_disturbed else None
+
+    def _find_zero_lines(self, name: str) -> NDArray[np.bool_] | None:
+        """Return the update's zero rows and columns, if a mask may have to keep them.
 
         This is for strategies that see only the mean. Others, and deltas, get the mask
         of `TrainingResult.find_unchanged`.
@@ -307,7 +331,7 @@ class UpdateDraft(Draft):
         if not self.plans[name].is_lossy or self._codec.is_common(name):
             return None  # `Waterfill` keeps such lines at zero too
         lines = select_lines(np.asarray(self.to_send[name].numpy() == 0.0))
-        return lines if lines.any() and self._read_update(name)[lines].any() else None
+        return lines if lines.any() else None
 
     def _correct_residual(
         self, name: str, correction: Correction, unchanged: NDArray[np.bool_] | None
@@ -403,6 +427,18 @@ def encode_with_bit_limit(draft: UpdateDraft, codec: ModelCodec) -> UpdateDraft:
     plans.update(first_plans)
     encode_and_review(draft, codec)
     return draft
+
+
+def _fill(x: Tensor, masked: NDArray[np.bool_], block: int) -> Tensor:
+    """Give masked entries the mean magnitude of the other entries of their block."""
+    is_masked = np.ravel(masked)
+    flat = np.where(is_masked, 0.0, x.numpy().ravel())
+    begins = np.arange(0, flat.size, block)
+    sums = np.add.reduceat(np.abs(flat), begins, dtype=np.float64)
+    counts = np.add.reduceat(~is_masked, begins, dtype=np.int64)
+    means = (sums / np.maximum(counts, 1)).astype(flat.dtype)
+    np.copyto(flat, means.repeat(block)[: flat.size], where=is_masked)
+    return torch.from_numpy(flat).reshape(x.shape)
 
 
 def _select_kept(

@@ -21,7 +21,13 @@ from fl_lowrank.compat.plans import convert_findings
 from fl_lowrank.feedback_state import client as protocol
 from fl_lowrank.feedback_state.absence import tighten_request
 from fl_lowrank.feedback_state.client import ClientState
-from fl_lowrank.flower.arrays import Model, build_array, copy_to_tensors, view_as_tensor
+from fl_lowrank.flower.arrays import (
+    Model,
+    build_array,
+    copy_to_tensors,
+    is_complex,
+    view_as_tensor,
+)
 from fl_lowrank.model.codec import Layout, ModelCodec, layout_of
 from fl_lowrank.model.exact_arrays import encode_exact, is_exact
 from fl_lowrank.model.ranges import UNBOUNDED, detect_clamp_range
@@ -317,7 +323,7 @@ def complete_reply(
     complex_names = [
         trained.renamed.get(name, name)
         for name, array in model.arrays.items()
-        if array.dtype.startswith("complex")
+        if is_complex(array)
     ]
     is_listed = not has_request_layout(arrays, trained.renamed, model)
     manifest = Manifest(

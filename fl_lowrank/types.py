@@ -390,6 +390,15 @@ class Compressor(ABC):
         """Whether a model's small tensors are concatenated when there are no rules."""
         return self.joins or self.elementwise
 
+    def mean_block(self, shape: Shape) -> int | None:
+        """Return how many consecutive entries share their mean magnitude as a scale.
+
+        Zeros lower such a scale, so a sender that masks entries gives them the mean
+        magnitude of the others. Most compressors have no such scale, and return None.
+        """
+        del shape
+        return None
+
     def init(self, shape: Shape) -> State:
         """Return the state before the first message; most compressors are stateless."""
         del shape

@@ -25,7 +25,7 @@ from flwr.app import (
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result
 
-from fl_lowrank.flower.internals import log
+from fl_lowrank.flower.internals import is_deployed, log
 
 from .grid import CompressedGrid
 from .ledger import Purpose
@@ -33,6 +33,7 @@ from .loop import RunArguments, TrainingProgress
 from .nodes.nonblocking_grid import with_nonblocking_pull
 from .nodes.polling import MIN_POLL_SECONDS, compute_safe_pause, poll_in_background
 from .nodes.waiting import (
+    POLL_SECONDS,
     ForwardingGrid,
     LivenessMonitor,
     await_delivery,
@@ -105,12 +106,14 @@ class NodeQueues:
     _poll_seconds: float = MIN_POLL_SECONDS
     _poll_by: float = 0.0  # latest time of the next poll, by the grid's clock
     _liveness: LivenessMonitor | None = field(init=False)
+    _is_on_superlink: bool = field(init=False)
 
     def __post_init__(self) -> None:
         if not isinstance(self.grid, CompressedGrid):  # which is non-blocking already
             self.grid = with_nonblocking_pull(self.grid)
         needs_polling = needs_liveness_polling(self.grid)
         self._liveness = LivenessMonitor(self.grid) if needs_polling else None
+        self._is_on_superlink = needs_polling or is_deployed()
 
     def nodes(self, kind: str) -> set[int]:
         """Return the nodes with a queued or sent message of this type."""
@@ -160,7 +163,7 @@ class NodeQueues:
             yield self._answered.popleft()
 
     def poll_meanwhile(self) -> AbstractContextManager[None]:
-        """Return a context in which replies are pulled before their requests expire."""
+        """Return a context in which replies are pulled before they can be dropped."""
 
         def poll_if_due() -> None:
             if read_clock(self.grid) >= self._poll_by:
@@ -177,7 +180,10 @@ class NodeQueues:
                     self._answered.append((request, reply))
         now = read_clock(self.grid)
         seconds_left = find_first_expiry(self.in_flight.values()) - now
-        self._poll_by = now + compute_safe_pause(seconds_left)
+        pause = compute_safe_pause(seconds_left)
+        if self._is_on_superlink:  # which drops a reply when its node disconnects
+            pause = min(pause, POLL_SECONDS)
+        self._poll_by = now + pause
 
     def close(self) -> None:
         """Stop waiting for replies, but wait until the messages are delivered."""

@@ -19,7 +19,7 @@ from fl_lowrank.errors import WireError
 from fl_lowrank.feedback import named
 from fl_lowrank.feedback_state.server import StagedUpdate
 from fl_lowrank.feedback_state.update_statistics import read_num_examples
-from fl_lowrank.flower.arrays import ReplyLayout, SentModel
+from fl_lowrank.flower.arrays import ReplyLayout, SentModel, check_readable
 from fl_lowrank.flower.lazy_record import build_unread_arrays
 from fl_lowrank.flower.slices import cut_model
 from fl_lowrank.model.codec import ModelCodec
@@ -92,6 +92,7 @@ class ReceivedReply:
         cls, pending: PendingRequest, message: Message, sent: Arrays, returned: Arrays
     ) -> ReceivedReply:
         """Look at the ``returned`` arrays of an uncompressed reply."""
+        check_readable(sent, returned)
         known = {name: x for name, x in returned.items() if name in sent}
         return cls(pending, message, find_degenerate_arrays(sent, known))
 

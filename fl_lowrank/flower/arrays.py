@@ -33,6 +33,7 @@ from ..plan.facts import NameFacts, Patterns, matches
 from ..plan.findings import identify_arrays
 from ..plan.rules import ArrayPlan, Mode, Reason, plan_by_name
 from ..plan.values import compute_squared_norm, is_opaque
+from ..sampling import Arrays
 from ..types import Tensors
 from ..wire.framing import crc32
 from ..wire.manifest import Manifest, Record
@@ -104,19 +105,13 @@ class Model:
 
     @cached_property
     def views(self) -> dict[str, NDArray[Any]]:
-        """Read-only NumPy views of the arrays' bytes.
-
-        Raises
-        ------
-        InputError
-            If the bytes of a NumPy array are corrupted.
-        """
-        return {name: _read_array(name, array) for name, array in self.arrays.items()}
+        """Read-only NumPy views of the arrays' bytes."""
+        return {name: _read_array(array) for name, array in self.arrays.items()}
 
     def replace_values(self, name: str, array: Array) -> None:
         """Replace an array by one of the same shape and dtype, freeing the old one."""
         self.arrays[name] = copy_array(array)
-        self.views[name] = _read_array(name, array)
+        self.views[name] = _read_array(array)
 
     def with_arrays(self, arrays: Mapping[str, Array]) -> Self:
         """Return a copy in which some arrays are replaced by ones of any shape."""
@@ -147,8 +142,7 @@ class Model:
 
     def list_complex(self) -> frozenset[str]:
         """Return the arrays whose views hold pairs of real values."""
-        arrays = self.arrays.items()
-        return frozenset(name for name, x in arrays if x.dtype.startswith("complex"))
+        return frozenset(name for name, x in self.arrays.items() if is_complex(x))
 
     @cached_property
     def identities(self) -> dict[str, int]:
@@ -193,40 +187,53 @@ def _size_of(array: Array) -> int:
     return max(len(data) - 10 - int.from_bytes(data[8:10], "little"), 0)
 
 
-def _read_array(name: str, array: Array) -> NDArray[Any]:
+def _read_array(array: Array) -> NDArray[Any]:
     """Return a view of an array's numbers, or its wrapped bytes if it holds none."""
-    data = array.data
-    try:
-        if array.stype != NUMPY:
-            return wrap_opaque(array)
-        if not data.startswith(_NPY_MAGIC):
-            view = array.numpy()
-        else:
-            start = 10 + int.from_bytes(data[8:10], "little")
-            shape, is_fortran, dtype = parse_header(data[:start])
-            if dtype.hasobject or not dtype.itemsize:
-                return wrap_opaque(array)
-            flat = np.frombuffer(data, dtype, offset=start)
-            view = flat.reshape(shape, order="F" if is_fortran else "C")
-    except (
-        EOFError,
-        SyntaxError,
-        TokenError,
-        TypeError,
-        ValueError,
-        WireError,
-    ) as error:
-        msg = (
-            f"array {name!r} cannot be read as a NumPy array: {error}; create it with "
-            "Array(ndarray), or give it a serialization type of its own"
-        )
-        raise InputError(msg) from error
+    view = _parse_npy(array) if array.stype == NUMPY else None
+    if view is None:
+        return wrap_opaque(array)
     view = as_real(view) if view.dtype.kind == "c" else view
     try:
         _torch_dtype(view.dtype)
     except (TypeError, ValueError):
         return wrap_opaque(array)
     return view
+
+
+def _parse_npy(array: Array) -> NDArray[Any] | None:
+    """Return the NumPy array in an Array's bytes; None if NumPy would not load one."""
+    data = array.data
+    if not data.startswith(npy.MAGIC_PREFIX):
+        return None
+    try:
+        if not data.startswith(_NPY_MAGIC):
+            return array.numpy()
+        start = 10 + int.from_bytes(data[8:10], "little")
+        shape, is_fortran, dtype = parse_header(data[:start])
+        if not dtype.itemsize:
+            return np.empty(0, dtype)
+        flat = np.frombuffer(data, dtype, offset=start)
+        return flat.reshape(shape, order="F" if is_fortran else "C")
+    except (EOFError, SyntaxError, TokenError, TypeError, ValueError, WireError):
+        return None
+
+
+def check_readable(sent: Arrays, returned: Arrays) -> None:
+    """Raise `InputError` if a reply has damaged bytes in the place of sent numbers.
+
+    An app may label its own bytes as a NumPy array, but then does so on both ends.
+    """
+    for name, x in returned.items():
+        if name not in sent or is_opaque(sent[name]):
+            continue
+        array = unwrap_opaque(x)
+        if array is not None and array.stype == NUMPY and _parse_npy(array) is None:
+            msg = (
+                f"array {name!r} cannot be read as a NumPy array, although the "
+                "received one could; create it with Array(ndarray), or give it a "
+                "serialization type of its own"
+            )
+            raise InputError(msg)
 
 
 @dataclass(frozen=True)
@@ -597,7 +604,13 @@ def match_order_and_dtypes(
 def holds_numbers(array: Array) -> bool:
     """Return whether an Array is a NumPy array of numbers."""
     kinds = "bool", "complex", "float", "int", "uint"
-    return array.stype == NUMPY and array.dtype.startswith(kinds)
+    is_npy = array.stype == NUMPY and array.data.startswith(npy.MAGIC_PREFIX)
+    return is_npy and array.dtype.startswith(kinds)
+
+
+def is_complex(array: Array) -> bool:
+    """Return whether an Array's view holds pairs of real values."""
+    return holds_numbers(array) and array.dtype.startswith("complex")
 
 
 def as_real(array: NDArray[Any]) -> NDArray[Any]:

@@ -294,6 +294,15 @@ class ModelCodec:
         }
         return [name for name in layout if name not in whole]
 
+    def list_mean_blocks(self, layout: Layout) -> dict[str, int]:
+        """Return the `Compressor.mean_block` of each tensor that has one."""
+        return {
+            name: block
+            for group in self._groups_by_rule(layout)
+            for name in group.names
+            if (block := group.compressor.mean_block(layout[name].shape))
+        }
+
     def groups(self, layout: Layout) -> tuple[Group, ...]:
         """Return the groups of tensors that are encoded together, in wire order.
 

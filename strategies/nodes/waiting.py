@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 #: Seconds between two polls for replies. Polls are cheap, because they only go from the
 #: ServerApp to its SuperLink.
-_POLL_SECONDS = 0.5
+POLL_SECONDS = 0.5
 #: Grace period for a reply in flight, after its node has disconnected or has answered a
 #: later message.
 _LAST_SECONDS = 10.0
@@ -125,7 +125,7 @@ def await_delivery(grid: Grid, messages: Iterable[Message]) -> None:
         }
         if not nodes:
             return
-        time.sleep(_POLL_SECONDS)
+        time.sleep(POLL_SECONDS)
 
 
 class ReplyCollector:
@@ -145,9 +145,9 @@ class ReplyCollector:
         self._grid = grid
         self._liveness = LivenessMonitor(grid) if needs_liveness_polling(grid) else None
         self._polls = self._liveness is not None or can_poll(grid)
-        self._poll_seconds = _POLL_SECONDS
+        self._poll_seconds = POLL_SECONDS
         if self._liveness is None:
-            self._poll_seconds = getattr(grid, "pull_interval", _POLL_SECONDS)
+            self._poll_seconds = getattr(grid, "pull_interval", POLL_SECONDS)
         self._unsent: Iterable[Message] = ()
         self._waiting: dict[str, Message] = {}
         self._rejected: list[Message] = []

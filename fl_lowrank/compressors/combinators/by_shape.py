@@ -55,6 +55,10 @@ class Flat(Compressor):
         """Return the inner compressor's guarantee for the flattened shape."""
         return self.inner.guarantee((math.prod(shape),))
 
+    def mean_block(self, shape: Shape) -> int | None:
+        """Return the inner compressor's block for the flattened shape."""
+        return self.inner.mean_block((math.prod(shape),))
+
     def init(self, shape: Shape) -> State:
         """Return the inner compressor's initial state for the flattened shape."""
         return self.inner.init((math.prod(shape),))
@@ -115,6 +119,10 @@ class BySize(Compressor):
     def guarantee(self, shape: Shape) -> Guarantee:
         """Return the guarantee of the selected compressor."""
         return self.choose(shape).guarantee(shape)
+
+    def mean_block(self, shape: Shape) -> int | None:
+        """Return the block of the selected compressor."""
+        return self.choose(shape).mean_block(shape)
 
     def init(self, shape: Shape) -> State:
         """Return the initial state of the selected compressor."""

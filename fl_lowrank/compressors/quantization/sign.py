@@ -202,6 +202,10 @@ class Sign(Compressor):
         """Return the worst case of Karimireddy et al. (2019), lemma 8."""
         return Contractive(mean_signs_delta(self.block, shape))
 
+    def mean_block(self, shape: Shape) -> int:
+        """Return the length of a block."""
+        return block_length(self.block, math.prod(shape))
+
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
         """Pack the signs."""
         del rng

@@ -180,6 +180,10 @@ class Uniform(_InBlocks):
         a, off = min_peak_steps(self.levels, scale_slack(self.block, d))
         return Contractive((4.0 * a**2 - 4.0 * off**2) / (4.0 * a**2 + others))
 
+    def mean_block(self, shape: Shape) -> int | None:
+        """Return the length of a block, if only signs are sent."""
+        return block_length(self.block, math.prod(shape)) if self.bits == 1 else None
+
     def encode(self, x: Tensor, state: State, rng: Rng) -> tuple[Payload, State]:
         """Round to levels, then compute the least-squares scale of each block."""
         del rng

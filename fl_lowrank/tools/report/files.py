@@ -126,6 +126,8 @@ def _reason(error: Exception) -> str:
             f"it contains a pickled {found[1] or found[2]} object, which could "
             "execute code"
         )
+    if "allow_pickle" in text:
+        return "it holds pickled objects, which are not loaded"
     if "TorchScript" in text:
         return "it is a TorchScript archive"
     if isinstance(error, ValueError | TypeError | MemoryError | zipfile.BadZipFile):

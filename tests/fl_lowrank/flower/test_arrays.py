@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from fl_lowrank.clients.model_delta import weighted_update
 from fl_lowrank.errors import InputError
 from fl_lowrank.flower.arrays import (
+    check_readable,
     layout_of_views,
     record_of_views,
     record_to_tensors,
@@ -89,6 +90,7 @@ def test_a_forged_wrapper_stays_an_array_of_bytes(header: bytes) -> None:
         Array("float64", (4,), "numpy.ndarray", data)
         for data in (
             b"",
+            bytes(32),
             VALID.data[:20],
             VALID.data[:-3],
             VALID.data + bytes(8),
@@ -96,9 +98,13 @@ def test_a_forged_wrapper_stays_an_array_of_bytes(header: bytes) -> None:
         )
     ],
 )
-def test_unreadable_arrays_are_rejected(array: Array) -> None:
-    with pytest.raises(InputError, match="array 'a' cannot be read"):
-        view_of(array)
+def test_unreadable_bytes_pass_except_in_reply_to_numbers(array: Array) -> None:
+    views = {"a": view_of(array)}
+    assert record_of_views(views)["a"].data == array.data
+    check_readable(views, views)
+    with pytest.raises(InputError, match="array 'a' cannot be read") as caught:
+        check_readable({"a": view_of(VALID)}, views)
+    assert "pickle" not in str(caught.value)
 
 
 def test_update_is_computed_in_the_dtype_of_the_layout() -> None:

@@ -82,6 +82,20 @@ def test_the_legacy_api_keeps_untouched_lines():
     )
 
 
+@pytest.mark.parametrize("feedback", ["ef", "plain"])
+@pytest.mark.parametrize(
+    "uplink", ["sign()", "sign(block=64)", "uniform(bits=1)", "flat(inner=sign())"]
+)
+def test_the_scale_of_signs_ignores_untouched_lines(uplink, feedback):
+    start = {"table": START["table"]}
+    found, exact = (
+        run(spec, feedback, start, num_rounds=1)[0]["table"] - start["table"]
+        for spec in (uplink, "identity()")
+    )
+    nmse = np.square(found - exact).sum() / np.square(exact).sum()
+    assert nmse == pytest.approx(1 - 2 / np.pi, abs=0.05)  # as for a dense update
+
+
 def test_the_trained_entries_arrive():
     found, exact = (
         run(uplink, num_rounds=6)[0] for uplink in ("dither(nmse=0.1)", "identity()")

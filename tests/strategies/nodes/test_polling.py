@@ -24,7 +24,7 @@ TIMEOUT = 2.0
 
 @pytest.fixture
 def link(monkeypatch: pytest.MonkeyPatch) -> Iterator[SuperLink]:
-    monkeypatch.setattr(waiting, "_POLL_SECONDS", 0.05)
+    monkeypatch.setattr(waiting, "POLL_SECONDS", 0.05)
     with closing(SuperLink()) as link:
         for partition in range(3):
             link.connect_node(partition)
@@ -95,6 +95,24 @@ def test_fedbuff_keeps_updates_during_a_slow_evaluation(wrap, link: SuperLink) -
         num_rounds=3,
         timeout=TIMEOUT,
         evaluate_fn=lambda version, _: time.sleep(1.2 * TIMEOUT * (version == 1)),
+    )
+    metrics = result.train_metrics_clientapp.values()
+    assert [row["staleness"] for row in metrics] == [0, 1, 2]
+
+
+@pytest.mark.slow
+def test_fedbuff_keeps_the_update_of_a_node_that_then_leaves(link: SuperLink) -> None:
+    link.seconds = {1: 0.3, 2: 0.3}
+
+    def evaluate(version: int, _: object) -> None:
+        if version == 1:
+            time.sleep(TIMEOUT)
+            for partition in 1, 2:
+                link.state.deactivate_node(link.contexts[partition].node_id)
+
+    strategy = FedBuff(3, 1, fraction_evaluate=0.0, min_available_nodes=1)
+    result = train(
+        Compressed(strategy), grid=link.grid, num_rounds=3, evaluate_fn=evaluate
     )
     metrics = result.train_metrics_clientapp.values()
     assert [row["staleness"] for row in metrics] == [0, 1, 2]

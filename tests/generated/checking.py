@@ -23,6 +23,7 @@ from tests.generated.properties.nothing_left import check_leftovers
 from tests.generated.properties.one_mean import check_one_mean
 from tests.generated.properties.one_model import check_one_model
 from tests.generated.properties.quiet_rounds import check_quiet_rounds
+from tests.generated.properties.same_calls import check_same_calls
 from tests.generated.properties.true_ledger import check_ledger
 
 PROPERTIES = {
@@ -41,6 +42,7 @@ PROPERTIES = {
     "conservation": check_conservation,
     "one mean": check_one_mean,
     "lossless is plain": check_lossless,
+    "same calls as plain Flower": check_same_calls,
     "true ledger": check_ledger,
     "nothing left": check_leftovers,
     "unchanged stays unchanged": guarantees.check_unchanged,

@@ -189,6 +189,10 @@ class Clients:
                 return mod(message, context, call_next)
 
         def handle(message: Message, context: Context) -> Message:
+            records = message.content.config_records
+            config = {key: dict(record) for key, record in records.items()}
+            call = find_node(context).client, message.metadata.message_type, config
+            self.record.app_calls.append(call)
             trained, metrics = self.answer(
                 find_node(context),
                 to_model(message.content["arrays"]),
@@ -203,6 +207,7 @@ class Clients:
         client_app = ClientApp(mods=[compress] if self.compresses else [])
         client_app.train()(handle)
         client_app.evaluate()(handle)
+        client_app.query()(handle)
         return client_app
 
     def create_legacy_client(self, node: Node, context: Context) -> Client:
@@ -219,7 +224,19 @@ class _LegacyClient(NumPyClient):
     def __init__(self, clients: Clients, node: Node) -> None:
         self.clients, self.node = clients, node
 
+    def _record_call(self, method, config):
+        self.clients.record.app_calls.append((self.node.client, method, dict(config)))
+
+    def get_parameters(self, config):
+        self._record_call("get_parameters", config)
+        return list(self.node.initial.values())
+
+    def get_properties(self, config):
+        self._record_call("get_properties", config)
+        return {}
+
     def _answer(self, parameters, config, *, trains):
+        self._record_call("fit" if trains else "evaluate", config)
         received = dict(enumerate(map(np.array, parameters)))
         round_ = config["server-round"]
         return self.clients.answer(self.node, received, round_, trains=trains)

@@ -212,6 +212,8 @@ class Record:
         In order. The transfers omit what a killed server has not checkpointed.
     jobs, sent_jobs : list of Job
         In the order in which the app has created them, and in which they were sent.
+    app_calls : list of tuple
+        The client, the method and the config of every call of the app's code.
     nodes : list of Node
         See `Fleet.nodes`.
     unanswered : dict
@@ -235,6 +237,7 @@ class Record:
     transfers: list[Transfer] = field(default_factory=list)
     jobs: list[Job] = field(default_factory=list)
     sent_jobs: list[Job] = field(default_factory=list)
+    app_calls: list[tuple[int, str, dict]] = field(default_factory=list)
     nodes: list[Node] = field(default_factory=list)
     unanswered: dict[int, Counter[str]] = field(default_factory=dict)
     stored: dict[int, list[int]] = field(default_factory=dict)

@@ -6,8 +6,7 @@ import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
 from io import BytesIO
 from logging import WARNING
-from threading import RLock
-from typing import Any, TypeAlias
+from typing import Any, Protocol, TypeAlias, runtime_checkable
 
 import numpy as np
 import torch
@@ -19,6 +18,7 @@ from fl_lowrank.downlink.reference_model import fingerprint
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.arrays import provide_tensors, views_of
 from fl_lowrank.flower.internals import is_deployed
+from fl_lowrank.initial_model import LOADING
 from fl_lowrank.model.lazy import TensorStore, from_sources, merge
 from fl_lowrank.runtime.default_device import device_of_app
 from fl_lowrank.runtime.simulated_state import get_run_cache
@@ -27,12 +27,21 @@ from fl_lowrank.wire.requests import CONTENTS_KEY, INITIAL_KEY
 
 from .request_mod import log_once
 
+
+@runtime_checkable
+class KerasModel(Protocol):
+    """A model of Keras, which is recognized without importing that package."""
+
+    def get_weights(self) -> Sequence[Any]:
+        """Return the model's arrays."""
+
+
 #: The forms in which apps have a model.
-AnyModel: TypeAlias = ArrayRecord | Mapping[str, Any] | Sequence[Any] | nn.Module
+AnyModel: TypeAlias = (
+    ArrayRecord | Mapping[str, Any] | Sequence[Any] | nn.Module | KerasModel
+)
 #: A model, or a function that returns one; it may take the Context.
 InitialSetting: TypeAlias = AnyModel | Callable[..., AnyModel]
-#: Clients in threads would disturb each other's seeded initialization.
-LOADING = RLock()
 _FAILED = (
     "CompressionMod: the function of initial_arrays has raised {!r}, so this client "
     "downloads the initial model; fix that function to avoid the download"
@@ -53,7 +62,8 @@ class InitialArrays:
     """
 
     def __init__(self, setting: InitialSetting) -> None:
-        is_function = callable(setting) and not isinstance(setting, nn.Module)
+        is_model = isinstance(setting, nn.Module | KerasModel)  # both are callable
+        is_function = isinstance(setting, type) or (callable(setting) and not is_model)
         self.source: Any = setting if is_function else _to_record(setting)
 
     def load(self, context: Context) -> Tensors:
@@ -125,6 +135,8 @@ def _to_record(model: object) -> ArrayRecord:
     """Convert a model of any form; the arrays of a list are named by their indices."""
     if isinstance(model, nn.Module):
         model = model.state_dict()
+    elif isinstance(model, KerasModel):
+        model = model.get_weights()
     if hasattr(model, "tensor_type") and hasattr(model, "tensors"):  # legacy Parameters
         model = [np.load(BytesIO(data)) for data in model.tensors]
     if isinstance(model, Sequence) and not isinstance(model, str | bytes):
@@ -132,8 +144,8 @@ def _to_record(model: object) -> ArrayRecord:
     if not isinstance(model, Mapping):
         msg = (
             "CompressionMod: expected initial_arrays to be an ArrayRecord, a "
-            "state_dict, a list of arrays or a module, or a function that returns one; "
-            f"found {type(model).__name__}"
+            "state_dict, a list of arrays, a module or a Keras model, or a function "
+            f"that returns one; found {type(model).__name__}"
         )
         raise SettingError(msg)
     return ArrayRecord({str(name): _to_array(x) for name, x in model.items()})

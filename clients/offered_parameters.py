@@ -6,14 +6,12 @@ private data. No fingerprint of such weights must reach the server.
 
 from __future__ import annotations
 
-import random
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Collection
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from logging import WARNING
 from typing import Any
 
-import numpy as np
 import torch
 from flwr.app import ConfigRecord, Context
 
@@ -21,13 +19,13 @@ from fl_lowrank.downlink.initial import MIN_OFFERED_BYTES, fingerprint_content
 from fl_lowrank.errors import ProtocolError
 from fl_lowrank.flower.arrays import provide_tensors, views_of
 from fl_lowrank.flower.internals import is_deployed, log
+from fl_lowrank.initial_model import LOADING, restore_generators
 from fl_lowrank.model.lazy import Source, TensorStore, from_sources, select, sources_of
 from fl_lowrank.runtime.simulated_state import get_run_cache
 from fl_lowrank.types import Tensors
 from fl_lowrank.wire.refusals import Refusal
 from fl_lowrank.wire.requests import OFFERED_KEY, REQUEST_KEY
 
-from .initial_arrays import LOADING
 from .request_mod import LEGACY_PARAMETERS
 
 #: Key of a record in the Context of a client whose app has been given a model.
@@ -129,7 +127,7 @@ class OfferedParameters:
     def _load(self, copy: _ProcessCopy) -> Tensors:
         """Call the app; return its large arrays by fingerprint, or none if it fails."""
         try:
-            with _restoring_generators():
+            with restore_generators(), _restore_gpu_generators():
                 arrays = provide_tensors(views_of(LEGACY_PARAMETERS.get()()))
             sources = sources_of(arrays)
             large = {
@@ -145,16 +143,11 @@ class OfferedParameters:
         return returned
 
 
-@contextmanager
-def _restoring_generators() -> Iterator[None]:
-    """Undo the draws from global generators, so that the app trains as it would."""
-    numpy_random: Any = np.random  # apps use its legacy generator
-    python_state, numpy_state = random.getstate(), numpy_random.get_state()
+def _restore_gpu_generators() -> AbstractContextManager[None]:
+    """Return a context that undoes the draws on the GPUs that are in use."""
     cuda: Any = torch.cuda
     gpus = range(cuda.device_count()) if cuda.is_initialized() else ()
-    try:
-        with torch.random.fork_rng(gpus, device_type="cuda"):
-            yield
-    finally:
-        random.setstate(python_state)
-        numpy_random.set_state(numpy_state)
+    context: AbstractContextManager[None] = torch.random.fork_rng(
+        gpus, device_type="cuda"
+    )
+    return context

@@ -9,9 +9,9 @@ from typing import Any
 from fl_lowrank.strategies.advice import format_array_table
 from fl_lowrank.strategies.initial_cost import (
     NOTABLE_SHARE,
-    SEED_ADVICE,
     InitialCost,
     estimate_initial_cost,
+    list_advised_lines,
 )
 from fl_lowrank.strategies.ledger import Entry, Purpose, format_size
 
@@ -146,15 +146,9 @@ def _advise_initial_model(name: str, plain: RunRecord, run: RunRecord) -> Iterat
         f"{outlook}:",
         WIDTH,
     )
-    if run.is_legacy or cost.up:
-        yield "  from flwr.common import ndarrays_to_parameters"
-        yield "  weights = ...  # the arrays that a client's get_parameters returns"
-        yield "  FedAvg(..., initial_parameters=ndarrays_to_parameters(weights))"
-    if run.has_client_app:
-        yield "  CompressionMod(initial_arrays=model)"
-    else:
-        yield "  CompressedClient(client, initial_arrays=model)"
-    yield textwrap.fill(f"{SEED_ADVICE}.", WIDTH)
+    is_legacy = run.is_legacy or cost.up > 0
+    for line in list_advised_lines(is_legacy=is_legacy, has_mod=run.has_client_app):
+        yield f"  {line}"
 
 
 def _has_late_clients(run: RunRecord) -> bool:

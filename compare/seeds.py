@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from fl_lowrank.initial_model import restore_generators
 from fl_lowrank.runtime.system import call_around_fork
 
 #: Replaces the system's entropy for generators without a seed. Python's global
@@ -46,21 +47,14 @@ def seed_temporarily(seed: int, *keys: object) -> Iterator[None]:
     if keys:
         seed = random.Random(repr((seed, *keys))).getrandbits(31)
     numpy_random: Any = np.random  # apps use its legacy generator
-    states = random.getstate(), numpy_random.get_state(), torch.get_rng_state()
-    entropy_state = entropy.getstate()
-    entropy.seed(seed)
-    random.seed(seed)
-    numpy_random.seed(seed)
-    has_gpu = torch.cuda.is_available() or torch.backends.mps.is_available()
-    (torch if has_gpu else torch.default_generator).manual_seed(seed)  # much faster
-    if tensorflow := sys.modules.get("tensorflow"):
-        tensorflow.random.set_seed(seed)
-    if mlx := sys.modules.get("mlx.core"):
-        mlx.random.seed(seed)
-    try:
+    with restore_generators(), restore_entropy():
+        entropy.seed(seed)
+        random.seed(seed)
+        numpy_random.seed(seed)
+        has_gpu = torch.cuda.is_available() or torch.backends.mps.is_available()
+        (torch if has_gpu else torch.default_generator).manual_seed(seed)  # much faster
+        if tensorflow := sys.modules.get("tensorflow"):
+            tensorflow.random.set_seed(seed)
+        if mlx := sys.modules.get("mlx.core"):
+            mlx.random.seed(seed)
         yield
-    finally:
-        entropy.setstate(entropy_state)
-        random.setstate(states[0])
-        numpy_random.set_state(states[1])
-        torch.set_rng_state(states[2])

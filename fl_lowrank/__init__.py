@@ -32,6 +32,7 @@ from .compat import imports as _imports
 from .compressors import *  # noqa: F403 - exports every registered compressor
 from .compressors.decoders import accumulate, add, decode, received, unpack
 from .compressors.plugins import register
+from .initial_model import build_initial_model
 from .model.codec import ModelCodec
 from .parsing.rules import parse, parse_rules
 from .parsing.scheduled import Scheduled, parse_scheduled
@@ -88,6 +89,7 @@ __all__ = [
     "add",
     "allocate",
     "bounds",
+    "build_initial_model",
     "check_input",
     "decode",
     "envelope",

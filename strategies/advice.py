@@ -15,7 +15,7 @@ from fl_lowrank.plan.costs import ArrayCost
 from fl_lowrank.plan.rules import REASONS, USUAL_REASONS, Reason
 
 from .error_floor import WINDOW, ErrorFloorDetector
-from .initial_cost import NOTABLE_SHARE, SEED_ADVICE, estimate_initial_cost
+from .initial_cost import NOTABLE_SHARE, estimate_initial_cost, list_advised_lines
 from .ledger import Direction, Ledger, format_size
 from .replies import ParsedReply
 
@@ -67,8 +67,8 @@ _VARIATES = (
 )
 _INITIAL_MODEL = (
     "%s: the initial model makes up %s of the %s that were sent. If clients can build "
-    "or load it themselves, write %s; the overall ratio would have been about %.0fx, "
-    f"unless clients join late. {SEED_ADVICE}"
+    "or load it themselves, these lines raise the overall ratio to about %.0fx, unless "
+    "clients join late:\n\t%s"
 )
 _NO_REPLAYS = (
     "%s: clients that have attended different rounds need separate encodings of each "
@@ -90,11 +90,6 @@ _LARGE_VALUES = (
 )
 #: Fewer bytes of values per message are below Flower's own overhead.
 _MIN_VALUE_BYTES = 1000
-_MOD_LINE = "CompressionMod(initial_arrays=model)"
-_LEGACY_LINE = (
-    "CompressedClient(client, initial_arrays=model), and give the strategy the same "
-    "model as initial_parameters"
-)
 _LOW_RATIO = "%s: %s. These arrays cost most; ledger.arrays() lists all of them.\n%s"
 #: A direction with a lower compression ratio is explained.
 _MIN_RATIO = 5.0
@@ -289,12 +284,13 @@ class Advice:
         size = cost.total
         if not total > size > max(NOTABLE_SHARE * total, _MIN_BYTES):
             return []
+        lines = list_advised_lines(is_legacy=self.is_legacy, has_mod=not self.is_legacy)
         self.warn_once(
             _INITIAL_MODEL,
             format_size(size),
             format_size(total),
-            _LEGACY_LINE if self.is_legacy else _MOD_LINE,
             (dense_up + dense_down - cost.up) / (total - size),
+            "\n\t".join(lines),
             level=INFO,
         )
         is_most = {"up": 2 * cost.up > sent_up, "down": 2 * cost.down > sent_down}

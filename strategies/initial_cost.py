@@ -1,4 +1,4 @@
-"""Estimates what the initial model has cost, for the log and for ``compare``."""
+"""What the initial model has cost, and how to avoid that; for the log and compare."""
 
 from __future__ import annotations
 
@@ -14,10 +14,8 @@ from .ledger import Entry
 
 #: Above this share of all bytes, the initial model is worth a change to the app.
 NOTABLE_SHARE = 1 / 3
-SEED_ADVICE = (
-    "New layers and adapters need a common seed: call torch.manual_seed(0) before the "
-    "server and the clients create them"
-)
+_IMPORT = "from fl_lowrank import build_initial_model"
+_ARGUMENT = "initial_arrays=lambda: build_initial_model(Net)"
 
 
 class InitialCost(NamedTuple):
@@ -30,6 +28,39 @@ class InitialCost(NamedTuple):
     def total(self) -> int:
         """The bytes of both directions."""
         return self.up + self.down
+
+
+def list_advised_lines(*, is_legacy: bool, has_mod: bool) -> list[str]:
+    """Return the code with which the server and the clients build the initial model."""
+    server = [
+        "from flwr.app import ArrayRecord",
+        "model = build_initial_model(Net)",
+        "arrays = ArrayRecord(model.state_dict())  # Keras: model.get_weights()",
+        "result = strategy.start(grid, arrays, num_rounds)",
+    ]
+    if is_legacy:
+        server = [
+            "from flwr.common import ndarrays_to_parameters",
+            "model = build_initial_model(Net)",
+            "# With Keras: weights = model.get_weights()",
+            "weights = [x.numpy() for x in model.state_dict().values()]",
+            "parameters = ndarrays_to_parameters(weights)",
+            "strategy = Compressed(FedAvg(initial_parameters=parameters))",
+        ]
+    client = [f"client = CompressedClient(client, {_ARGUMENT})"]
+    if has_mod:
+        client = [
+            f"mod = CompressionMod({_ARGUMENT})",
+            f"app = ClientApp({'client_fn, ' if is_legacy else ''}mods=[mod])",
+        ]
+    return [
+        "# On the server. Net stands for what builds or loads your model.",
+        _IMPORT,
+        *server,
+        "# On the clients, which still train a model of their own.",
+        _IMPORT,
+        *client,
+    ]
 
 
 def estimate_initial_cost(

@@ -55,7 +55,7 @@ FOLDERS = {
 #: From the bottom up: a module imports from lower tiers, and from its own package.
 TIERS: tuple[tuple[str, ...], ...] = (
     ("errors", "protocol_versions"),
-    ("capabilities", "runtime", "sampling"),
+    ("capabilities", "initial_model", "runtime", "sampling"),
     ("rng", "codecs", "plan"),
     ("numerics",),
     ("types",),

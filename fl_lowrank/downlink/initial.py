@@ -27,8 +27,8 @@ MIN_OFFERED_BYTES = 1024
 _DIFFERS = (
     "Compressed: %s has different initial arrays from the server. %s of %s differ, "
     "such as %r, and are sent: %.3g MB. To avoid this, initial_arrays must "
-    "have the same dtypes and values as the server's model; use the same seed for "
-    "random arrays. This is logged for the first such client only"
+    "have the same dtypes and values as the server's model; build random arrays with "
+    "fl_lowrank.build_initial_model. This is logged for the first such client only"
 )
 
 

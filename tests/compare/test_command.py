@@ -204,7 +204,7 @@ def test_each_client_gets_its_node_config(configs):
         build_legacy_strategy, client_fn, node_configs=configs, **options
     )
     assert not result.effects[PLAIN].failed_replies
-    assert "CompressedClient(client, initial_arrays=model)" in str(result)
+    assert "CompressedClient(client, initial_arrays=" in str(result)
     assert "ClientApp" not in str(result)
 
 

@@ -61,7 +61,7 @@ def test_following_the_advice_gives_the_predicted_ratio(on_server, caplog):
     report = " ".join(str(compare(on_server=on_server, on_clients=False)).split())
     assert "The later rounds" in report
     for text in (report, caplog.text):
-        for words in ("initial_parameters", "initial_arrays=model", "common seed"):
+        for words in ("initial_parameters", "initial_arrays=", "build_initial_model"):
             assert words in text
         predicted = int(re.search(r"about (\d+)x", text)[1])
         assert predicted == pytest.approx(advised.effects["x"].ratio, rel=0.2)

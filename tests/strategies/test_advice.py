@@ -60,7 +60,7 @@ def test_the_advice_on_initial_arrays_predicts_the_ratio(log):
     for settings in {}, {"initial_arrays": START}:
         strategy = Compressed(FedAvg(fraction_evaluate=0.0))
         train(strategy, grid=create_grid(**settings), arrays=START, num_rounds=3)
-    (advice,) = log("CompressionMod(initial_arrays=model)")
+    (advice,) = log("CompressionMod(initial_arrays=")
     predicted = float(re.search(r"about (\d+)x", advice)[1])
     summaries = log("overall compression")
     without, found = (float(re.search(r"ratio ([\d.]+)x", s)[1]) for s in summaries)

@@ -17,6 +17,8 @@ from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenizerBase
 
+from fl_lowrank import build_initial_model
+
 from .texts import Text, demo, read
 
 #: Length of a sample of speeches, in tokens.
@@ -33,7 +35,6 @@ Sample = tuple[Tensor, Tensor]
 def load_model(name: str) -> PeftModel:
     """Load a pretrained model, and add LoRA adapters initialized from a fixed seed."""
     model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
-    torch.manual_seed(0)
     adapters = LoraConfig(
         task_type="CAUSAL_LM",
         r=8,
@@ -41,7 +42,7 @@ def load_model(name: str) -> PeftModel:
         target_modules="all-linear",
         fan_in_fan_out=model.config.model_type == "gpt2",  # transposed weights
     )
-    return get_peft_model(model, adapters)
+    return build_initial_model(lambda: get_peft_model(model, adapters))
 
 
 def initial_arrays(context: Context) -> ArrayRecord:

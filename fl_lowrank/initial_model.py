@@ -1,0 +1,72 @@
+"""Builds the same initial model on the server and on all clients."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from threading import RLock
+from typing import Any, TypeVar
+
+import numpy as np
+import torch
+
+from .errors import SettingError
+
+ModelT = TypeVar("ModelT")
+
+#: Clients in threads would disturb each other's seeded initialization.
+LOADING = RLock()
+_numpy_random: Any = np.random  # apps use its legacy generator
+
+
+def build_initial_model(constructor: Callable[[], ModelT], seed: int = 0) -> ModelT:
+    """Call a model's constructor on the CPU under a fixed seed, and return the model.
+
+    If the server and the clients all build their initial model this way, clients need
+    not download it. They pass ``initial_arrays=lambda: build_initial_model(Net)``, and
+    train a model of their own, since some layers, such as Keras's dropout, draw their
+    seeds in the constructor.
+
+    The global generators of Python, NumPy and PyTorch's CPU are seeded for the call and
+    then restored, so clients still differ in their shuffling, dropout and privacy
+    noise. Other threads must not draw from these generators meanwhile.
+
+    Parameters
+    ----------
+    constructor : callable
+        Builds or loads the model, and takes no arguments.
+    seed : int
+        Selects the random weights. The server and all clients need the same one.
+
+    Examples
+    --------
+    >>> a, b = (build_initial_model(lambda: torch.nn.Linear(4, 2)) for _ in range(2))
+    >>> torch.equal(a.weight, b.weight)
+    True
+    """
+    if not callable(constructor) or isinstance(constructor, torch.nn.Module):
+        msg = (
+            "build_initial_model: expected a class or a function that builds the "
+            f"model, found an instance of {type(constructor).__name__}; write for "
+            "example build_initial_model(Net), or build_initial_model(lambda: Net(10))"
+        )
+        raise SettingError(msg)
+    with LOADING, restore_generators(), torch.device("cpu"):
+        random.seed(seed)
+        _numpy_random.seed(seed)
+        # torch.manual_seed would also seed the GPUs, even those initialized later.
+        torch.default_generator.manual_seed(seed)
+        return constructor()
+
+
+@contextmanager
+def restore_generators() -> Iterator[None]:
+    """Undo what a block does to the global generators of Python, NumPy and the CPU."""
+    states = random.getstate(), _numpy_random.get_state(), torch.get_rng_state()
+    try:
+        yield
+    finally:
+        random.setstate(states[0])
+        _numpy_random.set_state(states[1])
+        torch.set_rng_state(states[2])

@@ -17,7 +17,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # The workers already use all cores.
 test slow: export OMP_NUM_THREADS := 1
 
-.PHONY: run test slow soak flowers check docs reference
+.PHONY: run test gpu slow soak flowers check docs reference
 
 run: $(READY)
 	$(BIN)/python -m simulations $(ARGS)
@@ -33,6 +33,10 @@ test: $(READY)
 slow: flowers
 	$(BIN)/python -m pytest --numprocesses logical --maxprocesses 4 --dist worksteal \
 	-m "slow and not gpu" $(ARGS)
+
+# Verifies the GPU path, and writes a report. It fails without usable CUDA.
+gpu: $(READY)
+	$(BIN)/python -m benchmarks.gpu $(ARGS)
 
 # Generated federations, for as long as asked: ARGS="--minutes 30" or ARGS="--count 5000".
 soak: $(READY)

@@ -11,7 +11,7 @@ from torch import Tensor
 from fl_lowrank.compressors import Waterfill
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.internals import log
-from fl_lowrank.model.codec import ModelCodec, layout_of
+from fl_lowrank.model.codec import SMALL, Layout, ModelCodec, layout_of
 from fl_lowrank.model.encoding import Encoded
 from fl_lowrank.model.lazy import provide
 from fl_lowrank.parsing.names import find, format_choices
@@ -21,12 +21,22 @@ from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.requests import Request
 
 DEVICES = ("auto", "cpu", "cuda")
+GPU_FAILED = "CompressionMod: compression failed on the GPU, using the CPU"
 
-#: Seconds that a CPU core needs to encode one entry: 9 to 20 ns with most compressors.
-_ENTRY_SECONDS = 10e-9
-#: Fixed GPU cost per tensor, in seconds: about 20 kernels and 4 synchronizations.
-_TENSOR_SECONDS = 2e-4
-_BUS_BYTES = 10e9  # bytes per second between host and GPU
+#: Seconds that a CPU core needs to encode one entry with the default compressor.
+#: Simpler ones take a third of that, and need fewer calls to the GPU too.
+_ENTRY_SECONDS = 40e-9
+#: What the default compressor asks of a GPU for each of `count_tensors`, as counted on
+#: a ResNet-18.
+KERNELS_PER_TENSOR = 170
+WAITS_PER_TENSOR = 23
+#: The bytes that cross the bus, as a multiple of the update's: each pass uploads a
+#: large update again, and the quantized levels return.
+TRANSFERS = 4
+#: Typical costs on a GPU, which are assumed and not measured.
+_KERNEL_SECONDS = 5e-6
+_WAIT_SECONDS = 25e-6
+_BUS_BYTES = 10e9  # per second
 
 
 def parse_device(name: str) -> str:
@@ -38,12 +48,19 @@ def parse_device(name: str) -> str:
     return device
 
 
+def count_tensors(layout: Layout) -> int:
+    """Count the tensors that are encoded one by one; all small ones count as one."""
+    num_large = sum(t.numel > SMALL for t in layout.values())
+    return num_large + (num_large < len(layout))
+
+
 def is_faster_on_gpu(update: Mapping[str, Tensor]) -> bool:
     """Estimate whether a GPU encodes the update faster, including the transfer."""
     layout = layout_of(update)
     numel, size = sum(t.numel for t in layout.values()), num_bytes(layout)
     on_cores = _ENTRY_SECONDS * numel / torch.get_num_threads()
-    return on_cores > size / _BUS_BYTES + _TENSOR_SECONDS * len(update)
+    per_tensor = KERNELS_PER_TENSOR * _KERNEL_SECONDS + WAITS_PER_TENSOR * _WAIT_SECONDS
+    return on_cores > TRANSFERS * size / _BUS_BYTES + per_tensor * count_tensors(layout)
 
 
 def check_gpu() -> None:
@@ -125,10 +142,8 @@ class DeviceCodec(ModelCodec):
                     .on_cpu()
                 )
             except RuntimeError as error:  # cuBLAS and others raise no specific class
-                text = (
-                    "CompressionMod: compression failed on the GPU, using the CPU: %s"
-                )
-                log(WARNING, text, str(error).partition("\n")[0] or "out of memory")
+                reason = str(error).partition("\n")[0] or "out of memory"
+                log(WARNING, "%s: %s", GPU_FAILED, reason)
         return super().encode(update, state, rng, lossless, relative)
 
 

@@ -6,8 +6,8 @@ from importlib.util import find_spec
 
 #: Import names of the packages that the extra ``simulations`` installs.
 PACKAGES = (
-    *("datasets", "flwr_datasets", "matplotlib", "networkx", "PIL", "psutil"),
-    *("rich", "sklearn", "torchvision"),
+    *("datasets", "flwr_datasets", "joblib", "matplotlib", "networkx", "PIL"),
+    *("psutil", "rich", "sklearn", "torchvision"),
 )
 
 

@@ -25,6 +25,7 @@ from .connecting import PartitionInfo, report_partition
 from .data import Partitioning, load_dataset, partition_dataset
 from .decentralised import client
 from .decentralised.arguments import parse_run_arguments
+from .device_reports import DEVICE_KEY, explain_full_gpu, report_device
 from .models import build_model
 from .training import (
     OPTIMIZERS,
@@ -74,6 +75,7 @@ app = ClientApp(
     mods=[
         CompressionMod(gradient=local_gradient, initial_arrays=initial_arrays),
         ConsensusMod(),
+        explain_full_gpu,
     ]
 )
 app.query()(report_partition)
@@ -113,6 +115,7 @@ def train(msg: Message, context: Context) -> Message:
         precision=settings.precision,
     )
     content["arrays"] = ArrayRecord(model.state_dict())
+    content[DEVICE_KEY] = report_device(next(model.parameters()))
     if settings.moments != "reset" and isinstance(optimizer, torch.optim.Optimizer):
         content["moments"] = moments_of(optimizer, model)
     content["metrics"] = MetricRecord(
@@ -148,7 +151,8 @@ def _samples(
     x, y = held if held_out else used
     # Move the samples for each message, so that the GPU holds only the data of clients
     # that are training.
-    return x.to(select_device()), y.to(select_device())
+    device = select_device(settings.device)
+    return x.to(device), y.to(device)
 
 
 @functools.cache
@@ -179,7 +183,7 @@ def _initial_model(settings: Settings) -> nn.Module:
 def _model(settings: Settings, state: Mapping[str, Tensor]) -> nn.Module:
     model = _initial_model(settings)
     model.load_state_dict(state)
-    return model.to(select_device())
+    return model.to(select_device(settings.device))
 
 
 def _seed(seed: int, partition: int, server_round: int) -> int:

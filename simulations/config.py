@@ -20,6 +20,7 @@ from fl_lowrank.schedules import Cosine
 
 from . import options
 from .data import NATURAL, PARTITIONS, Partitioning
+from .devices import DEVICES
 from .errors import SimulationError
 from .task import TaskSettings
 from .training import OPTIMIZERS, PRECISIONS
@@ -29,17 +30,24 @@ PROJECT_FOLDER = Path(__file__).resolve().parent.parent
 option = functools.partial(options.option, most=1e9)
 
 
+def is_auto(text: str) -> bool:
+    """Return whether a spec string asks for the default."""
+    return text.strip().lower() == AUTO
+
+
 # Cached, since clients read the run config with every message.
 @functools.cache
 def _uplink(text: str) -> str:
     if values.is_none(text, empty=False):
         return "none"
+    if is_auto(text):
+        return DEFAULT_UPLINK
     return str(parse_scheduled(text))
 
 
 @functools.cache
 def _downlink(text: str) -> str:
-    if text.strip().lower() == AUTO:
+    if is_auto(text):
         return AUTO
     found = resolve_downlink_setting(text)
     return "identity()" if found is None else str(parse_scheduled(found))
@@ -122,10 +130,16 @@ class Settings(TaskSettings):
         "parameters and updates are always float32.",
         choices=PRECISIONS,
     )
+    device: str = option(
+        "auto",
+        "Where clients train. auto uses CUDA if a small kernel runs there, and "
+        "otherwise the CPU.",
+        choices=DEVICES,
+    )
     uplink: str = option(
         DEFAULT_UPLINK,
-        "Spec string of the compressor for client updates; none disables compression "
-        "and error feedback.",
+        "Spec string of the compressor for client updates; auto stands for the "
+        "default, and none disables compression and error feedback.",
         read=_uplink,
     )
     feedback: str = option(

@@ -1,8 +1,9 @@
 """The result files of one run, from which all tables and plots are built.
 
 A run's folder holds config.json (run config and versions), partition.json, rounds.jsonl
-(one line per round; round 0 is before training) and, after a failure, error.json. In an
-experiment's root folder, settings.json maps folder names to the labels in tables.
+(one line per round; round 0 is before training), time.json (the wall time) and, after a
+failure, error.json. In an experiment's root folder, settings.json maps folder names to
+the labels in tables.
 
 If a run was resumed from a checkpoint with different settings, config.json has two more
 entries: `since`, the first round with the current settings, and `earlier`, a list of
@@ -23,7 +24,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 import fl_lowrank
-from fl_lowrank.defaults import DEFAULT_UPLINK
+from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK
 from fl_lowrank.runtime.system import retry_while_in_use
 
 from .errors import SimulationError
@@ -33,10 +34,11 @@ _VERSIONS_OF = ("constriction", "flwr", "numpy", "torch")
 _LONGEST_NAME = 100
 _NAMES = "settings.json"
 _ROUNDS = "rounds.jsonl"
-_FILES = ("config.json", "partition.json", _ROUNDS, "error.json")
+_TIME = "time.json"
+_FILES = ("config.json", "partition.json", _ROUNDS, _TIME, "error.json")
 
-#: Settings that are file paths; they do not affect results.
-PATH_SETTINGS = frozenset({"out", "checkpoint"})
+#: Settings that say where a run takes place; they affect results only by rounding.
+PLACE_SETTINGS = frozenset({"out", "checkpoint", "device"})
 #: Settings that may change on resume without making the rounds incomparable.
 DURATION_SETTINGS = frozenset({"num-rounds", "evaluate-every", "timeout", "evict"})
 
@@ -160,6 +162,14 @@ class RunFolder:
         """Record the exception that ended the run in error.json."""
         self._write("error.json", {"type": type(error).__name__, "message": str(error)})
 
+    def add_wall_seconds(self, seconds: float) -> None:
+        """Record how long the run took; the parts of a resumed run add up."""
+        self._write(_TIME, {"wall_seconds": self.read_wall_seconds() + seconds})
+
+    def read_wall_seconds(self) -> float:
+        """Read the run's wall time, including its start; 0 if it is unknown."""
+        return float((self.read(_TIME) or {}).get("wall_seconds", 0.0))
+
     def read(self, name: str) -> dict[str, Any] | None:
         """Read one of the JSON files; return None if it does not exist."""
         if self.path is None or not (self.path / name).is_file():
@@ -196,15 +206,15 @@ class RunFolder:
 def changed_settings(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
     """List the settings in which two runs differ.
 
-    File paths, and settings that only one of the runs has, are ignored.
+    File paths, the device, and settings that only one of the runs has, are ignored.
     """
-    shared = before.keys() & now.keys() - PATH_SETTINGS
+    shared = before.keys() & now.keys() - PLACE_SETTINGS
     return sorted(key for key in shared if before[key] != now[key])
 
 
 def uplink_label(uplink: str, preset: str) -> str:
     """Return the label of an uplink in tables: the preset, or its spec string."""
-    return preset if uplink == DEFAULT_UPLINK else uplink
+    return preset if uplink in (AUTO, DEFAULT_UPLINK) else uplink
 
 
 def folder_name(setting: str) -> str:

@@ -70,7 +70,8 @@ class RoundRecorder:
         settings: Settings,
         clock: TimedGrid | None = None,
     ) -> None:
-        device = select_device()
+        # The server of a cluster may lack the GPU that its clients need.
+        device = select_device("cpu" if settings.device == "cpu" else "auto")
         self._model = model.to(device)
         self._test = data.test_x.to(device), data.test_y.to(device)
         self._strategy = strategy
@@ -90,6 +91,8 @@ class RoundRecorder:
         entry: Round = {**self._strategy.ledger.round(server_round), **measured}
         if server_round > 0:
             entry["array_bytes"] = self._strategy.array_bytes
+            entry["devices"] = sorted(self._strategy.devices)
+            self._strategy.devices.clear()
         if self._clock is not None:
             entry["hours"] = self._clock.now / 3600.0
         self._folder.append_round(entry | {"seconds": now - self._last})

@@ -17,6 +17,7 @@ from fl_lowrank.strategies import Compressed, DiLoCo, FedBuff, Moments
 
 from .array_sizes import array_sizes
 from .config import Settings
+from .device_reports import read_devices
 
 
 @dataclass(frozen=True)
@@ -37,6 +38,16 @@ class AnnealedBuffer(FedBuff):
     def __init__(self, settings: Settings, **options: Any) -> None:
         super().__init__(settings.concurrency, settings.buffer_size, **options)
         self._settings = settings
+        #: Receives the devices that replies name.
+        self.record_devices: Callable[[set[str]], None] = lambda _: None
+
+    def aggregate_train(
+        self, server_round: int, replies: Iterable[Message]
+    ) -> tuple[ArrayRecord | None, MetricRecord | None]:
+        """Record the clients' devices, then aggregate their replies."""
+        replies = list(replies)
+        self.record_devices(read_devices(replies))
+        return super().aggregate_train(server_round, replies)
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
@@ -71,13 +82,18 @@ class Annealed(Compressed):
     ----------
     array_bytes : dict[str, int]
         Bytes of each array in the last round's replies, see `array_sizes`.
+    devices : set of str
+        The devices on which clients have trained; the reader may empty it.
     """
 
     def __init__(self, inner: FedAvg, settings: Settings, **options: Any) -> None:
         super().__init__(inner, **options)
         self.array_bytes: dict[str, int] = {}
+        self.devices: set[str] = set()
         self._settings = settings
         self._model = ArrayRecord()
+        if isinstance(inner, AnnealedBuffer):  # whose loop bypasses this wrapper
+            inner.record_devices = self.devices.update
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
@@ -90,8 +106,9 @@ class Annealed(Compressed):
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Record the size of each array in the replies, then aggregate them."""
+        """Record the devices and array sizes of the replies, then aggregate them."""
         replies = list(replies)
+        self.devices.update(read_devices(replies))
         exact = () if self.uplink is None else self.uplink.exact
         self.array_bytes = array_sizes(self._model, exact, replies)
         return super().aggregate_train(server_round, replies)

@@ -2,25 +2,48 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping
+from logging import WARNING
 from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from .errors import choose
+from fl_lowrank.flower.internals import log
+
+from .devices import NO_GPU, find_cuda_problem
+from .errors import SimulationError, choose
 
 _EVALUATION_BATCH_SIZE = 256
 
 PRECISIONS = {"float32": torch.float32, "bfloat16": torch.bfloat16}
 
 
-def select_device() -> torch.device:
-    """Return the GPU if PyTorch finds one, otherwise the CPU."""
-    return torch.device("cuda" if torch.cuda.is_available() else "cpu")
+@functools.cache
+def select_device(name: str = "auto") -> torch.device:
+    """Return the device for one of `DEVICES`, and make its kernels deterministic.
+
+    Raises
+    ------
+    SimulationError
+        If the name is ``cuda``, and no kernel runs there.
+    """
+    if name == "cpu":
+        return torch.device("cpu")
+    problem = find_cuda_problem()
+    if problem is None:
+        torch.backends.cudnn.deterministic = True
+        torch.backends.cudnn.benchmark = False
+        return torch.device("cuda")
+    if name == "cuda":
+        raise SimulationError(f"expected a GPU for device 'cuda', but {problem}.")
+    if problem != NO_GPU:
+        log(WARNING, "Training on the CPU, because %s.", problem)
+    return torch.device("cpu")
 
 
 class Optimizer(Protocol):

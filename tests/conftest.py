@@ -10,6 +10,7 @@ import atexit
 import gc
 import logging
 import os
+import re
 from collections import Counter
 from collections.abc import Iterator
 from itertools import chain
@@ -30,6 +31,15 @@ hypothesis.settings.load_profile("fixed")
 
 #: A prime, so that the sampled cases vary in each of several parameters.
 SAMPLED = 7
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Hide the GPUs from all tests and their processes, unless GPU tests are selected.
+
+    Ordinary tests expect the CPU's numbers, and many run at once.
+    """
+    if not re.search(r"(?<!not )\bgpu\b", config.getoption("markexpr")):
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
 
 
 def pytest_ignore_collect(collection_path: Path) -> bool | None:

@@ -35,6 +35,7 @@ PACKAGES: dict[str, set[str]] = {
         *("fl_lowrank", "simulations", "flwr"),
         *("flwr_datasets", "datasets", "torch", "torchvision", "numpy", "sklearn"),
         *("scipy", "matplotlib", "networkx", "rich", "psutil", "PIL"),
+        *("joblib", "ray"),
     },
 }
 

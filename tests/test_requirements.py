@@ -89,9 +89,9 @@ def test_simulations_declare_what_they_import() -> None:
     distributions = packages_distributions()
     others = names - sys.stdlib_module_names - inside
     found = {canonicalize_name(distributions[name][0]) for name in others}
-    # scikit-learn is built on scipy.
-    assert found - declared() - {"scipy"} <= declared("simulations")
-    own = {name for name in others if name not in ("scipy", "flwr", "torch", "numpy")}
+    # scikit-learn is built on scipy, and flwr[simulation] pins Ray where it has wheels.
+    assert found - declared() - {"ray", "scipy"} <= declared("simulations")
+    own = others - {"ray", "scipy", "flwr", "torch", "numpy"}
     assert own == set(simulations.PACKAGES)
 
 

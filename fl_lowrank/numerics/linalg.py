@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
+from functools import reduce
 from typing import Literal
 
 import numpy as np
@@ -52,7 +53,8 @@ def decompose(
 
 
 def _are_finite(factors: tuple[Tensor, ...]) -> bool:
-    return all(math.isfinite(largest_magnitude(x)) for x in factors)
+    """Check all factors with one read, since each read waits for a GPU."""
+    return math.isfinite(reduce(torch.maximum, map(largest_magnitude, factors)))
 
 
 def orthonormal(a: Tensor) -> Tensor:

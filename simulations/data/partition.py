@@ -11,8 +11,13 @@ The natural partition follows the dataset: each client has the samples of one ow
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+import hashlib
+import os
+import tempfile
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -27,6 +32,8 @@ if TYPE_CHECKING:
 
 Indices = NDArray[np.int64]
 MIN_PARTITION_SIZE = 10
+#: Names the folder of `share_partitions`.
+_FOLDER_VARIABLE = "FL_LOWRANK_PARTITIONS"
 
 
 @dataclass(frozen=True)
@@ -86,6 +93,39 @@ def partition_dataset(how: Partitioning, num_clients: int) -> tuple[Indices, ...
 
     Returns each client's sample indices, disjoint and in random order.
     """
+    if folder := os.environ.get(_FOLDER_VARIABLE):
+        path = _locate(Path(folder), how, num_clients)
+        with suppress(FileNotFoundError), np.load(path) as stored:
+            return tuple(np.split(stored["indices"], stored["ends"][:-1]))
+    return _compute_partition(how, num_clients)
+
+
+@contextmanager
+def share_partitions(wanted: Iterable[tuple[Partitioning, int]]) -> Iterator[None]:
+    """Compute partitions once, for all processes that this one starts meanwhile.
+
+    That saves each of them the import of flwr-datasets, which takes seconds. A process
+    on another machine finds no file, and computes the same partition itself.
+    """
+    with tempfile.TemporaryDirectory(prefix="flr-partitions-") as folder:
+        for how, num_clients in dict.fromkeys(wanted):
+            parts = _compute_partition(how, num_clients)
+            ends = np.cumsum([len(part) for part in parts])
+            path = _locate(Path(folder), how, num_clients)
+            np.savez(path, indices=np.concatenate(parts), ends=ends)
+        os.environ[_FOLDER_VARIABLE] = folder
+        try:
+            yield
+        finally:
+            del os.environ[_FOLDER_VARIABLE]
+
+
+def _locate(folder: Path, how: Partitioning, num_clients: int) -> Path:
+    name = hashlib.sha256(repr((how, num_clients)).encode()).hexdigest()
+    return folder / f"{name}.npz"
+
+
+def _compute_partition(how: Partitioning, num_clients: int) -> tuple[Indices, ...]:
     data = load_dataset(how.dataset, how.train_samples)
     rng = np.random.default_rng((how.seed, num_clients))
     if how.scheme == NATURAL:

@@ -6,6 +6,7 @@ import torch
 from torch import Tensor
 
 from ..data import Dataset, load_dataset
+from ..devices import DEVICES
 from ..errors import SimulationError
 from ..models import build_model
 from ..training import evaluate, select_device
@@ -91,8 +92,8 @@ def build_clients(
 def to_run_device(data: Dataset, settings: DecentralisedSettings) -> Dataset:
     """Move a dataset to the run's device, and convert it to the run's dtype."""
     name = settings.device
-    if name == "auto":
-        name = select_device().type
+    if name in DEVICES:
+        name = select_device(name).type
     try:
         device = torch.empty(0, device=name).device
     except (RuntimeError, AssertionError) as error:

@@ -11,12 +11,11 @@ from fl_lowrank.parsing.names import find
 from fl_lowrank.parsing.values import is_none
 from fl_lowrank.research.mixing.weights import RULES
 
+from ..devices import DEVICES
 from ..errors import SimulationError
 from ..options import option
 from ..task import TaskSettings
 
-#: Device names that are accepted in any spelling; others go to PyTorch unchanged.
-_DEVICES = ("auto", "cpu", "cuda")
 #: Settings that belong to one method, and are rejected with the other. `weights` has no
 #: effect with gossip, but is allowed so that it can be set for a complete experiment.
 _ONLY_FOR = {
@@ -31,7 +30,8 @@ def _compressor(text: str) -> str:
 
 
 def _device(text: str) -> str:
-    return find(text, _DEVICES) or text
+    """Accept the usual names in any spelling; others go to PyTorch unchanged."""
+    return find(text, DEVICES) or text
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from .digits import DIGITS, DIGITS_COMPARE
 from .experiment import Experiment, Run
+from .families import FAMILIES
 from .fashion import (
     FASHION,
     FASHION_DOWNLINK,
@@ -17,6 +18,7 @@ from .shakespeare import SHAKESPEARE
 EXPERIMENTS = {
     "digits": DIGITS,
     "digits-compare": DIGITS_COMPARE,
+    "families": FAMILIES,
     "fashion": FASHION,
     "fashion-methods": FASHION_METHODS,
     "fashion-downlink": FASHION_DOWNLINK,

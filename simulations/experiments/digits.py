@@ -9,9 +9,12 @@ from __future__ import annotations
 
 from .experiment import Experiment
 
-DIGITS = Experiment(num_clients=20)
+DIGITS = Experiment(
+    description="20 clients train a small CNN on digits", num_clients=20
+)
 
 DIGITS_COMPARE = Experiment(
+    description="the same with and without compression, on three seeds",
     num_clients=20,
     settings={"identity": {"uplink": "identity()"}, "default": {}},
     seeds=(0, 1, 2),

@@ -7,6 +7,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from fl_lowrank.defaults import AUTO
+
 from ..command import check_overrides
 from ..config import Settings, default_run_config
 from ..results import folder_name, uplink_label
@@ -41,23 +43,28 @@ class Experiment:
     settings : Mapping[str, Mapping[str, Any]]
         Run config overrides of each setting, by name. A setting with an empty name is
         labelled by its uplink.
+    description : str
+        One line for the help.
     """
 
     num_clients: int
     common: Mapping[str, Any] = field(default_factory=dict)
     settings: Mapping[str, Mapping[str, Any]] = field(default_factory=lambda: {"": {}})
     seeds: tuple[int, ...] = (0,)
+    description: str = ""
 
     @property
     def compared(self) -> frozenset[str]:
         """The run config keys that distinguish the settings."""
         return frozenset().union(*self.settings.values()) or frozenset({"uplink"})
 
-    def comparing(self, options: Mapping[str, Sequence[Any]]) -> Experiment:
+    def comparing(
+        self, options: Mapping[str, Sequence[Any]], preset: str = "default"
+    ) -> Experiment:
         """Return an experiment with one setting per combination of option values.
 
         `options` lists the values by run config key. Each existing setting is combined
-        with each combination.
+        with each combination. The uplink ``auto`` is labelled by the `preset`.
         """
         self._check(options)
         settings = {}
@@ -65,7 +72,7 @@ class Experiment:
             for values in itertools.product(*options.values()):
                 chosen = dict(zip(options, values, strict=True))
                 labels = [
-                    str(value) if key == "uplink" else f"{key}={value}"
+                    _label_option(key, value, chosen.get("preset", preset))
                     for key, value in chosen.items()
                 ]
                 settings[", ".join([name] * bool(name) + labels)] = {
@@ -106,6 +113,12 @@ class Experiment:
             for seed in seeds:
                 config = default_run_config() | dict(self.common) | dict(changes)
                 yield name, config | {"seed": seed} | dict(overrides)
+
+
+def _label_option(key: str, value: object, preset: str) -> str:
+    if key != "uplink":
+        return f"{key}={value}"
+    return preset if value == AUTO else str(value)
 
 
 def _new_folder(setting: str, others: Collection[str]) -> str:

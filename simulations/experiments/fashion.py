@@ -40,6 +40,7 @@ _COMMON = {
 }
 
 FASHION = Experiment(
+    description="ef against ef21, with all or a quarter of 40 clients (hours)",
     num_clients=40,
     common=_COMMON,
     settings={
@@ -52,6 +53,7 @@ FASHION = Experiment(
 
 #: One compressor of each family, with error feedback and full participation.
 FASHION_METHODS = Experiment(
+    description="six compressors on a CNN of 1.5 million weights",
     num_clients=40,
     common=_COMMON | {"num-rounds": 60, "feedback": "ef"},
     settings={
@@ -79,6 +81,7 @@ _DOWNLINKS: Mapping[str, dict[str, Any]] = {
 #: Uplink and downlink compression with 10% participation. Each client participates
 #: about 30 times, and receives the complete model the first time.
 FASHION_DOWNLINK = Experiment(
+    description="downlink compressors with FedAvg and FedAdam",
     num_clients=40,
     common=_COMMON
     | {
@@ -118,6 +121,7 @@ _FEEDBACK_METHODS: Mapping[str, dict[str, Any]] = {
 #: Error-feedback methods under partial participation. The network is small (101,770
 #: parameters), so that each client can participate 75 times, with three seeds.
 FASHION_PARTICIPATION = Experiment(
+    description="error-feedback methods under partial participation",
     num_clients=40,
     common=_COMMON | {"model": "mlp", "precision": "float32"},
     settings={
@@ -142,6 +146,7 @@ _MESSAGES: Mapping[str, dict[str, Any]] = {
 #: clients train at a time, and both strategies run the same number of local training
 #: jobs.
 FASHION_UNEQUAL = Experiment(
+    description="FedAvg against FedBuff, with stragglers",
     num_clients=100,
     common=_COMMON
     | {
@@ -167,6 +172,7 @@ FASHION_UNEQUAL = Experiment(
 #: traffic. ``start-seconds`` is the overhead of a deployed round, in addition to
 #: training and transfers.
 FASHION_LINES = Experiment(
+    description="the default against plain Flower, on slow links",
     num_clients=4,
     common={
         "dataset": "fashion-mnist",

@@ -19,6 +19,7 @@ from ..data.plays import text_dataset
 from .experiment import Experiment
 
 SHAKESPEARE = Experiment(
+    description="ways to handle AdamW's moments in a language model",
     num_clients=16,
     common={
         "dataset": text_dataset(),

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import argparse
+import math
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -27,6 +28,7 @@ from .summary import NUM_LAST, Summary, read_summaries
 from .tables import new_table
 
 _LEVEL = 0.9
+_LEVEL_STEP = 0.05
 #: Downlink settings that row labels omit: uncompressed, and the default.
 _UNNAMED = "identity()", AUTO
 
@@ -37,6 +39,7 @@ def write_report(
     """Print the tables of an experiment, and write its plots into its folder.
 
     `level` is the target accuracy: the report shows the first round that reaches it.
+    If no setting does, the target follows from the best one.
     `arrays` adds a table of the bytes of each array in a client's message.
     """
     summaries = read_summaries(root)
@@ -57,7 +60,7 @@ def write_report(
         return
     baseline = baseline_of(summaries)
     rows = [*summaries, baseline] if baseline else summaries
-    console.print(_training_table(rows, level))
+    console.print(_training_table(rows, _choose_target(rows, level)))
     console.print()
     console.print(_communication_table(rows))
     for note in [*notes(rows), *([SOURCE] if baseline else [])]:
@@ -99,6 +102,14 @@ def _short_megabytes(size_bytes: float) -> str:
     return f"{size:.{0 if size >= 10 else 1 if size >= 1 else 2}f} MB"
 
 
+def _choose_target(summaries: Sequence[Summary], level: float) -> float:
+    """Return ``level``, or else the last multiple of 5% below the best accuracy."""
+    if any(s.first_round_reaching(level) is not None for s in summaries):
+        return level
+    best = max(summary.last_accuracy for summary in summaries)
+    return math.floor(best / _LEVEL_STEP) * _LEVEL_STEP
+
+
 def _training_table(summaries: Sequence[Summary], target: float) -> Table:
     """Tabulate the model quality of each setting, and the time spent on compression."""
     is_text = all(summary.is_text for summary in summaries)
@@ -112,14 +123,14 @@ def _training_table(summaries: Sequence[Summary], target: float) -> Table:
         caption = f"Test accuracy: mean of the last {NUM_LAST} evaluations"
     if any(len(summary.runs) > 1 for summary in summaries):
         caption += ", ± standard deviation over seeds"
-    table = new_table(
-        [*headers, "Encoding and\ndecoding (s)"], f"{caption}.", title="Training"
-    )
+    headers += ["Encoding and\ndecoding (s)", "Wall\ntime (s)"]
+    table = new_table(headers, f"{caption}.", title="Training")
     for summary in summaries:
         table.add_row(
             Text(_label(summary)),
             *((_loss(summary),) if is_text else _accuracy(summary, target)),
             f"{summary.codec_seconds:.1f}",
+            f"{summary.wall_seconds:.0f}" if summary.wall_seconds else "-",
         )
     return table
 
@@ -189,7 +200,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         type=command.parse_float,
         default=_LEVEL,
         help="target accuracy, from 0 to 1: the table shows the first round that "
-        "reaches it (default: %(default)s)",
+        "reaches it; if no run does, a lower one is used (default: %(default)s)",
     )
     parser.add_argument(
         "--arrays",

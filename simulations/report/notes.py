@@ -14,7 +14,7 @@ _TASK = ("dataset", "model", "train-samples", "partition")
 
 
 def notes(summaries: Sequence[Summary]) -> Iterator[str]:
-    """Yield the footnotes: incomplete runs, and settings in which runs differ."""
+    """Yield the footnotes: incomplete runs, differing settings, and the devices."""
     for summary in summaries:
         done = summary.num_rounds
         asked = summary.config.get("run_config", {}).get("num-rounds", done)
@@ -36,6 +36,10 @@ def notes(summaries: Sequence[Summary]) -> Iterator[str]:
             yield from _differences(key, known)
     for summary in summaries:
         yield from _changes(summary)
+    devices = {s.name: " and ".join(s.devices) for s in summaries if s.devices}
+    if len(set(devices.values())) == 1:
+        yield f"Clients trained on: {next(iter(devices.values()))}."
+    yield from _differences("the clients' devices", devices)
 
 
 def _differences(what: str, values: Mapping[str, str]) -> Iterator[str]:

@@ -35,6 +35,8 @@ class Summary:
     graph : Mapping[str, Any]
         Content of partition.json in decentralised training, which has the edges of the
         graph; empty for training with a server.
+    wall_seconds : float
+        Mean wall time of a run, including its start; 0 if it was not recorded.
     """
 
     name: str
@@ -42,6 +44,13 @@ class Summary:
     config: Mapping[str, Any] = field(default_factory=dict)
     num_clients: int = 0
     graph: Mapping[str, Any] = field(default_factory=dict)
+    wall_seconds: float = 0.0
+
+    @property
+    def devices(self) -> list[str]:
+        """The devices that clients have reported; older result files lack them."""
+        entries = (entry for rounds in self.runs for entry in rounds)
+        return sorted({name for entry in entries for name in entry.get("devices", ())})
 
     @property
     def num_rounds(self) -> int:
@@ -229,10 +238,12 @@ def read_summary(name: str, folders: Sequence[RunFolder]) -> Summary:
         )
         name = ", then ".join(dict.fromkeys(labels))
         name = name or Path(str(first.path)).resolve().name
+    seconds = [folder.read_wall_seconds() for folder in folders]
     return Summary(
         name,
         tuple(tuple(folder.read_rounds()) for folder in folders),
         config,
         partition.get("num_clients", 0),
         partition if "edges" in partition else {},
+        float(np.mean(seconds)) if all(seconds) else 0.0,
     )

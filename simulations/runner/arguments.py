@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from logging import CRITICAL
 from pathlib import Path
@@ -18,7 +18,7 @@ from fl_lowrank.parsing import command
 from fl_lowrank.parsing.names import find
 
 from ..command import FREE, add_folder_flags, output_folder
-from ..config import Settings, find_key
+from ..config import Settings, find_key, is_auto
 from ..errors import SimulationError, match_name
 from ..experiments import EXPERIMENTS, Experiment, Run
 from ..main import COMMANDS, PAPERS
@@ -26,7 +26,7 @@ from ..options import add_flags, given_flags
 from ..results import RunFolder
 from ..strategy import build_strategy
 from .cluster import check_cluster
-from .gpus import check_gpus
+from .gpus import Placement, place_clients
 
 _DEFAULT_EXPERIMENT = "digits"
 _ENGINES = ("flower", "loopback")
@@ -35,14 +35,14 @@ _MAX_SEEDS = 1000
 
 @dataclass(frozen=True)
 class Arguments:
-    """The requested runs, and the run config keys in which they differ."""
+    """The requested runs, the keys in which they differ, and each device's GPUs."""
 
     runs: list[Run]
     compared: frozenset[str]
     root: Path
     engine: str
     num_jobs: int
-    num_gpus_per_client: float
+    placements: Mapping[str, Placement]
     ray_address: str
     resume: bool
 
@@ -77,7 +77,7 @@ def read_arguments(argv: Sequence[str] | None = None) -> Arguments:
     }
     overrides = {key: values[-1] for key, values in given.items() if key not in options}
     if options:
-        experiment = experiment.comparing(options)
+        experiment = experiment.comparing(options, overrides.get("preset", "default"))
     if found.seeds is not None:
         first = overrides.pop("seed", 0)
         experiment = replace(experiment, seeds=_seeds(first, found.seeds))
@@ -93,21 +93,21 @@ def read_arguments(argv: Sequence[str] | None = None) -> Arguments:
             "run config: client-speed needs a virtual clock, which the flower engine "
             "does not have; add --engine loopback."
         )
-    if found.engine == "flower":
-        check_gpus(found.num_gpus_per_client, is_local=not found.ray_address)
     if found.ray_address:
         if found.engine != "flower":
             raise SimulationError(
                 f"--ray-address needs --engine flower, found {found.engine}."
             )
         check_cluster(found.ray_address)
+    share = found.num_gpus_per_client if found.engine == "flower" else 0.0
+    devices = dict.fromkeys(run.settings.device for run in runs)
     return Arguments(
         runs=runs,
         compared=experiment.compared,
         root=root,
         engine=found.engine,
         num_jobs=found.num_jobs,
-        num_gpus_per_client=found.num_gpus_per_client,
+        placements={d: place_clients(d, share, found.ray_address) for d in devices},
         ray_address=found.ray_address,
         resume=found.resume,
     )
@@ -152,24 +152,37 @@ def check(runs: Sequence[Run]) -> None:
             raise SimulationError(f"run config: {error}") from error
 
 
+def _format_epilog() -> str:
+    """List the experiments and the subcommands, with one line each."""
+    experiments = {name: x.description for name, x in EXPERIMENTS.items()}
+    commands = {name: x.description for name, x in COMMANDS.items()}
+    commands["PAPER"] = f"one of {', '.join(PAPERS)}"
+    tables = {
+        "experiments": experiments,
+        "subcommands, each with its own --help": commands,
+    }
+    width = max(map(len, experiments))
+    return "\n\n".join(
+        f"{title}:\n" + "\n".join(f"  {n:{width}}  {text}" for n, text in rows.items())
+        for title, rows in tables.items()
+    )
+
+
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m simulations",
         description="Simulate federated learning with compressed communication in "
-        "Flower. Repeat a setting to compare its values: --uplink A --uplink B.",
-        epilog="Subcommands, each with its own --help: "
-        + "".join(
-            f"{name} ({command.description}), " for name, command in COMMANDS.items()
-        )
-        + f"or the name of a paper: {', '.join(PAPERS)}.",
+        "Flower.\nRepeat a setting to compare its values: --uplink A --uplink B.",
+        epilog=_format_epilog(),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
         "experiment",
         nargs="?",
         default=_DEFAULT_EXPERIMENT,
-        help=f"one of {', '.join(EXPERIMENTS)} (default: %(default)s)",
+        help="one of the experiments that are listed below (default: %(default)s)",
     )
-    jobs = "number of parallel runs with --engine loopback"
+    jobs = "most parallel runs with --engine loopback; on GPUs, only as many as fit"
     add_folder_flags(parser, os.cpu_count() or 1, jobs)
     parser.add_argument(
         "--num-clients",
@@ -209,7 +222,8 @@ def _parser() -> argparse.ArgumentParser:
         type=command.parse_float,
         default=0.0,
         help="fraction of a GPU that Ray reserves per client, e.g. 0.2 for five "
-        "clients per GPU (default: %(default)s, all clients share the GPUs)",
+        "clients per GPU (default: %(default)s, which spreads the clients over all "
+        "GPUs, with 2 GB of free memory for each)",
     )
     parser.add_argument(
         "--ray-address",
@@ -244,6 +258,8 @@ def _settings(text: str) -> dict[str, Any]:
 
 
 def _converted(key: str, text: str) -> Any:
+    if key == "uplink" and is_auto(text):
+        return AUTO  # for the label; the settings hold the spec string
     value = Settings.converted(key, text)
     # Flower runs the app in a different working directory.
     return str(Path(value).absolute()) if key == "checkpoint" and value else value

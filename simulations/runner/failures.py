@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from ..devices import OUT_OF_MEMORY
 from ..errors import SimulationError
 from ..results import RunFolder
 
@@ -31,15 +32,21 @@ def check_ray(log_path: Path, begin: int) -> None:
         )
 
 
-def raise_recorded_error(folder: Path) -> None:
+def raise_recorded_error(folder: Path, fewer_processes: str) -> None:
     """Raise the error that the ServerApp recorded in error.json, if there is one.
 
-    The first client error in the log is appended as a hint.
+    The first client error in the log is appended as a hint. `fewer_processes` is the
+    flag that leaves each process more GPU memory.
     """
     error = RunFolder(folder).read("error.json")
     if error is None:
         return
     log_path = folder / LOG_NAME
+    if OUT_OF_MEMORY in str(error["message"]):
+        raise SimulationError(
+            f"a client {OUT_OF_MEMORY}: give each process more of it with "
+            f"{fewer_processes}, or lower --batch-size; see {log_path}."
+        )
     message = " ".join(str(error["message"]).split()).rstrip(".")
     if error["type"] != SimulationError.__name__:
         message = f"{error['type']}: {message}"

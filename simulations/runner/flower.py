@@ -20,7 +20,7 @@ from .failures import (
     last_line,
     raise_recorded_error,
 )
-from .gpus import gpu_share
+from .gpus import Placement, gpu_share
 from .processes import has_process
 from .progress import OnRound, RunMonitor
 from .superlink import CONNECTION, LocalSuperLink
@@ -38,8 +38,7 @@ def run_with_flower(
     run: Run,
     folder: Path,
     on_round: OnRound,
-    *,
-    num_gpus_per_client: float,
+    placement: Placement,
 ) -> None:
     """Execute one run with Flower's simulation runtime.
 
@@ -50,13 +49,13 @@ def run_with_flower(
     with tempfile.TemporaryDirectory(prefix="flr-app-") as temporary:
         app = copy_app(Path(temporary))
         try:
-            _run_once(link, app, run, folder, on_round, num_gpus_per_client)
+            _run_once(link, app, run, folder, on_round, placement)
         except RayTimeoutError:
             # Wait for the first ServerApp, or its exit would pass for the second's.
             end = time.monotonic() + _EXIT_TIMEOUT_SECONDS
             while time.monotonic() < end and has_process(link.mark, SERVER_PROCESS):
                 time.sleep(_POLL_SECONDS)
-            _run_once(link, app, run, folder, on_round, num_gpus_per_client)
+            _run_once(link, app, run, folder, on_round, placement)
 
 
 def _run_once(
@@ -65,25 +64,32 @@ def _run_once(
     run: Run,
     folder: Path,
     on_round: OnRound,
-    num_gpus_per_client: float,
+    placement: Placement,
 ) -> None:
     log_path = folder / LOG_NAME
     begin = log_path.stat().st_size if log_path.exists() else 0
+    federation: dict[str, float] = {
+        "num-supernodes": run.num_clients,
+        "client-resources-num-cpus": 1,
+        "client-resources-num-gpus": gpu_share(placement.gpus_per_process),
+    }
+    if not link.ray_address:  # Ray would count the GPUs in its own way
+        federation["init-args-num-gpus"] = placement.num_gpus
     process = link.start_flwr(
         "run",
         str(app),
         CONNECTION,
         "--stream",
         "--federation-config",
-        f"num-supernodes={run.num_clients} client-resources-num-cpus=1 "
-        f"client-resources-num-gpus={gpu_share(num_gpus_per_client)}",
+        to_toml(federation),
         "--run-config",
         to_toml(run.settings.to_run_config()),
         log_path=log_path,
     )
     _watch(link, process, RunMonitor(folder, on_round))
     check_ray(log_path, begin)
-    raise_recorded_error(folder)
+    share = min(2 * placement.gpus_per_process, 1.0)
+    raise_recorded_error(folder, f"--num-gpus-per-client {share:.2g}")
     if process.returncode != 0:
         raise SimulationError(
             f"flwr run failed: {last_line(log_path)} (see {log_path})."

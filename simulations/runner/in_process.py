@@ -2,55 +2,87 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Sequence
 from multiprocessing.process import BaseProcess
 from pathlib import Path
+from typing import NamedTuple
 
 from fl_lowrank.runtime.system import redirect_output
 
 from ..config import Settings
+from ..devices import VISIBLE_GPUS, list_visible_gpus
 from ..errors import SimulationError
 from ..experiments import Run
+from ..results import RunFolder
 from .failures import LOG_NAME, raise_recorded_error
+from .gpus import Placement
 from .parallel import process_context
 from .progress import OnRound, RunMonitor
 
 _POLL_SECONDS = 0.2
 
 
-def run_in_parallel(runs: Sequence[tuple[Run, Path, OnRound]], num_jobs: int) -> None:
+class _Job(NamedTuple):
+    """A running process, with its GPU and the time at which it began."""
+
+    process: BaseProcess
+    monitor: RunMonitor
+    gpu: str | None
+    begin: float
+
+
+def list_slots(num_jobs: int, placement: Placement) -> list[str | None]:
+    """Return the GPU of each run that may execute at the same time; None for no GPU."""
+    if not placement.num_gpus:
+        return [None] * num_jobs
+    gpus: list[str | None] = [*list_visible_gpus(placement.num_gpus)]
+    return (gpus * round(1 / placement.gpus_per_process))[:num_jobs]
+
+
+def run_in_parallel(
+    runs: Sequence[tuple[Run, Path, OnRound]], slots: Sequence[str | None]
+) -> None:
     """Execute runs over the loopback grid, each in a separate process.
 
-    At most `num_jobs` run at a time, each on one core. If one fails, the others are
-    stopped, and `SimulationError` is raised with the reason.
+    One runs at a time in each of the `slots` of `list_slots`, on one core. If one
+    fails, the others are stopped, and `SimulationError` is raised with the reason.
     """
     context = process_context("simulations.client_app", "simulations.server_app")
-    waiting = list(runs)
-    working: list[tuple[BaseProcess, RunMonitor]] = []
+    waiting, free = list(runs), list(slots)
+    working: list[_Job] = []
     try:
         while waiting or working:
-            while waiting and len(working) < num_jobs:
-                run, folder, on_round = waiting.pop(0)
-                process = context.Process(target=run_in_process, args=(run, folder))
+            while waiting and free:
+                (run, folder, on_round), gpu = waiting.pop(0), free.pop(0)
+                process = context.Process(
+                    target=run_in_process, args=(run, folder, gpu)
+                )
                 process.start()
-                working.append((process, RunMonitor(folder, on_round)))
+                monitor = RunMonitor(folder, on_round)
+                working.append(_Job(process, monitor, gpu, time.monotonic()))
             time.sleep(_POLL_SECONDS)
-            for worker, watched in list(working):
-                ended = not worker.is_alive()
-                watched.report()
+            for job in list(working):
+                ended = not job.process.is_alive()
+                job.monitor.report()
                 if ended:
-                    _check_exit(watched.folder, worker.exitcode)
-                    working.remove((worker, watched))
+                    folder = job.monitor.folder
+                    _check_exit(folder, job.process.exitcode, len(slots))
+                    RunFolder(folder).add_wall_seconds(time.monotonic() - job.begin)
+                    working.remove(job)
+                    free.append(job.gpu)
     finally:
-        for worker, _ in working:
-            worker.kill()
-            worker.join()
+        for job in working:
+            job.process.kill()
+            job.process.join()
 
 
-def run_in_process(run: Run, folder: Path) -> None:
+def run_in_process(run: Run, folder: Path, gpu: str | None = None) -> None:
     """Execute one run over the loopback grid, with its output sent to its log."""
     redirect_output(folder / LOG_NAME)
+    if gpu is not None:
+        os.environ[VISIBLE_GPUS] = gpu
     import torch
 
     torch.set_num_threads(1)  # batches are small; other runs use the other cores
@@ -80,9 +112,9 @@ def train_over_loopback(num_clients: int, settings: Settings) -> None:
     server_app.run_federated(grid, settings)
 
 
-def _check_exit(folder: Path, exit_code: int | None) -> None:
+def _check_exit(folder: Path, exit_code: int | None, num_jobs: int) -> None:
     """Raise if the run in a folder failed."""
-    raise_recorded_error(folder)
+    raise_recorded_error(folder, f"--num-jobs {max(num_jobs // 2, 1)}")
     if exit_code != 0:
         raise SimulationError(
             f"a run's process ended with code {exit_code} without giving a reason; "

@@ -15,13 +15,14 @@ from ..command import run_command
 from ..config import Settings, default_run_config
 from ..data import load_dataset
 from ..data.dataset import DATA_VARIABLE, data_folder
+from ..data.partition import share_partitions
 from ..errors import SimulationError
 from ..experiments import Run
 from ..report.main import write_report
-from ..results import write_names
+from ..results import RunFolder, write_names
 from .arguments import Arguments, read_arguments
 from .flower import run_with_flower
-from .in_process import run_in_parallel
+from .in_process import list_slots, run_in_parallel
 from .progress import Display
 from .resuming import NUM_CLIENTS, RequestedRun, runs_to_do
 from .superlink import LocalSuperLink
@@ -60,7 +61,13 @@ def _run(arguments: Arguments, console: Console) -> None:
         if not alone:
             num_settings = len({run.setting for run in left})
             console.print(f"Runs to execute: {len(left)} (settings: {num_settings}).")
-        ENGINES[arguments.engine](left, root, arguments, console)
+        for note in dict.fromkeys(x.note for x in arguments.placements.values()):
+            if note:
+                console.print(note, markup=False, highlight=False, soft_wrap=True)
+        federated = [run for run in left if not run.settings.decentralised]
+        wanted = [(run.settings.partitioning, run.num_clients) for run in federated]
+        with share_partitions(wanted):
+            ENGINES[arguments.engine](left, root, arguments, console)
     write_report(root, console)
     console.print(f"Finished in {time.monotonic() - start:.0f} s. Results: {root}")
 
@@ -98,19 +105,18 @@ def _with_flower(
     link = LocalSuperLink(root / "superlink.log", ray_address=arguments.ray_address)
     with link, Display(console) as display:
         for run in runs:
-            run_with_flower(
-                link,
-                run,
-                Path(run.settings.out),
-                display.track(_title(run, root), run.settings.num_rounds),
-                num_gpus_per_client=arguments.num_gpus_per_client,
-            )
+            begin, folder = time.monotonic(), Path(run.settings.out)
+            on_round = display.track(_title(run, root), run.settings.num_rounds)
+            placement = arguments.placements[run.settings.device]
+            run_with_flower(link, run, folder, on_round, placement)
+            RunFolder(folder).add_wall_seconds(time.monotonic() - begin)
         console.print("Stopping Flower and plotting the results.")
 
 
 def _with_loopback(
     runs: Sequence[Run], root: Path, arguments: Arguments, console: Console
 ) -> None:
+    placement = max(arguments.placements.values(), key=lambda x: x.num_gpus)
     with Display(console) as display:
         run_in_parallel(
             [
@@ -121,7 +127,7 @@ def _with_loopback(
                 )
                 for run in runs
             ],
-            min(arguments.num_jobs, len(runs)),
+            list_slots(min(arguments.num_jobs, len(runs)), placement),
         )
 
 

@@ -57,7 +57,7 @@ class LocalSuperLink:
         self.port = 0
         self._options = options
         self._trust = trust
-        self._ray_address = ray_address
+        self.ray_address = ray_address
         self._home = Path(tempfile.mkdtemp(prefix="flr-"))
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -137,8 +137,8 @@ class LocalSuperLink:
             **NO_REPORTS,
             **SHOW_GPUS,
         }
-        if self._ray_address:
-            return environment | cluster_environment(self._ray_address)
+        if self.ray_address:
+            return environment | cluster_environment(self.ray_address)
         ray_folder = str(self._home / "ray")
         if len(ray_folder) <= _LONGEST_RAY_FOLDER:
             environment["RAY_TMPDIR"] = ray_folder

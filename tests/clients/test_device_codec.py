@@ -2,17 +2,29 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 import torch
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
 
+from benchmarks.gpu import draw_matrix, measure_uplink
 from fl_lowrank import Marginals, ModelCodec, received
-from fl_lowrank.clients import CompressionMod
-from fl_lowrank.clients.device_codec import DeviceCodec, check_gpu, is_faster_on_gpu
+from fl_lowrank.clients import CompressionMod, device_codec
+from fl_lowrank.clients.device_codec import (
+    GPU_FAILED,
+    DeviceCodec,
+    check_gpu,
+    is_faster_on_gpu,
+)
 from fl_lowrank.errors import SettingError
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.rng import Rng
+from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.requests import TRAIN, Request
 from tests.support.simulated_gpu import SimulatedGpu, on_gpu
+from tests.support.small_runs import logged
 
 needs_no_gpu = pytest.mark.skipif(torch.cuda.is_available(), reason="has a CUDA device")
 
@@ -57,19 +69,83 @@ def test_without_a_gpu_auto_uses_the_cpu_and_cuda_raises() -> None:
 
 @pytest.mark.gpu
 @pytest.mark.parametrize(
-    "spec", ["topk(fraction=0.01) >> natural()", "powersgd(rank=2)"]
+    "spec",
+    [
+        "waterfill(ratio=0.01, nmse=0.02)",
+        "topk(fraction=0.01) >> natural()",
+        "powersgd(rank=2)",
+    ],
 )
 def test_gpu_and_cpu_messages_decode_to_the_same_update(spec: str) -> None:
-    update = {"w": torch.randn(300, 200), "b": torch.randn(300)}
-    state, found = {}, {}
+    update = {"w": draw_matrix(Rng(0), 300, 200), "b": Rng(1).normal(300)}
+    found, sizes = {}, {}
     for device in ("cpu", "cuda"):
         codec = DeviceCodec(make_request(spec), device)
-        _, state = codec.encode(update, state, Rng(1))
-        data, state = codec.encode(update, state, Rng(2))
+        with logged() as lines:
+            _, state = codec.encode(update, {}, Rng(1))
+            data, state = codec.encode(update, state, Rng(2))
+        assert not [line for line in lines if GPU_FAILED in line]
         assert all(x.device.type == "cpu" for x in state.values())
         found[device] = ModelCodec.decode(data, layout_of(update))
-        state = {}
-    torch.testing.assert_close(found["cuda"], found["cpu"], atol=1e-4, rtol=1e-3)
+        sizes[device] = len(data)
+    assert sizes["cuda"] == pytest.approx(sizes["cpu"], rel=0.05)
+    if spec.startswith("waterfill"):  # other rounding may select another step or rank
+        error = sum((found["cuda"][n] - x).square().sum() for n, x in update.items())
+        assert 0.015 < error / sum(x.square().sum() for x in update.values()) <= 0.02
+    else:
+        torch.testing.assert_close(found["cuda"], found["cpu"], atol=1e-4, rtol=1e-3)
+
+
+class CountingMode(TorchDispatchMode):
+    """Counts what operators ask of a GPU; the dispatcher sees each kernel's call."""
+
+    #: Operators whose result, or its size, the CPU must know at once.
+    WAITS = ("_local_scalar_dense", "nonzero", "equal", "_linalg_eigh", "cholesky_ex")
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.counts = Counter()
+
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        result = func(*args, **(kwargs or {}))
+        inputs, outputs = (
+            [x for x in tree_leaves(tree) if isinstance(x, torch.Tensor)]
+            for tree in (args, result)
+        )
+        if func.is_view or not any(x.is_cuda for x in inputs + outputs):
+            return result
+        name = func.overloadpacket.__name__
+        if name in ("_to_copy", "copy_") and not all(
+            x.is_cuda for x in inputs + outputs
+        ):
+            self.counts["bytes"] += outputs[0].nbytes
+            self.counts["waits"] += not outputs[0].is_cuda
+        else:
+            self.counts["kernels"] += 1
+            self.counts["waits"] += name.endswith(self.WAITS)
+        return result
+
+
+@pytest.mark.gpu
+def test_the_estimate_matches_what_the_default_uplink_asks_of_a_gpu(monkeypatch):
+    encode, pairs = DeviceCodec.encode, []
+
+    def count(codec, update, *arguments):
+        with CountingMode() as mode:
+            encoded = encode(codec, update, *arguments)
+        num_tensors = device_codec.count_tensors(layout_of(update))
+        assumed = {
+            "kernels": device_codec.KERNELS_PER_TENSOR * num_tensors,
+            "waits": device_codec.WAITS_PER_TENSOR * num_tensors,
+            "bytes": device_codec.TRANSFERS * num_bytes(layout_of(update)),
+        }
+        pairs.append((dict(mode.counts), assumed))
+        return encoded
+
+    monkeypatch.setattr(DeviceCodec, "encode", count)
+    measure_uplink("cuda")
+    counted, assumed = pairs[-1]
+    assert counted == pytest.approx(assumed, rel=0.25)
 
 
 @pytest.mark.parametrize(

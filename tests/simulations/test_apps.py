@@ -348,7 +348,7 @@ def test_cached_partitions_stay_on_the_cpu(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     # The meta device stands in for a GPU.
-    monkeypatch.setattr(client_module, "select_device", lambda: torch.device("meta"))
+    monkeypatch.setattr(client_module, "select_device", lambda _: torch.device("meta"))
     settings = _settings()
     grid = _grid(settings)
     for context in grid.contexts.values():

@@ -13,6 +13,7 @@ from rich.console import Console
 
 from fl_lowrank.defaults import DEFAULT_UPLINK
 from simulations.errors import SimulationError
+from simulations.experiments import EXPERIMENTS
 from simulations.report.main import write_report
 from simulations.report.summary import read_summaries
 from simulations.results import RunFolder
@@ -63,6 +64,20 @@ def test_experiment_can_vary_only_what_its_settings_share() -> None:
     ]
     with pytest.raises(SimulationError, match=r"--uplink would override .* identity"):
         rows("digits-compare", "--uplink", "sign()", "--uplink", "f16()")
+
+
+def test_the_uplink_auto_is_the_default_and_labelled_so() -> None:
+    flags = "--uplink", "auto", "--uplink", "sign()"
+    assert [setting for setting, _ in rows(*flags)] == ["default", "sign()"]
+    assert rows(*flags, "--preset", "compact")[0][0] == "compact"
+    assert read_arguments(flags).runs[0].settings == read_arguments([]).runs[0].settings
+
+
+def test_the_help_describes_each_experiment(capsys) -> None:
+    with pytest.raises(SystemExit):
+        read_arguments(["--help"])
+    lines = [line.split(maxsplit=1) for line in capsys.readouterr().out.splitlines()]
+    assert all([name, x.description] in lines for name, x in EXPERIMENTS.items())
 
 
 def test_single_setting_is_named_after_its_uplink() -> None:

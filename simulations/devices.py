@@ -1,0 +1,75 @@
+"""The device on which a process trains, and why a GPU cannot be used."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import warnings
+
+import torch
+
+DEVICES = ("auto", "cpu", "cuda")
+VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
+#: The runner finds these words in a failed run's error, and names its own flag.
+OUT_OF_MEMORY = "ran out of GPU memory"
+NO_GPU = "PyTorch finds no GPU"
+
+
+def find_cuda_problem(index: int = 0) -> str | None:
+    """Run a small kernel on a GPU; return in one line why that fails, if it does.
+
+    PyTorch lists a GPU even if the driver is too old, or if this build of PyTorch has
+    no kernels for it.
+
+    Raises
+    ------
+    torch.OutOfMemoryError
+        If the GPU works, but other processes have filled it.
+    """
+    if not torch.cuda.device_count():
+        is_hidden = os.environ.get(VISIBLE_GPUS) in ("", "-1")
+        if is_hidden or torch.version.cuda or not shutil.which("nvidia-smi"):
+            return NO_GPU
+        return "this PyTorch is built without CUDA; install a CUDA build of PyTorch"
+    try:
+        with warnings.catch_warnings(action="ignore"):  # the error says the same
+            x = torch.ones(8, 8, device=f"cuda:{index}")
+            float((x @ x).sum())
+    except (AssertionError, RuntimeError) as error:
+        if is_out_of_memory(error):
+            raise torch.OutOfMemoryError(str(error)) from error
+        return _explain_failure(error)
+    return None
+
+
+def _explain_failure(error: Exception) -> str:
+    reason = str(error).strip().partition("\n")[0].partition(". ")[0].rstrip(".")
+    remedy = (
+        f"install an NVIDIA driver for CUDA {torch.version.cuda}, or a build of "
+        "PyTorch for the CUDA version that nvidia-smi shows"
+    )
+    if "no kernel image" in reason:
+        remedy = "install a build of PyTorch that supports this GPU's architecture"
+    return f"the GPU is unusable ({reason}); {remedy}"
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Return whether an error of PyTorch or its CUDA libraries means a full GPU."""
+    text = str(error)
+    is_of_cuda = "CUDA error: out of memory" in text or "STATUS_ALLOC_FAILED" in text
+    return is_of_cuda or isinstance(error, torch.OutOfMemoryError)
+
+
+def list_visible_gpus(count: int) -> list[str]:
+    """Return the names by which `VISIBLE_GPUS` selects each of this process's GPUs."""
+    listed = os.environ.get(VISIBLE_GPUS)
+    return listed.split(",")[:count] if listed else [str(i) for i in range(count)]
+
+
+def describe_device(device: torch.device) -> str:
+    """Name a device. A GPU has the machine's index, since each client sees only one."""
+    if device.type != "cuda":
+        return device.type
+    index = device.index or 0
+    name = list_visible_gpus(index + 1)[index].strip()
+    return f"cuda:{name} ({torch.cuda.get_device_name(index)})"

@@ -1,0 +1,190 @@
+"""The device is chosen on purpose, clients are spread over the GPUs, and both show."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+
+from simulations import client_app, devices, training
+from simulations.errors import SimulationError
+from simulations.main import main
+from simulations.results import RunFolder
+from simulations.runner import gpus
+from simulations.runner.arguments import read_arguments
+from simulations.runner.failures import raise_recorded_error
+from simulations.runner.gpus import Machine, place_clients
+from simulations.runner.in_process import list_slots, train_over_loopback
+
+GB = 1024**3
+OLD_DRIVER = (
+    "The NVIDIA driver on your system is too old (found version 12040). Please update "
+    "your GPU driver by downloading and installing a new version from the URL"
+)
+NO_KERNEL = (
+    "CUDA error: no kernel image is available for execution on the device\n"
+    "For debugging consider passing CUDA_LAUNCH_BLOCKING=1"
+)
+SMALL = "--num-clients", "2", "--num-rounds", "1", "--train-samples", "60"
+
+
+@pytest.fixture
+def have(monkeypatch):
+    """Return a function that replaces the survey, since no GPU is at hand."""
+
+    def replace_survey(*machines):
+        monkeypatch.setattr(gpus, "survey_machines", lambda address: machines)
+
+    return replace_survey
+
+
+@pytest.mark.parametrize(
+    ("error", "remedy"),
+    [(OLD_DRIVER, "install an NVIDIA driver"), (NO_KERNEL, "this GPU's architecture")],
+    ids=["old driver", "old architecture"],
+)
+def test_an_unusable_gpu_is_explained_in_one_line(
+    error, remedy, monkeypatch, caplog, have
+):
+    def fail(*shape, device):
+        raise RuntimeError(error)
+
+    select_device = training.select_device.__wrapped__
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    monkeypatch.setattr(torch, "ones", fail)
+    assert select_device("auto").type == "cpu"
+    (line,) = caplog.messages
+    assert error[:40] in line
+    assert remedy in line
+    assert "\n" not in line
+    with pytest.raises(SimulationError, match=remedy):
+        select_device("cuda")
+
+    have(gpus.survey_this_machine(4, 1))
+    placement = place_clients("auto")
+    assert (placement.num_gpus, placement.gpus_per_process) == (0, 0.0)
+    assert remedy in placement.note
+    for flag in ["--device", "cuda"], ["--num-gpus-per-client", "0.5"]:
+        with pytest.raises(SimulationError, match=f"{' '.join(flag)}: .*{remedy}"):
+            read_arguments(flag)
+
+
+def test_a_machine_without_a_gpu_needs_no_note():
+    assert place_clients("auto") == place_clients("cpu") == gpus.Placement()
+    with pytest.raises(SimulationError, match="finds no GPU"):
+        place_clients("cuda")
+    with pytest.raises(SimulationError, match="contradicts --device cpu"):
+        place_clients("cpu", 0.5)
+
+
+@pytest.mark.parametrize(
+    ("num_cores", "free", "per_gpu"),
+    [
+        (64, [24], 11),  # by memory, beside the server
+        (64, [80, 8], 3),  # by the fullest GPU
+        (8, [24, 24], 4),  # by cores
+        (5, [24] * 4, 1),  # two on each would leave a GPU idle
+        (2, [24] * 4, 1),
+        (8, [1], 1),
+    ],
+)
+def test_each_gpu_takes_its_share_of_the_cores_if_they_fit(
+    num_cores, free, per_gpu, have
+):
+    have(Machine(num_cores, [size * GB for size in free]))
+    placement = place_clients("auto")
+    assert (placement.num_gpus, placement.gpus_per_process) == (len(free), 1 / per_gpu)
+    slots = list_slots(1000, placement)
+    assert slots == [str(i) for i in range(len(free))] * per_gpu
+    assert list_slots(2, placement) == slots[:2]
+    assert place_clients("auto", 0.5).gpus_per_process == 0.5
+
+
+def test_on_a_cluster_the_machines_with_gpus_count(have):
+    have(
+        Machine(4, problem=devices.NO_GPU), Machine(8, [24 * GB]), Machine(8, [8 * GB])
+    )
+    placement = place_clients("cuda", ray_address="head:6379")
+    assert (placement.num_gpus, placement.gpus_per_process) == (2, 1 / 3)
+    with pytest.raises(SimulationError, match="at most the 1 of one machine"):
+        place_clients("auto", 2.0, "head:6379")
+
+
+def test_a_gpu_is_named_by_its_index_on_the_machine(monkeypatch):
+    monkeypatch.setenv(devices.VISIBLE_GPUS, "3,5")
+    monkeypatch.setattr(torch.cuda, "get_device_name", lambda index: "A100")
+    assert devices.describe_device(torch.device("cuda", 0)) == "cuda:3 (A100)"
+    assert devices.list_visible_gpus(2) == ["3", "5"]
+
+
+def create_settings(folder: Path, *flags: str):
+    (run,) = read_arguments([*SMALL, "--engine", "loopback", *flags]).runs
+    return replace(run.settings, out=str(folder))
+
+
+@pytest.mark.parametrize("strategy", ["fedavg", "fedbuff"])
+def test_the_result_files_and_the_report_name_the_devices(strategy, tmp_path, capsys):
+    flags = "--strategy", strategy, "--buffer-size", "2"
+    train_over_loopback(2, create_settings(tmp_path, *flags))
+    assert RunFolder(tmp_path).read_rounds()[1]["devices"] == ["cpu"]
+    assert main(["report", str(tmp_path)]) == 0
+    assert "Clients trained on: cpu." in capsys.readouterr().out
+
+
+def test_one_client_without_gpu_memory_ends_the_run(tmp_path, monkeypatch):
+    train_locally, errors = client_app.train_locally, [torch.OutOfMemoryError("CUDA")]
+
+    def train_or_fail(*arguments, **options):
+        if errors:
+            raise errors.pop()
+        return train_locally(*arguments, **options)
+
+    monkeypatch.setattr(client_app, "train_locally", train_or_fail)
+    with pytest.raises(SimulationError, match="client-resources-num-gpus"):
+        train_over_loopback(2, create_settings(tmp_path))
+    with pytest.raises(SimulationError, match=r"GPU memory: .* with --num-jobs 1,"):
+        raise_recorded_error(tmp_path, "--num-jobs 1")
+
+
+@pytest.mark.slow
+def test_a_folder_without_a_device_resumes_on_any(tmp_path):
+    flags = [*SMALL, "--engine", "loopback", "--out", str(tmp_path), "--name", "run"]
+    assert main(flags) == 0
+    path = tmp_path / "run" / "config.json"
+    config = json.loads(path.read_text())
+    del config["run_config"]["device"]
+    path.write_text(json.dumps(config))
+    assert main([*flags, "--resume", "--device", "cpu", "--num-rounds", "2"]) == 0
+    assert len(RunFolder(path.parent).read_rounds()) == 3
+    assert "earlier" not in json.loads(path.read_text())
+
+
+#: A sitecustomize by which each process that trains leaves its GPUs in a file.
+WATCH = """
+import os, pathlib, sys
+
+def watch(event, arguments):
+    if event == "import" and arguments[0] == "simulations.training":
+        seen = pathlib.Path(__file__).with_name(f"{os.getpid()}.gpus")
+        seen.write_text(os.environ["CUDA_VISIBLE_DEVICES"])
+
+if "default_worker.py" in " ".join(sys.orig_argv):
+    sys.addaudithook(watch)
+"""
+
+
+@pytest.mark.slow(minutes=1)
+@pytest.mark.timeout(600)
+def test_ray_spreads_the_clients_over_two_logical_gpus(tmp_path, have, monkeypatch):
+    """Four cores, but the memory of each GPU allows only one client."""
+    have(Machine(4, [5 * GB, 5 * GB]))
+    (tmp_path / "sitecustomize.py").write_text(WATCH)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    monkeypatch.setenv("RAY_OVERRIDE_RESOURCES", '{"CPU": 4}')
+    monkeypatch.setenv(devices.VISIBLE_GPUS, "6,7")  # no usual machine has them
+    flags = [*SMALL, "--num-clients", "6", "--out", str(tmp_path), "--name", "run"]
+    assert main(flags) == 0
+    assert sorted(path.read_text() for path in tmp_path.glob("*.gpus")) == ["6", "7"]
